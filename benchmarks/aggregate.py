@@ -48,7 +48,7 @@ METHODS = (
     LogitAverage(),
     SymmetricKl(),
     Knot(objective="mixture"),
-    Knot(),
+    Knot(objective="sum"),
 )
 WAYS = {
     "mixture": mixture,
@@ -141,9 +141,13 @@ def measure_methods() -> list[dict[str, Any]]:
             for method in METHODS:
                 spent = timed(lambda method=method: method.targets(intake, space))
                 turns.setdefault(f"targets of {method.key}", []).append(spent)
-            held = Knot().targets(intake, space)
+            held = Knot(objective="sum").targets(intake, space)
             batches = torch.randint(rows, (100, 64))
-            spent = timed(lambda: [Knot().loss(torch.randn(64, labels), held, b) for b in batches])  # noqa: B023
+            spent = timed(
+                lambda: [
+                    Knot(objective="sum").loss(torch.randn(64, labels), held, b) for b in batches
+                ]
+            )  # noqa: B023
             turns.setdefault("100 batches of knot/sum/size", []).append(spent)
     middle = {key: min(spent[1:]) for key, spent in turns.items()}
     return [

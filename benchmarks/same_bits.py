@@ -39,7 +39,7 @@ MOODS = {
     "parties": {"count": 4, "partition": {"by": "domain"}},
     "teacher": BOW,
     "student": BOW,
-    "method": [{"name": "knot"}, {"name": "cross-entropy"}],
+    "method": [{"name": "knot", "objective": "sum"}, {"name": "cross-entropy"}],
     "run": {"block_rows": 64},
 }
 SMALL_TRANSFORMER = {
@@ -56,9 +56,9 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": BOW | {"override": [{"parties": [1], "hidden": 8}]},
         "method": [
             *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycentre")),
-            {"name": "knot", "solver": "geomloss_compat", "weights": "norm"},
-            {"name": "knot", "weights": "bias"},
-            {"name": "knot", "weights": "entropy"},
+            {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
+            {"name": "knot", "objective": "sum", "weights": "bias"},
+            {"name": "knot", "objective": "sum", "weights": "entropy"},
             *(
                 {"name": name}
                 for name in (

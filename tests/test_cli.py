@@ -78,11 +78,11 @@ def home(tmp_path_factory) -> Path:
 
 def test_run_prints_the_table_and_writes_report_and_results(home):
     output = (home / "output.txt").read_text()
-    assert "knot/sum/size" in output and "cross-entropy" in output
+    assert "knot/mixture/size" in output and "cross-entropy" in output
     assert len(list(home.glob("runs/tiny/*/*/result.json"))) == 2
     assert len(list(home.glob("runs/tiny/*/summary.json"))) == 1
     page = (home / "runs/tiny/report.html").read_text()
-    assert "knot/sum/size" in page and "<svg" in page
+    assert "knot/mixture/size" in page and "<svg" in page
 
 
 def test_result_has_the_promised_keys(home):
@@ -111,9 +111,9 @@ def test_result_has_the_promised_keys(home):
         "student-pooled",
     }
     reached = result["references"]["ensemble"]["accuracy"]
-    for row in (result["methods"][name] for name in ("knot/sum/size", "cross-entropy")):
+    for row in (result["methods"][name] for name in ("knot/mixture/size", "cross-entropy")):
         assert row["accuracy_gap"] == pytest.approx(reached - row["accuracy"])
-    assert set(result["hashes"]["student"]) == {"knot/sum/size", "cross-entropy"}
+    assert set(result["hashes"]["student"]) == {"knot/mixture/size", "cross-entropy"}
     assert all(set(count) == {"up", "down"} for count in result["bytes"].values())
     assert {p.name for p in file.parent.iterdir()} >= {
         "scenario.toml",
@@ -131,7 +131,7 @@ def test_check_tells_the_plan_and_touches_nothing(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     done = fedkd("check", "tiny.toml", "--set", "method.0.weights=bias", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    for word in ("knot/sum/bias", "travel", "kB", "bias vector", "transfer", "few for a bag"):
+    for word in ("knot/mixture/bias", "travel", "kB", "bias vector", "transfer", "few for a bag"):
         assert word in done.stdout
     assert [p.name for p in tmp_path.iterdir()] == ["tiny.toml"]
 

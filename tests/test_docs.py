@@ -128,7 +128,7 @@ def test_tutorials_run_as_they_stand(
         for name, row in (summary["references"] | summary["methods"]).items()
     }
     assert [shown[f"teacher/{shop}"] for shop in ("books", "phones", "shoes")] == [0.8] * 3
-    assert [shown[name] for name in ("ensemble", "knot/sum/size", "cross-entropy")] == [1.0] * 3
+    assert [shown[name] for name in ("ensemble", "knot/mixture/size", "cross-entropy")] == [1.0] * 3
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from fedkd.classification.label_spaces import describe_labels, label_spaces
 from fedkd.classification.policies import check_party_sizes, forecast, policies_of
 from fedkd.classification.prepare import deal
 from fedkd.classification.traffic import answer_bytes, follow_up_bytes, release_bytes
-from fedkd.data.federation import Federation, known_to_few, split_federation
+from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_rows import ServerRows
 from fedkd.engines.placement import place
 from fedkd.errors import told_with_seed
@@ -27,7 +27,7 @@ from fedkd.scenario.adversaries import attacks_of
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.scenario.rounds import Rounds
 from fedkd.scenario.server import ServerData
-from fedkd.scenario.tables import Geometry, Scenario
+from fedkd.scenario.tables import Scenario
 
 FEW_TRANSFER_ROWS = 1000
 SMALL_PARTY = 100  # rows, below which another seed may leave it none
@@ -120,7 +120,7 @@ def plan(scenario: Scenario) -> Plan:
             *dict.fromkeys(space_warnings),
             *(refusal for holder in holders for refusal in holder.refusals),
             *_advice(scenario, transfer_rows),
-            *_transport_advice(methods, scenario.labels.geometry, federation),
+            *_transport_advice(methods, federation),
             *_abstention_advice(scenario, federation),
         ),
     )
@@ -181,12 +181,9 @@ def _advice(scenario: Scenario, transfer_rows: int) -> Iterator[str]:
         )
 
 
-def _transport_advice(
-    methods: Sequence[Method], geometry: Geometry, federation: Federation
-) -> Iterator[str]:
-    """Warn where transport would follow teachers that do not know the texts, or the labels."""
+def _transport_advice(methods: Sequence[Method], federation: Federation) -> Iterator[str]:
+    """Warn where transport would follow teachers that do not know the labels."""
     medians = [m for m in methods if isinstance(m, Knot) and m.objective != "mixture"]
-    on_lines = [m.key for m in medians if (m.geometry or geometry) == "ordinal"]
     if not medians or len(federation.parties) < 3:
         return
     known, labels = _labels_known(federation), len(federation.labels)
@@ -195,14 +192,6 @@ def _transport_advice(
             f"{', '.join(m.key for m in medians)}: a party knows {known:.0f} of {labels} labels on "
             "average. Transport goes to the median of the teachers, most of whom guess then: on 77 "
             "intents 0.20 of accuracy instead of 0.68. Take objective = 'mixture'"
-        )
-        return
-    share = known_to_few(federation.parties, federation.transfer.text) if on_lines else 0.0
-    if share > 0.5:
-        yield (
-            f"{', '.join(on_lines)}: on {share:.0%} of the transfer rows no more than half of the "
-            "parties know the words that tell the label. On a line, transport goes to the median "
-            "of the teachers, who mostly do not know. Take objective = 'mixture'"
         )
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections import Counter
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -22,8 +21,6 @@ from fedkd.data.transfer import choose_transfer
 from fedkd.errors import DataError, expected, key_called
 from fedkd.scenario.server import ServerData
 from fedkd.scenario.tables import Data, Labels, Parties
-
-_SAMPLE = 500
 
 
 @dataclass(frozen=True)
@@ -163,32 +160,6 @@ def _split(tables: tuple[str | None, ...], seed: int, surroundings: object) -> F
         warnings=(*corpus.warnings, *notes),
         server=own,
     )
-
-
-def known_to_few(parties: Sequence[PartyRows], texts: Sequence[str]) -> float:
-    """Return the share of texts whose telling words at most half of the parties know.
-
-    A word is telling where it is in three or more private rows, nine in ten of them with one label.
-    Some hundred rows of each party and as many texts are looked at.
-    """
-    labels: defaultdict[str, Counter[int]] = defaultdict(Counter)
-    holders: defaultdict[str, set[int]] = defaultdict(set)
-    for number, party in enumerate(parties):
-        rows = party.train.take(range(min(_SAMPLE, len(party.train))))
-        for text, label in zip(rows.text, rows.label.tolist(), strict=True):
-            for word in set(text.lower().split()):
-                labels[word][label] += 1
-                holders[word].add(number)
-    telling = {
-        word: holders[word]
-        for word, counts in labels.items()
-        if 3 <= counts.total() <= max(counts.values()) / 0.9
-    }
-    sample = texts[:_SAMPLE]
-    known = [
-        set().union(*(telling.get(word, ()) for word in text.lower().split())) for text in sample
-    ]
-    return sum(0 < len(knowing) <= len(parties) / 2 for knowing in known) / max(1, len(sample))
 
 
 def _count_unowned(shares: tuple[PartyShare, ...], private: Rows, test: Rows) -> list[str]:

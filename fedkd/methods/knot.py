@@ -78,7 +78,7 @@ class Knot(Method):
     ``objective``:
 
     - ``sum``: (1/B) Σ_x Σ_k w_k OT(s, p_k), as the published code does it
-    - ``mixture``: (1/B) Σ_x OT(s, Σ_k w_k p_k), as the abstract words it
+    - ``mixture``: (1/B) Σ_x OT(s, Σ_k w_k p_k), as the paper's abstract states it (default)
     - ``barycentre``: cross-entropy to the teachers' Wasserstein barycentre, debiased for any cost
 
     ``cross_entropy`` is the weight λ of an added −Σ p̄ log s, which keeps a gradient where s_c → 0.
@@ -86,7 +86,7 @@ class Knot(Method):
 
     name: Literal["knot"] = "knot"
     objective: Literal["sum", "mixture", "barycentre"] = Field(
-        "sum", description="transport to each teacher, to their mixture, or to their barycentre"
+        "mixture", description="transport to each teacher, to their mixture, or to their barycentre"
     )
     geometry: Geometry | None = Field(None, description="replaces labels.geometry")
     epsilon: Positive = Field(0.05, description="regularisation, a share of the largest cost")

@@ -143,28 +143,6 @@ def test_data_that_cannot_be_meant_are_refused(tmp_path: Path, files, tables, to
         plan(tmp_path, files, tables)
 
 
-@pytest.mark.parametrize(("shops", "warned"), [(1, True), (2, False), (3, False)])
-def test_transport_on_a_line_needs_most_teachers_to_know_a_text(
-    tmp_path: Path, shops: int, warned: bool
-) -> None:
-    """Each label has three words, each of which so many of three shops know."""
-    lines = [
-        f"{noun} {number} is word{label}{(shop + own) % 3},{label},shop{shop}\n"
-        for shop, label, own, number in product(range(3), range(3), range(shops), range(9))
-        for noun in ("cover", "price")
-    ]
-    files = {"train.csv": "text,label,site\n" + "".join(lines)}
-    tables = {
-        "labels": {"geometry": "ordinal", "values": [0, 1, 2]},
-        "data": {"domain": "site", "transfer": {"rows": 40}},
-        "parties": {"count": 3, "partition": {"by": "domain"}},
-    }
-    warnings = " ".join(plan(tmp_path, files, tables).warnings)
-    assert ("Take objective = 'mixture'" in warnings) == warned
-    mixture = [{"name": "knot", "objective": "mixture"}]
-    assert "median" not in " ".join(plan(tmp_path, files, tables | {"method": mixture}).warnings)
-
-
 @pytest.mark.parametrize(("known", "advised"), [(1, True), (2, True), (3, False)])
 def test_parties_that_lack_most_labels_are_told_to_abstain(
     tmp_path: Path, known: int, advised: bool
@@ -202,7 +180,9 @@ def test_transport_needs_teachers_that_know_most_labels(
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
     parties = {"count": 4, "partition": {"by": "domain"}}
     tables = {"data": {"domain": "site", "transfer": {"rows": 20}}, "parties": parties}
-    warnings = " ".join(plan(tmp_path, files, tables).warnings)
+    warnings = " ".join(
+        plan(tmp_path, files, tables | {"method": [{"name": "knot", "objective": "sum"}]}).warnings
+    )
     assert ("the median of the teachers, most of whom guess" in warnings) == warned
-    other = [{"name": "knot", "objective": "mixture"}, {"name": "cross-entropy"}]
+    other = [{"name": "knot"}, {"name": "cross-entropy"}]
     assert "median" not in " ".join(plan(tmp_path, files, tables | {"method": other}).warnings)

@@ -61,7 +61,7 @@ def test_columns_are_found_by_name_and_content_and_the_scenario_runs(tmp_path):
         results = run_scenario(load_scenario("reviews.toml", overrides))
         result = json.loads(results.seeds[0].result.read_text())
     assert set(result["parties"]) == set(shops)
-    assert {"cross-entropy", "knot/sum/size"} <= set(result["methods"])
+    assert {"cross-entropy", "knot/mixture/size"} <= set(result["methods"])
 
 
 def test_labels_are_found_by_the_end_of_their_name(tmp_path):

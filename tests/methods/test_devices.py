@@ -62,9 +62,9 @@ SMALL_EPSILON = "knot, in the log domain"
 EVERY: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().items()} | {
     "knot, mixture": Knot(objective="mixture", cross_entropy=0.5),
     "knot, barycentre": Knot(objective="barycentre"),
-    SMALL_EPSILON: Knot(epsilon=8e-4),
-    "knot, debiased and unbalanced": Knot(debias=True, reach=0.5, iterations=5),
-    "knot, closed form": Knot(geometry="onehot"),
+    SMALL_EPSILON: Knot(objective="sum", epsilon=8e-4),
+    "knot, debiased and unbalanced": Knot(objective="sum", debias=True, reach=0.5, iterations=5),
+    "knot, closed form": Knot(objective="sum", geometry="onehot"),
     "lelp, one distribution": Lelp(objective="joint"),
     "lelp, outputs of the labels' own": Lelp(label_head="own"),
     "lelp, one head": Lelp(design="a2", label_head="none"),
@@ -103,10 +103,10 @@ def test_a_student_learns_the_same_on_another_device(
 def test_a_transformer_learns_the_same_on_another_device(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    here = weights(Knot(), TRANSFORMER)
+    here = weights(Knot(objective="sum"), TRANSFORMER)
     monkeypatch.setattr(transformer, "best_device", lambda: SECOND)
     with SecondDevice():
-        there = weights(Knot(), TRANSFORMER)
+        there = weights(Knot(objective="sum"), TRANSFORMER)
     for one, other in zip(here, there, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-3)
 

@@ -120,12 +120,15 @@ def test_the_logit_gradient_is_that_of_the_converged_dual() -> None:
 @pytest.mark.parametrize(
     ("method", "geometry"),
     [
-        *((Knot(), geometry) for geometry in ("ordinal", "hybrid", "onehot")),
-        *((Knot(solver="sinkhorn"), geometry) for geometry in ("ordinal", "hybrid", "onehot")),
+        *((Knot(objective="sum"), geometry) for geometry in ("ordinal", "hybrid", "onehot")),
+        *(
+            (Knot(objective="sum", solver="sinkhorn"), geometry)
+            for geometry in ("ordinal", "hybrid", "onehot")
+        ),
         (Knot(objective="mixture"), "hybrid"),
         (Knot(objective="barycentre"), "hybrid"),
-        (Knot(solver="geomloss_compat"), "hybrid"),
-        (Knot(cross_entropy=0.1), "hybrid"),
+        (Knot(objective="sum", solver="geomloss_compat"), "hybrid"),
+        (Knot(objective="sum", cross_entropy=0.1), "hybrid"),
         (CrossEntropy(), "onehot"),
         (SymmetricKl(), "onehot"),
         (LogitAverage(), "onehot"),
@@ -143,7 +146,7 @@ def test_one_teacher_is_learnt_by_every_loss(
 @pytest.mark.parametrize(
     ("method", "expected"),
     [
-        (Knot(weights="uniform"), (1.0, 0.0, 0.0, 0.0, 0.0)),
+        (Knot(objective="sum", weights="uniform"), (1.0, 0.0, 0.0, 0.0, 0.0)),
         (Knot(weights="uniform", objective="mixture"), (2 / 3, 0.0, 0.0, 0.0, 1 / 3)),
         (CrossEntropy(weights="uniform"), (2 / 3, 0.0, 0.0, 0.0, 1 / 3)),
     ],
@@ -213,7 +216,7 @@ def test_permuting_the_labels_permutes_everything(
 ) -> None:
     order = np.array([3, 0, 4, 2, 1])
     probs, logits = dirichlet(11, 3, 6, 5), np.random.default_rng(12).normal(size=(6, 5))
-    method = Knot(solver=solver, weights="entropy")  # type: ignore[arg-type]
+    method = Knot(objective="sum", solver=solver, weights="entropy")  # type: ignore[arg-type]
     results = []
     for index in (np.arange(5), order):
         space = label_space(

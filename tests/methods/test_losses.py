@@ -27,12 +27,12 @@ MakeIntake = Callable[..., Intake]
 ROWS, TEACHERS, LABELS = 7, 3, 5
 SIZES = np.array([100.0, 300.0, 50.0])
 EVERY: list[Method] = [
-    Knot(),
-    Knot(solver="sinkhorn"),
+    Knot(objective="sum"),
+    Knot(objective="sum", solver="sinkhorn"),
     Knot(objective="mixture", weights="entropy"),
     Knot(objective="barycentre"),
-    Knot(solver="geomloss_compat", normalise_weights=False, weights="norm"),
-    Knot(cross_entropy=0.5),
+    Knot(objective="sum", solver="geomloss_compat", normalise_weights=False, weights="norm"),
+    Knot(objective="sum", cross_entropy=0.5),
     CrossEntropy(),
     CrossEntropy(weights="norm", normalise_weights=False),
     SymmetricKl(weights="confidence"),
@@ -77,7 +77,7 @@ def test_sum_and_mixture_equal_the_linear_program(make_intake: MakeIntake) -> No
     apart = sum(
         w * linear_program(soft(rows), p, cost) for w, p in zip(shares(), probs, strict=True)
     )
-    assert value(Knot(), intake, rows) == pytest.approx(np.mean(apart), rel=1e-5)
+    assert value(Knot(objective="sum"), intake, rows) == pytest.approx(np.mean(apart), rel=1e-5)
     mixture = np.einsum("t,trc->rc", shares(), probs)
     together = linear_program(soft(rows), mixture, cost).mean()
     assert value(Knot(objective="mixture"), intake, rows) == pytest.approx(together, rel=1e-5)
@@ -85,8 +85,8 @@ def test_sum_and_mixture_equal_the_linear_program(make_intake: MakeIntake) -> No
 
 def test_unnormalised_weights_add_up_as_they_are(make_intake: MakeIntake) -> None:
     intake, rows = make_intake(answers()), list(range(ROWS))
-    full = Knot(weights="uniform", normalise_weights=False)
-    third = Knot(weights="uniform")
+    full = Knot(objective="sum", weights="uniform", normalise_weights=False)
+    third = Knot(objective="sum", weights="uniform")
     assert value(full, intake, rows) == pytest.approx(3 * value(third, intake, rows), rel=1e-5)
 
 
@@ -102,8 +102,8 @@ def test_what_all_teachers_answer_is_on_the_simplex(
 
 def test_lambda_adds_cross_entropy(make_intake: MakeIntake) -> None:
     intake, rows = make_intake(answers(), SIZES), [1, 4]
-    plain, entropy = value(Knot(), intake, rows), value(CrossEntropy(), intake, rows)
-    both = value(Knot(cross_entropy=0.25), intake, rows)
+    plain, entropy = value(Knot(objective="sum"), intake, rows), value(CrossEntropy(), intake, rows)
+    both = value(Knot(objective="sum", cross_entropy=0.25), intake, rows)
     assert both == pytest.approx(plain + 0.25 * entropy, rel=1e-6)
 
 
@@ -218,7 +218,7 @@ def test_logits_that_do_not_fit_are_refused_and_an_empty_batch_is_none(
 
 
 def test_solves_that_stop_early_become_a_warning(make_intake: MakeIntake) -> None:
-    method = Knot(solver="sinkhorn", iterations=1, tolerance=1e-6)
+    method = Knot(objective="sum", solver="sinkhorn", iterations=1, tolerance=1e-6)
     targets = method.targets(make_intake(answers(), SIZES), line())
     assert targets.warnings == ()
     method.loss(student(), targets, torch.arange(ROWS))
@@ -226,7 +226,7 @@ def test_solves_that_stop_early_become_a_warning(make_intake: MakeIntake) -> Non
 
 
 def test_a_label_space_of_another_geometry_is_refused(make_intake: MakeIntake) -> None:
-    method = Knot(geometry="hybrid")
+    method = Knot(objective="sum", geometry="hybrid")
     assert method.label_geometry == "hybrid"
     with pytest.raises(ValueError, match=r"space\.geometry"):
         method.targets(make_intake(answers()), line("ordinal"))
@@ -236,7 +236,10 @@ def test_a_label_space_of_another_geometry_is_refused(make_intake: MakeIntake) -
 def test_teachers_too_many_for_memory_lie_in_a_file_and_give_the_same_loss(
     solver: Any, make_intake: MakeIntake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    intake, method = make_intake(answers(), SIZES), Knot(weights="confidence", solver=solver)
+    intake, method = (
+        make_intake(answers(), SIZES),
+        Knot(objective="sum", weights="confidence", solver=solver),
+    )
     held = method.targets(intake, line())
     open_file = Mock(wraps=TemporaryFile)
     monkeypatch.setattr(knot, "TemporaryFile", open_file)

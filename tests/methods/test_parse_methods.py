@@ -44,12 +44,12 @@ def test_methods_are_not_called_like_references(label: str) -> None:
 @pytest.mark.parametrize(
     ("table", "key"),
     [
-        ({"name": "knot"}, "knot/sum/size"),
-        ({"name": "knot", "objective": "mixture", "weights": "bias"}, "knot/mixture/bias"),
-        ({"name": "knot", "geometry": "onehot"}, "knot/sum/size/onehot"),
+        ({"name": "knot"}, "knot/mixture/size"),
+        ({"name": "knot", "objective": "sum", "weights": "bias"}, "knot/sum/bias"),
+        ({"name": "knot", "geometry": "onehot"}, "knot/mixture/size/onehot"),
         (
             {"name": "knot", "geometry": "hybrid", "solver": "geomloss_compat"},
-            "knot/sum/size/hybrid/geomloss",
+            "knot/mixture/size/hybrid/geomloss",
         ),
         ({"name": "cross-entropy"}, "cross-entropy"),
         ({"name": "cross-entropy", "weights": "uniform"}, "cross-entropy/uniform"),
@@ -93,7 +93,7 @@ def test_methods_keep_their_order_and_values() -> None:
         ([{"name": "sharpened-average", "normalise_weights": False}], ["normalise_weights"]),
         (
             [{"name": "knot"}, {"name": "knot", "epsilon": 0.1}],
-            ["method.1='knot/sum/size'", "Try label = "],
+            ["method.1='knot/mixture/size'", "Try label = "],
         ),
         (
             [{"name": "knot", "label": "a"}, {"name": "cross-entropy", "label": "a"}],
@@ -114,4 +114,4 @@ def test_tables_that_are_no_method_are_refused(
 
 def test_a_label_tells_two_equal_keys_apart() -> None:
     methods = parse_methods(specs({"name": "knot"}, {"name": "knot", "label": "again"}))
-    assert [method.key for method in methods] == ["knot/sum/size", "again"]
+    assert [method.key for method in methods] == ["knot/mixture/size", "again"]

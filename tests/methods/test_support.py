@@ -20,7 +20,7 @@ SCENARIOS: dict[Setting, dict[str, Any]] = {
     "private teacher": {"privacy": {"epsilon": 3, "mechanism": {"name": "dp-sgd"}}},
     "noisy answers": {"privacy": {"mechanism": {"name": "gaussian", "noise": 1}}},
     "noisy labels": {"privacy": {"arm": [{"name": "votes", "mechanism": {"name": "pate"}}]}},
-    "each teacher": {"method": [*PLAIN, {"name": "knot"}]},
+    "each teacher": {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]},
     "follow-ups": {"method": [{"name": "fitnet"}]},
     "topics": {
         "topics": {},
@@ -52,7 +52,9 @@ def test_check_refuses_what_the_table_says(setting, feature, tmp_path):
 
 
 def test_a_method_may_go_without_what_the_others_have(tmp_path):
-    robust = {"method": [*PLAIN, {"name": "knot", "targets": {"robust": "none"}}]}
+    robust = {
+        "method": [*PLAIN, {"name": "knot", "objective": "sum", "targets": {"robust": "none"}}]
+    }
     scenario = small(tmp_path, targets={"robust": "median"}, **robust)
     task_of(scenario).check(scenario)
 
@@ -70,7 +72,7 @@ def test_mistakes_in_targets_of_a_method_name_their_path_and_its_keys(targets, m
 
 
 def test_remedy_for_the_method_that_cannot_be_robust_works(tmp_path):
-    methods = {"method": [*PLAIN, {"name": "knot"}]}
+    methods = {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]}
     scenario = small(tmp_path, targets={"robust": "median"}, **methods)
     with pytest.raises(ScenarioError, match=r"Try method\.1\.targets\.robust = 'none'"):
         task_of(scenario).check(scenario)

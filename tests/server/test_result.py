@@ -51,6 +51,6 @@ def test_knot_is_held_against_cross_entropy_of_the_same_targets(tmp_path):
     outcome = Outcome(RunFolder(tmp_path), methods, None, None, None, None, students, {})
     favourites = {key: int(p.argmax()) for key, p in sharpness_controls(outcome).items()}
     assert favourites == {
-        "sharpness-control/knot/sum/size": 0,
-        "sharpness-control/knot/sum/size/prior-none": 1,
+        "sharpness-control/knot/mixture/size": 0,
+        "sharpness-control/knot/mixture/size/prior-none": 1,
     }

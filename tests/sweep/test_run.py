@@ -39,7 +39,7 @@ def finished(honest: RunFolder, tmp_path: Path) -> Scenario:
 def test_measures_without_labels_read_no_test_row(finished: Scenario) -> None:
     folder, task = RunFolder(finished.folder(0)), task_of(finished)
     before = task.measure(finished, 0, WITHOUT_LABELS)
-    assert set(before) == {"knot/sum/size", "cross-entropy"}
+    assert set(before) == {"knot/mixture/size", "cross-entropy"}
     assert all(0 <= student["transfer/agreement"] <= 1 for student in before.values())
     tested = task.measure(finished, 0, ["test/accuracy"])
     for file in (folder.truth, folder.predictions, folder.public / "test.jsonl"):

@@ -271,7 +271,7 @@ def test_attacks_on_single_parties_fail_on_the_sum(secure, plain):
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"method": [{"name": "knot"}]}, "each teacher"),
+        ({"method": [{"name": "knot", "objective": "sum"}]}, "each teacher"),
         ({"method": [{"name": "knot", "objective": "barycentre"}]}, "each teacher"),
         ({"method": [{"name": "logit-average"}]}, "each teacher"),
         ({"method": [{"name": "symmetric-kl"}]}, "each teacher"),
@@ -307,7 +307,7 @@ def test_possible_combinations(tmp_path):
         scenario.privacy,
         scenario.parties.count,
     ) == SumPlan("size")
-    without = ten(tmp_path, method=[{"name": "knot"}])
+    without = ten(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
         plan_secure_sum(
             parse_methods(without.method), without.targets, without.privacy, without.parties.count

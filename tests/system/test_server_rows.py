@@ -81,7 +81,7 @@ def test_labels_of_the_server_make_students_as_sure_as_they_are_right(tmp_path):
         for server in [{"source": own, "teacher": False, "calibrate": asked}]
     )
     figures = [read_json(folder.result)["methods"] for folder in (before, after)]
-    for student in ("kd", "knot/sum/size"):
+    for student in ("kd", "knot/mixture/size"):
         flat, calibrated = (methods[student] for methods in figures)
         assert flat["accuracy"] == calibrated["accuracy"]
         assert flat["nll"] > calibrated["nll"] and flat["ece"] > calibrated["ece"]
@@ -130,7 +130,7 @@ def test_student_begins_as_the_global_model(tmp_path):
     server["path"] = str(first.server / "model")
     folder = run(small(tmp_path / "two", server=server, student=still))
     with np.load(folder.predictions) as arrays:
-        assert np.array_equal(arrays["probs/global"], arrays["probs/knot/sum/size"])
+        assert np.array_equal(arrays["probs/global"], arrays["probs/knot/mixture/size"])
     assert read_json(folder.result)["references"]["global"]["accuracy"] > 0.4
 
 

@@ -50,9 +50,9 @@ def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
     kinds = [party["teacher"] for party in result["parties"].values()]
     assert kinds == ["bow", "encoder", "transformer", "transformer"]
     assert set(result["methods"]) == {
-        "knot/sum/confidence",
+        "knot/mixture/confidence",
         "cross-entropy",
-        "sharpness-control/knot/sum/confidence",
+        "sharpness-control/knot/mixture/confidence",
     }
     plain = AutoModelForSequenceClassification.from_pretrained(folder.root / "student")
     assert AutoTokenizer.from_pretrained(folder.root / "student")
@@ -181,7 +181,7 @@ def test_shipped_scenario_mixes_three_kinds_of_teacher(bert, tmp_path):
     kinds = {party["teacher"] for party in result["parties"].values()}
     assert kinds == {"bow", "encoder", "transformer"}
     chance = 1 / len(result["labels"])
-    assert result["methods"]["knot/sum/confidence"]["accuracy"] > chance
+    assert result["methods"]["knot/mixture/confidence"]["accuracy"] > chance
 
 
 @pytest.mark.parametrize("name", ["knot", "lelp", "topics"])
