@@ -72,8 +72,6 @@ STUDENTS: dict[str, dict[str, Any]] = {
     "abstention, no prior": {"prior": "none", **RATIOS},
     "abstention": RATIOS,
     f"abstention, ε = {EPSILON:g}": RATIOS,
-    "label shares": {"prior": "label-shares"},
-    "calibrated": {},
 }
 
 
@@ -86,7 +84,7 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
             "seeds": [seed],
             "data": case["data"] | {"rows": ROWS, "transfer": {"rows": TRANSFER_ROWS}},
             "parties": case["parties"],
-            "targets": {"prior": "label-shares", "calibration": "party", **RATIOS},
+            "targets": RATIOS,
             "method": [{"name": "cross-entropy"}],
             "run": {"out": str(folder)},
         }
@@ -100,22 +98,16 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
         told = [party.density_ratios(transfer_id, test_id).arrays["ratios"] for party in parties]
         return np.stack(told)[:, :TRANSFER_ROWS].astype(np.float64)
 
-    calibrated = [party.predict(texts["transfer"]) for party in parties]
     answers = [training.predict(party.teacher(), texts["transfer"]) for party in parties]
     intake = replace(
         write_intake(folder / "plain", answers, [party.party.rows for party in parties], "float16"),
         domain=ratios(),
-        label_shares=np.stack([p.label_shares(transfer_id).arrays["shares"] for p in parties]),
     )
     for party in parties:
         policy = PrivacyPolicy(epsilon=EPSILON, mechanism={"name": "dp-sgd"})
         write_policy(party.party.folder, policy)
     intakes = dict.fromkeys(STUDENTS, intake) | {
         f"abstention, ε = {EPSILON:g}": replace(intake, domain=ratios()),
-        "calibrated": replace(
-            intake,
-            folder=write_intake(folder / "calibrated", calibrated, intake.sizes, "float16").folder,
-        ),
     }
     labels = tuple(read_json(run.root / "federation.json")["labels"])
     model, method = parse_model(scenario.student, "student"), CrossEntropy()
@@ -164,16 +156,12 @@ bold where that excludes zero.
 - **abstention**: `abstain = "density-ratio"`, with the default prior correction or with none; with
   ε = 3 the ratios carry the noise of a party that trains with `dp-sgd` under that budget (its
   teacher does not, here)
-- **label shares**: `prior = "label-shares"`
-- **calibrated**: `calibration = "party"`
 
 Abstention raises accuracy on all seven data sets whose parties know unlike labels, on six of them
 beyond chance, and changes nothing where parties share their labels. The noise of ε = 3 takes nearly
-all of that away. Label shares are no better than the mean answers that the server has anyway.
-Calibration costs accuracy here: a party learns how sure its teacher may be of rows like its own.
+all of that away.
 
-The constants of the ratios, and what stands for labels that a party does not hold, were chosen on
-the first four data sets. To make this page again:
+The constants of the ratios were chosen on the first four data sets. To make this page again:
 
 ```
 python -m benchmarks.abstention measure benchmarks/results/abstention.json

@@ -136,7 +136,7 @@ def measure_methods() -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as place:
         intake = make_intake(Path(place), size, "float16")
         turns: dict[str, list[float]] = {}
-        for _ in range(TURNS + 1):  # the first one compiles and fills the page cache
+        for _ in range(TURNS + 1):  # the first one fills the page cache
             turns.setdefault("plain read", []).append(timed(lambda: read(intake)))
             for method in METHODS:
                 spent = timed(lambda method=method: method.targets(intake, space))
@@ -147,7 +147,7 @@ def measure_methods() -> list[dict[str, Any]]:
                 lambda: [
                     Knot(objective="sum").loss(torch.randn(64, labels), held, b) for b in batches
                 ]
-            )  # noqa: B023
+            )
             turns.setdefault("100 batches of knot/sum/size", []).append(spent)
     middle = {key: min(spent[1:]) for key, spent in turns.items()}
     return [

@@ -37,9 +37,7 @@ DATA: dict[str, dict[str, Any]] = {
 }
 ARMS: dict[str, dict[str, Any]] = {
     "consensus": {"count": 3},
-    "similar": {"count": 3, "digest": "similar"},
     "learnt": {"count": 3, "digest": "learnt"},
-    "joint": {"count": 3, "order": "joint"},
     "100 %": {"count": 8},
     "50 %": {"count": 8, "participate": 0.5},
     "20 %": {"count": 8, "participate": 0.2},

@@ -173,13 +173,6 @@ def bias(party: Party, fields: Fields) -> Release:
     return ClassifierParty(party).bias(str(fields["transfer_id"]))
 
 
-@app.query("labels")
-@guarded
-def release_label_shares(party: Party, fields: Fields) -> Release:
-    """Release the shares of the private rows' labels."""
-    return ClassifierParty(party).label_shares(str(fields["transfer_id"]))
-
-
 @app.query("domain")
 @guarded
 def release_density_ratios(party: Party, fields: Fields) -> Release:

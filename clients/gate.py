@@ -39,7 +39,7 @@ from fedkd.scenario.privacy import PrivacyPolicy
 
 from .party import Party
 
-_PROTECTED = ("probs", "bias", "shares")
+_PROTECTED = ("probs", "bias")
 _ROUNDING = 1e-9
 
 
@@ -188,7 +188,7 @@ class Gate:
         if repeated:
             return None
         start, stop = release.rows
-        rows = 1 if release.kind in ("statistic", "labels") else stop - start
+        rows = 1 if release.kind == "statistic" else stop - start
         return mechanism.event(rows, len(self.party.config.labels))
 
     def _unpaid_training(self, mechanism: Mechanism) -> Event | None:

@@ -24,8 +24,6 @@ from fedkd.seeds import seed_for, teacher_seed
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_texts, store_block
 
-CALIBRATION = "calibration.json"
-
 
 @dataclass(frozen=True)
 class Party:
@@ -137,7 +135,7 @@ class Party:
     @property
     def teacher_digest(self) -> str:
         """Digest of the teacher as it lies in the folder, and of its settings."""
-        files = folder_digest(self.home, "teacher", CALIBRATION)
+        files = folder_digest(self.home, "teacher")
         return hashlib.sha256(repr((self.config.teacher.settings, files)).encode()).hexdigest()
 
     @property
@@ -152,7 +150,7 @@ class Party:
             noise=self.noise_key,
             epsilon=policy.epsilon,
             delta=policy.delta,
-            beside=statistic_events(policy, len(self.config.statistics)),
+            beside=statistic_events(policy) if self.config.density_ratios else (),
             cache=self.cache,
             trainings=1 if rounds is None else rounds.trainings,
         )

@@ -29,7 +29,7 @@ prepares that; for a scenario of yours write `fedkd schema --json > fedkd-schema
 and, as its first line, `#:schema ./fedkd-schema.json`.
 """
 METHOD_KEYS = """
-A table `targets` in `[[method]]` may change any key of [`[targets]`](#targets) but `calibration`
+A table `targets` in `[[method]]` may change any key of [`[targets]`](#targets)
 for this student alone.
 """
 COLUMNS = ["", "| key | default | |", "|---|---|---|"]

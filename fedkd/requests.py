@@ -19,7 +19,6 @@ RequestKind = Literal[
     "answer",
     "measure",
     "bias",
-    "labels",
     "domain",
     "agree",
     "further",
@@ -31,7 +30,7 @@ RequestKind = Literal[
     "unmask",
 ]
 FaultStage = Literal[
-    "describe", "train", "answer", "bias", "evaluate", "agree", "further", "labels", "domain"
+    "describe", "train", "answer", "bias", "evaluate", "agree", "further", "domain"
 ]
 Protection = Literal["private teacher", "noisy answers", "noisy labels", "heuristic"]
 
@@ -109,14 +108,7 @@ REQUESTS: Mapping[RequestKind, RequestRules] = {
         fault_stages=("bias",),
         uncovered_by=("noisy labels",),
     ),
-    # Statistics of private rows, which no teacher stands before: they pay for noise of their own.
-    "labels": RequestRules(
-        ("query.labels",),
-        public_set="transfer",
-        asks_one_party=True,
-        fault_stages=("bias", "labels"),
-        uncovered_by=("noisy labels",),
-    ),
+    # Computed from private data directly, not from the teacher, so it is noised separately.
     "domain": RequestRules(
         ("query.domain",),
         public_set="transfer",

@@ -38,7 +38,7 @@ def test_naming_the_test_set_turns_no_other_question_into_a_measure(kind):
         ({"name": "gaussian"}, {"measure", "domain", "agree", "further", "evaluate"}),
         (
             {"name": "pate"},
-            {"measure", "bias", "labels", "domain", "agree", "further", "evaluate"},
+            {"measure", "bias", "domain", "agree", "further", "evaluate"},
         ),
     ],
 )

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor
 from torch.nn import functional as F
 
-from fedkd.arrays import Float32Array, Float64Array, Int64Array
+from fedkd.arrays import Float32Array, Int64Array
 from fedkd.errors import PolicyError, expected, rejected
 from fedkd.files import read_json_or_none, write_json
 from fedkd.models import Classifier, Model, classifier, parse_model, training
@@ -35,15 +34,6 @@ from .pretraining import load_knowing
 PERSONAL = "personal.json"
 PERSONAL_LINK = "personal"  # in the party's folder
 TOLERANCE = 0.01  # of float16 probabilities that sum to one
-
-
-@dataclass(frozen=True)
-class Lesson:
-    """A digest beside private rows: public ``texts``, ``probs`` (texts, labels), and its weight."""
-
-    texts: Sequence[str]
-    probs: Float32Array
-    weight: float
 
 
 def check_digest(party: Party, fields: Fields) -> Sequence[str]:
@@ -104,11 +94,9 @@ def learn_digest(party: Party, texts: Sequence[str], digest: Float32Array) -> Cl
     mechanism, last = mechanism_of(party.policy), party.at_round(party.round - 1)
     teacher = load_knowing(last.home / "teacher", texts, party.cache)
     seed = seed_for(config.seed, config.name, party.round, "digest")
-    private = party.trained.round == party.round
-    if rounds.order == "digest-revisit" or not private:
-        settings = _with_epochs(model, rounds.digest_epochs)
-        training.fit(teacher, texts, soft_labels(digest), settings, seed=seed)
-    if not private:
+    settings = _with_epochs(model, rounds.digest_epochs)
+    training.fit(teacher, texts, soft_labels(digest), settings, seed=seed)
+    if party.trained.round != party.round:  # private_steps = "first-round"
         return teacher
     rows = party.private_rows("private")
     label, setup = np.asarray(rows["label"], np.int64), party.teacher_setup
@@ -118,57 +106,14 @@ def learn_digest(party: Party, texts: Sequence[str], digest: Float32Array) -> Cl
         public = party.public_texts("transfer")
         mechanism.fit_teacher(replace(setup, start=start), rows["text"], label, public)
         return None
-    revisit(
-        teacher,
-        rows["text"],
-        label,
-        _with_epochs(model, rounds.revisit_epochs),
-        cost=np.array(config.ground_cost),
-        held_out_seed=setup.seed,
-        seed=seed,
-        lesson=Lesson(texts, digest, rounds.weight) if rounds.order == "joint" else None,
-    )
+    # FedMD's revisit phase. It reuses the validation split of the first training.
+    settings, cost = _with_epochs(model, rounds.revisit_epochs), np.array(config.ground_cost)
+    train, validation = training.split_rows(len(label), model.held_out, setup.seed)
+    inputs = training.as_inputs(teacher, rows["text"])
+    judge = partial(training.mean_loss, teacher, inputs, label_loss(label, model, cost), validation)
+    loss = label_loss(label[train], model, cost)
+    training.fit(teacher, Subset(inputs, train), loss, settings, seed=seed, judge=judge)
     return teacher
-
-
-def revisit(
-    teacher: Classifier,
-    texts: Sequence[str],
-    label: Int64Array,
-    model: Model,
-    *,
-    cost: Float64Array,
-    held_out_seed: int,
-    seed: int,
-    lesson: Lesson | None = None,
-) -> None:
-    """Train a teacher in place on its private rows again, and on a digest beside them if any.
-
-    The rows that decide which weights are kept are those held out from its first training.
-
-    Args:
-        teacher: what is trained.
-        texts: the private texts.
-        label: theirs, (texts,).
-        model: settings of the training.
-        cost: the ground cost, for a teacher that learns by transport.
-        held_out_seed: that of the first training.
-        seed: what batches are drawn from.
-        lesson: the digest that is learnt at the same time.
-    """
-    rows, held_out = training.split_rows(len(texts), model.held_out, held_out_seed)
-    private = training.as_inputs(teacher, texts)
-    due = label_loss(label, model, cost)
-    judge = partial(training.mean_loss, teacher, private, due, held_out)
-    loss, inputs = label_loss(label[rows], model, cost), Subset(private, rows)
-    if lesson is not None:
-        own = [texts[row] for row in rows]
-        loss = joint_loss(
-            loss, len(own), soft_labels(lesson.probs), len(lesson.texts), lesson.weight
-        )
-        training.fit(teacher, [*own, *lesson.texts], loss, model, seed=seed, judge=judge)
-        return
-    training.fit(teacher, inputs, loss, model, seed=seed, judge=judge)
 
 
 def choose_personal(party: Party) -> None:
@@ -216,38 +161,6 @@ def soft_labels(probs: Float32Array) -> LossFunction:
     """Return the mean cross-entropy to distributions (rows, labels) of the whole set."""
     targets = torch.from_numpy(np.ascontiguousarray(probs, np.float32))
     return lambda logits, rows: F.cross_entropy(logits, targets[rows].to(logits.device))
-
-
-def joint_loss(
-    first: LossFunction, count: int, second: LossFunction, others: int, weight: float
-) -> LossFunction:
-    """Return the loss L₁ + λ L₂ of two sets that are learnt as one, the first set's rows first.
-
-    Each is the mean over its own set, whatever their sizes.
-
-    Args:
-        first: L₁.
-        count: rows of its set.
-        second: L₂, which numbers its rows from 0.
-        others: rows of that set.
-        weight: λ.
-    """
-    total = count + others
-
-    def loss(logits: Tensor, rows: Tensor) -> Tensor:
-        is_first = rows < count
-        both = logits.sum() * 0.0
-        for part, of, size, factor in (
-            (is_first, first, count, 1.0),
-            (~is_first, second, others, weight),
-        ):
-            if part.any():
-                chosen = rows[part] - (0 if of is first else count)
-                share = float(part.sum()) / len(rows) * total / size
-                both = both + factor * share * of(logits[part.to(logits.device)], chosen)
-        return both
-
-    return loss
 
 
 def _with_epochs(model: Model, epochs: int) -> Model:

@@ -11,13 +11,12 @@ import numpy as np
 
 from fedkd.aggregation.priors import prior_gains
 from fedkd.aggregation.weights import bias_vector
-from fedkd.arrays import Float64Array, GenericArray, Int64Array
+from fedkd.arrays import Float64Array, GenericArray
 from fedkd.data.transfer import random_inputs
 from fedkd.errors import ReleaseError, expected, rejected
 from fedkd.files import read_json, read_json_or_none, write_array, write_json
 from fedkd.metrics.scores import score
-from fedkd.models import Classifier, Model, classifier, parse_model, training
-from fedkd.models.calibration import fit_temperature, temper
+from fedkd.models import Classifier, classifier, parse_model, training
 from fedkd.models.determinism import single_thread
 from fedkd.models.label_losses import label_loss
 from fedkd.models.model_card import README
@@ -25,19 +24,17 @@ from fedkd.models.subclass_distillation import subclass_training_loss
 from fedkd.models.subclass_head import PLAIN, MarginalisedClassifier, OutputLayout
 from fedkd.privacy import statistics
 from fedkd.privacy.accountant import Event
-from fedkd.privacy.keystream import Stream
 from fedkd.privacy.mechanisms import mechanism_of
 from fedkd.protocol.encoding import answered_rows, probability_dtype, value_dtype
 from fedkd.protocol.intake import floor_answers
 from fedkd.protocol.messages import Fields, Figures
 from fedkd.protocol.release import Account, Release, RowRange, fingerprint
 from fedkd.run_folder import ROUNDS
-from fedkd.scenario.targets import Statistic
 from fedkd.subclass.assignment import Split
 from fedkd.subclass.question import AGREED, FOLLOW_UP, Question, describe_question, question_name
 
 from ..adversary import exchange_rows, spoil_probabilities
-from ..party import CALIBRATION, Party
+from ..party import Party
 from .digest import (
     PERSONAL_LINK,
     check_digest,
@@ -91,7 +88,7 @@ class ClassifierParty:
         self.train()
         with single_thread():
             votes = mechanism_of(self.party.policy).answer(self.party.teacher_setup, texts)
-            return self._calibrated(self.teacher(), texts) if votes is None else votes
+            return training.predict(self.teacher(), texts) if votes is None else votes
 
     def learn(self, fields: Fields) -> Figures:
         """Make the teacher of a round out of the last one and a digest, once all of that is here.
@@ -114,10 +111,6 @@ class ClassifierParty:
                 teacher = learn_digest(party, texts, digest)
             if teacher is not None:
                 teacher.save(party.home / "teacher", party.config.labels)
-                if party.config.calibration == "party" and party.trained.round == party.round:
-                    rows = party.private_rows("private")
-                    model = parse_model(party.config.teacher, "teacher")
-                    self._calibrate(teacher, rows["text"], np.array(rows["label"]), model)
             choose_personal(party)
             write_json(file, {"rows": len(digest)})
         figures: Figures = read_json(file)
@@ -174,29 +167,36 @@ class ClassifierParty:
         floored = floor_answers(probs[answered_rows(probs)])
         return prior_gains(floored.mean(axis=0), strength, len(floored))
 
-    def label_shares(self, public_id: str) -> Release:
-        """Return the shares of the private rows' labels, a prior without any teacher's mistakes."""
-        self.party.check_public_set("transfer", public_id)
-        label = np.asarray(self.party.private_rows("private")["label"], np.int64)
-        labels = len(self.party.config.labels)
-        return self._statistic(
-            "labels",
-            "shares",
-            public_id,
-            lambda noise, stream: statistics.label_shares(label, labels, noise, stream),
-        )
-
     def density_ratios(self, public_id: str, test_id: str) -> Release:
         """Return how much likelier each transfer row, then each test row, is among its own rows."""
         public = self.party.check_public_set("transfer", public_id)
         test = self.party.check_public_set("test", test_id)
-        private = self.party.private_rows("private")["text"]
-        return self._statistic(
+        party = replace(self.party, round=0)  # private rows stay the same in all rounds
+        if not party.config.density_ratios:  # no privacy budget was reserved for them
+            raise rejected("request", "domain", "be one that the agreed scenario asks")
+        noise = statistics.statistic_noise(party.policy)
+        account = Account()
+        if noise is not None:
+            event = Event("gaussian", noise).values()
+            account = Account(statistics.NAME, {"noise": noise}, event=event)
+        name, rows = f"domain-{public_id[:16]}-{noise}", party.rows_digest
+        stream = party.noise_key.tied_to(rows.encode()).stream(name, statistics.NAME)
+
+        def compute() -> GenericArray:
+            private = party.private_rows("private")["text"]
+            with single_thread():
+                ratios = statistics.density_ratios(private, public, test, noise, stream)
+            return ratios.astype(np.float32)
+
+        values = np.array(self._once(name, rows + test_id, compute))
+        return Release(
             "domain",
-            "ratios",
-            public_id,
-            lambda noise, stream: statistics.density_ratios(private, public, test, noise, stream),
-            test_id,
+            {"ratios": values},
+            transfer_id=public_id,
+            label_id=party.label_id,
+            rows=(0, len(values)),
+            account=account,
+            origin="" if noise is None else party.origin_of(stream),
         )
 
     def receive_consensus(self, fields: Fields) -> Figures:
@@ -262,14 +262,13 @@ class ClassifierParty:
             probs = ask_finished(self.party, finished, test["text"])
         else:
             with single_thread():
-                probs = self._calibrated(self.teacher(), test["text"])
+                probs = training.predict(self.teacher(), test["text"])
         return score_rows(probs, test["label"])
 
     def _forget_last(self) -> None:
         """Remove what an earlier first teacher left behind, which may have had no protection."""
         folder = self.party.folder
-        for name in (CALIBRATION, PERSONAL_LINK):
-            (folder / name).unlink(missing_ok=True)
+        (folder / PERSONAL_LINK).unlink(missing_ok=True)
         if (folder / ROUNDS).exists():
             shutil.rmtree(folder / ROUNDS)
 
@@ -313,80 +312,7 @@ class ClassifierParty:
             )
         label_classifier = teacher if plain else MarginalisedClassifier(labels, teacher, layout)
         label_classifier.save(party.home / "teacher", config.labels)
-        if config.calibration == "party":
-            self._calibrate(label_classifier, rows["text"], label, model)
         return {"epochs": len(history.held_out_loss) - 1, "rows": len(label)}
-
-    def _statistic(
-        self,
-        kind: Statistic,
-        array: str,
-        public_id: str,
-        compute: Callable[[float | None, Stream], Float64Array],
-        test_id: str = "",
-    ) -> Release:
-        """Return a statistic of the private rows, with the price of its noise if it has any.
-
-        Args:
-            kind: of release.
-            array: its name there.
-            public_id: fingerprint of the transfer set.
-            compute: makes it of the noise's deviation and of what noise is drawn from.
-            test_id: fingerprint of the test set where it reads that too.
-        Raises:
-            ReleaseError: the party has not agreed to tell it, and kept no budget for it.
-        """
-        party = replace(self.party, round=0)  # private rows stay the same in all rounds
-        if kind not in party.config.statistics:
-            raise rejected("request", kind, f"be one of {party.config.statistics}")
-        noise = statistics.statistic_noise(party.policy)
-        account = Account()
-        if noise is not None:
-            event = Event("gaussian", noise).values()
-            account = Account(statistics.NAME, {"noise": noise}, event=event)
-        name = f"{kind}-{public_id[:16]}-{noise}"
-        rows = party.rows_digest
-        stream = party.noise_key.tied_to(rows.encode()).stream(name, statistics.NAME)
-
-        def once() -> GenericArray:
-            with single_thread():
-                return compute(noise, stream).astype(np.float32)
-
-        values = np.array(self._once(name, rows + test_id, once))
-        return Release(
-            kind,
-            {array: values},
-            transfer_id=public_id,
-            label_id=party.label_id,
-            rows=(0, len(values) if kind == "domain" else 1),
-            account=account,
-            origin="" if noise is None else party.origin_of(stream),
-        )
-
-    def _calibrate(
-        self, teacher: Classifier, texts: Sequence[str], label: Int64Array, model: Model
-    ) -> None:
-        """Fit the teacher's temperature and write it down for this party alone.
-
-        Early stopping held these rows out. The party's test rows would do as well, but in a
-        simulation the students are measured on them.
-        """
-        held_out = training.unseen_rows(len(label), model, self.party.teacher_setup.seed)
-        with single_thread():
-            public = training.predict(teacher, self.party.public_texts("transfer"))
-            probs = training.predict(teacher, [texts[row] for row in held_out])
-        prior = (public.sum(axis=0) + 1) / (public.sum() + public.shape[1])
-        temperature = fit_temperature(probs, label[held_out], prior) if len(held_out) else 1.0
-        values = {"temperature": temperature, "rows": len(held_out), "prior": prior.tolist()}
-        write_json(self.party.home / CALIBRATION, values)
-
-    def _calibrated(self, teacher: Classifier, texts: Sequence[str]) -> Float64Array:
-        """Return the teacher's probabilities (texts, labels), at its temperature if it has one."""
-        probs, file = training.predict(teacher, texts), self.party.home / CALIBRATION
-        if not file.is_file():
-            return probs
-        values = read_json(file)
-        return temper(probs, np.array(values["prior"]), values["temperature"])
 
     def _probabilities(self, name: str, texts: Sequence[str]) -> GenericArray:
         """Return the party's answers (texts, labels), computed once for a name."""

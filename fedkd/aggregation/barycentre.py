@@ -53,6 +53,6 @@ def _digest(intake: Intake, cost: Tensor, epsilon: float, scheme: str) -> str:
     """Return a digest of all that the barycentres depend on."""
     digest = hashlib.sha256(f"{VERSION} {scheme} {epsilon!r} {intake.digest()}".encode())
     view = (intake.sizes, intake.bias, intake.present, intake.gains, intake.trust)
-    for part in (*view, intake.quality, intake.powers, cost.numpy()):
+    for part in (*view, cost.numpy()):
         digest.update(b"none" if part is None else np.ascontiguousarray(part).tobytes())
     return digest.hexdigest()[:24]

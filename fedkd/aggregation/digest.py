@@ -6,23 +6,11 @@ import numpy as np
 
 from fedkd.aggregation.blocks import read_teachers
 from fedkd.aggregation.means import mixture
-from fedkd.arrays import Float32Array, Float64Array, softmax
+from fedkd.arrays import Float32Array, Float64Array
 from fedkd.protocol.intake import Intake
 
 MOST_ROWS = 2000  # by which weights are learnt
 _STEPS = 500
-
-
-def similar_weights(answers: Float64Array, temperature: float) -> Float64Array:
-    """Return A_kj ∝ exp(cos(p_k, p_j) / τ), (teachers, teachers), rows summing to one.
-
-    Args:
-        answers: p, (teachers, rows, labels).
-        temperature: τ.
-    """
-    flat = answers.reshape(len(answers), -1)
-    units = flat / np.linalg.norm(flat, axis=1, keepdims=True)
-    return softmax(units @ units.T / temperature)
 
 
 def learnt_weights(answers: Float64Array, uniformity: float) -> Float64Array:

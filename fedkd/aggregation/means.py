@@ -14,7 +14,6 @@ from fedkd.aggregation.blocks import (
     read_blocks,
     read_teachers,
     row_blocks,
-    sum_answers,
     weighted_sum,
     weights_of,
 )
@@ -27,12 +26,16 @@ from fedkd.protocol.intake import Intake
 
 def mixture(intake: Intake, scheme: Scheme = "size", *, normalise: bool = True) -> Float32Array:
     """Return Σ_k w_k p_k of every row, (rows, labels); ``normalise`` makes the weights sum to 1."""
-    return _mean(intake, scheme, normalise, sum_answers)
+    return _mean(intake, scheme, normalise, _arithmetic_means)
 
 
 def geometric_mean(intake: Intake, scheme: Scheme = "size") -> Float32Array:
     """Return softmax(Σ_k w_k log p_k) of every row, (rows, labels), which is ∝ Π_k p_k^{w_k}."""
     return _mean(intake, scheme, True, _geometric_means)
+
+
+def _arithmetic_means(intake: Intake, rows: slice, weights: Float32Array) -> Float32Array:
+    return weighted_sum(weights, read_teachers(intake, rows))
 
 
 def _geometric_means(intake: Intake, rows: slice, weights: Float32Array) -> Float32Array:

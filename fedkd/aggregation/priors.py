@@ -17,12 +17,11 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd.aggregation.blocks import read_teachers, row_blocks
-from fedkd.aggregation.labelled import LabelledAnswers, multiply_trust
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.robust import Conformity, measure_conformity
 from fedkd.arrays import Float32Array, Float64Array
 from fedkd.protocol.intake import Intake
-from fedkd.scenario.targets import Combination, PriorSource
+from fedkd.scenario.targets import Combination
 
 PSEUDO_ROWS = 1.0  # that smooth a prior
 LEAST_PSEUDO_ROWS = 0.25  # of a label that a teacher hardly ever answers
@@ -31,10 +30,7 @@ FINEST_STEP = 1 / 32
 
 
 def combine_as(
-    intake: Intake,
-    combination: Combination,
-    conformity: Conformity | None = None,
-    labelled: LabelledAnswers | None = None,
+    intake: Intake, combination: Combination, conformity: Conformity | None = None
 ) -> Intake:
     """Return the intake as methods shall read it: without priors, robust, no party too heavy.
 
@@ -42,7 +38,6 @@ def combine_as(
         intake: all answers on the transfer set, as they came.
         combination: the scenario's ``[targets]``, or a method's own.
         conformity: of these teachers, where it is known already; some rules need it.
-        labelled: what they say of labelled rows, where a method asks for that.
     """
     if combination.abstain == "density-ratio":
         assert intake.domain is not None
@@ -51,39 +46,36 @@ def combine_as(
     match combination.robust:
         case "agreement" | "expguard" as rule:
             conformity = conformity or measure_conformity(intake, mean_answers(intake))
-            intake = replace(intake, trust=multiply_trust(intake.trust, conformity.trust(rule)))
-        case "drop-worst" | "fltrust":  # known by labels, below
-            pass
+            trust = conformity.trust(rule)
+            if intake.trust is not None:
+                trust = intake.trust * trust[:, None]
+            intake = replace(intake, trust=trust)
         case centre:
             intake = replace(intake, robust=centre)
     intake = replace(intake, sizes=limit_shares(intake.sizes, combination.most_share))
     strength = combination.prior_strength
-    if combination.prior == "fitted":
-        assert labelled is not None
-        intake = labelled.correct(intake)
-    elif combination.prior != "none" and strength:
-        priors = _priors(intake, combination.prior)
+    if combination.prior != "none" and strength:
+        priors = intake.bias if combination.prior == "bias" else mean_answers(intake)
+        assert priors is not None
         if strength == "tuned":
             strength = tune_strength(intake, priors)
         if strength:
             gains = prior_gains(priors, strength, intake.rows)
             intake = replace(intake, gains=gains, prior_strength=strength)
-    return intake if labelled is None else labelled.weigh(intake, combination)
+    return intake
 
 
 def combine_alike(intake: Intake, combined: Intake) -> Intake | None:
     """Return answers on other texts as ``combined`` reads those on the transfer set.
 
-    None where one of its teachers gave none: what the others say is another ensemble; and where
-    only labelled rows near by tell whom to hear, which nobody looked for.
+    None where one of its teachers gave none: what the others say is another ensemble.
     """
     if not set(combined.parties) <= set(intake.parties):
         return None
     order = [intake.parties.index(party) for party in combined.parties]
     trust = combined.trust
     if trust is not None and trust.ndim == 2:  # density ratios times a factor for each teacher
-        if combined.domain is None or intake.domain is None:
-            return None
+        assert combined.domain is not None and intake.domain is not None
         factors = trust.max(axis=1) / combined.domain.max(axis=1)
         trust = factors[:, None] * intake.domain[order]
     return replace(
@@ -94,24 +86,8 @@ def combine_alike(intake: Intake, combined: Intake) -> Intake | None:
         present=None if intake.present is None else intake.present[order],
         gains=combined.gains,
         trust=trust,
-        quality=combined.quality,
-        powers=combined.powers,
         robust=combined.robust,
     )
-
-
-def _priors(intake: Intake, source: PriorSource) -> Float64Array:
-    """Return each teacher's prior, (teachers, labels)."""
-    if source == "bias":
-        assert intake.bias is not None
-        return intake.bias
-    means = mean_answers(intake)
-    if source == "mean-answer":
-        return means
-    assert intake.label_shares is not None
-    # A label that a party does not hold has no share, and yet its teacher answers it at times.
-    held = intake.label_shares * intake.sizes[:, None] >= 0.5
-    return np.where(held, intake.label_shares, means)
 
 
 def mean_answers(intake: Intake) -> Float64Array:

@@ -13,20 +13,14 @@ which one is bad: then every rule is the mean.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
 
 from fedkd.aggregation.blocks import read_blocks, read_teachers, row_blocks
 from fedkd.aggregation.weights import Scheme
 from fedkd.arrays import BoolArray, Float64Array, FloatArray
-from fedkd.lazy import LazyModule
 from fedkd.protocol.intake import Intake
-
-if TYPE_CHECKING:
-    from fedkd.aggregation import kernels
-else:
-    kernels = LazyModule("fedkd.aggregation.kernels")
 
 Centre = Literal["median", "trimmed", "geometric-median"]
 TRIMMED = 0.2  # of the weight, at either end
@@ -62,14 +56,11 @@ def robust_centre(rule: Centre, weights: FloatArray, probs: FloatArray) -> Float
 def _trimmed_mean(shares: Float64Array, probs: FloatArray, trim: float) -> Float64Array:
     """Return the mean, label by label, without a share ``trim`` of the weight at either end."""
     values = np.ascontiguousarray(probs.transpose(1, 2, 0), np.float32)
-    # Positive numbers are in the order of their bits. With the teacher's own number below them they
-    # are sorted four times as fast as by argsort.
-    ranked = values.view(np.uint32).astype(np.uint64) << np.uint64(32)
-    ranked |= np.arange(len(probs), dtype=np.uint64)
-    ranked.sort(axis=2)
-    weights = np.ascontiguousarray(shares.T)
-    means: Float64Array = kernels.trimmed_means(ranked.astype(np.uint32), values, weights, trim)
-    return means
+    order = values.argsort(axis=2)
+    cumulative = np.take_along_axis(shares.T[:, None], order, axis=2).cumsum(axis=2)
+    kept = np.diff(cumulative.clip(trim, 1 - trim), axis=2, prepend=trim)
+    means = (kept * np.sort(values, axis=2)).sum(axis=2)
+    return np.asarray(means / means.sum(axis=1, keepdims=True), np.float64)
 
 
 def _geometric_median(shares: Float64Array, probs: Float64Array) -> Float64Array:

@@ -11,13 +11,13 @@ import numpy as np
 from fedkd.arrays import Float64Array, FloatArray
 from fedkd.errors import ScenarioError, expected
 
-Scheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance", "quality"]
+Scheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance"]
 
 
 def teacher_weights(
     scheme: Scheme,
     answers: Iterable[FloatArray],
-    sizes: Float64Array | None,
+    sizes: Float64Array,
     bias: Float64Array | None = None,
     *,
     normalise: bool = True,
@@ -34,14 +34,12 @@ def teacher_weights(
     - ``confidence``: max_c p_kc(x)
     - ``entropy``: 1 − H(p_k(x)) / log C
     - ``variance``: Var_c log p_kc(x) (Cho et al., IJCAI 2022)
-    - ``quality``: ∝ exp(−NLL_k / τ), by teacher k's mean NLL on labelled rows of the server
 
     Args:
         scheme: one of these.
         answers: the teachers' p_k(x), (teachers, rows, labels), strictly positive. With ``factors``
             an iterator over the teachers will do; ``uniform`` and ``size`` do not read it.
-        sizes: how many rows each teacher was trained on, n_k, (teachers,); for ``quality`` these
-            exponentials.
+        sizes: how many rows each teacher was trained on, n_k, (teachers,).
         bias: bias vectors b_k, (teachers, labels); only ``bias`` reads them.
         normalise: whether the weights of a row sum to one; where all are zero there, the teachers
             count equally.
@@ -49,16 +47,12 @@ def teacher_weights(
             is trusted there. None is 1 everywhere.
 
     Raises:
-        ScenarioError: ``quality`` without labelled rows; ``bias`` without bias vectors of the right
-            shape.
+        ScenarioError: ``bias`` without bias vectors of the right shape.
     """
     trust = np.ones(np.asarray(answers).shape[:2]) if factors is None else factors
     if scheme == "uniform":
         weights = trust
-    elif scheme in ("size", "quality"):
-        if sizes is None:
-            relation = "come with labelled rows that the server holds"
-            raise ScenarioError(expected("weights", scheme, relation, "a [server] table"))
+    elif scheme == "size":
         shares = np.asarray(sizes, np.float64)
         weights = (shares / (shares.sum() or 1.0))[:, None] * trust
     else:

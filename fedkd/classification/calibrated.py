@@ -14,12 +14,11 @@ from fedkd.data.corpus import load_labelled
 from fedkd.errors import DataError, expected, key_called
 from fedkd.files import check_target, read_json_or_none, write_json
 from fedkd.models import classifier, training
-from fedkd.models.calibration import temper
 from fedkd.models.determinism import single_thread
 from fedkd.models.model_card import CARD, HISTORY, RUN_FIGURES, WEIGHTS, complete_readme
 from fedkd.models.subclass_head import FILE as SUBCLASSES
 from fedkd.models.subclass_head import MarginalisedClassifier, describe_layout
-from fedkd.models.sureness import calibrate, find_temperature
+from fedkd.models.sureness import calibrate, find_temperature, temper
 from fedkd.scenario.tables import Data, Labels
 
 FEWEST_ROWS = 20
@@ -107,10 +106,10 @@ def calibrate_student(student: Path, source: str, target: Path, text: str, label
 def _measure(probs: Float64Array, label: Int64Array, temperature: float) -> Sureness:
     """Return how sure a student was by its answers (rows, labels), and is at a temperature."""
     halves = np.arange(len(label)) % 2 == 0
-    uniform, surest = np.full(probs.shape[1], 1 / probs.shape[1]), 0.0
+    surest = 0.0
     for half in (halves, ~halves):
         other = find_temperature(probs[~half], label[~half])
-        surest += temper(probs[half], uniform, other).max(axis=1).sum()
+        surest += temper(probs[half], other).max(axis=1).sum()
     return Sureness(
         rows=len(label),
         temperature=temperature,

@@ -22,7 +22,7 @@ from fedkd.data.tables import SUFFIXES, ColumnNames
 from fedkd.data.transfer import TransferChoice, choose_transfer
 from fedkd.errors import DataError, expected
 from fedkd.files import write_json, write_rows
-from fedkd.methods import needs_labelled_rows, parse_methods
+from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.encoder import Encoder
 from fedkd.models.finished import FinishedTeacher
@@ -144,26 +144,17 @@ class ClassifierDeployment:
 
 
 def open_deployment(scenario: Scenario, seed: int) -> ClassifierDeployment:
-    """Read the public sets; the training rows left over are nobody's and are dropped.
-
-    Where labelled rows of the server judge teachers, those are public too, and every side reads
-    their source.
-    """
+    """Read the public sets; the training rows left over are nobody's and are dropped."""
     server = scenario.server
     beside = "train" if server is None else server.from_
     corpus = load_corpus(scenario.data, scenario.labels, seed, beside)
     choice = choose_transfer(corpus, scenario.data, seed)
-    transfer = choice.transfer
-    if needs_labelled_rows(parse_methods(scenario.method), scenario.targets):
-        assert server is not None, "checked with the scenario"
-        own = choose_server_rows(corpus, choice, scenario.data, scenario.labels, server, seed=seed)
-        transfer = own.rows.pool(transfer)
-    check_round_rows(scenario.rounds, len(transfer))
+    check_round_rows(scenario.rounds, len(choice.transfer))
     public = PublicSets(
         labels=corpus.labels,
         values=corpus.values,
         coordinates=corpus.coordinates,
-        transfer=transfer,
+        transfer=choice.transfer,
         test=corpus.splits["test"],
         warnings=(*corpus.warnings, *choice.warnings),
     )

@@ -24,36 +24,17 @@ from fedkd.scenario.server import GLOBAL, SERVER, SERVER_LABELS, ServerData
 from fedkd.seeds import seed_for
 
 
-def check_server(
-    server: ServerData | None,
-    methods: Sequence[Method],
-    *,
-    judged: tuple[str, str] | None,
-    summed: bool,
-) -> None:
+def check_server(server: ServerData | None, methods: Sequence[Method], *, summed: bool) -> None:
     """Refuse what ``[server]`` cannot do for these methods, before any data is read.
 
     Args:
         server: the table; None where there is none.
         methods: those of the scenario.
-        judged: key and value by which labelled rows judge the teachers; None for none.
         summed: whether the server sees one sum of the teachers' answers.
 
     Raises:
         ScenarioError: naming the key.
     """
-    if judged is not None:
-        key, value = judged
-        asking = [method.key for method in methods if method.planned_follow_ups]
-        obstacles = {
-            "come with a [server] table, whose rows judge teachers": server is None,
-            "be absent with secure_sum, of which the server sees one sum": summed,
-            f"be absent beside {', '.join(asking)}, with follow-up questions": bool(asking),
-        }
-        remedy = f"{key.rpartition('.')[2]} = {'size' if value == 'quality' else 'none'!r}"
-        for relation, stands in obstacles.items():
-            if stands:
-                raise ScenarioError(expected(key, value, relation, remedy))
     if server is None:
         return
     if summed and server.teacher:

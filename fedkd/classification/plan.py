@@ -16,7 +16,7 @@ from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_rows import ServerRows
 from fedkd.engines.placement import place
 from fedkd.errors import told_with_seed
-from fedkd.methods import Method, needs_bias, needs_labelled_rows, parse_methods
+from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import Knot
 from fedkd.methods.secure_sum import SumPlan, plan_secure_sum
 from fedkd.models import parse_model, parse_teachers
@@ -75,11 +75,7 @@ def plan(scenario: Scenario) -> Plan:
         byte_counts["as bias vector"] = release_bytes(
             {"bias": np.zeros(len(federation.labels), "f4")}
         )
-    if "labels" in scenario.statistics:
-        byte_counts["as label shares"] = release_bytes(
-            {"shares": np.zeros(len(federation.labels), "f4")}
-        )
-    if "domain" in scenario.statistics:
+    if scenario.needs_density_ratios:
         byte_counts["as density ratios"] = release_bytes(
             {"ratios": np.zeros(transfer_rows + test_rows, "f4")}
         )
@@ -102,11 +98,7 @@ def plan(scenario: Scenario) -> Plan:
             ("engine", f"{run.backend}: {placement.text}"),
             ("labels", describe_labels(spaces[scenario.labels.geometry])),
             ("transfer", f"{transfer_rows} rows, public, unlabelled; test {test_rows} rows"),
-            *_server_facts(
-                scenario.server,
-                federation.server,
-                judging=needs_labelled_rows(methods, scenario.targets),
-            ),
+            *_server_facts(scenario.server, federation.server),
         ),
         releases=(
             *_releases(scenario, byte_counts),
@@ -135,10 +127,8 @@ def _check_luck(scenario: Scenario, seed: int) -> None:
     check_party_sizes(scenario, federation)
 
 
-def _server_facts(
-    server: ServerData | None, rows: ServerRows | None, *, judging: bool
-) -> Iterator[Fact]:
-    """Say what labelled rows the server has and what it does; some may judge the teachers."""
+def _server_facts(server: ServerData | None, rows: ServerRows | None) -> Iterator[Fact]:
+    """Say what labelled rows the server has and what it does."""
     if server is None or rows is None:
         return
     trained = f"{len(rows.learnt)} of them train a global model"
@@ -159,8 +149,6 @@ def _server_facts(
             "",
             f"{len(rows.learnt)} of them go down to the parties, whose teachers learn them first",
         )
-    if judging:
-        yield "", f"{len(rows.judged)} of them are public transfer rows and judge the teachers"
 
 
 def _advice(scenario: Scenario, transfer_rows: int) -> Iterator[str]:

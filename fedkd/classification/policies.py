@@ -122,11 +122,10 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, str]) -> None:
 
 
 def queries_of(scenario: Scenario, transfer_rows: int) -> int:
-    """Return how many label distributions a party releases, bias vectors and label shares too."""
+    """Return how many label distributions a party releases, bias vectors too."""
     biased = needs_bias(parse_methods(scenario.method), scenario.targets)
     rounds = scenario.rounds or Rounds(count=1)
-    answers = rounds.count * (rounds.asked_rows(transfer_rows) + biased)
-    return answers + ("labels" in scenario.statistics)
+    return rounds.count * (rounds.asked_rows(transfer_rows) + biased)
 
 
 def seeds_of_a_budget(scenario: Scenario) -> int:
@@ -214,7 +213,8 @@ def _asked_kinds(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestK
         kinds["digest"] = "[rounds]"
     if needs_bias(methods, scenario.targets):
         kinds["bias"] = "weights = 'bias' or prior = 'bias'"
-    kinds |= dict.fromkeys(scenario.statistics, "[targets]")
+    if scenario.needs_density_ratios:
+        kinds["domain"] = "[targets]"
     for method in methods:
         if method.planned_follow_ups:
             kinds |= {"agree": repr(method.key), "further": repr(method.key)}
@@ -249,13 +249,12 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
 
 
 def _vector_rows(scenario: Scenario, federation: Federation) -> int:
-    """Return for how many rows bias vector, label shares and density ratios count."""
+    """Return for how many rows bias vector and density ratios count."""
     test_rows = sum(len(party.test) for party in federation.parties)
-    counts = {"labels": 1, "domain": len(federation.transfer) + test_rows}
     biased = needs_bias(parse_methods(scenario.method), scenario.targets)
     rounds = 1 if scenario.rounds is None else scenario.rounds.count
     rows = rounds * scenario.release.bias_inputs if biased else 0
-    return rows + sum(counts[name] for name in scenario.statistics)
+    return rows + (len(federation.transfer) + test_rows if scenario.needs_density_ratios else 0)
 
 
 def first_rounds(event: Event, number: int, rounds: int) -> Event:

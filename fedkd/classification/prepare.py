@@ -20,13 +20,7 @@ from fedkd.data.rows import Rows
 from fedkd.data.sources import locate
 from fedkd.errors import FedkdError, ModelError, ScenarioError, expected, key_called
 from fedkd.files import file_digests, files_below
-from fedkd.methods import (
-    Method,
-    needs_bias,
-    needs_labelled_rows,
-    parse_methods,
-    targets_path,
-)
+from fedkd.methods import Method, needs_bias, parse_methods, targets_path
 from fedkd.methods.secure_sum import plan_secure_sum
 from fedkd.models import Model, ModelKind, parse_model, parse_teachers, training
 from fedkd.models.base import DenseClassifier
@@ -118,9 +112,6 @@ def deal(scenario: Scenario, seed: int) -> Federation:
     federation = split_federation(
         scenario.data, scenario.labels, scenario.parties, seed, scenario.server
     )
-    if needs_labelled_rows(methods, scenario.targets):
-        assert federation.server is not None, "checked with the scenario"
-        federation = replace(federation, transfer=federation.server.pool(federation.transfer))
     check_round_rows(scenario.rounds, len(federation.transfer))
     parts = [federation.transfer, *(p.train for p in federation.parties)]
     parts += [party.test for party in federation.parties]

@@ -22,7 +22,6 @@ def check_rounds(
     teacher: TeacherSpec,
     server: ServerData | None,
     privacy: Privacy | None,
-    judged: bool,
 ) -> None:
     """Refuse what cannot go in rounds, before any data is read.
 
@@ -33,7 +32,6 @@ def check_rounds(
         teacher: the parties' models.
         server: its own rows, if it has some.
         privacy: what protects the answers.
-        judged: whether labelled rows of the server's judge teachers.
 
     Raises:
         ScenarioError: naming the key.
@@ -46,7 +44,7 @@ def check_rounds(
             relation = "learn from probabilities alone, like any classifier, to go in rounds"
             remedy = "name = 'cross-entropy'"
             raise ScenarioError(expected(f"method.{number}.name", method.name, relation, remedy))
-    obstacles = _untaught(teacher, privacy), _obstacles(rounds, server, privacy, judged=judged)
+    obstacles = _untaught(teacher, privacy), _obstacles(rounds, server, privacy)
     for key, value, relation, remedy in chain(*obstacles):
         raise ScenarioError(expected(key, value, relation, remedy))
 
@@ -107,7 +105,7 @@ def _mechanisms(privacy: Privacy | None) -> Iterator[tuple[str, Mechanism]]:
 
 
 def _obstacles(
-    rounds: Rounds, server: ServerData | None, privacy: Privacy | None, *, judged: bool
+    rounds: Rounds, server: ServerData | None, privacy: Privacy | None
 ) -> Iterator[tuple[str, object, str, str]]:
     """Yield key, value, relation and remedy of what does not go together with rounds."""
     if rounds.keep_answers and rounds.rows is not None:
@@ -119,15 +117,9 @@ def _obstacles(
     if rounds.until is not None and rounds.until.measure == "server" and server is None:
         relation = "be 'agreement' without [server], whose labelled rows it needs"
         yield "rounds.until.measure", "server", relation, "measure = 'agreement'"
-    if server is not None and rounds.rows is not None and (server.teacher or judged):
-        relation = "be absent beside a teacher or judge at the server, for all transfer rows"
-        remedy = "leaving it out" if judged else "server.teacher = false, or leaving it out"
-        yield "rounds.rows", rounds.rows, relation, remedy
+    if server is not None and rounds.rows is not None and server.teacher:
+        relation = "be absent beside a teacher at the server, for all transfer rows"
+        yield "rounds.rows", rounds.rows, relation, "server.teacher = false, or leaving it out"
     if privacy is not None and privacy.secure_sum:
         relation = "be false in rounds, whose answers are one party's"
         yield "privacy.secure_sum", True, relation, "rounds.count = 1"
-    for _, mechanism in _mechanisms(privacy):
-        learns_twice = rounds.order == "joint" and rounds.private_steps == "every-round"
-        if mechanism.trains_teacher and learns_twice:
-            relation = f"be 'digest-revisit' beside {mechanism.name!r}, which learns private rows"
-            yield "rounds.order", rounds.order, relation, "private_steps = 'first-round'"

@@ -17,7 +17,6 @@ from fedkd.aggregation.priors import combine_as
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.data.server_rows import ServerRows
 from fedkd.files import read_json, read_rows
-from fedkd.methods import needs_labelled_rows, parse_methods
 from fedkd.metrics.scores import GAPS, MEASURES, score
 from fedkd.models import Model, classifier, parse_model, training
 from fedkd.models.determinism import single_thread
@@ -109,8 +108,6 @@ def _held_out_answers(
     ``sizes`` are the parties' private rows; the array is (texts, labels).
     """
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    if needs_labelled_rows(parse_methods(scenario.method), scenario.targets):
-        texts = texts[: -len(ServerRows.read(folder.server).judged)]
     intake = _read_intake(folder, len(texts), sizes)
     answered = np.flatnonzero(intake.answered(slice(0, intake.rows)).any(axis=0))
     student: Model = parse_model(scenario.student, "student")
@@ -121,14 +118,14 @@ def _held_out_answers(
 
 
 def _read_intake(folder: RunFolder, rows: int, sizes: Mapping[str, int]) -> Intake:
-    """Return the parties' answers on the first rows of the transfer set; all parties' sum is one.
+    """Return the parties' answers on the transfer set; all parties' sum is one.
 
     What the server's own teacher says, which lies beside them, is left out.
     """
     files = sorted(folder.intake.glob("*/probs.npy"))
     parties = tuple(file.parent.name for file in files if file.parent.name != SERVER)
     stored = (np.load(folder.intake / party / "probs.npy", mmap_mode="r") for party in parties)
-    present = np.stack([answered_rows(probs[:rows]) for probs in stored])
+    present = np.stack([answered_rows(probs) for probs in stored])
     return Intake(
         folder=folder.intake,
         parties=parties,

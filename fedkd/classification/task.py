@@ -15,7 +15,7 @@ from fedkd.classification.rounds import check_pretraining, check_rounds
 from fedkd.classification.selection import measure_students, selection_measures
 from fedkd.data.federation import Federation
 from fedkd.errors import DeployError, ScenarioError, expected
-from fedkd.methods import judging_setting, parse_methods
+from fedkd.methods import parse_methods
 from fedkd.methods.secure_sum import plan_secure_sum
 from fedkd.methods.support import check_support
 from fedkd.models import check_tables, classifier, is_finished, own_settings, parse_model
@@ -48,8 +48,7 @@ class ClassificationTask:
         check_support(methods, scenario.targets, scenario.privacy, scenario.adversary)
         count = scenario.parties.count
         summed = plan_secure_sum(methods, scenario.targets, scenario.privacy, count)
-        judged = judging_setting(methods, scenario.targets)
-        check_server(scenario.server, methods, judged=judged, summed=summed is not None)
+        check_server(scenario.server, methods, summed=summed is not None)
         check_rounds(
             scenario.rounds,
             methods,
@@ -57,7 +56,6 @@ class ClassificationTask:
             teacher=scenario.teacher,
             server=scenario.server,
             privacy=scenario.privacy,
-            judged=judged is not None,
         )
         check_pretraining(scenario.server, scenario.teacher, scenario.privacy)
         if scenario.parties.measure_student:

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd.data.corpus import Corpus, load_labelled
-from fedkd.data.rows import Rows, join_rows, list_some, normal_form
+from fedkd.data.rows import Rows, list_some, normal_form
 from fedkd.data.transfer import TransferChoice, first_of_each, normal_forms, without
 from fedkd.errors import DataError, expected, one_of
 from fedkd.files import read_rows, write_rows
@@ -35,10 +35,6 @@ class ServerRows:
             columns = {"text": rows.text, "label": rows.label.tolist()}
             folder.mkdir(parents=True, exist_ok=True)
             write_rows(folder / f"{name}.jsonl", columns)
-
-    def pool(self, transfer: Rows) -> Rows:
-        """Return the transfer set with the judged rows behind it: teachers answer both alike."""
-        return join_rows([transfer, self.judged])
 
     @classmethod
     def read(cls, folder: Path) -> ServerRows:

@@ -9,15 +9,13 @@ from fedkd.methods.base import Method, Targets
 from fedkd.registry import Registry
 from fedkd.run_folder import check_student_names
 from fedkd.scenario.tables import MethodSpec
-from fedkd.scenario.targets import TargetSettings
+from fedkd.scenario.targets import Combination
 
 __all__ = [
     "METHODS",
     "Method",
     "Targets",
-    "judging_setting",
     "needs_bias",
-    "needs_labelled_rows",
     "parse_methods",
 ]
 
@@ -42,29 +40,13 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
     return tuple(methods)
 
 
-def needs_labelled_rows(methods: Sequence[Method], settings: TargetSettings) -> bool:
-    """Return whether any method weighs or corrects the teachers by labelled rows of the server."""
-    return judging_setting(methods, settings) is not None
-
-
-def judging_setting(methods: Sequence[Method], settings: TargetSettings) -> tuple[str, str] | None:
-    """Return key and value by which labelled rows of the server judge teachers; None for none."""
-    for number, method in enumerate(methods):
-        if method.weights == "quality":
-            return f"method.{number}.weights", method.weights
-        combination = settings.for_method(method.combination)
-        if (key := combination.judging_key) is not None:
-            return targets_path(method, number, key), getattr(combination, key)
-    return None
-
-
 def targets_path(method: Method, number: int, key: str) -> str:
     """Return the path of a key of ``[targets]`` as it holds for one method, by its number."""
     own = method.combination is not None and key in method.combination.model_fields_set
     return f"method.{number}.targets.{key}" if own else f"targets.{key}"
 
 
-def needs_bias(methods: Sequence[Method], settings: TargetSettings) -> bool:
+def needs_bias(methods: Sequence[Method], settings: Combination) -> bool:
     """Return whether any method weighs or corrects the teachers by their answer to random text."""
     return any(
         method.weights == "bias" or settings.for_method(method.combination).prior == "bias"

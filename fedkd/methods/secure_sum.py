@@ -11,7 +11,7 @@ from fedkd.methods.base import Method
 from fedkd.privacy.mechanisms import mechanism_of
 from fedkd.privacy.secure_sum.masking import FEWEST_PARTIES
 from fedkd.scenario.privacy import Privacy
-from fedkd.scenario.targets import Combination, TargetSettings
+from fedkd.scenario.targets import Combination
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class SumPlan:
 
 
 def plan_secure_sum(
-    methods: Sequence[Method], targets: TargetSettings, privacy: Privacy | None, parties: int
+    methods: Sequence[Method], targets: Combination, privacy: Privacy | None, parties: int
 ) -> SumPlan | None:
     """Return the one secure sum that serves all methods; None where single answers are seen.
 
@@ -124,7 +124,7 @@ def _party_strength(combination: Combination) -> float:
 
 
 def after_secure_sum(
-    methods: Sequence[Method], targets: TargetSettings, plan: SumPlan
+    methods: Sequence[Method], targets: Combination, plan: SumPlan
 ) -> tuple[Method, ...]:
     """Return the methods as they read a sum, in which the parties' weights and corrections are."""
     done = {"prior": "none"} if plan.prior_strength else {}

@@ -11,25 +11,15 @@ from fedkd.errors import ScenarioError, expected
 from fedkd.methods.base import Method
 from fedkd.scenario.adversaries import Adversary
 from fedkd.scenario.privacy import Privacy
-from fedkd.scenario.targets import Combination, TargetSettings
+from fedkd.scenario.targets import Combination
 
-Setting = Literal[
-    "secure sum",
-    "private teacher",
-    "noisy answers",
-    "noisy labels",
-    "each teacher",
-    "follow-ups",
-    "topics",
-]
+Setting = Literal["secure sum", "noisy answers", "noisy labels", "each teacher", "topics"]
 # Both lines of a column's head, and how an error goes on after "be absent with".
 _SETTINGS: Mapping[Setting, tuple[str, str, str]] = {
     "secure sum": ("secure", "sum", "secure_sum"),
-    "private teacher": ("dp-", "sgd", "a privately trained teacher"),
     "noisy answers": ("noisy", "probs.", "noise on every answer"),
     "noisy labels": ("noisy", "labels", "a mechanism that releases labels alone"),
     "each teacher": ("OT to", "each", "a method that learns from each teacher"),
-    "follow-ups": ("follow", "-ups", "follow-up questions"),
     "topics": ("topic", "models", "[topics]"),
 }
 
@@ -60,11 +50,6 @@ _ALONE = "it would leave a party alone"
 _NO_LABELS = "words are no labels"
 _NOT_COVERED = "the noise covers labels alone"
 _FOR_THE_MEAN = "there is no mean to replace"
-_BY_LABELS: Mapping[Setting, str] = {
-    "secure sum": _ONE_SUM,
-    "follow-ups": "they are asked about unlabelled rows alone",
-    "topics": _NO_LABELS,
-}
 FEATURES = (
     Feature("prior", ("mean-answer",), {"topics": _NO_LABELS}),
     Feature(
@@ -72,22 +57,7 @@ FEATURES = (
         ("bias",),
         {"secure sum": _ALONE, "noisy labels": _NOT_COVERED, "topics": _NO_LABELS},
     ),
-    Feature(
-        "prior",
-        ("label-shares",),
-        {"secure sum": _ALONE, "noisy labels": _NOT_COVERED, "topics": _NO_LABELS},
-    ),
     Feature("prior_strength", ("tuned",), {"topics": _NO_LABELS}),
-    Feature(
-        "calibration",
-        ("party",),
-        {
-            "private teacher": "it reads private labels without noise",
-            "noisy labels": "labels do not say how sure a teacher is",
-            "topics": _NO_LABELS,
-        },
-    ),
-    Feature("prior", ("fitted",), _BY_LABELS),
     Feature(
         "abstain",
         ("density-ratio",),
@@ -98,14 +68,12 @@ FEATURES = (
             "topics": "weights = 'likelihood' does it",
         },
     ),
-    Feature("abstain", ("neighbours",), _BY_LABELS),
     Feature(
         "robust",
         ("median", "trimmed", "geometric-median"),
         {"secure sum": _ONE_SUM, "each teacher": _FOR_THE_MEAN, "topics": _NO_LABELS},
     ),
     Feature("robust", ("agreement", "expguard"), {"secure sum": _ONE_SUM, "topics": _NO_LABELS}),
-    Feature("robust", ("drop-worst", "fltrust"), _BY_LABELS),
     Feature("most_share", (), {"secure sum": "parties weigh themselves"}),
     Feature("adversary", (), {"topics": _NO_LABELS}),
 )
@@ -113,7 +81,7 @@ FEATURES = (
 
 def check_support(
     methods: Sequence[Method],
-    targets: TargetSettings,
+    targets: Combination,
     privacy: Privacy | None,
     adversaries: Sequence[Adversary],
     *,
@@ -140,8 +108,6 @@ def check_support(
         settings: set[Setting] = set()
         if not method.learns_from_mean:
             settings.add("each teacher")
-        if method.planned_follow_ups:
-            settings.add("follow-ups")
         _refuse(_asked(own), common | settings, f"method.{number}.targets")
         rest = asked.keys() - own.model_fields_set
         _refuse({key: asked[key] for key in rest}, settings, "targets", f"method.{number}.targets")

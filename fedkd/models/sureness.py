@@ -12,26 +12,40 @@ from dataclasses import replace
 
 import numpy as np
 import torch
+from scipy.optimize import minimize_scalar
 from torch import nn
 
 from fedkd.arrays import Float64Array, Int64Array, softmax
 from fedkd.errors import ModelError, expected
 from fedkd.models import training
 from fedkd.models.base import Classifier
-from fedkd.models.calibration import fit_temperature
 from fedkd.models.inputs import Inputs
 from fedkd.models.subclass_head import MarginalisedClassifier
 from fedkd.models.table import EmbeddingTable
 
 COLDEST = 0.05  # of many labels, one that is right may have had a tenth
+MAX_TEMPERATURE = 10.0
+LOG_TEMPERATURE_STD = 0.5  # Gaussian prior that keeps T near 1 on small samples
+MIN_PROB = 1e-9
 SMALLEST = float(np.finfo(np.float64).tiny)
 CLOSE = 0.02  # on average over the rows; single ones are further off in bfloat16
 
 
+def temper(probs: Float64Array, temperature: float) -> Float64Array:
+    """Apply temperature scaling to probabilities of shape (num_samples, num_classes)."""
+    return softmax(np.log(np.maximum(probs, MIN_PROB)) / temperature)
+
+
 def find_temperature(probs: Float64Array, label: Int64Array) -> float:
     """Return the likeliest T of answers (rows, labels) for rows with these true labels, (rows,)."""
-    uniform = np.full(probs.shape[1], 1 / probs.shape[1])
-    return fit_temperature(probs, label, uniform, coldest=COLDEST)
+
+    def loss(log_temperature: float) -> float:
+        scaled = temper(probs, float(np.exp(log_temperature)))
+        nll = -np.log(np.maximum(scaled[np.arange(len(label)), label], MIN_PROB)).sum()
+        return float(nll + (log_temperature / LOG_TEMPERATURE_STD) ** 2 / 2)
+
+    bounds = (np.log(COLDEST), np.log(MAX_TEMPERATURE))
+    return float(np.exp(minimize_scalar(loss, bounds=bounds, method="bounded").x))
 
 
 def calibrate(

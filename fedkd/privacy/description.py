@@ -15,7 +15,6 @@ _KINDS: dict[str, str] = {
     **{kind: rules.reply for kind, rules in REQUESTS.items() if rules.reply},
     "probabilities": "label probabilities for public rows",
     "statistic": "bias vector over random inputs: a statement about the party's label counts",
-    "labels": "shares of the labels among the private rows",
     "domain": "how much likelier each public row is among the private rows",
     "embeddings": "embeddings of public rows",
     "subclasses": "subclass probabilities of public rows",

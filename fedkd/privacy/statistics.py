@@ -1,12 +1,9 @@
-"""Two statistics that a party tells of its private rows: their labels, and where they lie.
+"""Density ratios between a client's private data and the public data.
 
-Both are exact unless the party trains its teacher privately; then each pays for Gaussian noise of
-its own, beside the training.
+The ratios are exact unless the teacher is trained with differential privacy. In that case they get
+Gaussian noise, charged to the same privacy budget.
 
-Label shares. Proof: one row more or less changes one count by 1, so counts with Gaussian noise of
-deviation σ are a Gaussian mechanism; shares are post-processing. Sensitivity: 1, in Euclidean norm.
-
-Density ratios. How much likelier a public row is among the party's rows than among the public ones,
+How much likelier a public row is among the party's rows than among the public ones,
 by a logistic regression that tells them apart (FedAUX, Sattler et al. 2021): with such weights a
 mixture of teachers is the best one for a mixture of domains (Mansour et al., NeurIPS 2008). Proof:
 words and their weights come from public texts alone and a text has norm 1 at most, so one row more
@@ -15,7 +12,7 @@ or less moves the gradient of the summed loss by at most 1, and its minimum, wit
 σ/λ on w is a Gaussian mechanism; the ratios are post-processing. Sensitivity: 1/λ, in Euclidean
 norm.
 
-Event: Gaussian of σ, once for each. Unit: one private row, added or removed.
+Event: Gaussian of σ. Unit: one private row, added or removed.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ from typing import Final
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd.arrays import Float64Array
 from fedkd.lazy import sparse
 from fedkd.models.ngrams import WORD
 from fedkd.privacy.accountant import Event, calibrate
@@ -42,7 +39,7 @@ NOISE_WITHOUT_BUDGET = 8.0
 
 
 def statistic_noise(policy: PrivacyPolicy) -> float | None:
-    """Return σ for each statistic under a policy; None where they leave as they are."""
+    """Return σ for the ratios under a policy; None where they leave as they are."""
     if mechanism_of(policy).protection != "private teacher":
         return None
     if policy.epsilon is None:
@@ -51,27 +48,10 @@ def statistic_noise(policy: PrivacyPolicy) -> float | None:
     return TIMES_THE_BUDGET * whole
 
 
-def statistic_events(policy: PrivacyPolicy, count: int) -> tuple[Event, ...]:
-    """Return what so many statistics cost under a policy; nothing where they leave as they are."""
-    noise = statistic_noise(policy) if count else None
-    return () if noise is None else (Event("gaussian", noise),) * count
-
-
-def label_shares(
-    label: Int64Array, labels: int, noise: float | None, stream: Stream
-) -> Float64Array:
-    """Return the shares of the labels, (labels,), of counts with noise where there is any.
-
-    Args:
-        label: of every private row, (rows,).
-        labels: how many there are.
-        noise: σ; None for none.
-        stream: what the noise is drawn from.
-    """
-    counts = np.bincount(label, minlength=labels).astype(np.float64)
-    if noise is not None:
-        counts = np.maximum(counts + noise * stream.normal(counts.shape), 0)
-    return counts / counts.sum() if counts.sum() > 0 else np.full(labels, 1 / labels)
+def statistic_events(policy: PrivacyPolicy) -> tuple[Event, ...]:
+    """Return the privacy events of releasing the ratios; empty if no noise is added."""
+    noise = statistic_noise(policy)
+    return () if noise is None else (Event("gaussian", noise),)
 
 
 def density_ratios(

@@ -22,7 +22,7 @@ def floor_answers(probs: GenericArray, gains: Float64Array | None = None) -> Flo
     """Return one teacher's (p + 1e-6) g / Σ, (rows, labels), as all that makes targets reads it.
 
     A party calls it on its own answers; the server decodes stored ones to the same numbers in
-    float32 (:func:`fedkd.aggregation.kernels.decode_answers`). ``gains`` g are (labels,).
+    float32 (:func:`fedkd.aggregation.blocks.read_teacher`). ``gains`` g are (labels,).
     """
     floored = np.asarray(probs, np.float64) + FLOOR
     if gains is not None:
@@ -50,8 +50,6 @@ class Intake:
         labels: number of labels.
         sizes: private rows of each party, n_k, (teachers,) float64.
         bias: bias vectors b_k, (teachers, labels) float64. None where nobody was asked for them.
-        label_shares: shares of the private rows' labels, (teachers, labels) float64. None where
-            nobody was asked for them.
         domain: how much likelier each row is among a party's own than among all, (teachers, rows)
             float64. None where nobody was asked.
         present: which rows a teacher answered, (teachers, rows) bool. None: all. Elsewhere it
@@ -62,10 +60,6 @@ class Intake:
             prior is taken out. None: its answers are read as they came.
         prior_strength: the power of the priors in these factors, from 0 to 1.
         trust: factors of the teachers' weights, (teachers,) or (teachers, rows) float64. None: 1.
-        quality: how well each teacher answers labelled rows of the server, (teachers,) float64.
-            None where nobody was asked about some.
-        powers: exponents of each teacher's probabilities beside the gains, (teachers,) float64.
-            None: 1.
         robust: what stands in place of a weighted mean of the teachers.
         headers: what the files that were read so far say of themselves, for all views of them.
     """
@@ -76,15 +70,12 @@ class Intake:
     labels: int
     sizes: Float64Array
     bias: Float64Array | None = None
-    label_shares: Float64Array | None = None
     domain: Float64Array | None = None
     present: BoolArray | None = None
     fine_labels: Int64Array | None = None
     gains: Float64Array | None = None
     prior_strength: float = 0.0
     trust: Float64Array | None = None
-    quality: Float64Array | None = None
-    powers: Float64Array | None = None
     robust: Literal["none", "median", "trimmed", "geometric-median"] = "none"
     headers: dict[str, Header] = field(default_factory=dict, repr=False, compare=False)
 

@@ -15,7 +15,6 @@ from fedkd.scenario.adversaries import Attack
 from fedkd.scenario.faults import Faults
 from fedkd.scenario.rounds import Rounds
 from fedkd.scenario.tables import Encoding, ModelSpec
-from fedkd.scenario.targets import Calibration, Statistic
 
 FILE = "party.json"
 DELIVERED = "public"
@@ -24,10 +23,8 @@ FEWEST_TRANSFER_ROWS = 50  # that a real party answers for
 REFUSALS = "refusals.jsonl"  # those without a reason, since the operator last looked
 _LATER: dict[str, Any] = {
     "plugins": (),
-    "calibration": "none",
     "adversary": None,
     "ground_cost": (),
-    "statistics": (),
     "rounds": None,
     "student": None,
     "pretrains": False,
@@ -53,10 +50,9 @@ class PartyConfig:
         deployed: a real party, which mixes a secret of its own into the noise that protects it. A
             simulated one does not, so that runs can be repeated.
         plugins: files of code that its operator named, or the scenario of a simulation.
-        calibration: whether it mends how sure its teacher is.
         adversary: how it attacks the student through its answers. None: not at all.
         ground_cost: between labels, for the attack "farthest" and a teacher's ``loss``.
-        statistics: what it will be asked about its private rows themselves, beside its teacher.
+        density_ratios: whether it has agreed to release density ratios.
         rounds: how its teacher learns from digests. None: it takes none.
         pretrains: whether its teacher learns labelled rows of the server's before its own.
         student: the kind and settings of the finished student that it will measure. None: of none.
@@ -75,10 +71,9 @@ class PartyConfig:
     secure_sum: bool = False
     deployed: bool = False
     plugins: tuple[str, ...] = ()
-    calibration: Calibration = "none"
     adversary: Attack | None = None
     ground_cost: tuple[tuple[float, ...], ...] = ()
-    statistics: tuple[Statistic, ...] = ()
+    density_ratios: bool = False
     rounds: Rounds | None = None
     student: ModelSpec | None = None
     pretrains: bool = False
@@ -108,7 +103,6 @@ def read_party_config(folder: Path) -> PartyConfig:
     labels = tuple(values.pop("labels"))
     teacher = ModelSpec(**values.pop("teacher"))
     faults = Faults(**values.pop("faults", {}))
-    statistics = tuple(values.pop("statistics", ()))
     if "adversary" in values:
         values["adversary"] = Attack(**values["adversary"])
     if "rounds" in values:
@@ -120,7 +114,6 @@ def read_party_config(folder: Path) -> PartyConfig:
         teacher=teacher,
         faults=faults,
         plugins=plugins,
-        statistics=statistics,
         **values,
     )
 

@@ -10,7 +10,6 @@ probabilities  probs (n, C)              float16, float32  the teacher's label d
                probs (n, C)              uint8             its square roots in bytes
                probs, top (n, k)         uint8, uint16     the k largest roots, and whose they are
 statistic      bias (C,)                 float16, float32  label distribution without content
-labels         shares (C,)               float16, float32  shares of the private rows' labels
 domain         ratios (n,)               float16, float32  how much likelier rows are among its own
 subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses of a label
 scores         scores (n, C, S)          float16, float32  scores of the subclasses, finite
@@ -48,7 +47,6 @@ ReleaseKind = Literal[
     "scores",
     "topics",
     "statistic",
-    "labels",
     "domain",
     "masked",
 ]
@@ -59,7 +57,7 @@ Plain = bool | int | float | str | None
 SCHEMA = 1
 WIDEST_EMBEDDING = 4096
 SIMPLEX_TOLERANCE = {"float32": 1e-4, "float16": 4e-3}
-_DISTRIBUTIONS = ("probs", "bias", "shares", "subclasses")
+_DISTRIBUTIONS = ("probs", "bias", "subclasses")
 
 
 @dataclass(frozen=True)
@@ -169,7 +167,6 @@ def check_release(
     shapes: dict[str, dict[str, tuple[int, ...]]] = {
         "probabilities": {"probs": (count, labels)},
         "statistic": {"bias": (labels,)},
-        "labels": {"shares": (labels,)},
         "domain": {"ratios": (count,)},
         "subclasses": {"subclasses": (count, labels, columns)},
         "scores": {"scores": (count, labels, columns)},

@@ -12,8 +12,8 @@ from fedkd.scenario.base import Frozen
 FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
 ]
-# Follow-up questions are left out unless they are named: most methods ask none. "bias" means all
-# statistics, which "labels" and "domain" name one by one.
+# Follow-up questions are left out unless they are named: most methods ask none. "bias" includes
+# the density ratios, which "domain" selects alone.
 _USUAL: tuple[FaultStage, ...] = ("describe", "train", "answer", "bias", "evaluate")
 
 

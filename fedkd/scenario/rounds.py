@@ -50,16 +50,10 @@ class Rounds(Frozen):
         description="parties that are absent from a round count with what they last answered; "
         "when false they are left out of it",
     )
-    digest: Literal["consensus", "similar", "learnt"] = Field(
+    digest: Literal["consensus", "learnt"] = Field(
         "consensus",
         description="what a party learns from: what the first method makes of all answers; or a "
-        "mixture of its own, of teachers that answer as it does (similar), or with weights that "
-        "are learnt (as KT-pFL)",
-    )
-    order: Literal["digest-revisit", "joint"] = Field(
-        "digest-revisit",
-        description="a teacher learns the digest, then its private rows again (as FedMD), or both "
-        "at once",
+        "mixture of its own, with weights that are learnt (as KT-pFL)",
     )
     private_steps: Literal["every-round", "first-round"] = Field(
         "every-round",
@@ -69,10 +63,6 @@ class Rounds(Frozen):
     until: Until | None = Field(None, description="Ends the rounds once they gain nothing more.")
     digest_epochs: Count = Field(5, description="most passes over the digest in a round")
     revisit_epochs: Count = Field(5, description="most passes over the private rows in a round")
-    weight: Positive = Field(1.0, description="weight of the digest beside private rows (joint)")
-    temperature: Positive = Field(
-        0.1, description="τ of digest = 'similar'; smaller ones listen to the most similar more"
-    )
     uniformity: Positive = Field(
         0.7, description="ρ of digest = 'learnt'; larger ones make all weights alike"
     )

@@ -6,7 +6,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from fedkd.scenario.base import Count, Fraction, Frozen, Positive
+from fedkd.scenario.base import Count, Fraction, Frozen
 from fedkd.scenario.config_hash import later
 
 SERVER = "server"  # what its teacher is called among the parties'
@@ -43,9 +43,6 @@ class ServerData(Frozen):
         False,
         description="the rows that train the global model go down to the parties, whose teachers "
         "learn them before their private rows (as FedMD)",
-    )
-    temperature: Positive = Field(
-        1.0, description="τ of weights = 'quality'; smaller ones follow the best teachers more"
     )
     # Enters the hash with every [server], whose students it changes; others keep their folders.
     calibrate: bool = Field(

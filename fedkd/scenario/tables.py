@@ -26,7 +26,7 @@ from fedkd.scenario.privacy import Privacy
 from fedkd.scenario.rounds import Rounds
 from fedkd.scenario.server import ServerData
 from fedkd.scenario.sweep import SweepSettings
-from fedkd.scenario.targets import Combination, Statistic, TargetSettings
+from fedkd.scenario.targets import Combination
 from fedkd.scenario.topics import Topics
 
 Encoding = Literal["float16", "float32", "uint8", "top-k"]
@@ -335,8 +335,8 @@ class Scenario(Frozen):
         description="Python files with methods, privacy mechanisms and models of your own; in "
         "simulations only",
     )
-    targets: TargetSettings = later(
-        TargetSettings(), description="How the teachers' answers become the students' targets."
+    targets: Combination = later(
+        Combination(), description="How the teachers' answers become the students' targets."
     )
     release: ReleaseSettings = ReleaseSettings()
     run: Run = Run()
@@ -447,11 +447,11 @@ class Scenario(Frozen):
         return config_hash(scenario, self.run.block_rows, self.plugins)
 
     @property
-    def statistics(self) -> tuple[Statistic, ...]:
-        """What parties are asked about their private rows themselves, for any method."""
+    def needs_density_ratios(self) -> bool:
+        """Whether any method weights the teachers by density ratios."""
         tables = [(method.model_extra or {}).get("targets", {}) for method in self.method]
         combinations = [self.targets.for_method(Combination(**table)) for table in tables]
-        return tuple(dict.fromkeys(name for c in combinations for name in c.statistics))
+        return any(c.abstain == "density-ratio" for c in combinations)
 
     @property
     def arms(self) -> tuple[Scenario, ...]:

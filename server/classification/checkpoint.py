@@ -17,7 +17,7 @@ from .protocol import Answers, ProtocolSettings, probability_store
 def write_checkpoint(folder: RunFolder, answers: Answers) -> None:
     """Write down who answered, with which figures, and the digests of what lies in the intake."""
     intake = answers.transfer
-    stored = {"bias": intake.bias, "labels": intake.label_shares, "domain": intake.domain}
+    stored = {"bias": intake.bias, "domain": intake.domain}
     vectors = [name for name, values in stored.items() if values is not None]
     write_json(
         folder.checkpoint,

@@ -9,12 +9,7 @@ from functools import partial
 import numpy as np
 from flwr.app import RecordDict
 
-from fedkd.aggregation.digest import (
-    learnt_weights,
-    mix_answers,
-    read_answers,
-    similar_weights,
-)
+from fedkd.aggregation.digest import learnt_weights, mix_answers, read_answers
 from fedkd.arrays import Float32Array
 from fedkd.protocol.intake import Intake
 from fedkd.protocol.messages import Scalar, metrics_figures
@@ -53,12 +48,7 @@ def make_digest(rounds: Rounds, intake: Intake, consensus: Float32Array, rows: R
     """
     if rounds.digest == "consensus":
         return Digest(rows, consensus)
-    answers = read_answers(intake)
-    weights = (
-        similar_weights(answers, rounds.temperature)
-        if rounds.digest == "similar"
-        else learnt_weights(answers, rounds.uniformity)
-    )
+    weights = learnt_weights(read_answers(intake), rounds.uniformity)
     own = {
         party: mix_answers(intake, row) for party, row in zip(intake.parties, weights, strict=True)
     }

@@ -16,7 +16,6 @@ from fedkd.protocol.intake import Intake
 from fedkd.protocol.messages import Figures, Scalar, content_release, metrics_figures
 from fedkd.protocol.release import RowRange, fingerprint
 from fedkd.run_folder import RunFolder
-from fedkd.scenario.targets import Statistic
 
 from ..protocol import MOST_ROWS, accept_figures, deliver_texts, describe_parties
 from ..requests import Request, RequestDispatcher, require_quorum
@@ -59,7 +58,7 @@ class ProtocolSettings:
         labels: names of the labels, in order.
         block_rows: most rows of one release.
         bias_inputs: random inputs behind a bias vector. None where nobody is asked for one.
-        statistics: what parties are asked about their private rows themselves.
+        density_ratios: whether to request density ratios.
         deliver: whether the server sends the public texts.
         measure: whether teachers answer for the test set and measure themselves on their own.
         turn: what is particular to one of several rounds. None: there is only one.
@@ -72,7 +71,7 @@ class ProtocolSettings:
     block_rows: int
     bias_inputs: int | None
     deliver: bool = False
-    statistics: tuple[Statistic, ...] = ()
+    density_ratios: bool = False
     measure: bool = True
     turn: Turn | None = None
     labelled: Rows | None = None
@@ -81,7 +80,7 @@ class ProtocolSettings:
     def vectors(self) -> tuple[VectorName, ...]:
         """What each party is asked for once."""
         bias: tuple[VectorName, ...] = () if self.bias_inputs is None else ("bias",)
-        return (*bias, *self.statistics)
+        return (*bias, "domain") if self.density_ratios else bias
 
 
 @dataclass(frozen=True)
@@ -260,7 +259,7 @@ def _collect_vector(
     """
     store, test = trained.transfer, trained.test
     rows = len(store.public.texts)
-    count = {"bias": inputs, "labels": 1, "domain": rows + len(test.public)}[name]
+    count = {"bias": inputs, "domain": rows + len(test.public)}[name]
 
     def accept(request: Request, content: RecordDict) -> Callable[[], None]:
         release = content_release(content, request.identifier)
@@ -284,7 +283,7 @@ def _collect_vector(
         for party in parties
         if not store.has_vector(party, name)
     ]
-    titles = {"bias": "bias vectors", "labels": "label shares", "domain": "density ratios"}
+    titles = {"bias": "bias vectors", "domain": "density ratios"}
     dispatcher.ask(requests, accept, titles[name])
     return [party for party in parties if store.has_vector(party, name)]
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fedkd.aggregation.labelled import LabelledAnswers
 from fedkd.aggregation.priors import combine_alike, combine_as, mean_answers
 from fedkd.aggregation.robust import Conformity, measure_conformity
 from fedkd.arrays import Float32Array, Float64Array
@@ -15,7 +14,7 @@ from fedkd.methods.base import Method
 from fedkd.methods.secure_sum import SumPlan
 from fedkd.protocol.intake import Intake
 from fedkd.run_folder import RunFolder
-from fedkd.scenario.targets import TargetSettings
+from fedkd.scenario.targets import Combination
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..requests import RequestDispatcher
@@ -59,7 +58,7 @@ class RoundRunner:
         space_of: the label space of each, by its key.
         targets: how answers are combined.
         summed: what parties do before a secure sum. None: each answer comes by itself.
-        transfer: texts of the transfer set, labelled ones of the server behind it included.
+        transfer: texts of the transfer set.
         test: texts of the public test set.
         trainer: trains the students.
         own: the server's own teacher, if it has one.
@@ -68,7 +67,7 @@ class RoundRunner:
 
     methods: tuple[Method, ...]
     space_of: Mapping[str, LabelSpace]
-    targets: TargetSettings
+    targets: Combination
     summed: SumPlan | None
     transfer: Sequence[str]
     test: Sequence[str]
@@ -126,10 +125,7 @@ class RoundRunner:
         intake = _with_true_subclasses(answers.transfer, folder, slice(*store.public.rows))
         conformity = measure_conformity(intake, mean_answers(intake))
         everyone = own.join(intake, "transfer") if own else intake
-        everyone, labelled = own.split(everyone) if own else (everyone, None)
-        views = _views(
-            *(intake, everyone, methods, self.targets), conformity=conformity, labelled=labelled
-        )
+        views = _views(intake, everyone, methods, self.targets, conformity=conformity)
         if checkpoint is None:
             spaces = self.space_of
             questions = [q for m in methods for q in m.follow_ups(views[m.key], spaces[m.key])]
@@ -152,10 +148,9 @@ def _views(
     parties: Intake,
     everyone: Intake,
     methods: Sequence[Method],
-    settings: TargetSettings,
+    settings: Combination,
     *,
     conformity: Conformity,
-    labelled: LabelledAnswers | None,
 ) -> dict[str, Intake]:
     """Return the intake as each method reads it, by method key.
 
@@ -165,7 +160,6 @@ def _views(
         methods: the students that are to be taught.
         settings: the scenario's ``[targets]``.
         conformity: of the parties' answers.
-        labelled: what everyone says of labelled rows, where a method asks for that.
     """
     same = everyone is parties
     wanted = {
@@ -175,7 +169,7 @@ def _views(
     views = {
         (alone, combination): combine_as(parties, combination, conformity)
         if alone
-        else combine_as(everyone, combination, labelled=labelled)
+        else combine_as(everyone, combination)
         for alone, combination in dict.fromkeys(wanted.values())
     }
     return {key: views[combination] for key, combination in wanted.items()}

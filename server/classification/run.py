@@ -11,7 +11,7 @@ from flwr.serverapp import Grid
 from fedkd.classification.label_spaces import label_spaces
 from fedkd.data.server_rows import ServerRows
 from fedkd.files import read_json, read_rows, write_text
-from fedkd.methods import needs_bias, needs_labelled_rows, parse_methods
+from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method
 from fedkd.methods.secure_sum import after_secure_sum, plan_secure_sum
 from fedkd.models import parse_model
@@ -62,7 +62,7 @@ def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunFolder) -> No
     )
     student = parse_model(scenario.student, "student")
     trainer = StudentTrainer(folder, student, labels, seed, transfer, test)
-    own = _open_own_teacher(scenario, methods, trainer)
+    own = _open_own_teacher(scenario, trainer)
     run = scenario.run
     runner = RoundRunner(
         methods=methods,
@@ -113,15 +113,12 @@ def _measure_student(
         return measure_at_parties(dispatcher, student, settings.parties, label_id, tells=tells)
 
 
-def _open_own_teacher(
-    scenario: Scenario, methods: Sequence[Method], trainer: StudentTrainer
-) -> OwnTeacher | None:
+def _open_own_teacher(scenario: Scenario, trainer: StudentTrainer) -> OwnTeacher | None:
     """Return the global model, trained unless it is there; None without ``[server]``."""
     if scenario.server is None:
         return None
-    pooled = needs_labelled_rows(methods, scenario.targets)
     with trainer.folder.stage("global model"):
-        return OwnTeacher.open(scenario.server, scenario.release, trainer, pooled=pooled)
+        return OwnTeacher.open(scenario.server, scenario.release, trainer)
 
 
 def protocol_settings(
@@ -146,6 +143,6 @@ def protocol_settings(
         block_rows=scenario.run.block_rows,
         bias_inputs=scenario.release.bias_inputs if biased else None,
         deliver=scenario.data.transfer.delivery == "server",
-        statistics=scenario.statistics,
+        density_ratios=scenario.needs_density_ratios,
         measure=scenario.run.references,
     )

@@ -21,7 +21,7 @@ from ..store import FRAMING, ReleaseStore
 
 WIDEST_VALUE = 8  # bytes
 ANSWERED = "answered.npy"
-VectorName = Literal["bias", "labels", "domain"]
+VectorName = Literal["bias", "domain"]
 """What a party tells once for a whole set, named as the request that asks for it."""
 
 
@@ -125,7 +125,6 @@ class ProbabilityStore(ReleaseStore):
             labels=self.labels,
             sizes=np.array([sizes[party] for party in parties], np.float64),
             bias=read("bias"),
-            label_shares=read("labels"),
             domain=read("domain"),
             present=None if present.all() else present,
         )

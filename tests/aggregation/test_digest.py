@@ -5,12 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.aggregation.digest import (
-    learnt_weights,
-    measure_agreement,
-    mix_answers,
-    similar_weights,
-)
+from fedkd.aggregation.digest import learnt_weights, measure_agreement, mix_answers
 
 
 @pytest.fixture
@@ -27,11 +22,11 @@ def objective(weights, answers, uniformity):
     return divergence + uniformity * ((weights - 1 / len(answers)) ** 2).sum()
 
 
-def test_both_listen_to_those_that_answer_alike(answers):
-    for weights in (similar_weights(answers, 0.1), learnt_weights(answers, 0.1)):
-        np.testing.assert_allclose(weights.sum(axis=1), 1)
-        assert (weights[:2, :2].sum(axis=1) > 0.9).all()
-        assert (weights[2:, 2:].sum(axis=1) > 0.9).all()
+def test_learned_weights_favor_similar_teachers(answers):
+    weights = learnt_weights(answers, 0.1)
+    np.testing.assert_allclose(weights.sum(axis=1), 1)
+    assert (weights[:2, :2].sum(axis=1) > 0.9).all()
+    assert (weights[2:, 2:].sum(axis=1) > 0.9).all()
 
 
 def test_learnt_weights_are_the_least_of_their_objective(answers):

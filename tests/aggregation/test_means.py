@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from fedkd.aggregation import blocks
-from fedkd.aggregation.blocks import read_blocks, read_teachers, sum_answers, weighted_sum
+from fedkd.aggregation.blocks import read_blocks
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.priors import combine_as, mean_answers
 from fedkd.aggregation.weights import Scheme, teacher_weights
@@ -59,13 +59,13 @@ def test_means_equal_plain_sums_for_every_encoding(code: str, labels: int, tmp_p
 
 @pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("labels", [3, 16, 21])
-def test_one_pass_over_the_answers_gives_the_bits_of_two(
-    code: str, labels: int, tmp_path: Path
-) -> None:
-    intake, rows = stored(tmp_path, code, labels), slice(3, ROWS)
-    weights = np.random.default_rng(2).random((len(SIZES), ROWS - 3), np.float32)
-    in_two = weighted_sum(weights, read_teachers(intake, rows))
-    assert sum_answers(intake, rows, weights).tobytes() == in_two.tobytes()
+@pytest.mark.parametrize("robust", ["none", "median", "trimmed"])
+def test_mixture_is_bitwise_independent_of_chunk_size(code, labels, robust, tmp_path, monkeypatch):
+    intake = replace(stored(tmp_path, code, labels), robust=robust)
+    whole = mixture(intake, "confidence")
+    for chunk_size in (1, 7):
+        monkeypatch.setattr(blocks, "NUMBERS_IN_CACHE", chunk_size * labels)
+        assert mixture(intake, "confidence").tobytes() == whole.tobytes()
 
 
 @pytest.mark.usefixtures("small_blocks")
@@ -76,7 +76,6 @@ def test_means_honour_gains_trust_and_absence(scheme: Scheme, tmp_path: Path) ->
     present[:, 3] = False  # nobody answered this row
     trust = draw.random((5, ROWS))
     intake = replace(intake, gains=draw.uniform(0.5, 3, (5, 6)), trust=trust, present=present)
-    intake = replace(intake, quality=SIZES)
     probs = exact_answers(intake)
     bias = (intake.bias + FLOOR) * intake.gains
     bias /= bias.sum(axis=1, keepdims=True)

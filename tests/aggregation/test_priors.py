@@ -152,15 +152,6 @@ def test_no_party_weighs_more_than_its_share(sizes, most, right) -> None:
     np.testing.assert_allclose(limited / limited.sum(), np.array(right) / np.sum(right), atol=1e-6)
 
 
-def test_label_shares_take_the_place_of_mean_answers_for_labels_that_a_party_holds(make_intake):
-    intake = make_intake(answers(), sizes=np.array([50.0, 400, 20]))
-    shares = np.array([[0.5, 0.5, 0], [0.2, 0.3, 0.5], [1, 0, 0]])
-    settings = Combination(prior="label-shares", prior_strength=1.0)
-    gains = combine_as(replace(intake, label_shares=shares), settings).gains
-    priors = np.where(shares > 0, shares, mean_answers(intake))
-    np.testing.assert_allclose(gains, prior_gains(priors, 1.0, intake.rows))
-
-
 def test_a_party_counts_where_rows_look_like_its_own(make_intake) -> None:
     probs = answers(teachers=2, rows=4)
     ratios = np.array([[2.0, 2, 0, 0], [0, 30, 30, 0]])  # the second one boasts

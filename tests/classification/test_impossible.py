@@ -20,10 +20,6 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
     ("tables", "told"),
     [
         (
-            {"method": [{"name": "knot", "weights": "quality"}]},
-            r"method\.0\.weights='quality' to come with a .server. table.* Try weights = 'size'",
-        ),
-        (
             {
                 "data": {"source": "generated:clusters", "transfer": {"rows": 9}},
                 "student": {"model": "mlp"},
@@ -35,19 +31,6 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         (
             {"method": [{"name": "kd"}, {"name": "knot", "geometry": "ordinal"}]},
             r"method\.1\.geometry='ordinal' to come with labels\.values",
-        ),
-        ({"targets": {"robust": "fltrust"}}, r"targets\.robust='fltrust' .* Try robust = 'none'"),
-        (
-            {"method": [{"name": "kd", "targets": {"prior": "fitted"}}]},
-            r"method\.0\.targets\.prior='fitted' to come with",
-        ),
-        (
-            {
-                "server": {"rows": 40, "teacher": False},
-                "rounds": {"count": 2, "rows": 4},
-                "targets": {"robust": "fltrust"},
-            },
-            r"rounds\.rows=4 to be absent beside .* rows\. Try leaving it out",
         ),
         ({"privacy": {"most_rows": 8}}, "privacy.most_rows=8 to be at least 9"),
         ({"privacy": {"most_bytes": 80}}, "privacy.most_bytes=80 to be at least"),

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from clients.party import CALIBRATION
 from fedkd.classification.policies import narrow_policy
 from fedkd.files import read_json, write_json
 from fedkd.protocol.messages import (
@@ -90,15 +89,13 @@ def test_what_an_unprotected_teacher_became_never_answers_for_a_protected_one(de
         run, accepts_digest=True, mechanism={"name": "dp-sgd", "noise": 4.0, "steps": 2}
     )
     remove_teacher(deployed.home(run))
-    calibration = deployed.home(run) / CALIBRATION  # of the unprotected one
-    write_json(calibration, {"temperature": 9.0, "prior": [1 / LABELS] * LABELS})
     later, first = (
         content_release(deployed.ask(run, "query.answer", name, round_number=number), name)
         for name, number in (("later", 1), ("first", 0))
     )
     assert later.account.unit == "record"
     np.testing.assert_array_equal(later.arrays["probs"], first.arrays["probs"])
-    assert not (deployed.home(run) / "rounds").exists() and not calibration.exists()
+    assert not (deployed.home(run) / "rounds").exists()
 
 
 def test_who_lists_requests_without_digests_refuses_each_and_stays_in_the_rounds(tmp_path):

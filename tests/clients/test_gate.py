@@ -261,25 +261,19 @@ def test_votes_leave_a_note_for_the_partys_own_eyes(folder, ask):
 
 def test_statistics_of_private_rows_pay_for_noise_of_their_own(folder, ask):
     home = folder.party(0)
-    reason = refusal_reason(ask("query.labels", "labels"))
-    assert reason is not None and "labels" in reason, "the party kept no budget for it"
-    write_json(
-        home / "party.json", read_json(home / "party.json") | {"statistics": ["labels", "domain"]}
-    )
-    label = read_rows(home / "private.jsonl")["label"]
-    exact = released(ask("query.labels", "exact"), "exact").arrays["shares"]
-    np.testing.assert_allclose(exact, np.bincount(label, minlength=len(exact)) / len(label))
+    test = fingerprint(read_rows(folder.public / "test.jsonl")["text"])
+    reason = refusal_reason(ask("query.domain", "refused", test_id=test))
+    assert reason is not None and "domain" in reason, "the party kept no budget for it"
+    write_json(home / "party.json", read_json(home / "party.json") | {"density_ratios": True})
+    exact = released(ask("query.domain", "exact", test_id=test), "exact").arrays["ratios"]
     policy(folder, epsilon=3, mechanism={"name": "dp-sgd", "steps": 5})
     (home / "ledger.jsonl").unlink()
-    test = fingerprint(read_rows(folder.public / "test.jsonl")["text"])
-    for kind, array in (("labels", "shares"), ("domain", "ratios")):
-        first, again = (
-            released(ask(f"query.{kind}", name, test_id=test), name)
-            for name in (kind, f"{kind} again")
-        )
-        np.testing.assert_array_equal(first.arrays[array], again.arrays[array])
-        assert first.account.event is not None and again.account.event is None
-    assert not np.array_equal(exact, first.arrays.get("shares"))
+    first, again = (
+        released(ask("query.domain", name, test_id=test), name) for name in ("first", "again")
+    )
+    np.testing.assert_array_equal(first.arrays["ratios"], again.arrays["ratios"])
+    assert first.account.event is not None and again.account.event is None
+    assert not np.array_equal(exact, first.arrays["ratios"])
     released(ask("query.answer", "answer"), "answer")
     last = entries(folder)[-1]
     assert last["event"]["name"] == "sampled-gaussian" and 2.9 < last["epsilon_rdp"] <= 3

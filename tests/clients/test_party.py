@@ -15,7 +15,6 @@ from clients.party import Party, open_party
 from fedkd.arrays import Float32Array
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.files import read_json, write_json
-from fedkd.models.calibration import temper
 from fedkd.models.sentence_encoder import SentenceEncoder
 from fedkd.protocol.release import fingerprint
 from fedkd.run_folder import RunFolder
@@ -144,22 +143,3 @@ def test_a_consensus_cannot_fill_the_disk_or_be_any_number_of_others(party):
         send(3, 0, 150)
     stored = [file.name for file in (party.folder / "consensus").rglob("*.npy")]
     assert sorted(stored) == ["000000000000.npy", "000000000000.npy", "000000000020.npy"]
-
-
-def test_calibration_stays_at_the_party_and_changes_how_sure_it_is(party, teacher):
-    known = fingerprint(party.public_texts("transfer"))
-    plain = teacher.answer("transfer", (0, 50), known).arrays["probs"]
-    other = party.folder.with_name("calibrated")
-    other.mkdir()
-    for file in party.folder.glob("*.jsonl"):
-        (other / file.name).write_bytes(file.read_bytes())
-    write_json(
-        other / "party.json", read_json(party.folder / "party.json") | {"calibration": "party"}
-    )
-    calibrated = ClassifierParty(open_party(other))
-    assert calibrated.train() == teacher.train()
-    fitted = read_json(other / "calibration.json")
-    expected = temper(plain.astype(float), np.array(fitted["prior"]), fitted["temperature"])
-    answers = calibrated.answer("transfer", (0, 50), known).arrays["probs"]
-    assert 0 < fitted["rows"] < party.rows and fitted["temperature"] != 1
-    np.testing.assert_allclose(answers, expected, atol=3e-3)

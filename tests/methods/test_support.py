@@ -10,18 +10,16 @@ from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.support import FEATURES, Feature, Setting, support_lines
 from fedkd.scenario.tables import MethodSpec
-from fedkd.scenario.targets import TargetSettings
+from fedkd.scenario.targets import Combination
 from fedkd.task import task_of
 from tests.system.small import small
 
 PLAIN = [{"name": "cross-entropy"}]
 SCENARIOS: dict[Setting, dict[str, Any]] = {
     "secure sum": {"privacy": {"secure_sum": True}},
-    "private teacher": {"privacy": {"epsilon": 3, "mechanism": {"name": "dp-sgd"}}},
     "noisy answers": {"privacy": {"mechanism": {"name": "gaussian", "noise": 1}}},
     "noisy labels": {"privacy": {"arm": [{"name": "votes", "mechanism": {"name": "pate"}}]}},
     "each teacher": {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]},
-    "follow-ups": {"method": [{"name": "fitnet"}]},
     "topics": {
         "topics": {},
         "method": [{"name": "topics"}],
@@ -35,8 +33,7 @@ def asking_for(feature: Feature) -> dict[str, Any]:
     if feature.key == "adversary":
         return {"adversary": [{"parties": [0], "kind": "flip"}]}
     value = feature.values[-1] if feature.values else 0.5
-    judged = value in ("fitted", "neighbours", "fltrust")
-    return {"targets": {feature.key: value}} | ({"server": {"rows": 100}} if judged else {})
+    return {"targets": {feature.key: value}}
 
 
 @pytest.mark.parametrize("setting", SCENARIOS)
@@ -80,5 +77,5 @@ def test_remedy_for_the_method_that_cannot_be_robust_works(tmp_path):
 
 def test_table_is_complete_and_fits_the_terminal():
     assert tuple(SCENARIOS) == get_args(Setting)
-    assert {feature.key for feature in FEATURES} - {"adversary"} == set(TargetSettings.model_fields)
+    assert {feature.key for feature in FEATURES} - {"adversary"} == set(Combination.model_fields)
     assert max(map(len, support_lines())) <= 80

@@ -10,7 +10,6 @@ from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.statistics import (
     LOG_RATIO_NOISE,
     density_ratios,
-    label_shares,
     statistic_events,
     statistic_noise,
 )
@@ -19,15 +18,6 @@ from fedkd.scenario.privacy import PrivacyPolicy
 STREAM = NoiseKey(0, "a", b"").stream
 FOOD = [f"the {dish} was {taste}" for dish in ("soup", "bread", "fish") for taste in "abcdef"]
 CARS = [f"this {part} is {state} now" for part in ("wheel", "motor", "door") for state in "abcdef"]
-
-
-def test_shares_are_exact_and_noise_moves_them_as_much_as_it_says():
-    label = np.repeat([0, 1, 2], [500, 300, 200])
-    exact = label_shares(label, 4, None, STREAM("", ""))
-    np.testing.assert_array_equal(exact, [0.5, 0.3, 0.2, 0])
-    draws = np.array([label_shares(label, 4, 5.0, STREAM(str(n), "")) for n in range(200)])
-    np.testing.assert_allclose(draws.sum(axis=1), 1)
-    assert draws[:, 0].std() == pytest.approx(5 / 1000, rel=0.25)
 
 
 def log_ratios(private: list[str], noise: float | None = None, purpose: str = "") -> np.ndarray:
@@ -62,8 +52,8 @@ def test_noise_moves_them_as_much_as_it_says():
 
 def test_training_and_statistics_share_one_budget():
     policy = PrivacyPolicy(epsilon=2.0, mechanism={"name": "dp-sgd"})
-    events = statistic_events(policy, 2)
-    assert statistic_events(policy, 0) == () and statistic_noise(PrivacyPolicy()) is None
+    events = statistic_events(policy)
+    assert statistic_events(PrivacyPolicy()) == () and statistic_noise(PrivacyPolicy()) is None
 
     def training(noise: float) -> Event:
         return Event("sampled-gaussian", noise, 100, 0.2)

@@ -78,7 +78,7 @@ def compared_page(folder: Path) -> Path:
         for place, name in enumerate(("one", "two", "three"))
     ]
     runs = open_runs(folders)
-    settings = [("method.0.weights", '"size"', '"quality"', '"size"')]
+    settings = [("method.0.weights", '"size"', '"uniform"', '"size"')]
     names = {run.name: f"runs/amazon-stars/{run.name}" for run in runs}
     page = folder / "comparison.html"
     page.write_text(comparison_page(runs, compare_runs(runs), settings, names), encoding="utf-8")

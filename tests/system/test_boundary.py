@@ -18,8 +18,8 @@ from fedkd.protocol.release import fingerprint
 from fedkd.task import make_plan
 from tests.system.small import Recorder, run, small
 
-TARGETS = {"prior": "label-shares", "abstain": "density-ratio"}
-VECTORS = ("query.bias", "query.labels", "query.domain")
+TARGETS = {"abstain": "density-ratio"}
+VECTORS = ("query.bias", "query.domain")
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +59,6 @@ def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
         ("up", "query.answer"): {"probs"},
         ("down", "query.bias"): {"transfer_id"},
         ("up", "query.bias"): {"bias"},
-        ("down", "query.labels"): {"transfer_id"},
-        ("up", "query.labels"): {"shares"},
         ("down", "query.domain"): {"transfer_id", "test_id"},
         ("up", "query.domain"): {"ratios"},
         ("down", "evaluate.teacher"): set(),
@@ -110,7 +108,6 @@ def test_both_ledgers_agree(traffic):
         "train",
         "probabilities",
         "statistic",
-        "labels",
         "domain",
         "evaluate",
     }

@@ -99,7 +99,7 @@ def test_killed_in_any_round_it_goes_on_to_the_same_end(message, three, tmp_path
 
 def test_each_round_asks_about_other_rows(tmp_path):
     folder = run(
-        in_rounds(tmp_path, {"count": 2, "rows": 70, "participate": 3, "digest": "similar"})
+        in_rounds(tmp_path, {"count": 2, "rows": 70, "participate": 3, "digest": "learnt"})
     )
     rows = {
         (entry["request"].endswith("/round-1"), *entry["rows"])

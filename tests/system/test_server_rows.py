@@ -11,7 +11,7 @@ import pytest
 
 from fedkd.data.server_rows import ServerRows
 from fedkd.errors import FedkdError, ModelError
-from fedkd.files import read_arrays, read_json, read_json_lines, read_rows
+from fedkd.files import read_arrays, read_json, read_rows
 from fedkd.run_folder import RunFolder
 from fedkd.task import make_plan
 from tests.system.small import Recorder, own_rows, run, same_result, small
@@ -22,18 +22,13 @@ pytestmark = pytest.mark.slow
 def judged_run(folder: Path, extra: Sequence[tuple[str, str]] = ()) -> RunFolder:
     """Run all that labelled rows of the server decide, with more rows in their file."""
     server = {"source": str(own_rows(folder / "own.csv", extra)), "choose": True}
-    method = [
-        {"name": "knot", "weights": "quality"},
-        {"name": "kd", "label": "fitted", "targets": {"prior": "fitted", "robust": "drop-worst"}},
-        {"name": "kd", "label": "selective", "targets": {"abstain": "neighbours"}},
-    ]
-    targets = {"calibration": "party"}
-    return run(small(folder / "runs", server=server, method=method, targets=targets))
+    method = [{"name": "knot"}, {"name": "kd"}]
+    return run(small(folder / "runs", server=server, method=method))
 
 
 @pytest.fixture(scope="module")
 def judging(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
-    """A run whose server judges teachers and students by labelled rows."""
+    """A run whose server judges students by labelled rows."""
     return judged_run(tmp_path_factory.mktemp("judging"))
 
 
@@ -52,25 +47,12 @@ def test_no_test_row_is_ever_seen(judging, tmp_path):
     planted = judged_run(tmp_path, [(text.upper(), "anger") for text in tested])
     assert same_result(judging, planted)
     one, two = read_arrays(judging.predictions), read_arrays(planted.predictions)
-    assert {"probs/global", "probs/student-server-labels", "probs/fitted"} < one.keys()
+    assert {"probs/global", "probs/student-server-labels", "probs/kd"} < one.keys()
     assert all(np.array_equal(one[key], two[key]) for key in one | two)
     assert any(
         f"{len(set(tested))} texts of" in text and "in the test set" in text
         for text in read_json(planted.result)["warnings"]
     )
-
-
-def test_labelled_rows_judge_teachers_as_part_of_the_one_pool(judging):
-    own = ServerRows.read(judging.server)
-    texts = read_rows(judging.public / "transfer.jsonl")["text"]
-    assert tuple(texts[150:]) == own.judged.text
-    result = read_json(judging.result)
-    assert result["transfer_rows"] == 150 + 75
-    for index, party in enumerate(result["parties"]):
-        assert len(np.load(judging.intake / party / "probs.npy")) == 150 + 75
-        rows = [e["rows"] for e in read_json_lines(judging.party(index) / "ledger.jsonl")]
-        assert any(r and r[1] == 150 + 75 for r in rows)
-    assert all(row["accuracy"] > 0.4 for row in result["methods"].values())
 
 
 def test_labels_of_the_server_make_students_as_sure_as_they_are_right(tmp_path):
@@ -168,9 +150,3 @@ def test_a_model_with_other_labels_or_of_another_kind_is_refused(honest, tmp_pat
     labels = {"keep": ["joy", "anger", "sadness"]}
     with pytest.raises(FedkdError, match="in this order"):
         make_plan(small(tmp_path, server=server, labels=labels))
-
-
-@pytest.mark.parametrize("abstain", ["neighbours"])
-def test_judging_teachers_needs_rows(tmp_path, abstain):
-    with pytest.raises(FedkdError, match=r"\[server\] table"):
-        make_plan(small(tmp_path, targets={"abstain": abstain}))

@@ -254,8 +254,8 @@ def test_check_tells_rounds_parties_and_price(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"rounds": {"digest": "similar"}}, r"rounds\.digest='similar' to be absent beside"),
-        ({"rounds": {"order": "joint", "rows": 9}}, r"rounds\.order='joint' to be absent beside"),
+        ({"rounds": {"digest": "learnt"}}, r"rounds\.digest='learnt' to be absent beside"),
+        ({"rounds": {"rows": 9}}, r"rounds\.rows=9 to be absent beside"),
         ({"rounds": {"private_steps": "first-round"}}, r"rounds\.private_steps="),
         ({"rounds": {"until": {}}}, r"until\.measure='agreement' to be 'coherence'"),
         ({"rounds": {"participate": 1}, "parties": {"count": 3, "quorum": 2}}, "the 1 parties"),
