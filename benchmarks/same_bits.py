@@ -117,9 +117,9 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "data": {"source": "generated:topics", "transfer": {"rows": 120}},
         "labels": {},
         "parties": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
+        "rounds": {"count": 2},
         "topics": {
             "encoder": "lsa:16",
-            "rounds": 2,
             "companions": ["lda", "prodlda", "student-pooled"],
             "teacher": {"topics": 6, "hidden": [20], "epochs": 6, "batch_size": 32},
             "student": {"topics": 6, "hidden": [20], "epochs": 10, "batch_size": 16},

@@ -239,8 +239,7 @@ def keys_at(model: type[BaseModel], location: list[str]) -> list[str]:
         current = table_in(fields[part].annotation) if part in fields else None
     if current is None:
         return []
-    keys = [field.alias or name for name, field in current.model_fields.items()]
-    return [*keys, *getattr(current, "always_hashed", ())]
+    return [field.alias or name for name, field in current.model_fields.items()]
 
 
 def table_in(annotation: Any) -> type[BaseModel] | None:

@@ -187,7 +187,7 @@ def check_results(scenario: Scenario) -> None:
         for file in sorted(one.folder().glob("*/federation.json")):
             before = read_json(file).get("inputs")
             if before is None:
-                continue  # laid out before inputs were recorded
+                continue  # deployments record no input hashes
             try:
                 now = task_of(one).input_digests(one)
             except DataError:

@@ -24,6 +24,7 @@ APPS = ("clients", "server")
 LAYERS = """
 errors arrays lazy machine_code
 files seeds requests student progress processes
+format_version
 registry run_folder
 scenario
 protocol

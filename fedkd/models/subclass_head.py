@@ -112,12 +112,7 @@ class MarginalisedClassifier:
                 expected("label_names", list(label_names), f"hold {self.labels} names", "one each")
             )
         self.inner.save(folder, self.layout.names(label_names))
-        usual, layout = asdict(PLAIN), asdict(self.layout)
-        facts = {"labels": list(label_names)} | {
-            name: value
-            for name, value in layout.items()
-            if name in ("heads", "subclasses") or value != usual[name]
-        }
+        facts = {"labels": list(label_names)} | asdict(self.layout)
         (folder / FILE).write_text(
             json.dumps(facts, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
         )
@@ -148,8 +143,8 @@ def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
         layout = OutputLayout(
             int(facts["heads"]),
             int(facts["subclasses"]),
-            float(facts.get("temperature", 1.0)),
-            bool(facts.get("label_head", False)),
+            float(facts["temperature"]),
+            bool(facts["label_head"]),
         )
         return tuple(str(name) for name in facts["labels"]), layout
     except (ValueError, KeyError, TypeError) as error:

@@ -21,14 +21,6 @@ DELIVERED = "public"
 AGREEMENT = "agreement.json"
 FEWEST_TRANSFER_ROWS = 50  # that a real party answers for
 REFUSALS = "refusals.jsonl"  # those without a reason, since the operator last looked
-_LATER: dict[str, Any] = {
-    "plugins": (),
-    "adversary": None,
-    "ground_cost": (),
-    "rounds": None,
-    "student": None,
-    "pretrains": False,
-}
 
 
 @dataclass(frozen=True)
@@ -90,24 +82,22 @@ class PartyConfig:
             values["rounds"] = self.rounds.model_dump(exclude_unset=True)
         if self.student is not None:
             values["student"] = self.student.settings
-        for key, default in _LATER.items():  # so that files of older parties stay as they are
-            if values[key] == default:
-                del values[key]
         (folder / FILE).write_text(json.dumps(values, indent=1) + "\n", encoding="utf-8")
 
 
 def read_party_config(folder: Path) -> PartyConfig:
     """Read the configuration in a party's folder, and import the plugins that it names."""
     values: dict[str, Any] = json.loads((folder / FILE).read_text(encoding="utf-8"))
-    plugins = use_plugins(values.pop("plugins", ()))
+    plugins = use_plugins(values.pop("plugins"))
     labels = tuple(values.pop("labels"))
+    values["ground_cost"] = tuple(map(tuple, values["ground_cost"]))
     teacher = ModelSpec(**values.pop("teacher"))
-    faults = Faults(**values.pop("faults", {}))
-    if "adversary" in values:
+    faults = Faults(**values.pop("faults"))
+    if values["adversary"] is not None:
         values["adversary"] = Attack(**values["adversary"])
-    if "rounds" in values:
+    if values["rounds"] is not None:
         values["rounds"] = Rounds(**values["rounds"])
-    if "student" in values:
+    if values["student"] is not None:
         values["student"] = ModelSpec(**values["student"])
     return PartyConfig(
         labels=labels,

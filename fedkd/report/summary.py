@@ -224,7 +224,7 @@ def _measures(seeds: Sequence[Mapping[str, Any]]) -> dict[str, Measured]:
 
 
 def _row_error(seeds: Sequence[Mapping[str, Any]], kind: str, measure: str) -> float | None:
-    """Return the mean over the seeds that have it; results of older versions have none."""
+    """Return the mean over the seeds that have it."""
     errors = [seed[kind][measure] for seed in seeds if measure in seed.get(kind, {})]
     return fmean(errors) if errors else None
 

@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache
-from typing import Annotated, Any, ClassVar, get_args
+from typing import Annotated, Any, get_args
 
 from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
     StrictInt,
-    TypeAdapter,
-    ValidationError,
     ValidationInfo,
     field_validator,
-    model_validator,
 )
 
 from fedkd.errors import expected
@@ -104,37 +100,6 @@ class OpenTable(BaseModel):
     """A table that names a class and holds its settings; that class validates them.
 
     So whoever adds a method, a mechanism or a kind of model changes no other file.
-
-    Attributes:
-        always_hashed: the keys that the table had when results began to be kept, with their types.
-            They enter the configuration hash always. Hashes and party files hold them in this order
-            and type: 1 is written 1.0 where the key is a number with a point.
     """
 
     model_config = ConfigDict(extra="allow", frozen=True)
-    always_hashed: ClassVar[Mapping[str, Any]] = {}
-
-    @model_validator(mode="before")
-    @classmethod
-    def _write_alike(cls, table: Any) -> Any:
-        if not isinstance(table, dict):
-            return table
-        first = {
-            key: _converted(table[key], kind)
-            for key, kind in cls.always_hashed.items()
-            if table.get(key) is not None
-        }
-        return first | {key: table[key] for key in table if key not in cls.always_hashed}
-
-
-_adapter = cache(TypeAdapter)
-
-
-def _converted(value: object, kind: Any) -> object:
-    """Return the value in this type; as it is where it cannot be, for its class to refuse."""
-    if isinstance(value, bool):
-        return value
-    try:
-        return _adapter(kind).validate_python(value)
-    except ValidationError:
-        return value

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -20,7 +19,6 @@ from fedkd.scenario.base import (
     Positive,
     lay_over,
 )
-from fedkd.scenario.config_hash import later
 
 Unit = Literal["record", "party"]
 Acceptance = Literal["accepts_digest", "accepts_rows", "accepts_student"]  # keys of a policy
@@ -29,19 +27,6 @@ MECHANISMS = "fedkd.privacy.mechanisms"
 
 class MechanismSpec(OpenTable):
     """What is done to a teacher, or to each of its answers, before anything leaves."""
-
-    always_hashed: ClassVar[Mapping[str, Any]] = {
-        "noise": float,
-        "clip": float,
-        "epsilon_each": float,
-        "teachers": int,
-        "sample_rate": float,
-        "steps": int,
-        "learning_rate": float,
-        "temperature": float,
-        "keep": int,
-        "decimals": int,
-    }
 
     name: str = Field("none", description="the mechanism; docs/privacy.md says what each proves")
 
@@ -72,13 +57,13 @@ class PrivacyPolicy(Frozen):
     delta: Fraction = Field(
         1e-5, description="the δ of the guarantee; it must lie below 1 / rows of the party"
     )
-    words_epsilon: Positive | None = later(
+    words_epsilon: Positive | None = Field(
         None,
         description="budget of the word counts that topic models release, over all runs; it does "
         "not cover what topics answer",
     )
     mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
-    # Written out, for it enters the configuration hash; newer mechanisms are accepted by name.
+    # Only the built-in ones: a plugin must be accepted explicitly.
     accepts: tuple[str, ...] = Field(
         (
             "none",
@@ -105,23 +90,23 @@ class PrivacyPolicy(Frozen):
         None, description="number of bytes sent at most, over all replies"
     )
     minimum_rows: Count = Field(1, description="private rows that the party must have to take part")
-    least_parties: Annotated[int, Field(ge=3)] | None = later(
+    least_parties: Annotated[int, Field(ge=3)] | None = Field(
         None, description="parties that must be in a secure sum; more than two in three when absent"
     )
     near_duplicates: Annotated[float, Field(ge=0, le=1)] | None = Field(
         None, description="share of transfer rows that may nearly repeat a private row"
     )
-    accepts_digest: bool | None = later(
+    accepts_digest: bool | None = Field(
         None,
         description="the teacher learns from what all parties answered ([rounds]); when absent "
         "only in a simulation",
     )
-    accepts_rows: bool | None = later(
+    accepts_rows: bool | None = Field(
         None,
         description="the teacher learns labelled rows of the server's before its own "
         "(server.pretrain_teachers); when absent only in a simulation",
     )
-    accepts_student: bool | None = later(
+    accepts_student: bool | None = Field(
         None,
         description="the finished student may come, to be measured on the party's own test rows "
         "(parties.measure_student); when absent only in a simulation",
@@ -198,13 +183,13 @@ class PrivacyOverride(OverrideTable, Frozen):
     minimum_rows: Count | None = Field(
         None, description="private rows that they must have to take part"
     )
-    accepts_digest: bool | None = later(
+    accepts_digest: bool | None = Field(
         None, description="whether their teachers learn from digests ([rounds])"
     )
-    accepts_rows: bool | None = later(
+    accepts_rows: bool | None = Field(
         None, description="whether their teachers learn the server's rows too"
     )
-    accepts_student: bool | None = later(
+    accepts_student: bool | None = Field(
         None, description="whether they measure the finished student (parties.measure_student)"
     )
 

@@ -9,7 +9,6 @@ from pydantic import Field
 
 from fedkd.errors import ScenarioError, expected
 from fedkd.scenario.base import Count, Frozen, Positive
-from fedkd.scenario.config_hash import later
 from fedkd.seeds import numpy_generator
 
 # 1 is one party and 1.0 all of them, so neither may turn into the other.
@@ -45,7 +44,7 @@ class Rounds(Frozen):
     participate: _Number | _Share = Field(
         1.0, description="parties that are drawn for a round: a number, or a share such as 0.5"
     )
-    keep_answers: bool = later(
+    keep_answers: bool = Field(
         False,
         description="parties that are absent from a round count with what they last answered; "
         "when false they are left out of it",

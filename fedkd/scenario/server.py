@@ -7,7 +7,6 @@ from typing import Literal
 from pydantic import Field
 
 from fedkd.scenario.base import Count, Fraction, Frozen
-from fedkd.scenario.config_hash import later
 
 SERVER = "server"  # what its teacher is called among the parties'
 GLOBAL, SERVER_LABELS = "global", "student-server-labels"  # its models among the references
@@ -39,7 +38,7 @@ class ServerData(Frozen):
     start: Literal["scratch", "pretrained"] = Field(
         "pretrained", description="students begin with first weights, or as the global model"
     )
-    pretrain_teachers: bool = later(
+    pretrain_teachers: bool = Field(
         False,
         description="the rows that train the global model go down to the parties, whose teachers "
         "learn them before their private rows (as FedMD)",

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
 from fedkd.errors import ScenarioError, expected, one_of
+from fedkd.registry import plugin_digest
 from fedkd.scenario.adversaries import Adversary
 from fedkd.scenario.base import (
     Count,
@@ -20,9 +21,9 @@ from fedkd.scenario.base import (
     Positive,
     lay_over,
 )
-from fedkd.scenario.config_hash import config_hash, later
+from fedkd.scenario.config_hash import config_hash, with_defaults
 from fedkd.scenario.faults import Faults
-from fedkd.scenario.privacy import Privacy
+from fedkd.scenario.privacy import MECHANISMS, Privacy
 from fedkd.scenario.rounds import Rounds
 from fedkd.scenario.server import ServerData
 from fedkd.scenario.sweep import SweepSettings
@@ -68,20 +69,20 @@ class Data(Frozen):
     rows: Count | None = Field(
         None, description="number of training rows at most, drawn by seed; all when absent"
     )
-    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = later(
+    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
         None,
         description="what separates the columns of a csv file; found by the header when absent",
     )
-    on_bad_rows: Literal["error", "drop"] = later(
+    on_bad_rows: Literal["error", "drop"] = Field(
         "error",
         description="rows without a text or label, or that cannot be read, are an error, or are "
         "dropped and counted",
     )
-    context: Annotated[int, Field(ge=0)] = later(
+    context: Annotated[int, Field(ge=0)] = Field(
         0, description="utterances that are read behind each, the last ones before it first"
     )
-    dialogue: str = later("dialogue_id", description="column that names a dialogue (context)")
-    turn: str = later("utterance_id", description="column of the number in a dialogue (context)")
+    dialogue: str = Field("dialogue_id", description="column that names a dialogue (context)")
+    turn: str = Field("utterance_id", description="column of the number in a dialogue (context)")
 
     @model_validator(mode="after")
     def _check_context(self) -> Self:
@@ -168,7 +169,7 @@ class Parties(Frozen):
     names: tuple[str, ...] | None = Field(
         None, description="domains that take part, if not all of them (partition by domain)"
     )
-    measure_student: bool = later(
+    measure_student: bool = Field(
         False,
         description="the first method's student goes down to the parties, which measure it on test "
         "rows of their own",
@@ -197,13 +198,6 @@ class Parties(Frozen):
 
 class ModelTable(OpenTable):
     """Settings of a model, as written; ``fedkd.models`` validates them."""
-
-    always_hashed: ClassVar[Mapping[str, Any]] = {
-        **{"name": str, "features": int, "hidden": int, "widths": tuple[int, ...]},
-        **dict.fromkeys(("layers", "width", "heads", "vocabulary", "max_tokens", "epochs"), int),
-        **{"learning_rate": float, "weight_decay": float, "batch_size": int, "patience": int},
-        **{"held_out": float, "steps": int, "subclasses": int},
-    }
 
     model: str | None = Field(None, description="another kind of model")
 
@@ -320,59 +314,36 @@ class Scenario(Frozen):
     parties: Parties
     teacher: TeacherSpec = TeacherSpec()
     student: ModelSpec = Field(ModelSpec(), description="The model that all teachers teach.")
-    server: ServerData | None = later(
+    server: ServerData | None = Field(
         None, description="Labelled rows that the server has of its own, and what they are for."
     )
-    rounds: Rounds | None = later(
+    rounds: Rounds | None = Field(
         None, description="With this table, parties learn from each other's answers, in rounds."
     )
-    topics: Topics | None = later(
+    topics: Topics | None = Field(
         None, description="With this table, parties and student have topic models, not classifiers."
     )
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
-    plugins: tuple[str, ...] = later(
+    plugins: tuple[str, ...] = Field(
         (),
         description="Python files with methods, privacy mechanisms and models of your own; in "
         "simulations only",
     )
-    targets: Combination = later(
+    targets: Combination = Field(
         Combination(), description="How the teachers' answers become the students' targets."
     )
     release: ReleaseSettings = ReleaseSettings()
     run: Run = Run()
-    privacy: Privacy | None = later(
+    privacy: Privacy | None = Field(
         None, description="What may leave the parties, and how it is protected."
     )
     faults: Faults = Faults()
-    adversary: tuple[Adversary, ...] = later(
+    adversary: tuple[Adversary, ...] = Field(
         (), description="Parties that answer wrongly on purpose; in simulations only."
     )
-    sweep: SweepSettings | None = later(
+    sweep: SweepSettings | None = Field(
         None, description="Settings that `fedkd sweep` tries one after the other, or side by side."
     )
-
-    @model_validator(mode="before")
-    @classmethod
-    def _read_topic_rounds(cls, values: Any) -> Any:
-        """Turn ``topics.rounds``, an older name, into ``rounds.count`` where that is not given."""
-        topics = values.get("topics") if isinstance(values, dict) else None
-        if not isinstance(topics, dict) or values.get("rounds") is not None:
-            return values
-        count = topics.get("rounds")
-        if not isinstance(count, int) or count < 2:  # one, or a mistake that validation explains
-            return values
-        others = {key: value for key, value in topics.items() if key != "rounds"}
-        return {**values, "topics": others, "rounds": {"count": count}}
-
-    @model_validator(mode="after")
-    def _check_topic_rounds(self) -> Self:
-        topics, rounds = self.topics, self.rounds
-        if topics is None or rounds is None or "rounds" not in topics.model_fields_set:
-            return self
-        if topics.rounds != rounds.count:
-            relation = f"equal rounds.count={rounds.count}, its newer name"
-            raise ValueError(expected("topics.rounds", topics.rounds, relation, "removing it"))
-        return self
 
     @model_validator(mode="after")
     def _check_seeds(self) -> Self:
@@ -439,12 +410,27 @@ class Scenario(Frozen):
     @property
     def config_hash(self) -> str:
         """Twelve hex digits that name everything which can change a result."""
-        scenario, rounds = self, self.rounds
-        if self.topics is not None and rounds is not None:  # its older name enters
-            topics = self.topics.model_copy(update={"rounds": rounds.count})
-            others = None if rounds == Rounds(count=rounds.count) else rounds
-            scenario = self.model_copy(update={"topics": topics, "rounds": others})
-        return config_hash(scenario, self.run.block_rows, self.plugins)
+        return config_hash(self.resolved_config())
+
+    def resolved_config(self) -> dict[str, Any]:
+        """Return every setting that can change a result, defaults included, as JSON values."""
+        config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
+        config["block_rows"] = self.run.block_rows  # noise is drawn per block
+        config["plugins"] = [plugin_digest(file) for file in self.plugins]
+        privacy = config["privacy"]
+        for policy in (privacy, *privacy["override"]) if privacy else ():
+            if policy["mechanism"]:
+                policy["mechanism"] = with_defaults(policy["mechanism"], MECHANISMS)
+        if self.topics is None:
+            config["method"] = [with_defaults(m, "fedkd.methods") for m in config["method"]]
+            config["student"] = with_defaults(config["student"], "fedkd.models")
+            common = config["teacher"]
+            overrides = [
+                common | override | {"model": override["model"] or common["model"]}
+                for override in common["override"]
+            ]
+            config["teacher"] = [with_defaults(t, "fedkd.models") for t in (common, *overrides)]
+        return config
 
     @property
     def needs_density_ratios(self) -> bool:

@@ -8,7 +8,6 @@ from pydantic import Field, model_validator
 
 from fedkd.errors import expected
 from fedkd.scenario.base import Count, Fraction, Frozen, OverrideTable, Positive, lay_over
-from fedkd.scenario.config_hash import later
 
 Companion = Literal["lda", "prodlda", "neural-lda", "etm", "teacher-pooled", "student-pooled"]
 # 1 is one document and 1.0 all of them, so neither may turn into the other.
@@ -54,7 +53,7 @@ class TopicFields(Frozen):
         None, description="documents in a training step; 64 when absent"
     )
     learning_rate: Positive | None = Field(None, description="step size of Adam; 0.002 when absent")
-    patience: Count | None = later(
+    patience: Count | None = Field(
         None,
         description="epochs without a lower loss on a tenth of the documents, then held out, "
         "before stopping; none are held out when absent",
@@ -102,7 +101,7 @@ class Preprocessing(Frozen):
         2000, description="number of words at most; the most frequent are kept"
     )
     min_words: Count = Field(1, description="words that a document must hold; others are dropped")
-    min_letters: Count = later(
+    min_letters: Count = Field(
         3,
         description="letters that a word must have; 2 for languages such as Chinese, in texts with "
         "blanks between the words",
@@ -135,10 +134,9 @@ class TopicVocabulary(Frozen):
         description="differential privacy of the word counts that a party releases, for one of its "
         "documents; nothing is guaranteed when absent",
     )
-    delta: Fraction = later(
+    delta: Fraction = Field(
         1e-6,
         description="with epsilon: probability that a word of a single document is released",
-        beside="epsilon",
     )
     cap: Count = Field(50, description="with epsilon: words that a document may count for")
 
@@ -167,16 +165,11 @@ class Topics(Frozen):
     whole: bool = Field(
         False, description="one party holds all documents, and all are public, as in the paper"
     )
-    preprocessing: Preprocessing = later(Preprocessing(), description="How raw texts become words.")
+    preprocessing: Preprocessing = Field(Preprocessing(), description="How raw texts become words.")
     vocabulary: TopicVocabulary = TopicVocabulary()
     teacher: TopicTeacher = TopicTeacher()
     student: TopicFields = TopicFields()
     upload: TopicUpload = TopicUpload()
-    rounds: Count = Field(
-        1,
-        description="an older name of rounds.count: teachers start each round but the first from "
-        "the first student's topics",
-    )
     companions: tuple[Companion, ...] = Field(
         (), description="models that are trained beside the students, to compare with"
     )

@@ -11,7 +11,6 @@ from fedkd.errors import DataError, expected
 from fedkd.files import write_json
 from fedkd.progress import Note, Progress
 from fedkd.run_folder import working_alone
-from fedkd.scenario.config_hash import hashed_values
 from fedkd.sweep.measuring import Job, PointResult, run_jobs
 from fedkd.sweep.page import write_sweep_page
 from fedkd.sweep.plan import SweepPlan
@@ -77,7 +76,7 @@ class SweepRunner:
     def _twin(self, point: SweepPoint) -> SweepPoint | None:
         """Return the first setting with the same reference students; None where this is it."""
         tables = DEALT | TAUGHT if point.scenario.topics else DEALT
-        values = hashed_values(point.scenario)
+        values = point.scenario.resolved_config()
         twin = self._twins.setdefault(repr([values.get(table) for table in sorted(tables)]), point)
         return None if twin.scenario.folder() == point.scenario.folder() else twin
 

@@ -86,13 +86,6 @@ def test_the_code_in_a_student_s_readme_runs(student):
     assert names["prediction"].probabilities.shape == (1, TOPICS)
 
 
-def test_the_code_in_readmes_of_early_students_still_runs(student):
-    from fedkd.topics.serving import ask_topics
-
-    found = ask_topics(student, ["a text"])
-    assert (found.shares.shape, found.known.shape, len(found.words)) == ((1, TOPICS), (1,), TOPICS)
-
-
 def test_the_public_interface_gives_the_same_shares(student):
     asked = predict_topics(student, ["rocket orbit", "…"])
     prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])

@@ -56,18 +56,6 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     return run(tmp_path_factory.mktemp("two"), {"count": 2})
 
 
-def test_the_older_key_means_the_same(two: RunFolder, tmp_path: Path) -> None:
-    older = small_topics(tmp_path, topics={"rounds": 2})
-    assert older.config_hash == two.root.parent.name
-    folder = run_scenario(older).seeds[0]
-    assert outcome(folder) == outcome(two)
-    both = small_topics(tmp_path, topics={"rounds": 2}, rounds={"count": 2})
-    assert both.config_hash == older.config_hash
-    single = small_topics(tmp_path, rounds={"count": 1})
-    assert single.config_hash == small_topics(tmp_path).config_hash
-    assert small_topics(tmp_path, rounds={"participate": 2}).config_hash != older.config_hash
-
-
 def test_result_and_page_show_the_course(two: RunFolder) -> None:
     result = read_json(two.result)
     first, last = result["rounds"]
@@ -259,7 +247,6 @@ def test_check_tells_rounds_parties_and_price(tmp_path: Path) -> None:
         ({"rounds": {"private_steps": "first-round"}}, r"rounds\.private_steps="),
         ({"rounds": {"until": {}}}, r"until\.measure='agreement' to be 'coherence'"),
         ({"rounds": {"participate": 1}, "parties": {"count": 3, "quorum": 2}}, "the 1 parties"),
-        ({"rounds": {"count": 2}, "topics": {"rounds": 3}}, r"equal rounds\.count=2"),
         ({"rounds": {"count": 2}, "privacy": {"most_rows": 799}}, "most_rows=799 to be at least 8"),
         ({"rounds": {"count": 2}, "privacy": {"requests": ["describe"]}}, "privacy.requests"),
     ],

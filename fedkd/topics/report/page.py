@@ -121,7 +121,7 @@ def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[
         ("Public documents", f"{first.transfer_rows:,}"),
         ("Words agreed on", f"{values['words']:,}"),
         ("Parameters", ", ".join(parameters)),
-        ("Rounds", str(len(first.rounds) or values.get("rounds", 1))),
+        ("Rounds", str(len(first.rounds) or 1)),
         ("Sent by parties", byte_text(sum(sent for sent, _ in first.traffic.values()))),
     ]
 

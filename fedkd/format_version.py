@@ -1,0 +1,41 @@
+"""The version of the on-disk format of runs, saved models, deployments and ledgers.
+
+Readers check the version before they parse anything else. Other versions are refused; there is no
+migration.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fedkd.errors import FedkdError, expected
+from fedkd.files import read_json_or_none, write_json
+
+FORMAT_VERSION = 1
+VERSION_KEY = "format_version"
+MARKER_FILE = "format.json"
+
+
+def write_marker(folder: Path) -> None:
+    """Record the current format version in a directory."""
+    write_json(folder / MARKER_FILE, {VERSION_KEY: FORMAT_VERSION})
+
+
+def read_marker(folder: Path) -> object:
+    """Return the format version of a directory, or None if it has none."""
+    marker = read_json_or_none(folder / MARKER_FILE)
+    return marker.get(VERSION_KEY) if isinstance(marker, dict) else None
+
+
+def check_version(version: object, source: Path | str, error: type[FedkdError], hint: str) -> None:
+    """Refuse a file or directory that has another format version, or none.
+
+    Args:
+        version: The version found, or None.
+        source: The file or directory to name in the error.
+        error: The exception class to raise.
+        hint: The remedy to suggest.
+    """
+    if version != FORMAT_VERSION:
+        relation = f"be {FORMAT_VERSION}: {source} was written by an incompatible version of fedkd"
+        raise error(expected(VERSION_KEY, version, relation, hint))
