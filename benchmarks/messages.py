@@ -29,13 +29,13 @@ from flwr.serverapp import Grid
 from flwr.superlink.grid import HttpGrid
 
 from benchmarks.engines import environment
+from fedkd._flower.control import control_of
+from fedkd._flower.executor import QuickGrid, RunQueue, carry_out
 from fedkd.deploy import lifecycle
-from fedkd.deploy.control import control_of
 from fedkd.deploy.daemon import script_environment
-from fedkd.deploy.executor import QuickGrid, RunQueue, carry_out
 from fedkd.deploy.settings import installed_code
 from fedkd.processes import end_tree
-from fedkd.protocol.messages import refusal_reason, request_content
+from fedkd.protocol.messages import refusal_reason, reply_limit, request_content
 from tests.system.deployment import Deployment, deployed, free_ports
 from tests.system.small import run as run_inline
 from tests.system.small import small
@@ -88,7 +88,7 @@ def time_messages(here: Deployment, count: int, ask: Ask) -> list[float]:
         queue = RunQueue(here.address, ca, secret)
         while (token := queue.take()) is None:
             time.sleep(0.1)
-        carry_out(here.address, ca, token, main)
+        carry_out(here.address, ca, token, main, reply_limit)
         assert control.status(run) == "finished:completed"
     return seconds
 

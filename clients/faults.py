@@ -8,7 +8,8 @@ from collections.abc import Sequence
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
-from fedkd.protocol.messages import ARRAYS, FACTS, Fields, decode_content, encode_content
+from fedkd._flower.serde import decode_content, encode_content
+from fedkd.protocol.messages import ARRAYS, FACTS, Fields
 from fedkd.protocol.party_config import PartyConfig
 from fedkd.requests import FaultStage
 from fedkd.scenario.faults import FaultKind

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from flwr.app import RecordDict
 
+from fedkd._flower.serde import content_bytes, encode_content
 from fedkd.arrays import Float64Array
 from fedkd.errors import BudgetError, PolicyError, expected
 from fedkd.files import locked
@@ -24,8 +25,6 @@ from fedkd.privacy.policy import check_policy, open_policy, read_policy, require
 from fedkd.protocol.encoding import answered_rows, describe_encoding, encode
 from fedkd.protocol.messages import (
     Fields,
-    content_bytes,
-    encode_content,
     figure_names,
     metrics_content,
     metrics_figures,

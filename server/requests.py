@@ -13,6 +13,7 @@ from itertools import islice
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
+from fedkd._flower.serde import content_bytes, encode_content
 from fedkd.errors import LedgerError, QuorumError, ReleaseError, expected, rejected
 from fedkd.privacy.accountant import Event
 from fedkd.privacy.ledger import (
@@ -29,10 +30,8 @@ from fedkd.protocol.messages import (
     ROUND,
     Scalar,
     check_reply,
-    content_bytes,
     content_release,
     description_facts,
-    encode_content,
     figure_names,
     refusal_reason,
     request_content,

@@ -26,6 +26,7 @@ errors arrays lazy machine_code
 files seeds requests student progress processes
 format_version
 registry run_folder
+_flower
 scenario
 protocol
 engines

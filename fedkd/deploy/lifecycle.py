@@ -5,8 +5,8 @@ from __future__ import annotations
 from importlib import resources
 from pathlib import Path
 
+from fedkd._flower.control import SuperLinkControl, control_of
 from fedkd.deploy.certificates import check_expiry, read_public_key
-from fedkd.deploy.control import SuperLinkControl, control_of
 from fedkd.deploy.daemon import Daemon
 from fedkd.deploy.layout import agreed_scenario, lay_out_party, lay_out_server
 from fedkd.deploy.probe import check_port_free, check_server

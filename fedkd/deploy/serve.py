@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from flwr.app import Message
 
-from fedkd.deploy.node import PartyConnection, RunConfig, connect_party
+from fedkd._flower.node import PartyConnection, RunConfig, connect_party
 from fedkd.deploy.settings import (
     STATE,
     check_code,
@@ -28,9 +28,9 @@ from fedkd.lazy import LazyModule
 from fedkd.protocol.messages import refusal_content
 
 if TYPE_CHECKING:
-    from fedkd.deploy import executor
+    from fedkd._flower import executor
 else:
-    executor = LazyModule("fedkd.deploy.executor")  # imports much that no party needs
+    executor = LazyModule("fedkd._flower.executor")  # imports much that no party needs
 
 ONLINE = "online as node"
 _QUEUE_SECONDS = 1.0

@@ -12,9 +12,9 @@ from pathlib import Path, PurePosixPath
 
 import httpx
 import tomli_w
-from flwr.cli.build import build_fab_from_files
 
-from fedkd.deploy.control import SuperLinkControl, control_of
+from fedkd._flower.bundle import build_bundle
+from fedkd._flower.control import SuperLinkControl, control_of
 from fedkd.deploy.layout import with_out
 from fedkd.deploy.probe import check_server
 from fedkd.deploy.settings import installed_code, split_address
@@ -120,7 +120,7 @@ def assemble_app() -> bytes:
     }
     project = {"name": "fedkd", "version": metadata.version("fedkd"), "license": "Apache-2.0"}
     values = {"project": project, "tool": {"flwr": {"app": app}}}
-    return build_fab_from_files({"pyproject.toml": tomli_w.dumps(values).encode()})[0]
+    return build_bundle(tomli_w.dumps(values))
 
 
 def follow_run(control: SuperLinkControl, run: int, folder: str, note: Note) -> None:

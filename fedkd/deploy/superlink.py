@@ -12,40 +12,24 @@ import base64
 import binascii
 import hmac
 import ipaddress
-import logging
 import re
 import sys
 import time
 from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
 
-import uvicorn
-from fastapi import HTTPException
-from flwr.proto.fleet_pb2 import PushMessagesRequest, PushMessagesResponse
-from flwr.server.superlink.linkstate import LinkState
-from flwr.server.superlink.linkstate.sql_linkstate import SqlLinkState
-from flwr.supercore.constant import FLEET_HTTP_PUBLIC_KEY_HEADER as NODE_KEY
-from flwr.supercore.constant import TASK_TOKEN_HEADER as RUN_TOKEN
-from flwr.supercore.constant import NodeStatus
-from flwr.supercore.state.schema.linkstate_models import Node
-from flwr.superlink.servicer.fleet import fleet_handlers
-from sqlalchemy import delete
 from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from fedkd._flower.superlink import FLEET, NODE_KEY, RUN_TOKEN, RUNTIME, serve_superlink
 from fedkd.deploy.certificates import read_public_key
-from fedkd.deploy.parcels import FRAMING, LARGEST_WHOLE
 from fedkd.errors import DeployError
 
-FLEET, RUNTIME = "/v1/fleet/", "/v1/runtime/"
 _KEYS_SECONDS = 1.0
 _MOST_PIECES = 8  # in which a question for messages may come; it is a few bytes long
 _LONGEST_WAIT = 60
-_LAST_SECONDS = 2  # before the end, in which questions that wait would keep it
-_KEEP_ALIVE = 75  # seconds; a handshake costs more than several requests
 # Where messages are asked for, with the header that names who asks, and where they are sent to it.
 _PULLS = {f"{FLEET}pull-messages": NODE_KEY, f"{RUNTIME}pull-messages": RUN_TOKEN}
 _PUSHES = {
@@ -160,64 +144,11 @@ class LongPolling:
         return not left.cancel()
 
 
-def keep_to_replies() -> None:
-    """Let a node send nothing but replies of its own.
-
-    Flower takes any message from it, also a request to another party in the server's name.
-    """
-    push = fleet_handlers.push_messages
-
-    def push_replies(request: PushMessagesRequest, state: LinkState) -> PushMessagesResponse:
-        for message in request.messages_list:
-            own = message.metadata.src_node_id == request.node.node_id
-            if not own or not message.metadata.reply_to_message_id:
-                raise HTTPException(403, "A node sends replies of its own alone.")
-            if message.ByteSize() > LARGEST_WHOLE + FRAMING:  # the run takes all replies at once
-                raise HTTPException(403, "A large reply comes in pieces.")
-        return push(request=request, state=state)
-
-    fleet_handlers.push_messages = push_replies
-
-
-def let_keys_return() -> None:
-    """Let in a key again that was revoked and is back in ``nodes``; Flower refuses it for good."""
-    create = SqlLinkState.create_node
-
-    def create_anew(state: SqlLinkState, *, public_key: bytes, **facts: Any) -> int:
-        revoked = Node.public_key == public_key, Node.status == NodeStatus.UNREGISTERED
-        with state.session() as session:
-            session.execute(delete(Node).where(*revoked))
-        return create(state, public_key=public_key, **facts)
-
-    SqlLinkState.create_node = create_anew  # type: ignore[method-assign, assignment]  # Flower's
-
-
 def main() -> None:
     """Serve until the process is ended."""
-    # What fedkd takes from inside Flower's server: where one of these is gone, nothing is served.
-    from flwr.supercore.http_logging import get_uvicorn_log_config  # noqa: PLC0415
-    from flwr.superlink.cli.flower_superlink import (  # noqa: PLC0415
-        SuperLinkLifespan,
-        _parse_superlink_lifespan_config,
-    )
-    from flwr.superlink.main import create_app  # noqa: PLC0415
-
-    token, nodes = Path(sys.argv.pop(1)), Path(sys.argv.pop(1))
-    config = _parse_superlink_lifespan_config()
-    keep_to_replies()
-    let_keys_return()
-    app = LongPolling(create_app(config, SuperLinkLifespan))
-    uvicorn.run(
-        AccessControl(app, token.read_text(encoding="ascii").strip(), nodes),
-        host=config.host,
-        port=config.port,
-        proxy_headers=False,  # nobody comes from this machine because a header says so
-        timeout_keep_alive=_KEEP_ALIVE,
-        timeout_graceful_shutdown=_LAST_SECONDS,
-        log_config=get_uvicorn_log_config(logging.INFO),
-        ssl_keyfile=config.ssl_keyfile,
-        ssl_certfile=config.ssl_certfile,
-    )
+    token_file, nodes = Path(sys.argv.pop(1)), Path(sys.argv.pop(1))
+    token = token_file.read_text(encoding="ascii").strip()
+    serve_superlink(lambda app: AccessControl(LongPolling(app), token, nodes))
 
 
 def _seconds(scope: Scope) -> int:

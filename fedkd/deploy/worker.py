@@ -26,12 +26,13 @@ from fedkd.deploy.settings import WORK, check_code
 from fedkd.engines.apps import app_name, client_app, server_app
 from fedkd.errors import DeployError, expected
 from fedkd.lazy import LazyModule
+from fedkd.protocol.messages import reply_limit
 
 if TYPE_CHECKING:
-    from fedkd.deploy import executor
-    from fedkd.deploy.node import RunConfig
+    from fedkd._flower import executor
+    from fedkd._flower.node import RunConfig
 else:
-    executor = LazyModule("fedkd.deploy.executor")  # no party's process needs it
+    executor = LazyModule("fedkd._flower.executor")  # no party's process needs it
 
 LONGEST_LIFE = 3600.0
 LARGEST_GROWTH = 0.25  # of the machine's memory, since the first reply
@@ -132,7 +133,7 @@ def answer_requests(pipe: Connection, data: str) -> None:
 def serve_run(server: str, ca: bytes, token: str, code: str) -> None:
     """Carry out one run at the server with the installed app, which is of fedkd ``code``."""
     _end_with_parent()
-    executor.carry_out(server, ca, token, partial(run_server_app, code))
+    executor.carry_out(server, ca, token, partial(run_server_app, code), reply_limit)
 
 
 def run_server_app(code: str, grid: Grid, context: Context) -> None:

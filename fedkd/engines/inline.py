@@ -9,12 +9,11 @@ from collections.abc import Callable, Iterable, Iterator
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
-from flwr.supercore.run import Run
-from flwr.supercore.task_identity import TaskIdentity
 
+from fedkd._flower.runtime import Run, set_identity, set_message_id
+from fedkd._flower.serde import decode_content, encode_content
 from fedkd.engines.apps import client_app
 from fedkd.engines.workers import run_all
-from fedkd.protocol.messages import decode_content, encode_content
 from fedkd.run_folder import RunFolder
 
 UserConfig = dict[str, bool | float | int | str]
@@ -58,7 +57,7 @@ class InlineGrid(SimulationGrid):
         self._run: Run | None = None
         self._replies: dict[str, Message] = {}
         self._sent = 0
-        _take_identity(_SERVER_NODE)
+        set_identity(_SERVER_NODE, _RUN_ID)
         self._contexts = {
             _FIRST_NODE + index: Context(
                 run_id=_RUN_ID,
@@ -114,7 +113,7 @@ class InlineGrid(SimulationGrid):
         def tasks() -> Iterator[tuple[Message, Context]]:
             for message in messages:
                 self._sent += 1
-                message.metadata.__dict__["_message_id"] = f"message-{self._sent}"
+                set_message_id(message, f"message-{self._sent}")
                 message.content = self._cross("down", message)
                 sent.append(message)
                 yield message, self._contexts[message.metadata.dst_node_id]
@@ -127,7 +126,7 @@ class InlineGrid(SimulationGrid):
             message = sent.popleft()
             if reply.has_content():
                 reply.content = self._cross("up", reply)
-            reply.metadata.__dict__["_message_id"] = f"{message.metadata.message_id}-reply"
+            set_message_id(reply, f"{message.metadata.message_id}-reply")
             yield message, reply, seconds
 
     def _cross(self, direction: str, message: Message) -> RecordDict:
@@ -148,16 +147,11 @@ def answer(
         app: what the party runs; the installed one when absent.
     """
     start = time.monotonic()
-    _take_identity(context.node_id)
+    set_identity(context.node_id, _RUN_ID)
     try:
         reply = (app or client_app())(message, context)
     except Exception as error:
         reply = Message(Error(_CLIENT_EXCEPTION, type(error).__name__), reply_to=message)
     finally:
-        _take_identity(_SERVER_NODE)
+        set_identity(_SERVER_NODE, _RUN_ID)
     return reply, time.monotonic() - start
-
-
-def _take_identity(node: int) -> None:
-    """Tell Flower who speaks; its Message() refuses to be made by nobody."""
-    TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, _RUN_ID, node

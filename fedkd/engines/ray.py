@@ -20,9 +20,8 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.simulation import run_simulation
-from flwr.supercore import telemetry
-from flwr.supercore.run import Run
 
+from fedkd._flower.runtime import Run, disable_telemetry
 from fedkd.engines.apps import code_digest
 from fedkd.engines.inline import GridFor, SimulationGrid, UserConfig
 from fedkd.engines.placement import place
@@ -133,7 +132,7 @@ def open_ray(
     whatever ended it.
     """
     slots = place("ray", parties, resources).at_once
-    telemetry.FLWR_TELEMETRY_ENABLED = "0"  # read at import, perhaps before we were
+    disable_telemetry()
     origin = Origin(code_place(), code_digest(), str(Path.cwd()))
     assignment = Assignment(order=tuple(range(parties)))
     app = PartyApp(origin, client_app, assignment)

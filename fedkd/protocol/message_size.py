@@ -19,7 +19,7 @@ _TYPE = len("numpy.ndarray")  # what Flower calls the form of an array's bytes
 
 
 def release_size(release: Release, request_id: str) -> int:
-    """Return the bytes that :func:`~fedkd.protocol.messages.content_bytes` gives of a release."""
+    """Return the bytes that :func:`~fedkd._flower.serde.content_bytes` gives of a release."""
     arrays = sum(_entry(name, _array(values)) for name, values in release.arrays.items())
     facts = release_facts(release, request_id)
     return _entry(ARRAYS, arrays) + _entry(FACTS, _scalars(facts))

@@ -22,11 +22,8 @@ from fedkd.protocol.release import Account, Release, ReleaseKind
 if TYPE_CHECKING:
     from flwr import app as flower
     from flwr.app import ConfigRecord, RecordDict
-    from flwr.common import serde
-    from flwr.proto import recorddict_pb2
 else:
-    flower, serde = LazyModule("flwr.app"), LazyModule("flwr.common.serde")
-    recorddict_pb2 = LazyModule("flwr.proto.recorddict_pb2")
+    flower = LazyModule("flwr.app")
 
 Scalar = int | float | str
 Fields = Mapping[str, Scalar]
@@ -50,22 +47,6 @@ _NPY_HEADER = re.compile(
 )
 
 
-def encode_content(content: RecordDict) -> bytes:
-    """Return the content of a message as it crosses the wire."""
-    data: bytes = serde.recorddict_to_proto(content).SerializeToString(deterministic=True)
-    return data
-
-
-def decode_content(data: bytes) -> RecordDict:
-    """Return the content that :func:`encode_content` wrote."""
-    return serde.recorddict_from_proto(recorddict_pb2.RecordDict.FromString(data))
-
-
-def content_bytes(content: RecordDict) -> int:
-    """Return how many bytes a message's content takes on the wire, framing left out."""
-    return int(serde.recorddict_to_proto(content).ByteSize())
-
-
 def request_content(fields: Fields) -> RecordDict:
     """Return a request: plain scalars by name."""
     return flower.RecordDict({REQUEST: flower.ConfigRecord(dict(fields))})
@@ -74,6 +55,11 @@ def request_content(fields: Fields) -> RecordDict:
 def request_fields(content: RecordDict) -> dict[str, Scalar]:
     """Return the scalars of a request."""
     return _scalars(_config(content, REQUEST))
+
+
+def reply_limit(content: RecordDict) -> float:
+    """Return the maximum size in bytes of the reply to a request."""
+    return float(request_fields(content)["limit"])
 
 
 def refusal_content(reason: str) -> RecordDict:

@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 
 from clients.party import open_party
+from fedkd._flower.serde import encode_content
 from fedkd.files import read_rows, write_rows
 from fedkd.privacy.accountant import Event, epsilon_rdp
 from fedkd.privacy.budget import begin_budget, describe_budget
 from fedkd.privacy.ledger import open_ledger, read_ledger
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import content_release, encode_content, refusal_reason
+from fedkd.protocol.messages import content_release, refusal_reason
 from fedkd.scenario.privacy import PrivacyPolicy
 
 ONE, TWO = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"

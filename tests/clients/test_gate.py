@@ -9,12 +9,13 @@ import pytest
 from flwr.app import RecordDict
 
 from clients.party import open_party
+from fedkd._flower.serde import encode_content
 from fedkd.files import read_json, read_rows, write_json, write_rows
 from fedkd.privacy.accountant import Event, epsilon_rdp
 from fedkd.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
 from fedkd.privacy.near_duplicates import count_near_duplicates
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import content_release, encode_content, refusal_reason
+from fedkd.protocol.messages import content_release, refusal_reason
 from fedkd.protocol.release import Account, Release, fingerprint
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.privacy import PrivacyPolicy

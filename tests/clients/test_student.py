@@ -14,12 +14,13 @@ from safetensors.numpy import load_file, save_file
 
 from clients.classification.student import LARGEST
 from clients.party import Party
+from fedkd._flower.serde import encode_content
 from fedkd.files import read_json, read_rows, write_json, write_rows
 from fedkd.models import classifier, parse_model, training
 from fedkd.models.model_card import WEIGHTS, read_metadata
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import encode_content, metrics_figures, refusal_reason
+from fedkd.protocol.messages import metrics_figures, refusal_reason
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.scenario.tables import ModelSpec

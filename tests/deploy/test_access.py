@@ -20,13 +20,14 @@ from flwr.superlink.servicer.fleet import fleet_handlers
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp
 
+from fedkd._flower.control import control_of
+from fedkd._flower.superlink import keep_to_replies
 from fedkd.deploy import lifecycle
 from fedkd.deploy.certificates import make_node_key, read_public_key, renew_certificates
-from fedkd.deploy.control import control_of
 from fedkd.deploy.init import init_deployment
 from fedkd.deploy.settings import TOKEN_FILE
 from fedkd.deploy.submit import run_remote
-from fedkd.deploy.superlink import AccessControl, keep_to_replies
+from fedkd.deploy.superlink import AccessControl
 from fedkd.errors import DeployError
 from fedkd.scenario.load import read_scenario
 from tests.deploy.conftest import PARTIES

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.deploy.control import Node, SuperLinkControl
+from fedkd._flower.control import Node, SuperLinkControl
 from fedkd.deploy.submit import assemble_app, require_nodes, run_remote
 from fedkd.errors import DeployError, FedkdError, QuorumError
 from tests.system.small import small

@@ -17,13 +17,15 @@ import psutil
 import pytest
 from flwr.app import Context, Message, RecordDict
 
+from fedkd._flower.runtime import set_identity
+from fedkd._flower.serde import encode_content
 from fedkd.deploy import lifecycle, worker
 from fedkd.deploy.settings import check_code, installed_code
 from fedkd.deploy.worker import Worker, run_server_app
-from fedkd.engines.inline import InlineGrid, _take_identity
+from fedkd.engines.inline import InlineGrid
 from fedkd.errors import DeployError
 from fedkd.processes import survivors
-from fedkd.protocol.messages import description_facts, encode_content, request_content
+from fedkd.protocol.messages import description_facts, request_content
 from fedkd.protocol.party_config import write_agreement
 from fedkd.run_folder import RunFolder
 
@@ -33,7 +35,7 @@ NODE = 7
 
 def ask(kind: str, **fields: int | str) -> Message:
     """Return a request as it reaches a party."""
-    _take_identity(1)
+    set_identity(1)
     message = Message(request_content({"request_id": kind, "attempt": 0, **fields}), NODE, kind)
     message.metadata.__dict__["_message_id"] = f"{kind}/{time.monotonic_ns()}"
     return message

@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from fedkd._flower.serde import content_bytes
 from fedkd.protocol.message_size import release_size
-from fedkd.protocol.messages import content_bytes, release_content
+from fedkd.protocol.messages import release_content
 from fedkd.protocol.release import Release
 
 

@@ -6,14 +6,12 @@ import numpy as np
 import pytest
 from flwr.app import ConfigRecord, RecordDict
 
+from fedkd._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.errors import ReleaseError
 from fedkd.protocol.messages import (
     FACTS,
-    content_bytes,
     content_release,
-    decode_content,
     description_content,
-    encode_content,
     figure_names,
     metrics_content,
     metrics_figures,

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from fedkd._flower.serde import decode_content, encode_content
 from fedkd.deploy.certificates import make_node_key
 from fedkd.errors import ReleaseError
 from fedkd.privacy.ledger import facts, figures_entry, open_ledger, read_ledger
-from fedkd.protocol.messages import decode_content, encode_content, metrics_content
+from fedkd.protocol.messages import metrics_content
 from fedkd.protocol.receipts import (
     KnownParties,
     Receipt,

@@ -7,17 +7,13 @@ from pathlib import Path
 import pytest
 from flwr.app import RecordDict
 
+from fedkd._flower.serde import encode_content
 from fedkd.deploy.certificates import make_node_key
 from fedkd.errors import LedgerError, QuorumError
 from fedkd.files import read_json_lines, write_json
 from fedkd.privacy.ledger import CHAIN, Ledger, facts, figures_entry, open_ledger
 from fedkd.privacy.ledger_comparison import check_signatures
-from fedkd.protocol.messages import (
-    description_content,
-    encode_content,
-    figure_names,
-    metrics_content,
-)
+from fedkd.protocol.messages import description_content, figure_names, metrics_content
 from fedkd.protocol.receipts import attach_receipt, read_known_parties, receipt_signer
 from fedkd.run_folder import RunFolder, run_name
 from server.protocol import accept_figures, describe_parties

@@ -19,15 +19,8 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from clients.faults import PartyCrashError
-from fedkd.protocol.messages import (
-    ARRAYS,
-    DESCRIPTION,
-    FACTS,
-    METRICS,
-    decode_content,
-    encode_content,
-    refusal_content,
-)
+from fedkd._flower.serde import decode_content, encode_content
+from fedkd.protocol.messages import ARRAYS, DESCRIPTION, FACTS, METRICS, refusal_content
 
 Spoil = Callable[[RecordDict], RecordDict | None]  # changes an honest reply, or returns another
 Table = Mapping[str, Mapping[str, Spoil]]

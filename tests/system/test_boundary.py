@@ -7,13 +7,10 @@ from collections import defaultdict
 import numpy as np
 import pytest
 
+from fedkd._flower.serde import decode_content
 from fedkd.files import read_json, read_json_lines, read_rows
 from fedkd.privacy.ledger import facts
-from fedkd.protocol.messages import (
-    content_release,
-    decode_content,
-    request_fields,
-)
+from fedkd.protocol.messages import content_release, request_fields
 from fedkd.protocol.release import fingerprint
 from fedkd.task import make_plan
 from tests.system.small import Recorder, run, small

@@ -10,6 +10,7 @@ from flwr.app import Message
 
 from clients.classification.party import ClassifierParty
 from clients.party import open_party
+from fedkd._flower.serde import decode_content
 from fedkd.errors import ReleaseError
 from fedkd.experiment.results import label_texts
 from fedkd.experiment.runner import run_scenario
@@ -17,7 +18,7 @@ from fedkd.files import read_json, read_json_lines, read_rows
 from fedkd.models import classifier, training
 from fedkd.models.embeddings import embed, head_weights
 from fedkd.privacy.ledger import facts
-from fedkd.protocol.messages import content_release, decode_content, request_fields
+from fedkd.protocol.messages import content_release, request_fields
 from fedkd.scenario.load import load_scenario
 from fedkd.subclass.assignment import Split
 from fedkd.subclass.question import question_name

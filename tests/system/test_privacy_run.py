@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
+from fedkd._flower.serde import decode_content
 from fedkd.cli import app
 from fedkd.experiment.runner import run_scenario
 from fedkd.files import read_json, read_rows, write_json
 from fedkd.privacy.accountant import Event, calibrate
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
-from fedkd.protocol.messages import content_release, decode_content
+from fedkd.protocol.messages import content_release
 from fedkd.report.privacy_utility import write_sweep_report
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import Scenario

@@ -16,10 +16,10 @@ import pytest
 import tomli_w
 from flwr.cli.build import build_fab_from_files
 
+from fedkd._flower.control import control_of
 from fedkd.cli import app as command_line
 from fedkd.deploy import lifecycle
 from fedkd.deploy.certificates import make_node_key
-from fedkd.deploy.control import control_of
 from fedkd.deploy.daemon import script_environment
 from fedkd.deploy.init import init_deployment
 from fedkd.deploy.settings import installed_code

@@ -14,9 +14,9 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from clients.faults import draw_fault
+from fedkd._flower.control import control_of
 from fedkd.deploy import lifecycle
 from fedkd.deploy.certificates import read_public_key
-from fedkd.deploy.control import control_of
 from fedkd.deploy.submit import run_remote
 from fedkd.errors import DeployError
 from fedkd.experiment.runner import run_scenario

@@ -12,6 +12,7 @@ from clients.app import app as client_app
 from clients.classification.secure_sum import SecureSumClient
 from clients.faults import PartyCrashError
 from clients.party import open_party
+from fedkd._flower.serde import decode_content
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import combine_as
 from fedkd.aggregation.weights import teacher_weights
@@ -24,7 +25,7 @@ from fedkd.methods.secure_sum import SumPlan, plan_secure_sum
 from fedkd.privacy.ledger import facts as entry_facts
 from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
 from fedkd.protocol.intake import FLOOR, Intake
-from fedkd.protocol.messages import decode_content, request_fields
+from fedkd.protocol.messages import request_fields
 from fedkd.scenario.targets import Combination
 from fedkd.task import make_plan
 from tests.system.small import run, small

@@ -14,6 +14,7 @@ from flwr.app import Context, Message
 from clients.app import app
 from clients.party import open_party
 from clients.topics.party import topic_party
+from fedkd._flower.serde import decode_content
 from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.files import folder_digest, read_json
@@ -22,7 +23,6 @@ from fedkd.protocol.messages import (
     REFUSED,
     Fields,
     content_release,
-    decode_content,
     description_content,
     metrics_content,
     metrics_figures,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from fedkd._flower.serde import decode_content
 from fedkd.experiment.runner import run_scenario
 from fedkd.files import read_arrays, read_json, read_json_lines, read_rows
-from fedkd.protocol.messages import decode_content
 from fedkd.scenario.load import load_scenario
 from fedkd.topics.model.files import load_topic_model
 from fedkd.topics.protocol.vocabulary import unpack_words

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from flwr.common.secure_aggregation.crypto.shamir import combine_shares, create_shares
-
+from fedkd._flower.shamir import combine_shares, create_shares
 from fedkd.errors import QuorumError, ReleaseError, expected, rejected
 
 

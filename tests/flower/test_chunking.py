@@ -9,14 +9,14 @@ import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
 from flwr.server.superlink.linkstate.utils import dict_to_message, message_to_dict
 
-from fedkd.deploy.parcels import LARGEST_WHOLE, Arrival, Parcel
-from fedkd.engines.inline import _take_identity
-from fedkd.protocol.messages import encode_content
+from fedkd._flower.chunking import LARGEST_WHOLE, Arrival, Parcel
+from fedkd._flower.runtime import set_identity
+from fedkd._flower.serde import encode_content
 
 
 def message_of(numbers: int) -> Message:
     """Return a message with so many numbers, eight bytes each."""
-    _take_identity(1)
+    set_identity(1)
     arrays = ArrayRecord({"probs": Array(np.random.default_rng(0).random(numbers))})
     facts = ConfigRecord({"zeta": 1.5, "alpha": "x", "count": 2**40})
     return Message(RecordDict({"release.arrays": arrays, "facts": facts}), 7, "query.answer")

@@ -21,7 +21,6 @@ from flwr.supercore.protobuf.client import (
     ProtobufRequestContext,
 )
 
-from fedkd.deploy.settings import TOKEN_FILE
 from fedkd.errors import DeployError, expected
 
 
@@ -125,5 +124,5 @@ def control_of(address: str, ca: Path, token: Path) -> Iterator[SuperLinkControl
 
 
 def _wrong_token(token: Path, relation: str) -> DeployError:
-    remedy = f"the {TOKEN_FILE} in the server's folder; its operator may hand out copies"
+    remedy = "the control.token in the server's folder; its operator may hand out copies"
     return DeployError(expected("--token", str(token), relation, remedy))

@@ -16,11 +16,11 @@ from flwr.proto.runtime_pb2 import (
     PushAppMessagesResponse,
 )
 
-from fedkd.deploy import executor
-from fedkd.deploy.executor import UNREADABLE, QuickGrid
-from fedkd.deploy.parcels import LARGEST_WHOLE, Arrival, Parcel
-from fedkd.engines.inline import _take_identity
-from fedkd.protocol.messages import request_content
+from fedkd._flower import executor
+from fedkd._flower.chunking import LARGEST_WHOLE, Arrival, Parcel
+from fedkd._flower.executor import UNREADABLE, QuickGrid
+from fedkd._flower.runtime import set_identity
+from fedkd.protocol.messages import reply_limit, request_content
 
 
 def busy_server() -> SimpleNamespace:
@@ -58,11 +58,13 @@ def busy_server() -> SimpleNamespace:
 def test_server_that_fails_and_a_piece_that_never_comes_end_no_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    _take_identity(1)
+    set_identity(1)
     monkeypatch.setattr(executor, "_runtime_client", lambda *_: busy_server())
     fields = {"request_id": "a", "attempt": 0, "limit": 10 * LARGEST_WHOLE}
     requests = [Message(request_content(fields), node, "query.answer") for node in (7, 8)]
-    replies = list(QuickGrid("server:1", token="run").send_and_receive(requests, timeout=60))
+    replies = list(
+        QuickGrid("server:1", b"", "run", reply_limit).send_and_receive(requests, timeout=60)
+    )
     failed = {reply.metadata.reply_to_message_id: reply.has_error() for reply in replies}
     assert failed == {
         request.metadata.message_id: node == 7

@@ -33,7 +33,8 @@ from flwr.supercore.inflatable.inflatable_utils import (
     push_objects,
 )
 
-from fedkd.protocol.messages import content_bytes
+from fedkd._flower.runtime import set_message_id
+from fedkd._flower.serde import content_bytes
 
 LARGEST_WHOLE = 1_000_000  # bytes of content
 FRAMING = 65_536  # bytes that Flower may add to it
@@ -51,7 +52,8 @@ class Parcel:
     def of(cls, message: Message) -> Parcel:
         """Wrap up a message, which gets its number by this."""
         with no_object_id_recompute():
-            number = message.metadata.__dict__["_message_id"] = message.object_id
+            number = message.object_id
+            set_message_id(message, number)
             if message.has_error() or 0 < content_bytes(message.content) <= LARGEST_WHOLE:
                 return cls(message_to_proto(message), ObjectTree(object_id=number), {})
             head = message_to_proto(remove_content_from_message(message))
@@ -100,7 +102,7 @@ class Arrival:
             raise ValueError("larger than agreed once it is put together")
         message = inflate_object_from_contents(self.tree.object_id, self.pieces)
         assert isinstance(message, Message)
-        message.metadata.__dict__["_message_id"] = self.tree.object_id
+        set_message_id(message, self.tree.object_id)
         return message
 
 

@@ -1,7 +1,6 @@
 """A party's connection to the server, by Flower's wire protocol.
 
-Without Flower's own program, the SuperNode, which carries out whatever code a run brings. The parts
-of Flower that are not public are used here and in :mod:`fedkd.deploy.executor`.
+Without Flower's own program, the SuperNode, which carries out whatever code a run brings.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from flwr.supercore.run import RunNotRunningException
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-from fedkd.deploy.parcels import Arrival, Parcel
+from fedkd._flower.chunking import Arrival, Parcel
 
 RunConfig = dict[str, bool | float | int | str]
 PARTY_WAITS = 20.0  # seconds for which a question for messages is kept

@@ -13,7 +13,7 @@ from contextlib import suppress
 from queue import Queue
 
 import httpx
-from flwr.app import Context, Error, Message
+from flwr.app import Context, Error, Message, RecordDict
 from flwr.common.constant import SubStatus
 from flwr.common.serde import context_from_proto, run_from_proto
 from flwr.proto.message_pb2 import Message as ProtoMessage
@@ -46,13 +46,13 @@ from flwr.supercore.protobuf.client import ProtobufClientInterceptor
 from flwr.supercore.retry import make_simple_http_retry_invoker
 from flwr.supercore.run import RunNotRunningException
 from flwr.supercore.runtime import RuntimeHttpClient
-from flwr.supercore.task_identity import TaskIdentity
 from flwr.superlink.grid import HttpGrid
 
-from fedkd.deploy.node import LONGEST_PAUSE, PreferWait, pause
-from fedkd.deploy.parcels import FRAMING, Arrival, Parcel
-from fedkd.protocol.messages import request_fields
+from fedkd._flower.chunking import FRAMING, Arrival, Parcel
+from fedkd._flower.node import LONGEST_PAUSE, PreferWait, pause
+from fedkd._flower.runtime import set_identity
 
+ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
 UNREADABLE = 3  # Flower's number for a reply that cannot be had
 SERVER_WAITS = 5.0  # seconds for which a question for messages is kept
@@ -76,6 +76,10 @@ class RunQueue:
 class QuickGrid(HttpGrid):
     """Flower's way from the server to the parties with fewer requests, which wait for replies."""
 
+    def __init__(self, server: str, ca: bytes, token: str, reply_limit: ReplyLimit) -> None:
+        super().__init__(server, root_certificates=ca, token=token)
+        self._reply_limit = reply_limit
+
     def _connect(self) -> None:
         self._prefer = PreferWait()
         self._client = _runtime_client(
@@ -90,7 +94,7 @@ class QuickGrid(HttpGrid):
         One that cannot be read, or of which a piece never comes, costs no other.
         """
         sent = list(messages)
-        limits = [float(request_fields(message.content)["limit"]) for message in sent]
+        limits = [self._reply_limit(message.content) for message in sent]
         self._send(sent)
         waiting = {message.metadata.message_id: message for message in sent}
         largest = dict(zip(waiting, limits, strict=True))
@@ -166,7 +170,13 @@ def _runtime_client(
     )
 
 
-def carry_out(server: str, ca: bytes, token: str, main: Callable[[Grid, Context], None]) -> None:
+def carry_out(
+    server: str,
+    ca: bytes,
+    token: str,
+    main: Callable[[Grid, Context], None],
+    reply_limit: ReplyLimit,
+) -> None:
     """Carry out one run in this process, which ends with it; what it prints goes to its log.
 
     Args:
@@ -174,17 +184,16 @@ def carry_out(server: str, ca: bytes, token: str, main: Callable[[Grid, Context]
         ca: certificate of the authority that signed the server's.
         token: the run's.
         main: what to do with the parties, and the run's configuration in its context.
+        reply_limit: Maps the content of a request to the maximum size of its reply in bytes.
     """
     output: Queue[str | None] = Queue()
     mirror_output_to_queue(output)
-    grid = QuickGrid(server, root_certificates=ca, token=token)
+    grid = QuickGrid(server, ca, token, reply_limit)
     client = grid._runtime_client
     heartbeat = HeartbeatSender(make_task_heartbeat_fn_http(client))
     heartbeat.start()
     task = client.PullTaskInput(PullTaskInputRequest())
-    TaskIdentity.task_id = task.task_id
-    TaskIdentity.run_id = task.run.run_id
-    TaskIdentity.node_id = task.context.node_id
+    set_identity(task.context.node_id, task.run.run_id, task.task_id)
     run, context = run_from_proto(task.run), context_from_proto(task.context)
     context.run_config = dict(run.override_config)
     grid.set_run(run)

@@ -1,0 +1,82 @@
+"""Startup of Flower's SuperLink, with two patches to its handling of nodes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+import uvicorn
+from fastapi import HTTPException
+from flwr.proto.fleet_pb2 import PushMessagesRequest, PushMessagesResponse
+from flwr.server.superlink.linkstate import LinkState
+from flwr.server.superlink.linkstate.sql_linkstate import SqlLinkState
+from flwr.supercore.constant import FLEET_HTTP_PUBLIC_KEY_HEADER, TASK_TOKEN_HEADER, NodeStatus
+from flwr.supercore.state.schema.linkstate_models import Node
+from flwr.superlink.servicer.fleet import fleet_handlers
+from sqlalchemy import delete
+from starlette.types import ASGIApp
+
+from fedkd._flower.chunking import FRAMING, LARGEST_WHOLE
+
+FLEET, RUNTIME = "/v1/fleet/", "/v1/runtime/"
+NODE_KEY, RUN_TOKEN = FLEET_HTTP_PUBLIC_KEY_HEADER, TASK_TOKEN_HEADER
+_LAST_SECONDS = 2  # before the end, in which questions that wait would keep it
+_KEEP_ALIVE = 75  # seconds; a handshake costs more than several requests
+
+
+def keep_to_replies() -> None:
+    """Let a node send nothing but replies of its own.
+
+    Flower takes any message from it, also a request to another party in the server's name.
+    """
+    push = fleet_handlers.push_messages
+
+    def push_replies(request: PushMessagesRequest, state: LinkState) -> PushMessagesResponse:
+        for message in request.messages_list:
+            own = message.metadata.src_node_id == request.node.node_id
+            if not own or not message.metadata.reply_to_message_id:
+                raise HTTPException(403, "A node sends replies of its own alone.")
+            if message.ByteSize() > LARGEST_WHOLE + FRAMING:  # the run takes all replies at once
+                raise HTTPException(403, "A large reply comes in pieces.")
+        return push(request=request, state=state)
+
+    fleet_handlers.push_messages = push_replies
+
+
+def let_keys_return() -> None:
+    """Let in a key again that was revoked and is back in ``nodes``; Flower refuses it for good."""
+    create = SqlLinkState.create_node
+
+    def create_anew(state: SqlLinkState, *, public_key: bytes, **facts: Any) -> int:
+        revoked = Node.public_key == public_key, Node.status == NodeStatus.UNREGISTERED
+        with state.session() as session:
+            session.execute(delete(Node).where(*revoked))
+        return create(state, public_key=public_key, **facts)
+
+    SqlLinkState.create_node = create_anew  # type: ignore[method-assign, assignment]  # Flower's
+
+
+def serve_superlink(middleware: Callable[[ASGIApp], ASGIApp]) -> None:
+    """Serve behind ``middleware``, with the options of ``flower-superlink`` from ``sys.argv``."""
+    from flwr.supercore.http_logging import get_uvicorn_log_config  # noqa: PLC0415
+    from flwr.superlink.cli.flower_superlink import (  # noqa: PLC0415
+        SuperLinkLifespan,
+        _parse_superlink_lifespan_config,
+    )
+    from flwr.superlink.main import create_app  # noqa: PLC0415
+
+    config = _parse_superlink_lifespan_config()
+    keep_to_replies()
+    let_keys_return()
+    uvicorn.run(
+        middleware(create_app(config, SuperLinkLifespan)),
+        host=config.host,
+        port=config.port,
+        proxy_headers=False,  # nobody comes from this machine because a header says so
+        timeout_keep_alive=_KEEP_ALIVE,
+        timeout_graceful_shutdown=_LAST_SECONDS,
+        log_config=get_uvicorn_log_config(logging.INFO),
+        ssl_keyfile=config.ssl_keyfile,
+        ssl_certfile=config.ssl_certfile,
+    )

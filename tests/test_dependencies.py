@@ -1,0 +1,80 @@
+"""Third-party imports are declared and pinned, and Flower internals stay in the adapter."""
+
+from __future__ import annotations
+
+import ast
+import sys
+import tomllib
+from collections.abc import Iterator
+from importlib import import_module, metadata
+from itertools import chain
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+ROOT = Path(__file__).resolve().parents[1]
+PACKAGES = ("fedkd", "clients", "server")
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+FLOWER_API = ("flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.simulation")
+DYNAMIC_IMPORTS = ("import_module", "optional_package", "LazyModule", "lazy_import", "lazy.load")
+
+
+def imported_names(file: Path) -> Iterator[str]:
+    """Yield the dotted name of every absolute import, including dynamic ones."""
+    for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+        match node:
+            case ast.Import(names=aliases):
+                yield from (alias.name for alias in aliases)
+            case ast.ImportFrom(module=module, names=aliases, level=0):
+                yield from (f"{module}.{alias.name}" for alias in aliases)
+            case ast.Call(func=function, args=[ast.Constant(value=str(name)), *_]):
+                if ast.unparse(function).endswith(DYNAMIC_IMPORTS) and not name.startswith("."):
+                    yield name
+
+
+IMPORTS = {
+    (file.relative_to(ROOT).as_posix(), name)
+    for package in PACKAGES
+    for file in (ROOT / package).rglob("*.py")
+    for name in imported_names(file)
+}
+
+
+def distribution_name(requirement: str) -> str:
+    return canonicalize_name(Requirement(requirement).name)
+
+
+def test_imports_match_declared_dependencies():
+    modules = {name.partition(".")[0] for _, name in IMPORTS}
+    providers = metadata.packages_distributions()
+    imported = {
+        module: set(map(canonicalize_name, providers.get(module, [module])))
+        for module in modules - sys.stdlib_module_names - set(PACKAGES)
+    }
+    required = set(map(distribution_name, PROJECT["dependencies"]))
+    optional = chain(*(EXTRAS[extra] for extra in EXTRAS.keys() - {"test", "docs"}))
+    declared = required | set(map(distribution_name, optional))
+    undeclared = {module for module, names in imported.items() if not names & declared}
+    unused = required.difference(*imported.values())
+    assert (undeclared, unused) == (set(), set())
+
+
+def test_constraints_pin_an_allowed_version_of_every_dependency():
+    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    pins = {distribution_name(line): line.partition("==")[2] for line in lines if "==" in line}
+    for requirement in map(Requirement, chain(PROJECT["dependencies"], *EXTRAS.values())):
+        if requirement.name != PROJECT["name"]:
+            assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
+
+
+def test_only_the_adapter_imports_flower_internals():
+    public = {f"{module}.{name}" for module in FLOWER_API for name in import_module(module).__all__}
+    assert not {
+        (file, name)
+        for file, name in IMPORTS
+        if name.partition(".")[0] == "flwr"
+        and name not in {*public, *FLOWER_API}
+        and not file.startswith("fedkd/_flower/")
+    }
