@@ -1,7 +1,8 @@
-"""Array types by what they hold, and the softmax that numpy lacks."""
+"""Array type aliases, softmax, and input validation for compiled kernels."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import numpy as np
@@ -33,3 +34,15 @@ def softmax(scores: Floats, temperature: float = 1.0) -> Floats:
     powers = np.exp((scores - scores.max(axis=-1, keepdims=True)) / temperature)
     shares: Floats = powers / powers.sum(axis=-1, keepdims=True)
     return shares
+
+
+def check_shape(name: str, shape: Sequence[int], required: tuple[int, ...]) -> None:
+    """Raise ``ValueError`` if the shapes differ. Numba kernels do not check bounds themselves."""
+    if tuple(shape) != required:
+        raise ValueError(f"`{name}` must have shape {required}, got {tuple(shape)}.")
+
+
+def check_indices(name: str, indices: IntegerArray, size: int) -> None:
+    """Raise ``ValueError`` unless all indices are in ``range(size)``."""
+    if indices.size and (indices.min() < 0 or indices.max() >= size):
+        raise ValueError(f"All values of `{name}` must be in the range [0, {size}).")

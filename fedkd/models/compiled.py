@@ -18,6 +18,8 @@ def hash_ngrams(
     letters: UInt8Array, sizes: Int64Array, buckets: int
 ) -> tuple[Int32Array, UInt8Array]:
     """Return what :func:`fedkd.models.ngram_hashes.hash_ngrams` does."""
+    if buckets < 1 or (sizes < 0).any() or sizes.sum() > (letters == SPACE).sum():
+        raise ValueError("`sizes` must count the words in `letters`, and `buckets` be positive.")
     hashed = np.empty(2 * sizes.sum(), np.int32)
     single = np.zeros(buckets, np.uint8)
     count = begin = 0

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fedkd.arrays import Float32Array, Int32Array, check_indices, check_shape
 from fedkd.lazy import LazyModule
 
 if TYPE_CHECKING:
@@ -91,9 +92,10 @@ class EmbeddingTable(nn.Module):
             bags: columns, values and begins, as of :meth:`sums`.
             label: of each bag, (bags,) int64.
         """
-        columns, values, begins = (tensor.numpy() for tensor in bags)
+        check_shape("label", label.shape, (len(bags[2]),))
+        check_indices("label", label.numpy(), len(self.bias))
         gradient = compiled.label_gradient(
-            self.weight.numpy(), self.bias.numpy(), (columns, values, begins), label.numpy()
+            self.weight.numpy(), self.bias.numpy(), self._validate(bags), label.numpy()
         )
         sums = torch.empty(gradient.shape)
         sums.grad = torch.from_numpy(gradient)
@@ -116,9 +118,20 @@ class EmbeddingTable(nn.Module):
             self.weight.mul_(1 - decay)
         if so_far.squares:
             scale = rate / math.sqrt(so_far.squares / so_far.steps)
-            columns, values, begins = (tensor.numpy() for tensor in so_far.bags)
-            bags = (columns, values, begins)
+            bags = self._validate(so_far.bags)
+            check_shape("gradient", gradient.shape, (len(bags[2]), len(self.bias)))
             step = np.float32(scale)
             compiled.subtract_product(self.weight.numpy(), bags, gradient.numpy(), step)
             self.bias.sub_(gradient.sum(dim=0), alpha=CONSTANT**2 * scale)
         so_far.bags = so_far.sums = None
+
+    def _validate(
+        self, bags: tuple[Tensor, Tensor, Tensor]
+    ) -> tuple[Int32Array, Float32Array, Int32Array]:
+        """Convert sparse inputs to arrays that the compiled kernels can index safely."""
+        columns, values, begins = (tensor.numpy() for tensor in bags)
+        check_shape("bias", self.bias.shape, (self.weight.shape[1],))
+        check_shape("values", values.shape, columns.shape)
+        check_indices("columns", columns, len(self.weight))
+        check_indices("begins", begins, len(columns) + 1)
+        return columns, values, begins

@@ -26,7 +26,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.arrays import FloatArray, Int64Array
+from fedkd.arrays import FloatArray, Int64Array, check_indices, check_shape
 from fedkd.machine_code import compile_function
 from fedkd.transport import elimination, products
 from fedkd.transport.kernel import VECTOR_BYTES, GibbsKernel
@@ -65,7 +65,10 @@ def solve_compiled(
         f of mean 0 and g, (pairs, labels); the value <a, f> + <b, g>, the steps and a bound of the
         L1 error, (pairs,). A pair that left the range of the kernel is not a number.
     """
-    packed, (pairs, labels) = gibbs.packed(kernel), b.shape
+    packed, pairs, labels = gibbs.packed(kernel), len(b), len(gibbs.cost)
+    teachers = max(1, pairs // max(1, len(a)))
+    check_shape("a", a.shape, (len(a), labels))
+    check_shape("b", b.shape, (len(a) * teachers, labels))
     width = len(packed.padding)
     x, y = (_padded(r.contiguous().numpy(), width, LEAST_MASS[b.dtype]) for r in (a, b))
     f, g = b.new_empty(2, pairs, width)
@@ -79,7 +82,7 @@ def solve_compiled(
         packed.mean_entry,
         gibbs.epsilon,
         labels,
-        max(1, pairs // max(1, len(a))),
+        teachers,
         iterations,
         tolerance,
         f.view(-1).numpy(),
@@ -93,6 +96,7 @@ def solve_compiled(
 
 def pad_marginals(targets: Tensor, gibbs: GibbsKernel) -> Tensor:
     """Return (..., width) float32 of ``targets`` (..., labels), as :func:`total_compiled` reads."""
+    check_shape("targets", targets.shape, (*targets.shape[:-1], len(gibbs.cost)))
     flat = targets.float().reshape(-1, targets.shape[-1]).contiguous()
     width = len(gibbs.packed(flat).padding)
     padded = _padded(flat.numpy(), width, LEAST_MASS[torch.float32])
@@ -125,6 +129,11 @@ def total_compiled(
         a pair left the range of the kernel.
     """
     packed, gradient = gibbs.packed(a), torch.zeros_like(a)
+    check_shape("rows", rows.shape, (len(a),))
+    check_shape("a", a.shape, (len(a), len(gibbs.cost)))
+    check_shape("targets", targets.shape, (*targets.shape[:2], len(packed.padding)))
+    check_shape("weights", weights.shape, tuple(targets.shape[:2]))
+    check_indices("rows", rows.numpy(), len(targets))
     value, converged = _total(
         a.contiguous().numpy(),
         targets.view(-1).numpy(),

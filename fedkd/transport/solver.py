@@ -247,8 +247,7 @@ def sinkhorn_loss(
         targets: distributions, (batch, labels), or one a teacher, (batch, teachers, labels).
         cost: C, what it costs to take one label for another, (labels, labels), not negative.
         epsilon: ε in the unit of the cost, POT's ``reg``; 0.05 times the largest cost when None.
-        weights: w, how much each teacher counts on each row, (batch, teachers); 1 / teachers when
-            None.
+        weights: Teacher weights w, broadcastable to (batch, teachers). Defaults to 1 / teachers.
         debias: subtract what either side costs to be transported to itself.
         iterations: most Sinkhorn steps of a pair.
         tolerance: L1 error of a marginal at which a pair stops.
@@ -274,6 +273,13 @@ def sinkhorn_loss(
     check_distributions("targets", teachers)
     if weights is None:
         weights = student.new_full(teachers.shape[:2], 1 / max(1, teachers.shape[1]))
+    try:
+        weights = weights.expand(teachers.shape[:2]).contiguous()
+    except RuntimeError:
+        relation = f"be broadcastable to (batch, teachers) = {tuple(teachers.shape[:2])}"
+        raise ValueError(
+            expected("weights.shape", tuple(weights.shape), relation, "one weight per teacher")
+        ) from None
     largest = float(cost.max()) or 1.0
     gibbs = gibbs_kernel(cost.to(logits.device), 0.05 * largest if epsilon is None else epsilon)
     transport = (

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd.arrays import Float64Array, Int64Array, check_shape
 from fedkd.machine_code import compile_function
 from fedkd.transport.log_domain import STEPS_PER_EPSILON, larger_epsilons
 
@@ -34,6 +34,9 @@ def solve_stabilised(
     a: Tensor, b: Tensor, cost: Tensor, epsilon: float, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return what :func:`~fedkd.transport.log_domain.solve_log_domain` returns, of the same."""
+    check_shape("cost", cost.shape, (len(cost), len(cost)))
+    check_shape("a", a.shape, (len(a), len(cost)))
+    check_shape("b", b.shape, (len(a), len(cost)))
     x, y = (rows.double().contiguous().numpy() for rows in (a, b))
     f, g = np.empty((2, *x.shape))
     steps, errors = np.empty(len(x), np.int64), np.empty(len(x))

@@ -93,3 +93,18 @@ def test_half_precision_learns_as_single() -> None:
 def test_what_is_no_distribution_is_named(logits: Tensor, targets: Tensor, word: str) -> None:
     with pytest.raises(ValueError, match=word):
         sinkhorn_loss(logits, targets, COST)
+
+
+@pytest.mark.parametrize("shape", [(), (3,), (1, 3), (8, 1)])
+def test_weights_broadcast_over_batch_and_teachers(shape: tuple[int, ...]) -> None:
+    logits, targets = problem(rows=8)[0].float(), problem(rows=24)[1].view(8, 3, 4)
+    weights = torch.rand(shape, generator=torch.Generator().manual_seed(0))
+    reference = sinkhorn_loss(logits, targets, COST, weights=weights * torch.ones(8, 3))
+    assert sinkhorn_loss(logits, targets, COST, weights=weights) == reference
+
+
+@pytest.mark.parametrize("shape", [(8,), (8, 2), (9, 3), (1, 8, 3)])
+def test_rejects_weights_that_do_not_broadcast(shape: tuple[int, ...]) -> None:
+    logits, targets = problem(rows=8)[0].float(), problem(rows=24)[1].view(8, 3, 4)
+    with pytest.raises(ValueError, match="weights"):
+        sinkhorn_loss(logits, targets, COST, weights=torch.ones(shape))

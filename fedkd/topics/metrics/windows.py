@@ -42,13 +42,16 @@ def count_windows(texts: Sequence[str], vocabulary: Sequence[str], window: int) 
         window: its length in words.
 
     Raises:
-        DataError: a window below 2, or no texts.
+        DataError: a window below 2, no texts, or duplicate words in the vocabulary.
     """
     if window < 2:
         raise DataError(expected("window", window, "be at least 2 words", "window = 10"))
     if not texts:
         raise DataError(expected("texts", 0, "hold at least 1 document", "a larger corpus"))
     column_of = {word: index for index, word in enumerate(vocabulary)}
+    if len(column_of) != len(vocabulary):  # the kernel would write out of bounds
+        duplicates = sorted({word for i, word in enumerate(vocabulary) if column_of[word] != i})
+        raise DataError(expected("vocabulary", duplicates, "be unique", "removing duplicates"))
     rows = [text.split() for text in texts]
     start = np.zeros(len(rows) + 1, np.int64)
     np.cumsum([len(row) for row in rows], out=start[1:])
