@@ -144,7 +144,7 @@ def measure_methods() -> list[dict[str, Any]]:
             held = Knot(objective="sum").targets(intake, space)
             batches = torch.randint(rows, (100, 64))
             spent = timed(
-                lambda: [
+                lambda held=held, batches=batches: [
                     Knot(objective="sum").loss(torch.randn(64, labels), held, b) for b in batches
                 ]
             )
