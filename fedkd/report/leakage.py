@@ -9,12 +9,12 @@ from typing import Any
 from fedkd.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.privacy.ledger import FILE as LEDGER
 from fedkd.report.formatting import byte_text, number
-from fedkd.report.results import SeedResult, mean_traffic, seed_guarantee
+from fedkd.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 
 
 def leak_sentences(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Say how much left the parties, what is guaranteed for it, and what attacks found in it."""
-    sent = sum(sent for sent, _ in mean_traffic(results).values())
+    sent = mean_bytes_sent(results)
     if not sent:
         return audit_sentences(results)
     guarantee = run_guarantee(results)

@@ -34,7 +34,13 @@ from fedkd.report.party_plots import (
     draw_partition,
     draw_seconds,
 )
-from fedkd.report.results import SeedResult, load_labels, load_results, mean_traffic
+from fedkd.report.results import (
+    SeedResult,
+    load_labels,
+    load_results,
+    mean_bytes_sent,
+    mean_traffic,
+)
 from fedkd.report.rounds import rounds_section
 from fedkd.report.sharpness import SharpnessControl, controls
 from fedkd.report.skeleton import render_page, seeds_fact, write_page
@@ -120,7 +126,7 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
         ("Parties", str(len(first.parties))),
         ("Private rows", f"{rows:,}"),
         ("Labels", str(len(first.labels))),
-        ("Sent by parties", byte_text(sum(sent for sent, _ in mean_traffic(results).values()))),
+        ("Sent by parties", byte_text(mean_bytes_sent(results))),
         ("Time a seed", f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"),
     ]
 

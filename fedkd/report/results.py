@@ -127,6 +127,12 @@ def mean_traffic(results: Iterable[SeedResult]) -> dict[str, tuple[float, float]
     }
 
 
+def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
+    """Return the total bytes sent by all clients in one seed, averaged over seeds."""
+    totals = [sum(sent for sent, _ in r.traffic.values()) for r in results if r.traffic]
+    return fmean(totals) if totals else 0.0
+
+
 def seed_guarantee(folder: RunFolder) -> Guarantee:
     """Return what all that left the parties of a seed promises to each of them."""
     entries = read_json_lines(folder.root / "ledger.jsonl")

@@ -119,7 +119,7 @@ def summarise(results: Sequence[SeedResult]) -> Summary:
     Methods are compared with "cross-entropy", or with the first method where it did not run.
     """
     methods = _by_row([result.methods for result in results])
-    references = _by_row([result.references for result in results])
+    references = _by_row(align_teachers(results))
     baseline = baseline_of(list(methods))
     against = _measures(methods.get(baseline) or [{}] * len(results))
     return Summary(
@@ -131,6 +131,22 @@ def summarise(results: Sequence[SeedResult]) -> Summary:
             _row(name, seeds, baseline, against) for name, seeds in references.items()
         ),
     )
+
+
+def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[str, Any]]]:
+    """Return each seed's references, with one teacher name per client across all seeds.
+
+    A domain partition names clients after their domains, which it can group differently in each
+    seed. Such clients are matched in name order and reported as ``teacher/a+b or a+c``.
+    """
+    stable = set.intersection(*(set(result.parties) for result in results))
+    varying = [sorted(set(result.parties) - stable) for result in results]
+    merged = [" or ".join(sorted(set(names))) for names in zip(*varying, strict=False)]
+    aligned: list[Mapping[str, Mapping[str, Any]]] = []
+    for result, names in zip(results, varying, strict=True):
+        renamed = {TEACHER + old: TEACHER + new for old, new in zip(names, merged, strict=False)}
+        aligned.append({renamed.get(name, name): row for name, row in result.references.items()})
+    return aligned
 
 
 def write_summary(config_folder: Path, summary: Summary) -> None:

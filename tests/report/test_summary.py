@@ -11,7 +11,7 @@ from scipy import stats
 
 from fedkd.errors import DataError
 from fedkd.metrics.scores import MEASURES
-from fedkd.report.results import load_results
+from fedkd.report.results import load_results, mean_bytes_sent
 from fedkd.report.sharpness import controls
 from fedkd.report.summary import summarise, summary_values
 from fedkd.report.summary_text import headline, print_results
@@ -151,3 +151,21 @@ def test_unfinished_and_broken_seeds_are_named(tmp_path: Path) -> None:
     (tmp_path / "0" / "DONE").unlink()
     with pytest.raises(DataError, match=r"Expected run folder=.* to hold a finished seed"):
         load_results(tmp_path)
+
+
+def test_clients_named_differently_across_seeds_are_counted_once(tmp_path: Path) -> None:
+    for seed, names in enumerate([("a", "b+c", "d"), ("a", "b+d", "c")]):
+        write_seed(
+            tmp_path,
+            seed,
+            {"knot": scores(0.5)},
+            parties={name: {} for name in names},
+            references={f"teacher/{name}": scores(0.5, 0.2 + 0.4 * seed) for name in names},
+            bytes={name: {"up": 100 * (seed + 1)} for name in names},
+        )
+    results = load_results(tmp_path)
+    assert mean_bytes_sent(results) == (300 + 600) / 2
+    accuracies = {row.name: row.mean("accuracy") for row in summarise(results).references}
+    assert accuracies == pytest.approx(
+        {"teacher/a": 0.4, "teacher/b+c or b+d": 0.4, "teacher/c or d": 0.4}
+    )
