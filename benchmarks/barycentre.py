@@ -23,7 +23,7 @@ import numpy as np  # noqa: E402
 import ot  # noqa: E402
 import torch  # noqa: E402
 
-from benchmarks.problems import Cell, arguments, machine, make_problem, report, timed  # noqa: E402
+from benchmarks.problems import Cell, arguments, machine, make_problem, report, timed, warm_up  # noqa: E402
 from fedkd.transport.barycentre import barycentre  # noqa: E402
 from fedkd.transport.solver import ClosedForm, l1_embedding  # noqa: E402
 from tests.oracles import linear_program  # noqa: E402
@@ -58,7 +58,7 @@ def barycentres(cell: Cell) -> list[dict[str, Any]]:
             ]
         )
 
-    ours()
+    warm_up({"fedkd": ours, "POT": peer})
     turns = [(timed(ours), timed(peer) * cell.batch / PEER_ROWS) for _ in range(TURNS)]
     our_time, peer_time = (float(x) for x in np.median(turns, axis=0))
     apart = float(np.abs(answers["POT"] - answers["fedkd"][:PEER_ROWS]).sum(axis=1).max())

@@ -25,6 +25,7 @@ import time  # noqa: E402
 import warnings  # noqa: E402
 from collections.abc import Callable, Sequence  # noqa: E402
 from dataclasses import dataclass  # noqa: E402
+from functools import partial  # noqa: E402
 from typing import Any  # noqa: E402
 
 import numpy as np  # noqa: E402
@@ -34,7 +35,7 @@ from sklearn.feature_extraction.text import HashingVectorizer, TfidfTransformer 
 from sklearn.linear_model import SGDClassifier  # noqa: E402
 from sklearn.pipeline import make_pipeline  # noqa: E402
 
-from benchmarks.problems import arguments, machine, report  # noqa: E402
+from benchmarks.problems import arguments, machine, report, warm_up  # noqa: E402
 from fedkd.arrays import Float64Array, Int64Array  # noqa: E402
 from fedkd.data.generated import moods  # noqa: E402
 from fedkd.data.tables import ColumnNames  # noqa: E402
@@ -156,6 +157,8 @@ def measure(name: str, seeds: int) -> list[dict[str, Any]]:
             "student": soft_targets(train, labels, seed),
         }
         for role, (text, target) in tasks.items():
+            if seed == 0:  # drop one sample so that the timed call misses the n-gram cache
+                warm_up({k: partial(fit, text[1:], target[1:], 0) for k, fit in FITS[role].items()})
             for key, fit in FITS[role].items():
                 begin = time.process_time()
                 answer = fit(text, target, seed)
@@ -192,7 +195,6 @@ def main(command_line: Sequence[str] | None = None) -> None:
     options = arguments(__doc__).parse_args(command_line)
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", category=UserWarning)
-    fit_ours(("warm up", "compile"), np.eye(2), 0)
     rows = []
     for name in SETS:
         rows += measure(name, 2 if options.quick else SEEDS)

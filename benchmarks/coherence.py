@@ -32,7 +32,7 @@ import numpy as np  # noqa: E402
 from gensim.corpora import Dictionary  # noqa: E402
 from gensim.models import CoherenceModel  # noqa: E402
 
-from benchmarks.problems import machine, report, timed  # noqa: E402
+from benchmarks.problems import machine, report, timed, warm_up  # noqa: E402
 from fedkd.topics.data.corpus import load_corpus  # noqa: E402
 from fedkd.topics.data.vocabulary import Vocabulary  # noqa: E402
 from fedkd.topics.metrics.coherence import c_v, npmi  # noqa: E402
@@ -79,6 +79,9 @@ def row(source: str, measure: str, topics: Int64Array, repeats: int) -> dict[str
     windows = count_windows(corpus.texts, corpus.vocabulary, window)
     turned = [np.random.default_rng(turn).permutation(topics) for turn in range(repeats)]
     first, second, gensim, repeated, error = [], [], [], [], 0.0
+    warm_up(
+        {"fedkd": lambda: coherence(windows, topics), "gensim": fresh().get_coherence_per_topic}
+    )
     for turn in range(repeats):
         first.append(alone(first_call, source, measure, topics))
         many = [timed(lambda t=turned[turn]: coherence(windows, t)) for _ in range(20)]

@@ -61,6 +61,8 @@ def fit_ours(folder: Path) -> tuple[float, int, list[Float64Array]]:
 
     rows, label = np.load(folder / "h.npy", mmap_mode="r"), np.load(folder / "y.npy")
     member = np.eye(CLASSES, dtype=np.float32)[label]
+    for moments in class_moments(rows[:100], member[:100]):  # warm-up
+        principal_basis(moments, SUBCLASSES)
     before, start = peak(), time.perf_counter()
     directions = [principal_basis(m, SUBCLASSES).directions for m in class_moments(rows, member)]
     return time.perf_counter() - start, peak() - before, directions
@@ -71,6 +73,7 @@ def fit_peer(folder: Path) -> tuple[float, int, list[Float64Array]]:
 
     rows, label = np.load(folder / "h.npy", mmap_mode="r"), np.load(folder / "y.npy")
     size = 5 * WIDTH
+    IncrementalPCA(SUBCLASSES).partial_fit(rows[:100].astype(np.float32))  # warm-up
     before, start = peak(), time.perf_counter()
     directions = []
     for index in range(CLASSES):

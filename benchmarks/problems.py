@@ -7,7 +7,7 @@ import json
 import os
 import platform
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -117,6 +117,14 @@ def gradient_errors(gradient: Tensor, right: Tensor) -> tuple[float, float]:
     if bool(error.isnan().any()):
         return float("nan"), float("nan")
     return float(error.quantile(0.5)), float(error.quantile(0.99))
+
+
+def warm_up(runs: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
+    """Call every implementation once before timing, and return the outputs by name.
+
+    This keeps JIT compilation and lazy imports out of the measurements, for fedkd and peers alike.
+    """
+    return {name: run() for name, run in runs.items()}
 
 
 def timed(run: Callable[[], Any]) -> float:

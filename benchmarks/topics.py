@@ -27,7 +27,7 @@ import torch  # noqa: E402
 from contextualized_topic_models.datasets.dataset import CTMDataset  # noqa: E402
 from scipy.sparse import csr_array, csr_matrix  # noqa: E402
 
-from benchmarks.problems import machine, report  # noqa: E402
+from benchmarks.problems import machine, report, warm_up  # noqa: E402
 from fedkd.progress import silent  # noqa: E402
 from fedkd.topics.data.corpus import TopicCorpus, load_corpus  # noqa: E402
 from fedkd.topics.data.vocabulary import Vocabulary  # noqa: E402
@@ -90,7 +90,13 @@ def peer_rate(
 def row(corpus: TopicCorpus, kind: str, repeats: int) -> dict[str, Any]:
     vectors = np.random.default_rng(0).standard_normal((len(corpus), WIDTH))
     vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float16)
-    our_rate(corpus, vectors, kind, 1)
+    warm_up(
+        {
+            "fedkd": lambda: our_rate(corpus, vectors, kind, 1),
+            "sparse": lambda: peer_rate(corpus, vectors, kind, dense=False),
+            "dense": lambda: peer_rate(corpus, vectors, kind, dense=True),
+        }
+    )
     fedkd, sparse, dense = [], [], []
     for _ in range(repeats):
         sparse.append(peer_rate(corpus, vectors, kind, dense=False))

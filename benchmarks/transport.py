@@ -5,11 +5,13 @@
 All solvers get the same problem in the same process in turn; the figure is the median CPU time on
 one thread. Short calls are made several times in a row, as training makes them. A peer that would
 need too much memory or time gets the first rows of the batch, and its time is scaled up. Errors are
-relative, of the gradient in the logits, against a float64 solution.
+relative, of the gradient in the logits, against a float64 solution. Every solver is warmed up
+before it is timed.
 """
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import sys
@@ -39,8 +41,8 @@ from benchmarks.problems import (  # noqa: E402
     make_problem,
     reference,
     report,
-    timed,
     timed_in_a_row,
+    warm_up,
 )
 from fedkd.transport.kernel import gibbs_kernel  # noqa: E402
 from fedkd.transport.sinkhorn import sinkhorn, solve  # noqa: E402
@@ -128,11 +130,9 @@ def rows_of(cell: Cell, repeats: int) -> list[dict[str, Any]]:
         share[name] = cell.batch / count
         notes[name] = "" if count == cell.batch else f"{count} rows, scaled"
     right = reference(problem) if cell.teachers == 1 else None
-    answers, times = {}, {}
+    answers, times = warm_up(runs), {}
     for name, run in runs.items():
-        times[name] = [timed(lambda name=name, run=run: answers.update({name: run()}))]
-        if times[name][0] < PATIENCE or name == OURS:  # the first call compiles
-            times[name] = [timed_in_a_row(run)]
+        times[name] = [timed_in_a_row(run)]
         print(cell, name, f"{times[name][0]:.2f} ms", file=sys.stderr, flush=True)
     for turn in range(1, repeats):
         speeds.append(gemm_gflops(1024, 3))  # in turn: other work on the machine slows both
@@ -211,12 +211,27 @@ def _row(
 
 
 def main(command_line: Sequence[str] | None = None) -> None:
-    options = arguments(__doc__).parse_args(command_line)
+    parser = arguments(__doc__)
+    parser.add_argument(
+        "--cell",
+        action="append",
+        choices=[str(cell) for cell in FULL],
+        metavar="CELL",
+        help='measure only this cell, e.g. "(256, 6, 0.1)", and keep the others in --json',
+    )
+    options = parser.parse_args(command_line)
     torch.set_num_threads(1)
     about = machine()
     rows: list[dict[str, Any]] = []
-    for cell in QUICK if options.quick else FULL:
-        rows += rows_of(cell, 5 if options.quick else REPEATS)
+    selected = options.cell or [str(cell) for cell in (QUICK if options.quick else FULL)]
+    previous = []
+    if options.cell and options.json and options.json.is_file():
+        previous = json.loads(options.json.read_text(encoding="utf-8"))["rows"]
+    for cell in FULL:
+        if str(cell) in selected:
+            rows += rows_of(cell, 5 if options.quick else REPEATS)
+        else:
+            rows += [row for row in previous if row["cell"] == str(cell)]
     report(rows, about, options.json)
 
 

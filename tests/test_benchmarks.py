@@ -1,0 +1,34 @@
+"""Benchmarks exclude JIT compilation from every implementation's time."""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import torch
+
+from benchmarks import problems
+
+
+def test_slow_first_call_of_a_peer_is_not_timed(monkeypatch):
+    with patch.dict(os.environ):  # the script sets thread limits on import
+        transport = import_module("benchmarks.transport")
+    elapsed = []
+
+    def jitted_solver(problem):
+        durations = iter([60.0])
+
+        def run():
+            elapsed.append(next(durations, 0.125))
+            return torch.ones(len(problem.logits)), problem.logits
+
+        return run
+
+    monkeypatch.setattr(problems, "time", SimpleNamespace(process_time=lambda: sum(elapsed)))
+    monkeypatch.setattr(transport, "gemm_gflops", lambda *_: 1.0)
+    monkeypatch.setattr(transport, "ours", jitted_solver)
+    monkeypatch.setattr(transport, "PEERS", {"peer": (jitted_solver, 1e9)})
+    rows = transport.rows_of(problems.Cell(8, 2, 1), repeats=3)
+    assert {row["solver"]: row["milliseconds"] for row in rows} == {"fedkd": 125, "peer": 125}
