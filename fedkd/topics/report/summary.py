@@ -13,7 +13,7 @@ from fedkd.report.formatting import DASH, interval_text, join_words, number
 from fedkd.report.measures import Measure, compare, compare_rows, over_seeds
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.run_figures import ModelFigures, RunFigures
-from fedkd.report.summary import TEACHER, interval_values
+from fedkd.report.summary import TEACHER, align_teachers, interval_values
 from fedkd.report.table import print_table
 
 MEASURES = {
@@ -50,7 +50,7 @@ class TopicSummary:
 def summarise_topics(results: Sequence[SeedResult]) -> TopicSummary:
     """Bring the seeds together, methods first, and add the best and the mean of the teachers."""
     rows: dict[str, dict[str, PerSeed]] = {}
-    for seeds in ([r.methods for r in results], [r.references for r in results]):
+    for seeds in ([r.methods for r in results], align_teachers(results)):
         for name in dict.fromkeys(name for models in seeds for name in models):
             rows[name] = {m: tuple(s.get(name, {}).get(m) for s in seeds) for m in MEASURES}
     teachers = [figures for name, figures in rows.items() if name.startswith(TEACHER)]
