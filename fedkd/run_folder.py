@@ -11,7 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.errors import DataError, EngineError, ScenarioError, expected
-from fedkd.files import append_json, locked, read_json_lines, similar_path, slug
+from fedkd.files import (
+    append_json,
+    locked,
+    read_json,
+    read_json_lines,
+    read_rows,
+    similar_path,
+    slug,
+)
 from fedkd.progress import keep_stage
 
 _DONE = "DONE"
@@ -60,6 +68,29 @@ def working_alone(folder: Path, *, patience: float = 0.0) -> Iterator[None]:
 
 
 @dataclass(frozen=True)
+class Manifest:
+    """The contents of ``federation.json``.
+
+    Attributes:
+        labels: Class names, in order.
+        values: Ordinal position of each class, if the dataset declares it.
+        coordinates: Coordinates of each class, if the dataset declares them.
+        parties: Teacher type and, in a simulation, dataset statistics of each client.
+        transfer_rows: Size of the transfer set.
+        warnings: Data quality warnings.
+        inputs: Hash of each input file. None in a deployment.
+    """
+
+    labels: Sequence[str]
+    values: Sequence[float] | None
+    coordinates: Mapping[str, Sequence[float]] | None
+    parties: Mapping[str, Mapping[str, Any]]
+    transfer_rows: int
+    warnings: Sequence[str]
+    inputs: Mapping[str, str] | None
+
+
+@dataclass(frozen=True)
 class RunFolder:
     """Names of everything in a run folder.
 
@@ -81,6 +112,11 @@ class RunFolder:
     def scenario(self) -> Path:
         """The effective scenario, overrides laid over."""
         return self.root / "scenario.toml"
+
+    @property
+    def manifest(self) -> Path:
+        """The :class:`Manifest` file. It is written last and marks the folder as prepared."""
+        return self.root / "federation.json"
 
     @property
     def public(self) -> Path:
@@ -146,6 +182,14 @@ class RunFolder:
     def done(self) -> bool:
         """Whether the run is complete."""
         return (self.root / _DONE).is_file()
+
+    def read_manifest(self) -> Manifest:
+        """Read the manifest of a prepared run."""
+        return Manifest(**read_json(self.manifest))
+
+    def public_texts(self, name: str) -> list[str]:
+        """Read the texts of the "transfer" or "test" set."""
+        return read_rows(self.public / f"{name}.jsonl")["text"]
 
     def party(self, index: int) -> Path:
         """Return the folder of one simulated party."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from pathlib import Path
 
 from flwr.app import Context
@@ -12,9 +11,9 @@ from fedkd.errors import QuorumError
 from fedkd.experiment.layout import prepare_run
 from fedkd.run_folder import RunFolder, working_alone
 from fedkd.scenario.load import configured_scenario, read_scenario
-from fedkd.task import task_of
 
 from .requests import failure_reasons
+from .run import run_seed
 
 STOPPING_SECONDS = 30.0
 
@@ -40,9 +39,8 @@ def main(grid: Grid, context: Context) -> None:
     with working_alone(folder.root, patience=STOPPING_SECONDS):
         if folder.done:
             return
-        family = import_module(f".{task_of(scenario).name}.run", __package__)
         before = sum(1 for _ in folder.records("events"))
         try:
-            family.run_seed(grid, scenario, seed, folder)
+            run_seed(grid, scenario, seed, folder)
         except QuorumError as error:
             raise QuorumError(" ".join((str(error), *failure_reasons(folder, before)))) from error

@@ -1,22 +1,25 @@
-"""The steps with which every run begins: who is there, and the public texts for all."""
+"""Protocol steps shared by all tasks."""
 
 from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TypeVar
 
 from flwr.app import RecordDict
 
 from fedkd.errors import rejected
 from fedkd.files import read_json_or_none
-from fedkd.protocol.messages import Scalar, description_facts, metrics_figures
+from fedkd.protocol.messages import REFUSED, Figures, Scalar, description_facts, metrics_figures
 from fedkd.run_folder import RunFolder
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
-from .store import PublicSet
+from .store import PublicSet, ReleaseStore
 
 MOST_ROWS = 10**12
+_LONGEST_REASON = 300
+Parsed = TypeVar("Parsed")
 
 
 def describe_parties(
@@ -97,6 +100,81 @@ def deliver_texts(
         title = f"sending {public.name} rows {start}–{stop}"
         active = dispatcher.ask(requests, accept_figures, title)
     return active
+
+
+def collect_blocks(
+    dispatcher: RequestDispatcher,
+    store: ReleaseStore,
+    queries: Sequence[Request],
+    title: str,
+    *,
+    quorum: int = 0,
+    skip: Collection[str] = (),
+) -> None:
+    """Request every chunk that a store is missing. A failed chunk does not exclude the client.
+
+    Args:
+        dispatcher: Sends the requests.
+        store: Validates and stores the chunks.
+        queries: One request per client; each chunk's range and size limit are added to it.
+        title: Progress label.
+        quorum: Minimum number of clients per chunk; fewer raise ``QuorumError``.
+        skip: Clients that are not asked. Their stored chunks still count toward the quorum.
+    """
+    for block in store.blocks:
+        start, stop = block
+        requests = [
+            Request(
+                query.party,
+                query.message_type,
+                f"{query.identifier}/{start}-{stop}",
+                query.fields | {"start": start, "stop": stop, "transfer_id": store.public.id},
+                store.reply_limit(query.party, block),
+            )
+            for query in queries
+            if query.party not in skip and block not in store.delivered_blocks(query.party)
+        ]
+        stage = f"{title} {start}–{stop}"
+        dispatcher.ask_for_block(store, block, requests, stage)
+        delivered = sum(block in store.delivered_blocks(query.party) for query in queries)
+        require_quorum(stage, delivered, quorum)
+
+
+def collect_replies(
+    dispatcher: RequestDispatcher,
+    requests: Sequence[Request],
+    parse: Callable[[RecordDict], Parsed],
+    title: str,
+) -> dict[str, Parsed]:
+    """Return the parsed replies, sorted by client. ``parse`` rejects a reply by raising."""
+    replies: dict[str, Parsed] = {}
+
+    def accept(request: Request, content: RecordDict) -> None:
+        replies[request.party] = parse(content)
+
+    return {party: replies[party] for party in dispatcher.ask(requests, accept, title)}
+
+
+def offer_digest(
+    dispatcher: RequestDispatcher,
+    requests: Sequence[Request],
+    parse: Callable[[RecordDict], Figures],
+    title: str,
+) -> tuple[dict[str, Figures], list[str]]:
+    """Ask clients to train on a consensus; return their metrics and the clients that declined."""
+
+    def metrics_or_reason(content: RecordDict) -> Figures | str:
+        reason = description_facts(content).get(REFUSED)
+        return parse(content) if reason is None else str(reason)[:_LONGEST_REASON]
+
+    metrics, declined = {}, []
+    for party, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
+        if isinstance(reply, str):
+            dispatcher.folder.warn(f"{party} learns from no digest: {reply}")
+            declined.append(party)
+        else:
+            metrics[party] = reply
+    return metrics, declined
 
 
 def accept_figures(request: Request, content: RecordDict) -> None:

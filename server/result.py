@@ -3,10 +3,45 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from pathlib import Path
 
 from fedkd.files import slug
+from fedkd.report.results import SeedResult
 from fedkd.run_folder import RunFolder
+
+from .requests import round_of
+from .task import RunContext
+
+
+def write_result(result: SeedResult, context: RunContext) -> None:
+    """Complete a task's result from the manifest and the run logs, and write ``result.json``."""
+    folder, manifest = result.folder, context.manifest
+    traffic = bytes_by_round(folder, len(result.rounds))
+    replace(
+        result,
+        scenario=context.scenario.name,
+        labels=manifest.labels,
+        transfer_rows=manifest.transfer_rows,
+        parties={
+            p: {**known, **result.parties.get(p, {})} for p, known in manifest.parties.items()
+        },
+        rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
+        bytes=wire_totals(folder),
+        seconds=stage_seconds(folder),
+        epoch_seconds=epoch_seconds(folder),
+        warnings=[*manifest.warnings, *result.warnings, *folder.warnings()],
+    ).write()
+
+
+def bytes_by_round(folder: RunFolder, rounds: int) -> list[int]:
+    """Return the bytes of all messages of each round."""
+    counts = [0] * rounds
+    for record in folder.records("wire"):
+        number = round_of(record.get("request", ""))
+        if number < rounds:
+            counts[number] += record.get("bytes", 0)
+    return counts
 
 
 def wire_totals(folder: RunFolder) -> dict[str, dict[str, int]]:

@@ -78,6 +78,11 @@ class ReleaseStore(ABC):
         """Name of the file in a party's folder that lists its blocks."""
         return RECEIVED
 
+    @property
+    def blocks(self) -> tuple[RowRange, ...]:
+        """The chunks expected from each client, in order."""
+        return self.public.blocks
+
     def delivered_blocks(self, party: str) -> set[RowRange]:
         """Return the blocks that this party has delivered, in this run or before it stopped."""
         if party not in self._delivered:
@@ -88,7 +93,7 @@ class ReleaseStore(ABC):
     def missing(self, party: str) -> tuple[RowRange, ...]:
         """Return the blocks that this party has not delivered yet, in order."""
         delivered = self.delivered_blocks(party)
-        return tuple(block for block in self.public.blocks if block not in delivered)
+        return tuple(block for block in self.blocks if block not in delivered)
 
     def check(self, party: str, release: Release, rows: RowRange) -> None:
         """Raise :class:`~fedkd.errors.ReleaseError` unless these rows are missing and as asked."""
@@ -102,6 +107,10 @@ class ReleaseStore(ABC):
         entry = {"rows": list(rows), "sha256": release_digest(release)}
         append_json(self.folder / party / self.log, entry)
         self.delivered_blocks(party).add(rows)
+
+    @abstractmethod
+    def reply_limit(self, party: str, rows: RowRange) -> int:
+        """Return the maximum size in bytes of a valid reply."""
 
     @abstractmethod
     def check_content(self, party: str, release: Release, rows: RowRange) -> None:

@@ -64,7 +64,7 @@ WHOLE_SCENARIO = {  # what checks, plans, prepares and runs a whole scenario
     *("fedkd/experiment/layout.py", "fedkd/deploy/layout.py"),
     *("fedkd/sweep/plan.py", "fedkd/sweep/points.py"),
     *("fedkd/deploy/init.py", "fedkd/deploy/submit.py"),
-    *("server/app.py", "server/classification/run.py", "server/topics/run.py"),
+    *("server/app.py", "server/classification/run.py", "server/run.py", "server/task.py"),
 }
 
 

@@ -63,7 +63,7 @@ def collect_attack_inputs(
         labels: number of labels.
         summed: whether an attacker sees the sum over parties alone.
     """
-    transfer, probe = read_rows(folder.public / "transfer.jsonl")["text"], app_module(PROBE)
+    transfer, probe = folder.public_texts("transfer"), app_module(PROBE)
     private = {party: read_rows(home / "private.jsonl") for party, home in homes.items()}
     sizes = [len(rows["text"]) for rows in private.values()]
     sets = {

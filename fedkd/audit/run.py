@@ -167,7 +167,7 @@ def audit_seed(folder: RunFolder, most: int = MOST_ROWS, *, seeds: int = 1) -> A
         relation = "hold label probabilities, which topic models have none of"
         raise DataError(expected("run", str(folder.root), relation, "a run of classifiers"))
     scenario = load_scenario(folder.scenario)
-    federation = read_json(folder.root / "federation.json")
+    federation = read_json(folder.manifest)
     seed = int(read_json(folder.result)["seed"])
     counts = {
         party: np.asarray(facts["label_counts"], np.float64)

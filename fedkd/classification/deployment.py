@@ -123,14 +123,8 @@ class ClassifierDeployment:
         if isinstance(student, Encoder):
             public = (*self.public.transfer.text, *self.public.test.text)
             share_embeddings(public, folder, [folder.root])
-        label_spaces(
-            self.scenario.labels,
-            parse_methods(self.scenario.method),
-            self.public.labels,
-            values=self.public.values,
-            coordinates=self.public.coordinates,
-            cache=folder.root / "cache",
-        )
+        methods = parse_methods(self.scenario.method)
+        label_spaces(self.scenario.labels, methods, self.public, folder.root / "cache")
         server, scenario = self.scenario.server, self.scenario
         if server is None:
             return ()

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from fedkd.arrays import Float64Array
+from fedkd.data.federation import Federation, PublicSets
 from fedkd.errors import key_called
 from fedkd.methods.base import Method
+from fedkd.run_folder import Manifest
 from fedkd.scenario.tables import Labels
 from fedkd.transport.ground_cost import LabelSpace, label_space
 
@@ -16,11 +18,8 @@ from fedkd.transport.ground_cost import LabelSpace, label_space
 def label_spaces(
     settings: Labels,
     methods: Sequence[Method],
-    names: Sequence[str],
-    *,
-    values: Sequence[float] | None,
-    coordinates: Mapping[str, Sequence[float]] | None,
-    cache: Path | None,
+    data: Federation | PublicSets | Manifest,
+    cache: Path | None = None,
 ) -> dict[str, LabelSpace]:
     """Return the label space of each geometry in use, by the geometry's name.
 
@@ -29,9 +28,7 @@ def label_spaces(
     Args:
         settings: the scenario's ``[labels]``.
         methods: each may name a geometry of its own.
-        names: the labels.
-        values: position of each label on a line, where the source declares it.
-        coordinates: a point for each label name, where the source declares it.
+        data: Provides the class names and their positions.
         cache: folder for what an encoder of label names computes; None keeps nothing.
 
     Raises:
@@ -53,9 +50,9 @@ def label_spaces(
         with key_called("labels.geometry", key):
             spaces[geometry] = label_space(
                 settings,
-                names,
-                values=values,
-                coordinates=coordinates,
+                data.labels,
+                values=data.values,
+                coordinates=data.coordinates,
                 geometry=geometry,
                 embed=None if settings.encoder is None else embed,
             )

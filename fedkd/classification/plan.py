@@ -48,14 +48,7 @@ def plan(scenario: Scenario) -> Plan:
     for seed in others if by == "dirichlet" or (by == "domain" and is_close) else ():
         with told_with_seed(seed):
             _check_luck(scenario, seed)
-    spaces = label_spaces(
-        scenario.labels,
-        methods,
-        federation.labels,
-        values=federation.values,
-        coordinates=federation.coordinates,
-        cache=None,
-    )
+    spaces = label_spaces(scenario.labels, methods, federation)
     holders = list(_policy_holders(scenario, federation))
     transfer_rows = len(federation.transfer)
     rounds = scenario.rounds or Rounds(count=1)

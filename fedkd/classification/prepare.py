@@ -43,14 +43,7 @@ MOST_COMPARED = 5000
 def prepare(scenario: Scenario, seed: int, folder: RunFolder) -> Federation:
     """Deal a seed's rows, check every model, and write the policies and the label spaces' cache."""
     federation = deal(scenario, seed)
-    label_spaces(
-        scenario.labels,
-        parse_methods(scenario.method),
-        federation.labels,
-        values=federation.values,
-        coordinates=federation.coordinates,
-        cache=folder.root / "cache",
-    )
+    label_spaces(scenario.labels, parse_methods(scenario.method), federation, folder.root / "cache")
     policies = policies_of(scenario, federation).policies
     for index, party in enumerate(federation.parties):
         if party.name in policies:

@@ -46,7 +46,7 @@ def add_references(scenario: Scenario, seed: int, folder: RunFolder) -> None:
     for those whose text is measured on: a bound must not know the answers by heart. A student whose
     predictions lie in ``bounds/`` already is not trained again.
     """
-    transfer = read_rows(folder.public / "transfer.jsonl")["text"]
+    transfer = folder.public_texts("transfer")
     with np.load(folder.truth, allow_pickle=False) as arrays:
         labels, truth, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "party"))
     rows = {POOLED: pool_private_rows(folder, scenario.parties.count)}
@@ -89,7 +89,7 @@ def add_references(scenario: Scenario, seed: int, folder: RunFolder) -> None:
 def pool_private_rows(folder: RunFolder, parties: int) -> LabelledText:
     """Return the rows of all parties but for those whose text is a test row's."""
     columns = [read_rows(folder.party(index) / "private.jsonl") for index in range(parties)]
-    measured = {normal_form(text) for text in read_rows(folder.public / "test.jsonl")["text"]}
+    measured = {normal_form(text) for text in folder.public_texts("test")}
     # Sorted, so that the student does not depend on the order of the parties.
     rows = sorted(
         (text, label)
@@ -112,9 +112,9 @@ def train_reference(
         key: name of the reference.
         data: what it learns.
     """
-    labels = len(read_json(folder.root / "federation.json")["labels"])
+    labels = len(folder.read_manifest().labels)
     draw = seed_for(seed, "server", 0, "student")
-    public = read_rows(folder.public / "transfer.jsonl")["text"]
+    public = folder.public_texts("transfer")
     with single_thread():
         model = parse_model(table, "student")
         student = model.build(
@@ -126,7 +126,7 @@ def train_reference(
         )
         loss = training.hard_labels(data.label)
         training.fit(student, data.text, loss, model, seed=draw, progress=key)
-        probs = training.predict(student, read_rows(folder.public / "test.jsonl")["text"])
+        probs = training.predict(student, folder.public_texts("test"))
     write_arrays(folder.bounds / f"{key}.npz", {"test": probs})
 
 

@@ -16,7 +16,7 @@ from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import combine_as
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.data.server_rows import ServerRows
-from fedkd.files import read_json, read_rows
+from fedkd.files import read_json
 from fedkd.metrics.scores import GAPS, MEASURES, score
 from fedkd.models import Model, classifier, parse_model, training
 from fedkd.models.determinism import single_thread
@@ -107,7 +107,7 @@ def _held_out_answers(
 
     ``sizes`` are the parties' private rows; the array is (texts, labels).
     """
-    texts = read_rows(folder.public / "transfer.jsonl")["text"]
+    texts = folder.public_texts("transfer")
     intake = _read_intake(folder, len(texts), sizes)
     answered = np.flatnonzero(intake.answered(slice(0, intake.rows)).any(axis=0))
     student: Model = parse_model(scenario.student, "student")

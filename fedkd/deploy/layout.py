@@ -11,11 +11,11 @@ import os
 import shlex
 import shutil
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
-from fedkd.data.federation import PublicSets
 from fedkd.data.rows import Rows
 from fedkd.deploy.settings import (
     STATE,
@@ -27,11 +27,14 @@ from fedkd.deploy.settings import (
     split_address,
 )
 from fedkd.errors import DataError, expected
-from fedkd.experiment.layout import environment, party_config, with_attack
+from fedkd.experiment.layout import (
+    party_config,
+    with_attack,
+    write_scenario,
+    write_server_files,
+)
 from fedkd.files import (
-    read_rows,
     read_text_or_none,
-    write_arrays,
     write_json,
     write_rows,
     write_text,
@@ -59,7 +62,7 @@ from fedkd.protocol.release import fingerprint
 from fedkd.protocol.signatures import PEERS
 from fedkd.registry import use_plugins
 from fedkd.run_folder import RunFolder
-from fedkd.scenario.load import dump_scenario, read_scenario
+from fedkd.scenario.load import read_scenario
 from fedkd.scenario.party import PartySettings, PrivateFile
 from fedkd.scenario.privacy import Privacy, PrivacyPolicy
 from fedkd.scenario.tables import ModelSpec, Scenario
@@ -327,15 +330,23 @@ def lay_out_server(folder: Path) -> list[str]:
     work = folder.resolve() / WORK
     for seed in scenario.seeds:
         home = RunFolder(work / scenario.folder(seed))
-        if not (home.root / "federation.json").is_file():
+        if not home.manifest.is_file():
             with contextlib.chdir(folder):
                 deployment = task_of(scenario).open_deployment(scenario, seed)
                 check_transfer_rows(len(deployment.public.transfer))
                 warnings = deployment.prepare_server(home)
             notes += warnings
-            _write_run(home, scenario, deployment.public, settings.parties, warnings)
+            public = deployment.public
+            write_scenario(home, scenario)
+            write_server_files(
+                home,
+                replace(public, warnings=(*public.warnings, *warnings)),
+                [public.test],
+                truth={"party": np.full(len(public.test), -1, np.int64)},
+                parties={name: {"teacher": "the party's own"} for name in settings.parties},
+            )
         _name_parties(folder.resolve(), home, settings)
-        transfer = fingerprint(read_rows(home.public / "transfer.jsonl")["text"])[:16]
+        transfer = fingerprint(home.public_texts("transfer"))[:16]
         state = "complete" if home.done else "ready"
         notes.append(f"seed {seed}: {home.root} ({state}); transfer set fingerprint {transfer}")
     lines = (f"{name}={shlex.quote(value)}\n" for name, value in settings.shell.items())
@@ -374,28 +385,3 @@ def check_count(scenario: Scenario, parties: tuple[str, ...]) -> None:
                 f"count = {len(parties)} in the scenario",
             )
         )
-
-
-def _write_run(
-    folder: RunFolder,
-    scenario: Scenario,
-    public: PublicSets,
-    parties: tuple[str, ...],
-    warnings: Sequence[str],
-) -> None:
-    write_text(folder.scenario, dump_scenario(scenario))
-    write_json(folder.root / "environment.json", environment())
-    write_rows(folder.public / "transfer.jsonl", {"text": public.transfer.text})
-    write_rows(folder.public / "test.jsonl", {"text": public.test.text})
-    nobody = np.full(len(public.test), -1, np.int64)
-    truth = {"test": public.test.label, "party": nobody, "transfer": public.transfer.label}
-    write_arrays(folder.truth, truth)
-    facts = {
-        "labels": list(public.labels),
-        "values": public.values,
-        "coordinates": public.coordinates,
-        "parties": {name: {"teacher": "the party's own"} for name in parties},
-        "transfer_rows": len(public.transfer),
-        "warnings": [*public.warnings, *warnings],
-    }
-    write_json(folder.root / "federation.json", facts)

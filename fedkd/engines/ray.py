@@ -154,7 +154,7 @@ def heaviest_first(folder: RunFolder) -> tuple[int, ...]:
 
     Flower serves its nodes in order, so the last actor to finish is not left with a large party.
     """
-    parties = list(read_json(folder.root / "federation.json")["parties"].values())
+    parties = list(read_json(folder.manifest)["parties"].values())
 
     def cost(index: int) -> tuple[int, int]:
         kind = MODELS.find(parties[index]["teacher"])

@@ -75,5 +75,5 @@ def _test_rows(result: SeedResult) -> object:
     """Return what must be equal for figures to be comparable: labels and texts, in any order."""
     file = result.folder.public / "test.jsonl"
     if file.is_file():
-        return result.labels, sorted(map(str, read_rows(file).get("text", ())))
-    return result.labels, _settings(result).get("data.source")  # results without their texts
+        return tuple(result.labels), sorted(map(str, read_rows(file).get("text", ())))
+    return tuple(result.labels), _settings(result).get("data.source")  # texts were removed

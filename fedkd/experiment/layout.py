@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import platform
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
 from importlib import metadata
+from typing import Any
 
 import numpy as np
 
 from fedkd.arrays import Int64Array
 from fedkd.classification.label_spaces import label_spaces
 from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.rows import Rows
 from fedkd.files import write_arrays, write_json, write_rows, write_text
 from fedkd.protocol.party_config import DELIVERED, PartyConfig
-from fedkd.run_folder import RunFolder
+from fedkd.run_folder import Manifest, RunFolder
 from fedkd.scenario.adversaries import Attack, attacks_of
 from fedkd.scenario.load import dump_scenario
 from fedkd.scenario.tables import Labels, ModelSpec, Scenario
@@ -24,46 +27,19 @@ SHARED_TEXTS = "../../public"
 
 
 def prepare_run(scenario: Scenario, seed: int) -> RunFolder:
-    """Make the run folder of one seed and deal the rows, unless that is done already.
-
-    ``federation.json`` is written last and marks the layout complete.
-    """
+    """Make the run folder of one seed and deal the rows, unless that is done already."""
     folder = RunFolder(scenario.folder(seed))
-    folder.root.mkdir(parents=True, exist_ok=True)
     if not folder.scenario.is_file():
-        write_text(folder.scenario, dump_scenario(scenario))
-        write_json(folder.root / "environment.json", environment())
-    if not (folder.root / "federation.json").is_file():
+        write_scenario(folder, scenario)
+    if not folder.manifest.is_file():
         federation = task_of(scenario).prepare(scenario, seed, folder)
         lay_out(scenario, seed, federation, folder)
     return folder
 
 
 def lay_out(scenario: Scenario, seed: int, federation: Federation, folder: RunFolder) -> None:
-    """Write the public texts, the labels of the test set and every party's own folder.
-
-    Args:
-        scenario: gives the parties' configurations.
-        seed: of the run.
-        federation: who holds which rows.
-        folder: the run folder.
-    """
-    public = folder.public
-    public.mkdir(parents=True, exist_ok=True)
-    write_rows(public / "transfer.jsonl", {"text": federation.transfer.text})
-    test = [text for party in federation.parties for text in party.test.text]
-    write_rows(public / "test.jsonl", {"text": test})
+    """Write the folder of every simulated client, then the server's files."""
     names = [party.name for party in federation.parties]
-    owner = np.repeat(np.arange(len(names)), [len(p.test) for p in federation.parties])
-    write_arrays(
-        folder.truth,
-        {
-            "test": np.concatenate([party.test.label for party in federation.parties]),
-            "party": owner,
-            "transfer": federation.transfer.label,
-            **_fine_labels(federation),
-        },
-    )
     attacks = attacks_of(scenario.adversary, names)
     for index, party in enumerate(federation.parties):
         home = folder.party(index)
@@ -82,8 +58,47 @@ def lay_out(scenario: Scenario, seed: int, federation: Federation, folder: RunFo
             plugins=scenario.plugins,
         )
         with_attack(config, attacks.get(party.name), scenario.labels, federation).write(home)
-    inputs = {"inputs": task_of(scenario).input_digests(scenario)}
-    write_json(folder.root / "federation.json", summarise(scenario, federation) | inputs)
+    tests = [party.test for party in federation.parties]
+    owner = np.repeat(np.arange(len(tests)), [len(rows) for rows in tests])
+    write_server_files(
+        folder,
+        federation,
+        tests,
+        truth={"party": owner, **_fine_labels(federation)},
+        parties=_party_statistics(scenario, federation),
+        inputs=task_of(scenario).input_digests(scenario),
+    )
+
+
+def write_scenario(folder: RunFolder, scenario: Scenario) -> None:
+    """Record the resolved scenario and the software versions of a run."""
+    write_text(folder.scenario, dump_scenario(scenario))
+    write_json(folder.root / "environment.json", environment())
+
+
+def write_server_files(
+    folder: RunFolder,
+    data: Federation | PublicSets,
+    tests: Sequence[Rows],
+    *,
+    truth: Mapping[str, Int64Array],
+    parties: Mapping[str, Mapping[str, Any]],
+    inputs: Mapping[str, str] | None = None,
+) -> None:
+    """Write the public datasets, their labels and the manifest, for a simulation or a deployment.
+
+    The test set is the concatenation of ``tests``. ``truth`` holds further per-sample annotations;
+    ``parties`` and ``inputs`` go into the :class:`~fedkd.run_folder.Manifest`.
+    """
+    write_rows(folder.public / "transfer.jsonl", {"text": data.transfer.text})
+    write_rows(folder.public / "test.jsonl", {"text": [t for rows in tests for t in rows.text]})
+    labels = np.concatenate([rows.label for rows in tests])
+    write_arrays(folder.truth, {"test": labels, "transfer": data.transfer.label, **truth})
+    size = len(data.transfer)
+    manifest = Manifest(
+        data.labels, data.values, data.coordinates, parties, size, data.warnings, inputs
+    )
+    write_json(folder.manifest, asdict(manifest))
 
 
 def party_config(
@@ -148,22 +163,14 @@ def with_attack(
         attack is None or attack.kind != "farthest"
     ):
         return replace(config, adversary=attack)
-    spaces = label_spaces(
-        labels,
-        (),
-        config.labels,
-        values=source.values,
-        coordinates=source.coordinates,
-        cache=None,
-    )
+    spaces = label_spaces(labels, (), source)
     cost = tuple(map(tuple, spaces[labels.geometry].cost.tolist()))
     return replace(config, adversary=attack, ground_cost=cost)
 
 
-def summarise(scenario: Scenario, federation: Federation) -> dict[str, object]:
-    """Return the plan in figures: rows, label counts and teacher of each party, and warnings."""
+def _party_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:
     labels = len(federation.labels)
-    parties = {
+    return {
         party.name: {
             "rows": len(party.train),
             "test_rows": len(party.test),
@@ -171,14 +178,6 @@ def summarise(scenario: Scenario, federation: Federation) -> dict[str, object]:
             "teacher": scenario.teacher.for_party(index, party.name).model,
         }
         for index, party in enumerate(federation.parties)
-    }
-    return {
-        "labels": list(federation.labels),
-        "values": federation.values,
-        "coordinates": federation.coordinates,
-        "parties": parties,
-        "transfer_rows": len(federation.transfer),
-        "warnings": list(federation.warnings),
     }
 
 

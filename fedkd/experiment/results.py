@@ -69,7 +69,7 @@ def single_configuration(run: Path, arms: str = "one") -> Path:
 
 def run_warnings(seeds: Sequence[RunFolder]) -> tuple[str, ...]:
     """Return once what looked odd in the data of any of these seeds, or went wrong; not all."""
-    layouts = [read_json_or_none(seed.root / "federation.json") or {} for seed in seeds]
+    layouts = [read_json_or_none(seed.manifest) or {} for seed in seeds]
     texts = [text for layout in layouts for text in layout.get("warnings", ())]
     texts += [text for seed in seeds for text in seed.warnings()]
     distinct = tuple(dict.fromkeys(texts))

@@ -14,11 +14,13 @@ _FIGURES = ("accuracy", "macro_f1", "nll")
 
 def student_at_parties(results: Sequence[SeedResult]) -> str:
     """Return the part as HTML; nothing of runs whose parties were not asked."""
-    results = [result for result in results if result.at_parties]
+    results = [result for result in results if result.student_at_parties]
     if not results:
         return ""
     silent = {
-        why: sorted({party for result in results for party in result.at_parties.get(key, ())})
+        why: sorted(
+            {party for result in results for party in result.student_at_parties.get(key, ())}
+        )
         for why, key in (
             ("measured it and kept the figures", "kept"),
             ("took no student", "absent"),
@@ -30,7 +32,10 @@ def student_at_parties(results: Sequence[SeedResult]) -> str:
         if parties
     ]
     return render_part(
-        _PART, method=results[0].at_parties["method"], rows=list(_rows(results)), silent=sentences
+        _PART,
+        method=results[0].student_at_parties["method"],
+        rows=list(_rows(results)),
+        silent=sentences,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
@@ -14,7 +14,7 @@ import numpy as np
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.errors import DataError, expected
-from fedkd.files import read_json_lines, read_json_or_none
+from fedkd.files import read_json_lines, read_json_or_none, write_json
 from fedkd.metrics.checks import check_predictions
 from fedkd.privacy.guarantee import Guarantee, promised_by_party, weakest_guarantee
 from fedkd.run_folder import RunFolder, finished_seeds
@@ -22,38 +22,65 @@ from fedkd.run_folder import RunFolder, finished_seeds
 
 @dataclass(frozen=True)
 class SeedResult:
-    """A finished seed: its folder and its ``result.json``; what that file lacks is empty.
+    """The result of one seed, for either task. All fields but ``folder`` form ``result.json``.
 
-    ``methods`` and ``references`` hold every row's figures by measure, and under "parties" the same
-    on each party's own test rows; ``parties`` what is known of each party; ``traffic`` the bytes
-    that each party (sent, received); ``seconds`` the time of each stage, ``epoch_seconds`` that
-    of the parts of an epoch by method; ``by_label`` precision, recall, F1 and support of every row,
-    label by label; ``rounds`` the figures of each of several; ``at_parties`` which student parties
-    have measured, and who told no figures.
+    Attributes:
+        methods: Test metrics of each student; the "parties" entry breaks them down by client.
+        references: The same for teachers and baselines.
+        parties: Dataset statistics and self-reported metrics of each client.
+        bytes: Traffic of each client, "up" and "down".
+        seconds: Duration of each stage.
+        epoch_seconds: Duration of the phases of a training epoch, by method.
+        hashes: Hashes of the stored predictions and, under "student", of each student.
+        rounds: Metrics of each round. Empty for a single round.
+        by_label: Per-class precision, recall, F1 and support of each classifier.
+        student_at_parties: The student that clients evaluated, and those that reported nothing.
+        words: Vocabulary size of a topic model.
     """
 
     folder: RunFolder
     seed: int
-    scenario: str
-    labels: tuple[str, ...]
     methods: Mapping[str, Mapping[str, Any]]
-    references: Mapping[str, Mapping[str, Any]]
-    parties: Mapping[str, Mapping[str, Any]]
-    traffic: Mapping[str, tuple[int, int]]
-    seconds: Mapping[str, float]
-    epoch_seconds: Mapping[str, Mapping[str, float]]
-    transfer_rows: int | None
-    fingerprints: Mapping[str, str]
-    warnings: tuple[str, ...]
-    by_label: Mapping[str, Mapping[str, Mapping[str, float]]]
+    references: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    schema: int = 1
+    scenario: str = ""
+    labels: Sequence[str] = ()
+    transfer_rows: int | None = None
+    parties: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    bytes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    seconds: Mapping[str, float] = field(default_factory=dict)
+    epoch_seconds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    hashes: Mapping[str, Any] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
     rounds: Sequence[Mapping[str, Any]] = ()
-    at_parties: Mapping[str, Any] = field(default_factory=dict)
+    by_label: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
+    student_at_parties: Mapping[str, Any] = field(default_factory=dict)
+    words: int | None = None
+
+    def write(self) -> None:
+        """Write ``result.json``."""
+        write_json(self.folder.result, {name: getattr(self, name) for name in _STORED_FIELDS})
+
+    @property
+    def traffic(self) -> dict[str, tuple[int, int]]:
+        """Bytes (sent, received) by each client."""
+        return {party: (count["up"], count["down"]) for party, count in self.bytes.items()}
+
+    @property
+    def fingerprints(self) -> dict[str, str]:
+        """All hashes as a flat mapping, for display."""
+        hashes = dict(self.hashes)
+        students = hashes.pop("student", {})
+        return hashes | {f"student {name}": value for name, value in students.items()}
 
     @cached_property
     def audit(self) -> Mapping[str, Any]:
         """What ``fedkd audit`` found of this seed; empty where it was not audited."""
         audit = read_json_or_none(self.folder.root / "audit.json")
         return audit if isinstance(audit, dict) else {}
+
+
+_STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "folder"]
 
 
 @dataclass(frozen=True)
@@ -80,7 +107,7 @@ def load_results(run: Path) -> tuple[SeedResult, ...]:
     Raises:
         DataError: no seed has finished, or a result cannot be read.
     """
-    return tuple(_read_result(folder) for folder in finished_seeds(run))
+    return tuple(read_result(folder) for folder in finished_seeds(run))
 
 
 def load_labels(results: Iterable[SeedResult]) -> LabelGeometry | None:
@@ -139,39 +166,13 @@ def seed_guarantee(folder: RunFolder) -> Guarantee:
     return weakest_guarantee(promised_by_party(entries).values())
 
 
-def _read_result(folder: RunFolder) -> SeedResult:
+def read_result(folder: RunFolder) -> SeedResult:
+    """Read the result of one seed; raise :class:`DataError` if it is missing or corrupt."""
     values = read_json_or_none(folder.result)
     if not isinstance(values, dict) or not {"seed", "methods"} <= set(values):
         relation = "be the JSON of a finished seed"
         raise DataError(expected("result", str(folder.result), relation, "that seed again"))
-
-    def table(name: str) -> dict[str, Any]:
-        return values.get(name) or {}
-
-    rounds = values.get("rounds")  # of topic models it may be their number
-    hashes = table("hashes")
-    students = {f"student {name}": str(h) for name, h in hashes.pop("student", {}).items()}
-    return SeedResult(
-        folder=folder,
-        seed=int(values["seed"]),
-        scenario=str(values.get("scenario", "")),
-        labels=tuple(values.get("labels") or ()),
-        methods=values["methods"],
-        references=table("references"),
-        parties=table("parties"),
-        traffic={
-            party: (directions.get("up", 0), directions.get("down", 0))
-            for party, directions in table("bytes").items()
-        },
-        seconds=table("seconds"),
-        epoch_seconds=table("epoch_seconds"),
-        transfer_rows=values.get("transfer_rows"),
-        fingerprints={name: str(value) for name, value in hashes.items()} | students,
-        warnings=tuple(map(str, values.get("warnings") or ())),
-        by_label=table("by_label"),
-        rounds=tuple(rounds) if isinstance(rounds, list) else (),
-        at_parties=table("student_at_parties"),
-    )
+    return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
 
 
 def _read_labels(folder: RunFolder) -> LabelGeometry | None:

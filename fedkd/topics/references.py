@@ -183,8 +183,8 @@ def _open_trainer(topics: Topics, seed: int, folder: RunFolder) -> ReferenceTrai
     parties = sorted(folder.parties.iterdir())
     texts = {
         "private": [text for p in parties for text in read_rows(p / "private.jsonl")["text"]],
-        "transfer": read_rows(folder.public / "transfer.jsonl")["text"],
-        "test": read_rows(folder.public / "test.jsonl")["text"],
+        "transfer": folder.public_texts("transfer"),
+        "test": folder.public_texts("test"),
     }
     vocabulary = Vocabulary(tuple(read_json(folder.topics_checkpoint(0))["vocabulary"]))
     reference = read_rows(folder.root / "reference.jsonl")["text"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from fedkd.files import read_json, read_rows
+from fedkd.files import read_json
 from fedkd.report.measures import Measure
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import Scenario
@@ -39,7 +39,7 @@ def measure_students(
         for key, values in measured.items():
             values.update({f"test/{name}": result["methods"][key].get(name) for name in MEASURES})
     if any(name.startswith("transfer/") for name in names):
-        documents = read_rows(folder.public / "transfer.jsonl")["text"]
+        documents = folder.public_texts("transfer")
         topics = read_json(folder.root / "topics.json")["topics"]
         for key, values in measured.items():
             measures = measure_topics(documents, topics[key])

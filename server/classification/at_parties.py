@@ -15,7 +15,7 @@ from fedkd.models.model_card import WEIGHTS
 from fedkd.models.received import structure_digest
 from fedkd.protocol.messages import Figures, Scalar, metrics_figures
 
-from ..protocol import describe_parties
+from ..protocol import collect_replies, describe_parties
 from ..requests import Request, RequestDispatcher
 from .protocol import own_measures
 
@@ -62,15 +62,12 @@ def measure_at_parties(
             dispatcher.folder.warn(f"no party measures the student: {error}")
     known = [party for party in parties if party in dispatcher.nodes]
     measured = _send_student(dispatcher, student, known)
-    told: dict[str, Figures] = {}
-
-    def accept(request: Request, content: RecordDict) -> None:
-        told[request.party] = own_measures(content)
-
     requests = [Request(party, "evaluate.student", f"student/{party}") for party in measured]
-    dispatcher.ask(requests if tells else [], accept, "figures of the student")
+    told = collect_replies(
+        dispatcher, requests if tells else [], own_measures, "figures of the student"
+    )
     return StudentAtParties(
-        dict(sorted(told.items())),
+        told,
         tuple(party for party in measured if party not in told),
         tuple(party for party in parties if party not in measured),
     )

@@ -6,12 +6,11 @@ Parties that were left out stay out, so that a resumed run gives the same studen
 from __future__ import annotations
 
 import shutil
-from collections.abc import Sequence
 
 from fedkd.files import read_json, write_json
 from fedkd.run_folder import RunFolder
 
-from .protocol import Answers, ProtocolSettings, probability_store
+from .protocol import Answers, ProtocolSettings
 
 
 def write_checkpoint(folder: RunFolder, answers: Answers) -> None:
@@ -31,28 +30,18 @@ def write_checkpoint(folder: RunFolder, answers: Answers) -> None:
     )
 
 
-def read_checkpoint(
-    folder: RunFolder, settings: ProtocolSettings, transfer: Sequence[str], test: Sequence[str]
-) -> Answers | None:
+def read_checkpoint(folder: RunFolder, settings: ProtocolSettings) -> Answers | None:
     """Return the answers of the checkpoint; None where none is, or its files have changed.
 
     Changed answers are thrown away, so that the parties are asked for them again.
-
-    Args:
-        folder: the run folder.
-        settings: what the parties were asked for.
-        transfer: texts of the transfer set.
-        test: texts of the public test set.
     """
     if not folder.checkpoint.is_file():
         return None
     checkpoint = read_json(folder.checkpoint)
     sizes = {party: int(rows) for party, rows in checkpoint["sizes"].items()}
-    transfer_store = probability_store(folder, "transfer", transfer, settings)
-    test_store = probability_store(folder, "test", test, settings)
     try:
         answers = Answers.read(
-            *(transfer_store, test_store),
+            *settings.stores(folder),
             sizes=sizes,
             vectors=checkpoint["vectors"],
             teachers=checkpoint["teachers"],

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 
 import numpy as np
-from flwr.app import RecordDict
 
 from fedkd.aggregation.digest import learnt_weights, mix_answers, read_answers
 from fedkd.arrays import Float32Array
@@ -17,8 +15,8 @@ from fedkd.protocol.release import RowRange
 from fedkd.scenario.rounds import Rounds
 from fedkd.subclass.question import encode_membership
 
+from ..protocol import offer_digest
 from ..requests import Request, RequestDispatcher
-from ..rounds import digest_refusal
 from ..store import PublicSet
 
 
@@ -69,15 +67,6 @@ def send_digest(
         parties: those that take part.
     """
     active, refusing = list(parties), set[str]()
-
-    def accept(request: Request, content: RecordDict) -> Callable[[], None] | None:
-        refusal = digest_refusal(request.party, content)
-        if refusal is None:
-            metrics_figures(content)
-            return None
-        refusing.add(request.party)
-        return partial(dispatcher.folder.warn, refusal)
-
     first, last = digest.rows
     for start, stop in replace(public, asked=digest.rows).blocks:
         requests = []
@@ -91,6 +80,8 @@ def send_digest(
                 "probs": encode_membership(probs.astype(np.float16)),
             }
             requests.append(Request(party, "train.digest", f"digest/{party}/{start}", fields))
-        taken = dispatcher.ask(requests, accept, f"learning from rows {start}–{stop}")
+        title = f"learning from rows {start}–{stop}"
+        taken, declined = offer_digest(dispatcher, requests, metrics_figures, title)
+        refusing.update(declined)
         active = sorted({*taken, *refusing})
     return active

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.protocol.messages import Scalar
-from fedkd.protocol.release import RowRange
 from fedkd.subclass.question import Question, encode_membership
 
-from ..protocol import accept_figures
-from ..requests import Request, RequestDispatcher, require_quorum
+from ..protocol import accept_figures, collect_blocks
+from ..requests import Request, RequestDispatcher
 from .store import FollowUpStore, ProbabilityStore
 
 
@@ -41,14 +40,12 @@ def ask_follow_up(
             question,
         )
         unfinished = [party for party in parties if store.missing(party)]
-        informed = _send_consensus(dispatcher, store, unfinished)
-        for block in store.public.blocks:
-            waiting = [party for party in informed if block in store.missing(party)]
-            title = f"{question.kind} for transfer rows {block[0]}–{block[1]}"
-            requests = [_request(store, party, block) for party in waiting]
-            dispatcher.ask_for_block(store, block, requests, title)
-            delivered = sum(block in store.delivered_blocks(party) for party in parties)
-            require_quorum(title, delivered, quorum)
+        failed = set(unfinished) - set(_send_consensus(dispatcher, store, unfinished))
+        name, kind = question.name, question.kind
+        fields: dict[str, Scalar] = {**question.split.fields(), "kind": kind, "name": name}
+        queries = [Request(p, "query.further", f"further/{name}/{p}", fields) for p in parties]
+        title = f"{kind} for transfer rows"
+        collect_blocks(dispatcher, store, queries, title, quorum=quorum, skip=failed)
         for party in parties:
             store.fill_silent(party)
 
@@ -71,17 +68,3 @@ def _send_consensus(
         title = f"telling the consensus on rows {start}–{stop}"
         active = dispatcher.ask(requests, accept_figures, title)
     return active
-
-
-def _request(store: FollowUpStore, party: str, block: RowRange) -> Request:
-    question = store.question
-    fields: dict[str, Scalar] = {
-        **question.split.fields(),
-        "kind": question.kind,
-        "name": question.name,
-        "start": block[0],
-        "stop": block[1],
-        "transfer_id": store.public.id,
-    }
-    identifier = f"further/{question.name}/{party}/{block[0]}-{block[1]}"
-    return Request(party, "query.further", identifier, fields, limit=store.reply_limit(block))

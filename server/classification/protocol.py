@@ -14,10 +14,17 @@ from fedkd.errors import rejected
 from fedkd.metrics.calibration import FLOOR
 from fedkd.protocol.intake import Intake
 from fedkd.protocol.messages import Figures, Scalar, content_release, metrics_figures
-from fedkd.protocol.release import RowRange, fingerprint
+from fedkd.protocol.release import fingerprint
 from fedkd.run_folder import RunFolder
 
-from ..protocol import MOST_ROWS, accept_figures, deliver_texts, describe_parties
+from ..protocol import (
+    MOST_ROWS,
+    accept_figures,
+    collect_blocks,
+    collect_replies,
+    deliver_texts,
+    describe_parties,
+)
 from ..requests import Request, RequestDispatcher, require_quorum
 from ..store import FRAMING, PublicSet
 from .digest import Digest, send_digest
@@ -29,26 +36,6 @@ _ROUNDING = 1e-9
 
 
 @dataclass(frozen=True)
-class Turn:
-    """What is particular to one of several rounds.
-
-    Attributes:
-        parties: those that were drawn for it.
-        rows: the slice of the transfer set that it asks about. None: all of it.
-        known: parties whose teachers were trained in earlier rounds.
-        digest: what teachers learn first. None in the first round.
-        earlier: answers of the round before, which stand in for those of absent parties. None:
-            these are left out.
-    """
-
-    parties: frozenset[str]
-    rows: RowRange | None = None
-    known: frozenset[str] = frozenset()
-    digest: Digest | None = None
-    earlier: Answers | None = None
-
-
-@dataclass(frozen=True)
 class ProtocolSettings:
     """What the parties are asked for, from the scenario.
 
@@ -56,24 +43,30 @@ class ProtocolSettings:
         parties: names of those that take part.
         quorum: how many must answer each question.
         labels: names of the labels, in order.
-        block_rows: most rows of one release.
+        transfer: The transfer set, restricted to the slice of this round.
+        test: The public test set.
         bias_inputs: random inputs behind a bias vector. None where nobody is asked for one.
         density_ratios: whether to request density ratios.
         deliver: whether the server sends the public texts.
         measure: whether teachers answer for the test set and measure themselves on their own.
-        turn: what is particular to one of several rounds. None: there is only one.
+        absent: Clients that were not sampled for this round.
+        known: Clients whose teachers were trained in an earlier round.
+        digest: The previous round's consensus, which teachers train on before they predict.
         labelled: rows that teachers learn before their private ones. None: there are none.
     """
 
     parties: tuple[str, ...]
     quorum: int
     labels: tuple[str, ...]
-    block_rows: int
+    transfer: PublicSet
+    test: PublicSet
     bias_inputs: int | None
     deliver: bool = False
     density_ratios: bool = False
     measure: bool = True
-    turn: Turn | None = None
+    absent: frozenset[str] = frozenset()
+    known: frozenset[str] = frozenset()
+    digest: Digest | None = None
     labelled: Rows | None = None
 
     @property
@@ -81,6 +74,14 @@ class ProtocolSettings:
         """What each party is asked for once."""
         bias: tuple[VectorName, ...] = () if self.bias_inputs is None else ("bias",)
         return (*bias, "domain") if self.density_ratios else bias
+
+    def stores(self, folder: RunFolder) -> tuple[ProbabilityStore, ProbabilityStore]:
+        """Open a round's prediction stores for the transfer set and the test set."""
+        label_id, num_classes = fingerprint(self.labels), len(self.labels)
+        return (
+            ProbabilityStore(folder.intake, self.transfer, label_id, num_classes),
+            ProbabilityStore(folder.evaluation, self.test, label_id, num_classes),
+        )
 
 
 @dataclass(frozen=True)
@@ -119,27 +120,17 @@ class TrainedParties:
     test: ProbabilityStore
 
 
-def run_protocol(
-    dispatcher: RequestDispatcher,
-    settings: ProtocolSettings,
-    transfer: Sequence[str],
-    test: Sequence[str],
-) -> Answers:
+def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> Answers:
     """Ask all parties everything that needs no other party's answer.
 
     A party that fails on a block is missing on its rows alone and is asked again for the next.
     Answers on the test set serve the references and need no quorum.
 
-    Args:
-        dispatcher: sends the requests.
-        settings: what to ask for.
-        transfer: texts of the transfer set.
-        test: texts of the public test set.
     Raises:
         QuorumError: too few parties train, answer for a block of the transfer set, or tell their
             bias. What was accepted stays, and the same run asks only for what is missing.
     """
-    trained = train_parties(dispatcher, settings, transfer, test)
+    trained = train_parties(dispatcher, settings)
     parties = list(trained.sizes)
     _collect(dispatcher, trained.transfer, parties, settings.quorum)
     for name in settings.vectors:
@@ -162,12 +153,7 @@ def run_protocol(
     )
 
 
-def train_parties(
-    dispatcher: RequestDispatcher,
-    settings: ProtocolSettings,
-    transfer: Sequence[str],
-    test: Sequence[str],
-) -> TrainedParties:
+def train_parties(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> TrainedParties:
     """Learn who is there, send the public texts where that is agreed, and have teachers trained.
 
     Arguments and errors are those of :func:`run_protocol`.
@@ -175,70 +161,30 @@ def train_parties(
     sizes = describe_parties(
         dispatcher, settings.parties, settings.quorum, fingerprint(settings.labels)
     )
-    turn = settings.turn
-    present = [party for party in sizes if turn is None or party in turn.parties]
-    parties = [party for party in present if turn is None or party not in turn.known]
-    stores = [
-        probability_store(dispatcher.folder, name, texts, settings)
-        for name, texts in (("transfer", transfer), ("test", test))
-    ]
+    present = [party for party in sizes if party not in settings.absent]
+    parties = [party for party in present if party not in settings.known]
+    stores = settings.stores(dispatcher.folder)
     if settings.deliver:
         for store in stores:
             parties = deliver_texts(dispatcher, replace(store.public, asked=None), parties)
     if settings.labelled is not None:
-        send_rows(dispatcher, settings.labelled, parties, settings.block_rows)
+        send_rows(dispatcher, settings.labelled, parties, settings.transfer.block_rows)
     requests = [Request(party, "train.teacher", f"train/{party}") for party in parties]
     parties = dispatcher.ask(requests, accept_figures, "training teachers")
-    if turn is not None and turn.digest is not None:
-        parties = sorted([*parties, *(party for party in present if party in turn.known)])
-        parties = send_digest(dispatcher, turn.digest, stores[0].public, parties)
+    if settings.digest is not None:
+        parties = sorted([*parties, *(party for party in present if party in settings.known)])
+        parties = send_digest(dispatcher, settings.digest, settings.transfer, parties)
     require_quorum("train", len(parties), settings.quorum)
     return TrainedParties({party: sizes[party] for party in parties}, *stores)
-
-
-def probability_store(
-    folder: RunFolder, name: str, texts: Sequence[str], settings: ProtocolSettings
-) -> ProbabilityStore:
-    """Return the store of the answers for a public set.
-
-    Args:
-        folder: the run folder.
-        name: "transfer" or "test".
-        texts: those of the set.
-        settings: labels and block size.
-    """
-    asked = None if settings.turn is None or name == "test" else settings.turn.rows
-    return ProbabilityStore(
-        folder=folder.intake if name == "transfer" else folder.evaluation,
-        public=PublicSet(name, texts, settings.block_rows, asked),
-        label_id=fingerprint(settings.labels),
-        labels=len(settings.labels),
-    )
 
 
 def _collect(
     dispatcher: RequestDispatcher, store: ProbabilityStore, parties: Sequence[str], quorum: int
 ) -> None:
     """Ask for the label probabilities that are missing; ``quorum`` parties must have each block."""
-    for block in store.public.blocks:
-        waiting = [party for party in parties if block in store.missing(party)]
-        title = f"answers for {store.public.name} rows {block[0]}–{block[1]}"
-        requests = [_answer_request(store, party, block) for party in waiting]
-        dispatcher.ask_for_block(store, block, requests, title)
-        delivered = sum(block in store.delivered_blocks(party) for party in parties)
-        require_quorum(title, delivered, quorum)
-
-
-def _answer_request(store: ProbabilityStore, party: str, block: RowRange) -> Request:
-    name, (start, stop) = store.public.name, block
-    fields: dict[str, Scalar] = {
-        "set": name,
-        "start": start,
-        "stop": stop,
-        "transfer_id": store.public.id,
-    }
-    identifier = f"answer/{name}/{party}/{start}-{stop}"
-    return Request(party, "query.answer", identifier, fields, limit=store.reply_limit(block))
+    name = store.public.name
+    queries = [Request(p, "query.answer", f"answer/{name}/{p}", {"set": name}) for p in parties]
+    collect_blocks(dispatcher, store, queries, f"answers for {name} rows", quorum=quorum)
 
 
 def _collect_vector(
@@ -290,14 +236,8 @@ def _collect_vector(
 
 def _evaluate(dispatcher: RequestDispatcher, parties: Sequence[str]) -> dict[str, Figures]:
     """Return the measures of each teacher on its party's own test rows."""
-    figures: dict[str, Figures] = {}
-
-    def accept(request: Request, content: RecordDict) -> None:
-        figures[request.party] = own_measures(content)
-
     requests = [Request(party, "evaluate.teacher", f"evaluate/{party}") for party in parties]
-    dispatcher.ask(requests, accept, "measuring teachers")
-    return figures
+    return collect_replies(dispatcher, requests, own_measures, "measuring teachers")
 
 
 def own_measures(content: RecordDict) -> Figures:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd.run_folder import RunFolder
 
-from .protocol import Answers, ProtocolSettings, probability_store
+from .protocol import Answers, ProtocolSettings
 
 _MARK = "recalled"  # in the folder of a party whose answers are of an earlier round
 
@@ -23,13 +22,7 @@ def forget_recalled(folder: RunFolder) -> None:
 
 
 def recall_answers(
-    answers: Answers,
-    before: Answers,
-    *,
-    folder: RunFolder,
-    settings: ProtocolSettings,
-    transfer: Sequence[str],
-    test: Sequence[str],
+    answers: Answers, before: Answers, *, folder: RunFolder, settings: ProtocolSettings
 ) -> Answers:
     """Return a round's answers with the last ones of all parties that gave none in it.
 
@@ -38,8 +31,6 @@ def recall_answers(
         before: those of the round before it, with what that had recalled.
         folder: where the round's files are.
         settings: what parties were asked for, the same in both rounds.
-        transfer: texts of the transfer set.
-        test: texts of the public test set.
     """
     silent = before.sizes.keys() - answers.transfer.parties  # whose teachers may have learnt, too
     absent = {party: before.sizes[party] for party in silent}
@@ -48,8 +39,7 @@ def recall_answers(
             if (source.folder / party).is_dir():
                 _link(source.folder / party, target / party)
     return Answers.read(
-        probability_store(folder, "transfer", transfer, settings),
-        probability_store(folder, "test", test, settings),
+        *settings.stores(folder),
         sizes=answers.sizes | absent,
         vectors=settings.vectors,
         teachers=answers.teachers,

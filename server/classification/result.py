@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,93 +12,48 @@ import numpy as np
 
 from fedkd.aggregation.blocks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
-from fedkd.aggregation.robust import Conformity, measure_influence
+from fedkd.aggregation.robust import measure_influence
 from fedkd.arrays import AnyArray, Float32Array, Float64Array, FloatArray, Int64Array
-from fedkd.files import read_json, write_arrays, write_json
+from fedkd.files import read_arrays, write_arrays, write_json
 from fedkd.methods.base import Method
 from fedkd.metrics.row_sampling import row_errors, sample_rows
-from fedkd.metrics.scores import label_scores, score_parties, student_gap
+from fedkd.metrics.scores import label_scores, score, score_parties, student_gap
 from fedkd.metrics.sharpness import CONTROL, match_entropy, mean_entropy
 from fedkd.privacy.secure_sum.masking import SUM
 from fedkd.protocol.intake import Intake
+from fedkd.report.results import SeedResult
 from fedkd.run_folder import RunFolder
 from fedkd.transport.ground_cost import LabelSpace
 
-from ..result import epoch_seconds, stage_seconds, student_digest, wire_totals
+from ..requests import round_of
+from ..result import student_digest
+from ..task import RunContext
 from .at_parties import StudentAtParties
-from .protocol import Answers
+from .round import RoundOutcome
 
-SCHEMA = 1
 MOST_PAIRS = 32  # of parties up to which every teacher is measured on every party's rows
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """What a seed came to, before it is measured.
-
-    Attributes:
-        folder: where the result goes.
-        methods: in the scenario's order, the main one first.
-        space: the label space of the scenario's own geometry.
-        answers: what the parties answered.
-        view: the answers for the transfer set as the main method reads them.
-        conformity: how the teachers' answers go with each other.
-        students: each student's probabilities on the test set (rows, labels), by method key.
-        ensembles: those of the teachers as each method's targets combine them; a method is absent
-            where that is unknown, as not all of its teachers answered for the test set.
-        references: those of the server's own models, by name.
-        at_parties: what parties say of the main method's student. None: they were not asked.
-    """
-
-    folder: RunFolder
-    methods: tuple[Method, ...]
-    space: LabelSpace
-    answers: Answers
-    view: Intake
-    conformity: Conformity
-    students: Mapping[str, Float64Array]
-    ensembles: Mapping[str, Float32Array]
-    references: Mapping[str, Float64Array] = field(default_factory=dict)
-    at_parties: StudentAtParties | None = None
-
-
-def write_result(
-    outcome: Outcome, scenario: str, seed: int, rounds: Sequence[Mapping[str, Any]] = ()
-) -> None:
-    """Measure everything on the test set and write ``result.json`` with what the report needs.
-
-    Args:
-        outcome: of the last round.
-        scenario: its name.
-        seed: of the run.
-        rounds: figures of each of several rounds.
-    """
+def evaluate_classifiers(
+    context: RunContext,
+    history: Sequence[RoundOutcome],
+    space: LabelSpace,
+    server_predictions: Mapping[str, Float64Array],
+    at_parties: StudentAtParties | None,
+) -> SeedResult:
+    """Score students, teachers and the server's models on the test set; save their predictions."""
+    outcome = history[-1]
     folder, answers = outcome.folder, outcome.answers
-    federation = read_json(folder.root / "federation.json")
-    for party, rows in zip(answers.transfer.parties, answers.transfer.sizes, strict=True):
-        if party in federation["parties"]:
-            federation["parties"][party]["rows"] = int(rows)
-    for party, figures in answers.teachers.items():
-        federation["parties"][party]["own_test"] = figures
-    for party, figures in (item for r in rounds for item in r["parties"].items()):
-        federation["parties"][party]["own_test"] = figures  # the latest: not all are asked again
-        if "personal_accuracy" not in figures:
-            federation["parties"][party].setdefault("alone", figures)
-    for party, figures in compare_parties(outcome).items():
-        federation["parties"][party] |= figures
-    at_parties = outcome.at_parties
-    for party, figures in at_parties.told.items() if at_parties else ():
-        federation["parties"][party]["student"] = figures
     students = {**outcome.students, **sharpness_controls(outcome)}
     teachers = read_teachers_alone(answers.test)
     references: dict[str, FloatArray] = {**mean_predictions(answers.test, teachers)}
-    references |= outcome.references
+    references |= server_predictions
     ensemble, mean = outcome.ensembles.get(outcome.methods[0].key), references.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
         references["ensemble"] = ensemble
     with np.load(folder.truth, allow_pickle=False) as arrays:
         truth, owner = arrays["test"], arrays["party"]
-    names = list(federation["parties"])
+    names = list(context.parties)
     predictions = TestPredictions(students, teachers, references)
     measured = {
         key: score_parties(
@@ -105,50 +61,99 @@ def write_result(
             truth,
             owner,
             _measured_parties(key, names),
-            cost=outcome.space.cost,
-            coordinates=outcome.space.coordinates,
+            cost=space.cost,
+            coordinates=space.coordinates,
         )
         for key, probs in predictions.items()
     }
     for key, probs in outcome.ensembles.items():
         measured[key] |= student_gap(probs, students[key], truth)
-    sampling = sample_rows(truth, outcome.space.cost, outcome.space.coordinates)
+    sampling = sample_rows(truth, space.cost, space.coordinates)
     for key, errors in row_errors(predictions, list(students), sampling).items():
         measured[key] |= errors
-    write_labels(folder, outcome.space)
+    write_labels(folder, space)
     kept = predictions if len(names) <= MOST_PAIRS else {**students, **references}
     write_predictions(folder, kept, truth, owner)
-    result = {
-        "schema": SCHEMA,
-        "scenario": scenario,
-        "seed": seed,
-        "labels": federation["labels"],
-        "methods": {key: measured[key] for key in students},
-        "references": {key: measured[key] for key in (*teachers, *references)},
-        "by_label": {
-            key: label_scores(truth, probs.argmax(axis=1), federation["labels"])
+    return SeedResult(
+        folder=folder,
+        seed=context.seed,
+        methods={key: measured[key] for key in students},
+        references={key: measured[key] for key in (*teachers, *references)},
+        by_label={
+            key: label_scores(truth, probs.argmax(axis=1), context.manifest.labels)
             for key, probs in predictions.items()
         },
-        "bytes": wire_totals(folder),
-        "seconds": stage_seconds(folder),
-        "epoch_seconds": epoch_seconds(folder),
-        "parties": federation["parties"],
-        "hashes": {
+        parties=_party_metrics(history, at_parties),
+        hashes={
             "intake": answers.transfer.digest(),
-            "student": {m.key: student_digest(folder, m.key) for m in outcome.methods},
+            "student": {key: student_digest(folder, key) for key in outcome.students},
         },
-        "transfer_rows": federation["transfer_rows"],
-        "warnings": federation["warnings"] + list(outcome.space.warnings) + folder.warnings(),
-    }
-    if rounds:
-        result["rounds"] = list(rounds)
-    if at_parties:
-        silent = {"kept": at_parties.kept, "absent": at_parties.absent}
-        result["student_at_parties"] = {"method": outcome.methods[0].key, **silent}
-    write_json(folder.result, result)
+        warnings=space.warnings,
+        rounds=describe_rounds(history, folder),
+        student_at_parties=(
+            {"method": outcome.methods[0].key, "kept": at_parties.kept, "absent": at_parties.absent}
+            if at_parties
+            else {}
+        ),
+    )
 
 
-def compare_parties(outcome: Outcome) -> dict[str, dict[str, float | bool]]:
+def _party_metrics(
+    history: Sequence[RoundOutcome], at_parties: StudentAtParties | None
+) -> dict[str, dict[str, Any]]:
+    """Return each client's dataset size, latest self-reported metrics and agreement scores."""
+    parties: dict[str, dict[str, Any]] = defaultdict(dict, compare_parties(history[-1]))
+    intake = history[-1].answers.transfer
+    for party, rows in zip(intake.parties, intake.sizes, strict=True):
+        parties[party]["rows"] = int(rows)
+    for outcome in history:
+        for party, figures in outcome.answers.teachers.items():
+            parties[party]["own_test"] = figures
+            if len(history) > 1 and "personal_accuracy" not in figures:
+                parties[party].setdefault("alone", figures)
+    for party, figures in at_parties.told.items() if at_parties else ():
+        parties[party]["student"] = figures
+    return parties
+
+
+def describe_rounds(course: Sequence[RoundOutcome], folder: RunFolder) -> list[dict[str, Any]]:
+    """Return the figures of each of several rounds, for the result; nothing of a single one.
+
+    ``students`` holds accuracy, macro F1 and NLL on the test set by method, ``parties`` what each
+    teacher, and each party's personal model, reached on test rows of its own;
+    ``epsilon`` what the party that spent most had spent by then, None without any.
+    """
+    if len(course) == 1:
+        return []
+    spent = _spent_by_round(folder, len(course))
+    truth, figures = read_arrays(folder.truth)["test"].astype(np.int64), []
+    for number, outcome in enumerate(course):
+        cost = 1.0 - np.eye(outcome.answers.transfer.labels)
+        scores = {key: score(probs, truth, cost, None) for key, probs in outcome.students.items()}
+        figures.append(
+            {
+                "students": {
+                    key: {"accuracy": s.accuracy, "macro_f1": s.macro_f1, "nll": s.nll}
+                    for key, s in scores.items()
+                },
+                "parties": outcome.answers.teachers,
+                "epsilon": spent[number],
+            }
+        )
+    return figures
+
+
+def _spent_by_round(folder: RunFolder, rounds: int) -> list[float | None]:
+    """Return the largest epsilon of a party by the end of each round."""
+    spent: list[float | None] = [None] * rounds
+    for entry in folder.records("ledger"):
+        for number in range(round_of(entry["request"]), rounds):
+            if entry["epsilon_rdp"] is not None:
+                spent[number] = max(spent[number] or 0.0, entry["epsilon_rdp"])
+    return spent
+
+
+def compare_parties(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
     """Return how each party's answers go with those of the others; nothing for a secure sum.
 
     ``agreement``, ``distance`` and ``outsider`` are those of
@@ -158,8 +163,9 @@ def compare_parties(outcome: Outcome) -> dict[str, dict[str, float | bool]]:
     parties, conformity = outcome.answers.transfer.parties, outcome.conformity
     if len(parties) < 2:
         return {}
-    influences = measure_influence(outcome.view, outcome.methods[0].weights)
-    by_teacher = dict(zip(outcome.view.parties, influences, strict=True))
+    view = outcome.views[outcome.methods[0].key]
+    influences = measure_influence(view, outcome.methods[0].weights)
+    by_teacher = dict(zip(view.parties, influences, strict=True))
     influence = [by_teacher[party] for party in parties]
     columns = conformity.agreement, conformity.distance, influence, conformity.outsiders
     return {
@@ -233,7 +239,7 @@ def mean_predictions(test: Intake, teachers: Collection[str]) -> dict[str, Float
     }
 
 
-def sharpness_controls(outcome: Outcome) -> dict[str, Float64Array]:
+def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
     """Return CE^γ for each KNOT student: cross-entropy's answers, as sharp as KNOT's.
 
     γ makes the mean entropy on the test inputs (no label is looked at) equal to that of the KNOT

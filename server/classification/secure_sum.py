@@ -44,24 +44,18 @@ CheckReply = Callable[[str, Reply], None]
 
 
 def run_secure_protocol(
-    dispatcher: RequestDispatcher,
-    settings: ProtocolSettings,
-    transfer: Sequence[str],
-    test: Sequence[str],
-    plan: SumPlan,
+    dispatcher: RequestDispatcher, settings: ProtocolSettings, plan: SumPlan
 ) -> Answers:
     """Ask all parties for what they answer together; the intake holds one party, ``sum``.
 
     Args:
         dispatcher: sends the requests.
         settings: what to ask for.
-        transfer: texts of the transfer set.
-        test: texts of the public test set, on which all teachers count alike.
         plan: what the parties do to their own answers.
     Raises:
         QuorumError: too few parties are left to open the sum over the transfer set.
     """
-    trained = train_parties(dispatcher, settings, transfer, test)
+    trained = train_parties(dispatcher, settings)
     parties, quorum = earlier_members(dispatcher.folder, trained.sizes), settings.quorum
     members = SecureSumServer(dispatcher, trained.transfer, plan, parties, quorum).run()
     sizes = {SUM: sum(members.values())}
@@ -103,7 +97,7 @@ class MaskedStore(ReleaseStore):
 
     labels: int
 
-    def reply_limit(self, rows: RowRange) -> int:
+    def reply_limit(self, party: str, rows: RowRange) -> int:
         """Return the most bytes that an honest answer for these rows can take on the wire."""
         return (rows[1] - rows[0]) * (self.labels + 1) * 4 + 3 * FRAMING
 
@@ -225,7 +219,7 @@ class SecureSumServer:
                     "query.masked",
                     f"masked/{self.session}/{party}/{start}-{stop}",
                     shared | {"start": start, "stop": stop},
-                    limit=masked.reply_limit(block),
+                    limit=masked.reply_limit(party, block),
                 )
                 for party in alive
                 if block in masked.missing(party)

@@ -35,7 +35,7 @@ class ProbabilityStore(ReleaseStore):
 
     labels: int
 
-    def reply_limit(self, rows: RowRange) -> int:
+    def reply_limit(self, party: str, rows: RowRange) -> int:
         """Return the most bytes that an honest answer for these rows can take on the wire."""
         return (rows[1] - rows[0]) * self.labels * WIDEST_VALUE + FRAMING
 
@@ -145,7 +145,7 @@ class FollowUpStore(ReleaseStore):
         """Name of the file in a party's folder that lists its blocks."""
         return f"received-{self.question.name}.jsonl"
 
-    def reply_limit(self, rows: RowRange) -> int:
+    def reply_limit(self, party: str, rows: RowRange) -> int:
         """Return the most bytes that an honest answer for these rows can take on the wire."""
         wide = self.question.kind == "embeddings"
         values = self.labels + WIDEST_EMBEDDING if wide else self.labels * self.question.columns

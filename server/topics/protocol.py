@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from flwr.app import RecordDict
 
-from fedkd.protocol.messages import Scalar, metrics_figures
+from fedkd.files import read_arrays
+from fedkd.protocol.messages import Figures, Scalar, metrics_figures
 from fedkd.scenario.topics import TopicUpload
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.protocol.release import (
     ExpectedRelease,
+    check_answers,
     check_evaluation_figures,
+    check_summary,
     check_training_figures,
+    check_word_counts,
 )
+from fedkd.topics.protocol.vocabulary import unpack_words
 
+from ..protocol import collect_blocks, collect_replies, offer_digest
 from ..requests import Request, RequestDispatcher, require_quorum
-from ..rounds import digest_refusal
-from ..store import PublicSet
-from .store import AnswerStore, SummaryStore, WordCountStore, answer_name
+from ..store import FRAMING, PublicSet
+from .store import TopicReleaseStore, answer_name
+
+MAX_WORD_COUNT_BYTES = 64_000_000  # a million words
 
 
 @dataclass(frozen=True)
@@ -48,7 +55,7 @@ class TopicProtocol:
 
     def collect_word_counts(self, parties: Sequence[str]) -> dict[str, dict[str, int]]:
         """Return the words of each party with their document counts."""
-        store = WordCountStore(self.intake, self.public, self.label_id)
+        store = self._word_store()
         fields: dict[str, Scalar] = {"transfer_id": self.public.id}
         (rows,) = store.blocks
         requests = [
@@ -57,13 +64,17 @@ class TopicProtocol:
             if store.missing(p)
         ]
         self.dispatcher.ask_for_block(store, rows, requests, "words of the parties")
-        counts = {party: store.read(party) for party in self.told_words(parties)}
+        counts = {}
+        for party in self.told_words(parties):
+            arrays = read_arrays(store.path(party, rows))
+            frequencies = map(int, arrays["frequencies"].tolist())
+            counts[party] = dict(zip(unpack_words(arrays["words"]), frequencies, strict=True))
         require_quorum("vocabulary", len(counts), self.quorum)
         return counts
 
     def told_words(self, parties: Sequence[str]) -> list[str]:
         """Return the parties whose words have come, now or before the run stopped."""
-        store = WordCountStore(self.intake, self.public, self.label_id)
+        store = self._word_store()
         return [party for party in parties if not store.missing(party)]
 
     def train_teachers(
@@ -75,12 +86,8 @@ class TopicProtocol:
         """
         fields, name = _training_fields(vocabulary, 0), f"{vocabulary.id[:12]}/0"
         requests = [Request(p, "train.topics", f"train/{p}/{name}", fields) for p in parties]
-        trained = self._collect_figures(
-            requests,
-            lambda figures: check_training_figures(figures, len(vocabulary.words)),
-            "training topic models",
-        )
-        return {party: figures | {"round": 0} for party, figures in trained.items()}
+        parse = partial(_training_metrics, vocabulary, 0)
+        return collect_replies(self.dispatcher, requests, parse, "training topic models")
 
     def send_digest(
         self, parties: Sequence[str], vocabulary: Vocabulary, round_: int, beta: str
@@ -96,23 +103,10 @@ class TopicProtocol:
             What the parties say of these models, and who refuses digests, which stands in the
             ledger.
         """
-        refusing = list[str]()
-
-        def accept(request: Request, content: RecordDict) -> Callable[[], None] | None:
-            refusal = digest_refusal(request.party, content)
-            if refusal is None:
-                figures = metrics_figures(content)
-                check_training_figures(figures, len(vocabulary.words))
-                trained[request.party] = figures | {"round": round_}
-                return None
-            refusing.append(request.party)
-            return partial(self.dispatcher.folder.warn, refusal)
-
-        trained: dict[str, dict[str, float]] = {}
         fields = _training_fields(vocabulary, round_) | {"beta": beta}
         requests = [Request(p, "train.digest", f"digest/{p}", fields) for p in parties]
-        self.dispatcher.ask(requests, accept, "training topic models")
-        return trained, sorted(refusing)
+        parse = partial(_training_metrics, vocabulary, round_)
+        return offer_digest(self.dispatcher, requests, parse, "training topic models")
 
     def collect_answers(
         self,
@@ -164,8 +158,13 @@ class TopicProtocol:
             "temperature": query.temperature,
             "soft_label": query.soft_label,
         }
-        summaries = SummaryStore(self.intake, self.public, vocabulary.id, name, due)
-        (everything,) = summaries.blocks
+        everything = self.public.rows
+        open_store = partial(TopicReleaseStore, self.intake, self.public, vocabulary.id)
+        summaries = open_store(
+            files={everything: f"{name}-summary"},
+            validate=lambda p, release, _: check_summary(release, due[p], len(self.public)),
+            max_bytes=lambda p, _: 2 * FRAMING + 4 * due[p].words + 64 * due[p].topics,
+        )
         requests = [
             Request(
                 party,
@@ -178,37 +177,32 @@ class TopicProtocol:
             if summaries.missing(party)
         ]
         self.dispatcher.ask_for_block(summaries, everything, requests, "topics of the parties")
-        due = self._answering(summaries)
-        answers = AnswerStore(self.intake, self.public, vocabulary.id, name, due)
-        for start, stop in answers.blocks:
-            requests = [
-                Request(
-                    party,
-                    "query.topics",
-                    f"topics/{name}/{party}/{start}-{stop}",
-                    fields | {"part": "rows", "start": start, "stop": stop},
-                    answers.reply_limit(party, (start, stop)),
-                )
-                for party in due
-                if (start, stop) in answers.missing(party)
-            ]
-            title = f"answers for public documents {start}–{stop}"
-            self.dispatcher.ask_for_block(answers, (start, stop), requests, title)
-        return {party for party in due if not answers.missing(party)}
+        parties = self._answering(summaries, due)
+        answers = open_store(
+            files={rows: f"{name}-{rows[0]:09d}" for rows in self.public.blocks},
+            validate=lambda p, release, rows: check_answers(release, due[p], rows),
+            max_bytes=lambda p, rows: 2 * FRAMING + (rows[1] - rows[0]) * due[p].row_bytes(),
+        )
+        fields["part"] = "rows"
+        queries = [Request(p, "query.topics", f"topics/{name}/{p}", fields) for p in parties]
+        collect_blocks(self.dispatcher, answers, queries, "answers for public documents")
+        return {party for party in parties if not answers.missing(party)}
 
-    def _answering(self, summaries: SummaryStore) -> dict[str, ExpectedRelease]:
-        """Return what is due from the parties that have sent a summary.
+    def _answering(
+        self, summaries: TopicReleaseStore, due: Mapping[str, ExpectedRelease]
+    ) -> list[str]:
+        """Return the parties that have sent a summary.
 
         It may have come in an earlier round, or before the run stopped. A party that tells of other
         topics since then is left out: its blocks would not go together.
         """
-        answering = {}
-        for party, expected in summaries.due.items():
+        answering = []
+        for party, expected in due.items():
             if summaries.missing(party):
                 continue
-            topics = summaries.topics(party)
+            topics = len(read_arrays(summaries.path(party, self.public.rows))["mass"])
             if topics == expected.topics:
-                answering[party] = expected
+                answering.append(party)
             else:
                 self.dispatcher.folder.warn(
                     f"{party} has answered for {topics} topics, tells of {expected.topics} now, "
@@ -225,21 +219,31 @@ class TopicProtocol:
             round_ = int(figures["round"])
             fields: dict[str, Scalar] = {"vocabulary_id": vocabulary.id, "round": round_}
             requests.append(Request(party, "evaluate.topics", f"evaluate/{party}/{round_}", fields))
-        return self._collect_figures(requests, check_evaluation_figures, "measuring topic models")
+        return collect_replies(self.dispatcher, requests, _test_metrics, "measuring topic models")
 
-    def _collect_figures(
-        self, requests: Sequence[Request], check: Callable[[dict[str, float]], None], title: str
-    ) -> dict[str, dict[str, float]]:
-        """Return the figures of every party whose reply passes the check, by name."""
-        collected: dict[str, dict[str, float]] = {}
+    def _word_store(self) -> TopicReleaseStore:
+        return TopicReleaseStore(
+            self.intake,
+            self.public,
+            self.label_id,
+            files={(0, 0): "words"},  # word counts cover no public documents
+            validate=lambda _, release, __: check_word_counts(
+                release, self.public.id, self.label_id
+            ),
+            max_bytes=lambda *_: MAX_WORD_COUNT_BYTES,
+        )
 
-        def accept(request: Request, content: RecordDict) -> None:
-            figures = metrics_figures(content)
-            check(figures)
-            collected[request.party] = figures
 
-        self.dispatcher.ask(requests, accept, title)
-        return dict(sorted(collected.items()))
+def _training_metrics(vocabulary: Vocabulary, round_: int, content: RecordDict) -> Figures:
+    metrics = metrics_figures(content)
+    check_training_figures(metrics, len(vocabulary.words))
+    return metrics | {"round": round_}
+
+
+def _test_metrics(content: RecordDict) -> Figures:
+    metrics = metrics_figures(content)
+    check_evaluation_figures(metrics)
+    return metrics
 
 
 def _training_fields(vocabulary: Vocabulary, round_: int) -> dict[str, Scalar]:

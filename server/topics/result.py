@@ -11,6 +11,8 @@ import numpy as np
 from fedkd.arrays import Int64Array, softmax
 from fedkd.errors import DataError
 from fedkd.files import read_arrays, read_json, read_rows, write_json
+from fedkd.report.results import SeedResult
+from fedkd.run_folder import RunFolder
 from fedkd.topics.alignment import hellinger, match_topics, topic_features
 from fedkd.topics.method import TopicCost, TopicMethod
 from fedkd.topics.metrics.coherence import npmi
@@ -27,12 +29,28 @@ from fedkd.topics.model.inference import (
 )
 from fedkd.topics.prepare import true_topics
 
-from ..result import stage_seconds, student_digest, wire_totals
-from ..rounds import bytes_by_round
+from ..result import student_digest
+from ..task import RunContext
 from .distil import TopicStudent, TopicStudentTrainer
-from .round import TopicRound
 
-SCHEMA = 1
+
+@dataclass(frozen=True)
+class TopicRound:
+    """What a round came to.
+
+    Attributes:
+        folder: the run folder, at the round.
+        methods: the students' methods, the first of them the main one.
+        trainer: holds the answers and the documents.
+        teachers: how well each party's model predicts held-out documents, as it says.
+        students: by the methods' keys.
+    """
+
+    folder: RunFolder
+    methods: Sequence[TopicMethod]
+    trainer: TopicStudentTrainer
+    teachers: Mapping[str, Mapping[str, float]]
+    students: Mapping[str, TopicStudent]
 
 
 @dataclass(frozen=True)
@@ -52,55 +70,27 @@ class GroundTruth:
     parties: tuple[str, ...]
 
 
-def write_result(course: Sequence[TopicRound], scenario: str, seed: int) -> None:
-    """Measure students and teachers; write ``result.json`` and ``topics.json``.
-
-    Args:
-        course: what each round came to; the last one's models are the run's.
-        scenario: its name.
-        seed: of the run.
-    """
-    outcome = course[-1]
+def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) -> SeedResult:
+    """Evaluate students and teachers, and write their topics to ``topics.json``."""
+    outcome = history[-1]
     folder, intake = outcome.folder, outcome.trainer.intake
-    federation = read_json(folder.root / "federation.json")
     arrays = read_arrays(folder.truth)
     public, test, owner = (
         np.asarray(arrays[name], np.int64) for name in ("transfer", "test", "party")
     )
-    truth = GroundTruth(public, test, owner, tuple(federation["parties"]))
+    truth = GroundTruth(public, test, owner, context.parties)
     reference = read_rows(folder.root / "reference.jsonl")["text"]
     evaluator = TopicEvaluator.of(reference, intake.vocabulary.words)
     students = {m.key: _measure_student(outcome, m, evaluator, truth) for m in outcome.methods}
     references = {f"teacher/{p}": _measure_teacher(outcome, p, evaluator) for p in intake.parties}
+    parties = {}
     for party, trained in intake.parties.items():
         errors = outcome.teachers.get(party, {})
-        federation["parties"][party] |= {
+        parties[party] = {
             **{key: trained[key] for key in ("rows", "topics", "words", "empty")},
             "teacher": "topics",
             "upload_error": {k: v for k, v in errors.items() if k.startswith("upload_")},
         }
-    result = {
-        "schema": SCHEMA,
-        "kind": "topics",
-        "scenario": scenario,
-        "seed": seed,
-        "labels": federation["labels"],
-        "methods": students,
-        "references": references,
-        "bytes": wire_totals(folder),
-        "seconds": stage_seconds(folder),
-        "parties": federation["parties"],
-        "hashes": {
-            "vocabulary": intake.vocabulary.id,
-            "intake": intake.digest(),
-            "student": {m.key: student_digest(folder, m.key) for m in outcome.methods},
-        },
-        "words": len(intake.vocabulary.words),
-        "rounds": describe_rounds(course, evaluator) or 1,
-        "transfer_rows": federation["transfer_rows"],
-        "warnings": federation["warnings"] + folder.warnings(),
-    }
-    write_json(folder.result, result)
     measured = {**students, **references}
     topics = {
         "vocabulary_id": intake.vocabulary.id,
@@ -109,6 +99,20 @@ def write_result(course: Sequence[TopicRound], scenario: str, seed: int) -> None
         "matches": {m.key: _match_parties(outcome, m) for m in outcome.methods},
     }
     write_json(folder.root / "topics.json", topics)
+    return SeedResult(
+        folder=folder,
+        seed=context.seed,
+        methods=students,
+        references=references,
+        parties=parties,
+        hashes={
+            "vocabulary": intake.vocabulary.id,
+            "intake": intake.digest(),
+            "student": {key: student_digest(folder, key) for key in students},
+        },
+        words=len(intake.vocabulary.words),
+        rounds=describe_rounds(history, evaluator),
+    )
 
 
 def describe_rounds(
@@ -117,12 +121,12 @@ def describe_rounds(
     """Return the figures of each of several rounds, for the result; nothing of a single one.
 
     ``students`` holds NPMI, diversity and perplexity on held-out documents by method, ``parties``
-    the same of the model that each party answered with, ``bytes`` those of all messages.
+    the same of the model that each party answered with.
     """
     if len(course) == 1:
         return []
-    size, figures = bytes_by_round(course[-1].folder, len(course)), []
-    for number, outcome in enumerate(course):
+    figures = []
+    for outcome in course:
         intake, test = outcome.trainer.intake, outcome.trainer.test
         students = {
             key: _measure_topics(
@@ -140,7 +144,7 @@ def describe_rounds(
             )
             for party in intake.parties
         }
-        figures.append({"students": students, "parties": parties, "bytes": size[number]})
+        figures.append({"students": students, "parties": parties})
     return figures
 
 

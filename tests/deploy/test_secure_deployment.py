@@ -12,7 +12,7 @@ from fedkd.engines.inline import InlineGrid
 from fedkd.errors import DataError
 from fedkd.files import read_json
 from fedkd.run_folder import RunFolder
-from server.classification.run import run_seed
+from server.run import run_seed
 from tests.deploy.conftest import PARTIES, at_operators
 from tests.deploy.topic_deployment import set_data
 from tests.system.small import run, small, write_scenario

@@ -11,7 +11,7 @@ from fedkd.deploy.layout import agreed_scenario, lay_out_party, lay_out_server
 from fedkd.engines.inline import InlineGrid
 from fedkd.files import read_json
 from fedkd.run_folder import RunFolder
-from server.classification.run import run_seed
+from server.run import run_seed
 from tests.deploy.conftest import PARTIES, at_operators
 from tests.deploy.topic_deployment import set_data
 from tests.system.small import own_rows, run, small, write_scenario

@@ -19,7 +19,7 @@ from fedkd.run_folder import RunFolder
 from fedkd.scenario.load import parse_scenario
 from fedkd.topics.protocol.party_config import read_topic_party_config
 from fedkd.topics.report.page import write_topic_report
-from server.topics.run import run_seed
+from server.run import run_seed
 from tests.deploy.conftest import at_operators
 from tests.deploy.topic_deployment import NAMES, deployment_of, home, scenario_for, set_data
 

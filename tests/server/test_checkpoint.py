@@ -9,10 +9,11 @@ from fedkd.aggregation.blocks import read_teachers
 from fedkd.protocol.release import Release
 from fedkd.run_folder import RunFolder
 from server.classification.checkpoint import read_checkpoint, write_checkpoint
-from server.classification.protocol import Answers, ProtocolSettings, probability_store
+from server.classification.protocol import Answers, ProtocolSettings
+from server.store import PublicSet
 
-SETTINGS = ProtocolSettings(("a", "b"), 2, ("no", "yes"), 10, bias_inputs=None)
-TEXTS = ["one", "two", "three"]
+PUBLIC = [PublicSet(name, ["one", "two", "three"], 10) for name in ("transfer", "test")]
+SETTINGS = ProtocolSettings(("a", "b"), 2, ("no", "yes"), *PUBLIC, bias_inputs=None)
 
 
 @pytest.fixture
@@ -20,8 +21,7 @@ def folder(tmp_path) -> RunFolder:
     """A run folder in which two parties have answered, and "late" was left out."""
     folder = RunFolder(tmp_path)
     intakes = []
-    for name in ("transfer", "test"):
-        store = probability_store(folder, name, TEXTS, SETTINGS)
+    for store in SETTINGS.stores(folder):
         for party, share in (("a", 0.25), ("b", 0.5), ("late", 1.0)):
             probs = np.tile(np.float32([share, 1 - share]), (3, 1))
             given = Release("probabilities", {"probs": probs}, store.public.id, "l", (0, 3))
@@ -33,7 +33,7 @@ def folder(tmp_path) -> RunFolder:
 
 
 def test_a_checkpoint_gives_back_the_answers_of_those_who_took_part(folder):
-    answers = read_checkpoint(folder, SETTINGS, TEXTS, TEXTS)
+    answers = read_checkpoint(folder, SETTINGS)
     assert answers is not None
     assert answers.transfer.parties == answers.test.parties == ("a", "b")
     assert answers.sizes == {"a": 5, "b": 7} and answers.teachers["a"] == {"accuracy": 0.5}
@@ -42,7 +42,7 @@ def test_a_checkpoint_gives_back_the_answers_of_those_who_took_part(folder):
 
 
 def test_without_a_checkpoint_everybody_is_asked(tmp_path):
-    assert read_checkpoint(RunFolder(tmp_path), SETTINGS, TEXTS, TEXTS) is None
+    assert read_checkpoint(RunFolder(tmp_path), SETTINGS) is None
 
 
 @pytest.mark.parametrize("spoil", ["change", "remove", "cut"])
@@ -53,13 +53,13 @@ def test_files_that_changed_are_not_trusted(spoil, folder):
         file.unlink()
     else:
         file.write_bytes(data[:-8] if spoil == "cut" else data[:-1] + b"\0")
-    assert read_checkpoint(folder, SETTINGS, TEXTS, TEXTS) is None
+    assert read_checkpoint(folder, SETTINGS) is None
     # Nothing of them is left that a further round would take for delivered.
-    store = probability_store(folder, "test", TEXTS, SETTINGS)
+    _, store = SETTINGS.stores(folder)
     assert store.missing("a") == store.missing("b") == ((0, 3),)
     assert any("had changed" in warning for warning in folder.warnings())
 
 
 def test_what_came_of_parties_left_out_does_not_matter(folder):
     (folder.intake / "late" / "probs.npy").unlink()
-    assert read_checkpoint(folder, SETTINGS, TEXTS, TEXTS) is not None
+    assert read_checkpoint(folder, SETTINGS) is not None

@@ -13,17 +13,18 @@ import pytest
 from fedkd.aggregation.blocks import read_teachers
 from fedkd.protocol.release import Release
 from fedkd.run_folder import RunFolder
-from server.classification.protocol import Answers, ProtocolSettings, probability_store
+from server.classification.protocol import Answers, ProtocolSettings
 from server.classification.recall import forget_recalled, recall_answers
+from server.store import PublicSet
 from tests.system.small import PowerCutError
 
-SETTINGS = ProtocolSettings(("a", "b"), 1, ("no", "yes"), 10, bias_inputs=None)
-TEXTS = ["one", "two", "three"]
+PUBLIC = [PublicSet(name, ["one", "two", "three"], 10) for name in ("transfer", "test")]
+SETTINGS = ProtocolSettings(("a", "b"), 1, ("no", "yes"), *PUBLIC, bias_inputs=None)
 
 
 def answer(folder: RunFolder, **shares: float) -> Answers:
     """Return what a round came to whose parties have answered so; both have trained teachers."""
-    stores = [probability_store(folder, name, TEXTS, SETTINGS) for name in ("transfer", "test")]
+    stores = SETTINGS.stores(folder)
     for store in stores:
         for party, share in shares.items():
             probs = np.tile(np.float32([share, 1 - share]), (3, 1))
@@ -32,8 +33,7 @@ def answer(folder: RunFolder, **shares: float) -> Answers:
 
 
 def recall(answers: Answers, before: Answers, folder: RunFolder) -> list[float]:
-    texts = {"transfer": TEXTS, "test": TEXTS}
-    answers = recall_answers(answers, before, folder=folder, settings=SETTINGS, **texts)
+    answers = recall_answers(answers, before, folder=folder, settings=SETTINGS)
     assert answers.sizes == {"a": 5, "b": 7}
     return [float(probs[0, 0]) for probs in read_teachers(answers.transfer, slice(0, 1))]
 

@@ -8,7 +8,8 @@ from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.knot import Knot
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.targets import Combination
-from server.classification.result import Outcome, sharpness_controls
+from server.classification.result import sharpness_controls
+from server.classification.round import RoundOutcome
 from server.result import link_main_student, stage_seconds, student_digest, wire_totals
 
 
@@ -48,7 +49,7 @@ def test_knot_is_held_against_cross_entropy_of_the_same_targets(tmp_path):
     as_they_came = {"targets": Combination(prior="none")}
     methods = (CrossEntropy(), CrossEntropy(**as_they_came), Knot(), Knot(**as_they_came))
     students = {m.key: np.eye(4)[[k]] * 0.6 + 0.1 for k, m in enumerate(methods)}
-    outcome = Outcome(RunFolder(tmp_path), methods, None, None, None, None, students, {})
+    outcome = RoundOutcome(RunFolder(tmp_path), methods, None, None, None, students, {})
     favourites = {key: int(p.argmax()) for key, p in sharpness_controls(outcome).items()}
     assert favourites == {
         "sharpness-control/knot/mixture/size": 0,

@@ -42,7 +42,7 @@ def test_server_dies_after_intake(stage, honest, tmp_path, monkeypatch):
         raise PowerCutError
 
     with monkeypatch.context() as patch:
-        patch.setattr(f"server.classification.run.{stage}", die)
+        patch.setattr(f"server.run.{stage}", die)
         with pytest.raises(PowerCutError):
             run(scenario)
     before = answers_asked(folder)

@@ -50,7 +50,7 @@ def three(tmp_path_factory) -> RunFolder:
 def test_one_round_is_a_run_without_rounds(honest, tmp_path):
     folder = run(small(tmp_path, rounds={"count": 1}))
     assert same_result(honest, folder)
-    assert "rounds" not in read_json(folder.result)
+    assert not read_json(folder.result)["rounds"]
 
 
 def test_parties_learn_from_each_other(three):

@@ -15,7 +15,7 @@ from clients.app import app
 from fedkd.engines.inline import InlineGrid
 from fedkd.errors import QuorumError
 from fedkd.experiment.layout import prepare_run
-from fedkd.files import read_json, read_json_lines, read_rows, write_json
+from fedkd.files import read_json, read_json_lines, write_json
 from fedkd.methods import parse_methods
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.faults import FaultKind, Faults
@@ -23,6 +23,7 @@ from fedkd.scenario.tables import Scenario
 from server.classification.protocol import Answers, run_protocol
 from server.classification.run import protocol_settings
 from server.requests import RequestDispatcher
+from server.task import RunContext
 from tests.system.small import small
 
 KINDS, STAGES = get_args(FaultKind), Faults().stages
@@ -42,11 +43,8 @@ def scenario(out: Path) -> Scenario:
 def ask(plan: Scenario, folder: RunFolder, retries: int, deadline: float) -> Answers:
     """Carry out the protocol alone, without students."""
     grid = InlineGrid(app, 4, {"seed": 0, "run-folder": str(folder.root.resolve())})
-    federation = read_json(folder.root / "federation.json")
-    names, labels = tuple(federation["parties"]), tuple(federation["labels"])
-    settings = protocol_settings(plan, parse_methods(plan.method), names, labels)
-    texts = (read_rows(folder.public / f"{name}.jsonl")["text"] for name in ("transfer", "test"))
-    return run_protocol(RequestDispatcher(grid, folder, retries, deadline), settings, *texts)
+    settings = protocol_settings(RunContext(grid, plan, 0, folder), parse_methods(plan.method))
+    return run_protocol(RequestDispatcher(grid, folder, retries, deadline), settings)
 
 
 @pytest.fixture(scope="module")

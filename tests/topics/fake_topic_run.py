@@ -28,7 +28,6 @@ def write_topic_run(
         result = {
             "scenario": "weather",
             "seed": seed,
-            "kind": "topics",
             "methods": {
                 student: model(0.06, parameters={"built": 57500}),
                 "alone": model(0.01),

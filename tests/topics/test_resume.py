@@ -13,7 +13,7 @@ from fedkd.experiment.layout import prepare_run
 from fedkd.experiment.runner import run_scenario
 from fedkd.files import read_json, read_rows
 from fedkd.protocol.release import fingerprint
-from server.topics.run import run_seed
+from server.run import run_seed
 from tests.topics.small_run import small_topics
 
 

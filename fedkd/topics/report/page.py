@@ -111,7 +111,6 @@ def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
 
 def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[str, str]]:
     first = results[0]
-    values = read_json(first.folder.result)
     counts = first.methods[student.name].get("parameters", {})
     names = {"built": "", "with_encoder": " with its encoder"}
     parameters = (f"{counts[key]:,}{name}" for key, name in names.items() if key in counts)
@@ -119,7 +118,7 @@ def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[
         seeds_fact(results),
         ("Parties", str(len(student.parties))),
         ("Public documents", f"{first.transfer_rows:,}"),
-        ("Words agreed on", f"{values['words']:,}"),
+        ("Words agreed on", f"{first.words:,}"),
         ("Parameters", ", ".join(parameters)),
         ("Rounds", str(len(first.rounds) or 1)),
         ("Sent by parties", byte_text(sum(sent for sent, _ in first.traffic.values()))),
