@@ -20,6 +20,7 @@ from fedkd.files import (
     similar_path,
     slug,
 )
+from fedkd.format_version import check_version, read_marker
 from fedkd.progress import keep_stage
 
 _DONE = "DONE"
@@ -191,6 +192,12 @@ class RunFolder:
         """Read the texts of the "transfer" or "test" set."""
         return read_rows(self.public / f"{name}.jsonl")["text"]
 
+    def check_format(self) -> None:
+        """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""
+        if self.scenario.is_file():
+            hint = "running the scenario again with --fresh, or the fedkd that wrote it"
+            check_version(read_marker(self.root), self.root, DataError, hint)
+
     def party(self, index: int) -> Path:
         """Return the folder of one simulated party."""
         return self.parties / f"{index:04d}"
@@ -266,6 +273,15 @@ def check_student_names(keys: Sequence[str]) -> None:
         folders.add(folder)
 
 
+def started_seeds(folder: Path) -> list[RunFolder]:
+    """Return the run directories at or below ``folder``, finished or not, in any format."""
+    if (folder / "scenario.toml").is_file() and folder.resolve().name.isdecimal():
+        return [RunFolder(folder)]
+    patterns = ("*/" * depth + "[0-9]*/scenario.toml" for depth in range(5))
+    roots = (file.parent for pattern in patterns for file in folder.glob(pattern))
+    return [RunFolder(root) for root in sorted(roots) if root.name.isdecimal()]
+
+
 def finished_seeds(run: Path) -> tuple[RunFolder, ...]:
     """Return the run folders of finished seeds, in order of seeds.
 
@@ -274,8 +290,19 @@ def finished_seeds(run: Path) -> tuple[RunFolder, ...]:
             seed of its newest configuration).
 
     Raises:
-        DataError: no seed has finished there.
+        DataError: no seed has finished there, or the run has an incompatible format.
     """
+    seeds = _newest_finished_seeds(run)
+    for seed in seeds or started_seeds(run):
+        seed.check_format()
+    if not seeds:
+        similar = None if run.exists() else similar_path(run)
+        remedy = repr(similar) if similar else "runs/NAME, after `fedkd run`"
+        raise DataError(expected("run folder", str(run), "hold a finished seed", remedy))
+    return seeds
+
+
+def _newest_finished_seeds(run: Path) -> tuple[RunFolder, ...]:
     if (run / _DONE).is_file():
         return (RunFolder(run),)
     for pattern in (f"*/{_DONE}", f"*/*/{_DONE}"):
@@ -284,6 +311,4 @@ def finished_seeds(run: Path) -> tuple[RunFolder, ...]:
             newest = max(files, key=lambda file: file.stat().st_mtime).parent.parent
             seeds = sorted(int(file.parent.name) for file in files if file.parent.parent == newest)
             return tuple(RunFolder(newest / str(seed)) for seed in seeds)
-    similar = None if run.exists() else similar_path(run)
-    remedy = repr(similar) if similar else "runs/NAME, after `fedkd run`"
-    raise DataError(expected("run folder", str(run), "hold a finished seed", remedy))
+    return ()

@@ -183,6 +183,8 @@ def check_results(scenario: Scenario) -> None:
     Otherwise a seed would be called complete, or averaged with others, whose data were different.
     Raises :class:`DataError` naming the files that have changed since.
     """
+    for file in scenario.folder().glob("*/scenario.toml"):
+        RunFolder(file.parent).check_format()
     for one in scenario.arms or (scenario,):
         for file in sorted(one.folder().glob("*/federation.json")):
             before = read_json(file).get("inputs")

@@ -31,6 +31,7 @@ def main(grid: Grid, context: Context) -> None:
     seed, root = int(str(config["seed"])), str(config.get("run-folder", ""))
     if root:
         folder = RunFolder(Path(root))
+        folder.check_format()
         scenario = read_scenario(folder.scenario)
     else:
         scenario = configured_scenario(config)

@@ -30,17 +30,17 @@ from fedkd.audit.probes import PROBE, SUM, ReceivedAnswers, collect_attack_input
 from fedkd.engines.apps import app_module
 from fedkd.errors import AuditError, DataError, expected
 from fedkd.files import read_json, read_json_lines, read_rows, write_json
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.methods import parse_methods
 from fedkd.models import is_finished, parse_model
 from fedkd.privacy.guarantee import promised_by_party
 from fedkd.progress import Note
 from fedkd.protocol.encoding import answered_rows, decode
-from fedkd.run_folder import RunFolder
+from fedkd.run_folder import RunFolder, finished_seeds, started_seeds
 from fedkd.scenario.load import load_scenario
 from fedkd.subclass.assignment import Split
 
 FILE = "audit.json"
-SCHEMA = 1
 DELTA = 1e-5
 MOST_ROWS = 2000
 _SUMMED = (
@@ -94,7 +94,7 @@ class AuditResult:
             for party, results in self.membership.items()
         }
         return {
-            "schema": SCHEMA,
+            VERSION_KEY: FORMAT_VERSION,
             "seed": self.seed,
             "delta": DELTA,
             "seen": "sum" if self.summed else "parties",
@@ -143,15 +143,11 @@ def require_kept_promises(results: Iterable[AuditResult]) -> None:
 
 
 def find_seeds(run: Path) -> list[RunFolder]:
-    """Return the finished seeds nearest below a folder; in a sweep those of all its arms."""
-    # A sweep has a folder for each of its settings between the configuration and the seeds.
-    patterns = ("*/" * depth + "DONE" for depth in range(5))
-    files = next((files for p in patterns if (files := sorted(run.glob(p)))), [])
-    if not files:
-        raise DataError(
-            expected("run", str(run), "hold a finished run", "runs/NAME, after fedkd run")
-        )
-    return [RunFolder(file.parent) for file in files]
+    """Return the finished seeds of every configuration below a directory."""
+    seeds = [seed for seed in started_seeds(run) if seed.done] or list(finished_seeds(run))
+    for seed in seeds:
+        seed.check_format()
+    return seeds
 
 
 def audit_seed(folder: RunFolder, most: int = MOST_ROWS, *, seeds: int = 1) -> AuditResult:

@@ -23,9 +23,12 @@ def list_results(
     rows = []
     for run in runs:
         seeds = f"{len(run.finished)}/{len(run.finished) + len(run.missing)}"
+        seeds = DASH if run.state == "incompatible" else seeds
         rows.append([str(run.folder), run.state, seeds, *(run.best() or (DASH, DASH))])
     header = ["run", "state", "seeds", "best method", "measure"]
     print_table(header, rows, left=5, essential=(1, 4))
+    if any(run.state == "incompatible" for run in runs):
+        print_text("Incompatible runs were written by another version of fedkd and cannot be read.")
     different = {run: settings for run, settings in tell_apart(runs).items() if settings}
     if different:
         typer.echo("\nWhat runs of one scenario differ in:")
@@ -44,7 +47,8 @@ def show(
     from fedkd.report.table import print_text
     from fedkd.task import task_of_results
 
-    begun = list_runs(run_folder) if run_folder.is_dir() else ()
+    runs = list_runs(run_folder) if run_folder.is_dir() else ()
+    begun = [run for run in runs if run.state != "incompatible"]
     if begun and not any(run.finished for run in begun):
         print_text(begun[-1].describe())
         typer.echo(f"\nfolder   {begun[-1].folder}")

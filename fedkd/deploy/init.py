@@ -31,6 +31,7 @@ from fedkd.deploy.settings import (
 )
 from fedkd.errors import DeployError, expected
 from fedkd.files import bundled, slug
+from fedkd.format_version import write_marker
 from fedkd.privacy.policy import FILE as POLICY_FILE
 from fedkd.protocol.signatures import PEERS
 from fedkd.scenario.load import read_scenario, scenario_path
@@ -150,6 +151,7 @@ def _write_all(
     for name in parties:
         shutil.copytree(root / "server" / "nodes", root / "parties" / name / PEERS)
     for home in (root / "server", *(root / "parties" / name for name in parties)):
+        write_marker(home)
         shutil.copyfile(scenario_path(scenario_file), home / SCENARIO_FILE)
         shutil.copyfile(root / "authority" / "ca.crt", home / "ca.crt")
         _render(home / "environment.sh", "environment.sh", {})

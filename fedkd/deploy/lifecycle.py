@@ -12,6 +12,7 @@ from fedkd.deploy.layout import agreed_scenario, lay_out_party, lay_out_server
 from fedkd.deploy.probe import check_port_free, check_server
 from fedkd.deploy.serve import ONLINE
 from fedkd.deploy.settings import (
+    SERVER_FILE,
     STATE,
     TOKEN_FILE,
     WORK,
@@ -109,7 +110,9 @@ def status(folder: Path, note: Note) -> bool:
 
 def daemon_of(folder: Path) -> Daemon:
     """Return the background process of a folder."""
-    return Daemon(folder, "superlink" if is_server(folder) else "supernode")
+    # No format check once it has run: `down` must still stop a process after an upgrade.
+    server = (folder / SERVER_FILE).is_file() if (folder / STATE).is_dir() else is_server(folder)
+    return Daemon(folder, "superlink" if server else "supernode")
 
 
 def local_address(folder: Path) -> str:

@@ -14,6 +14,7 @@ from pydantic import Field, ValidationError, model_validator
 
 from fedkd.engines.apps import code_digest
 from fedkd.errors import DeployError, expected, one_of
+from fedkd.format_version import check_version, read_marker
 from fedkd.scenario.base import Count, Frozen
 from fedkd.scenario.load import explain
 from fedkd.scenario.party import PartyName, PartySettings, Port
@@ -120,6 +121,7 @@ def check_table(settings: PartySettings, table: str) -> None:
 
 def is_server(folder: Path) -> bool:
     """Whether a folder is the server's (True) or a party's (False); else :class:`DeployError`."""
+    _check_format(folder)
     if (folder / SERVER_FILE).is_file():
         return True
     if (folder / PARTY_FILE).is_file():
@@ -148,7 +150,18 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def _check_format(folder: Path) -> None:
+    """Refuse a deployment directory that an incompatible version of fedkd created."""
+    if (folder / STATE).is_dir() or (folder / "environment.sh").is_file():
+        hint = (
+            "`fedkd deploy init` in a new directory. The privacy budget spent here still counts: "
+            "subtract it from the limits in the new policy.toml"
+        )
+        check_version(read_marker(folder), folder, DeployError, hint)
+
+
 def _read(file: Path, kind: type[Settings]) -> Settings:
+    _check_format(file.parent)
     try:
         text = file.read_text(encoding="utf-8")
         values = tomllib.loads(text)

@@ -15,6 +15,7 @@ from fedkd.classification.label_spaces import label_spaces
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.rows import Rows
 from fedkd.files import write_arrays, write_json, write_rows, write_text
+from fedkd.format_version import write_marker
 from fedkd.protocol.party_config import DELIVERED, PartyConfig
 from fedkd.run_folder import Manifest, RunFolder
 from fedkd.scenario.adversaries import Attack, attacks_of
@@ -29,6 +30,7 @@ SHARED_TEXTS = "../../public"
 def prepare_run(scenario: Scenario, seed: int) -> RunFolder:
     """Make the run folder of one seed and deal the rows, unless that is done already."""
     folder = RunFolder(scenario.folder(seed))
+    folder.check_format()
     if not folder.scenario.is_file():
         write_scenario(folder, scenario)
     if not folder.manifest.is_file():
@@ -72,6 +74,7 @@ def lay_out(scenario: Scenario, seed: int, federation: Federation, folder: RunFo
 
 def write_scenario(folder: RunFolder, scenario: Scenario) -> None:
     """Record the resolved scenario and the software versions of a run."""
+    write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
     write_text(folder.scenario, dump_scenario(scenario))
     write_json(folder.root / "environment.json", environment())
 

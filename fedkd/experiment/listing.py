@@ -11,13 +11,12 @@ from typing import Any, Literal
 from fedkd.errors import DataError, expected
 from fedkd.experiment.settings import differing_settings, flat_settings, read_scenario_values
 from fedkd.files import locked, read_json_or_none, similar_path
+from fedkd.format_version import FORMAT_VERSION, read_marker
 from fedkd.report.formatting import MINUS, join_words, number
-from fedkd.run_folder import RunFolder, lock_file
+from fedkd.run_folder import RunFolder, lock_file, started_seeds
 from fedkd.task import task_of_results
 
-State = Literal["running", "stopped", "done"]
-# Of a configuration's folder below that of all results; the second is an arm of a sweep.
-_DEPTHS = ("*/*", "*/*/*/*")
+State = Literal["running", "stopped", "done", "incompatible"]
 
 
 @dataclass(frozen=True)
@@ -54,7 +53,7 @@ class ListedRun:
         if not self.finished:
             return None
         summary = read_json_or_none(self.folder / "summary.json")
-        with suppress(KeyError, TypeError, ValueError, AttributeError):  # older, damaged, or stale
+        with suppress(KeyError, TypeError, ValueError, AttributeError):  # damaged or stale
             if summary["seeds"] == list(self.finished):
                 return _best_text(summary["best"])
         with suppress(Exception):  # what is damaged is told by `fedkd show`
@@ -84,8 +83,7 @@ def list_runs(folder: Path) -> tuple[ListedRun, ...]:
         similar = None if folder.exists() else similar_path(folder)
         remedy = repr(similar) if similar else "the folder that `fedkd run` was called from"
         raise DataError(expected("folder", str(folder), "hold results", remedy))
-    below = [found for depth in _DEPTHS for found in folder.glob(depth)]
-    candidates = dict.fromkeys([folder, *folder.glob("*"), *below])
+    candidates = {seed.root.parent for seed in started_seeds(folder) if seed.root != folder}
     runs = [run for found in candidates if (run := read_run(found)) is not None]
     return tuple(sorted(runs, key=lambda run: (_changed(run), run.folder)))
 
@@ -95,6 +93,8 @@ def read_run(folder: Path) -> ListedRun | None:
     seeds = {int(file.parent.name): file for file in _scenario_files(folder)}
     if not seeds:
         return None
+    if any(read_marker(file.parent) != FORMAT_VERSION for file in seeds.values()):
+        return ListedRun(folder, folder.parent.name, {}, "incompatible", (), tuple(sorted(seeds)))
     scenarios = [read_scenario_values(file) for file in seeds.values()]
     lists = [values.get("seeds") for values in scenarios]
     asked = {s for seeds in lists if isinstance(seeds, list) for s in seeds if isinstance(s, int)}
@@ -111,7 +111,7 @@ def tell_apart(runs: Sequence[ListedRun]) -> dict[Path, str]:
     """Return by folder in which settings runs of one scenario differ, as ``--set`` has them."""
     told: dict[Path, str] = {}
     for name in dict.fromkeys(run.scenario for run in runs):
-        alike = [run for run in runs if run.scenario == name]
+        alike = [run for run in runs if run.scenario == name and run.state != "incompatible"]
         settings = differing_settings([run.settings for run in alike])
         for place, run in enumerate(alike):
             told[run.folder] = " ".join(f"{s.key}={s.values[place]}" for s in settings)

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from fedkd.errors import DataError, ModelError, expected, one_of
 from fedkd.files import read_json, read_json_or_none
 from fedkd.lazy import LazyModule
-from fedkd.run_folder import RunFolder, finished_seeds
+from fedkd.models.model_card import check_model_format
+from fedkd.run_folder import RunFolder, finished_seeds, started_seeds
 from fedkd.task import task_of_student
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ def label_texts(run: Path, texts: Sequence[str], method: str | None = None) -> l
 def student_folder(run: Path, method: str | None) -> Path:
     """Return the folder of a student."""
     if (run / "fedkd.json").is_file():
+        check_model_format(run)
         return run
     try:
         seed = finished_seeds(run)[0]
@@ -79,6 +81,8 @@ def run_warnings(seeds: Sequence[RunFolder]) -> tuple[str, ...]:
 
 def ledger_folders(run: Path) -> list[Path]:
     """Return the folders with a ledger below ``run``: itself, or every seed's under it."""
+    for seed in started_seeds(run):
+        seed.check_format()
     if (run / "ledger.jsonl").is_file():
         return [run]
     depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))

@@ -50,8 +50,8 @@ def load_predictor(folder: Path) -> Predictor:
 
 def label_names(folder: Path) -> tuple[str, ...]:
     """Return the label names of a saved classifier, in the order of its probabilities."""
-    subclasses = read_layout(folder)
-    return read_metadata(folder).labels if subclasses is None else subclasses[0]
+    metadata, subclasses = read_metadata(folder), read_layout(folder)
+    return metadata.labels if subclasses is None else subclasses[0]
 
 
 def _answer(classifier: Classifier, texts: Sequence[str]) -> Float64Array:

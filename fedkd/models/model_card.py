@@ -13,6 +13,8 @@ from safetensors import SafetensorError
 
 from fedkd.arrays import AnyArray
 from fedkd.errors import ModelError, expected
+from fedkd.files import read_json_or_none
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.lazy import LazyModule
 
 if TYPE_CHECKING:
@@ -26,7 +28,6 @@ WEIGHTS = "model.safetensors"
 HISTORY = "history.json"
 RUN_FIGURES = (HISTORY, "predictions.npz")
 README = "README.md"
-SCHEMA = 1
 
 _README = """---
 license: unknown
@@ -88,7 +89,7 @@ def write_metadata(
     """
     folder.mkdir(parents=True, exist_ok=True)
     content = {
-        "schema": SCHEMA,
+        VERSION_KEY: FORMAT_VERSION,
         "kind": metadata.kind,
         "labels": metadata.labels,
         **metadata.values,
@@ -154,6 +155,14 @@ def complete_readme(folder: Path, sections: Mapping[str, str], head: Mapping[str
     file.write_text(str(card), encoding="utf-8")
 
 
+def check_model_format(folder: Path) -> None:
+    """Raise :class:`ModelError` if an incompatible version of fedkd saved this model."""
+    content = read_json_or_none(folder / CARD)
+    if isinstance(content, dict):  # the loader reports a missing or corrupt file
+        hint = "training it again, or the fedkd that saved it"
+        check_version(content.get(VERSION_KEY), folder, ModelError, hint)
+
+
 def read_metadata(folder: Path) -> ModelMetadata:
     """Read ``fedkd.json``, or raise :class:`ModelError` saying what is wrong with it."""
     file = folder / CARD
@@ -161,16 +170,16 @@ def read_metadata(folder: Path) -> ModelMetadata:
         raise ModelError(
             expected("folder", str(folder), f"hold {CARD}", "a folder that a fedkd model saved")
         )
+    check_model_format(folder)
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
-        schema, kind = content.pop("schema"), content.pop("kind")
+        del content[VERSION_KEY]
+        kind = content.pop("kind")
         labels = tuple(str(label) for label in content.pop("labels"))
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise ModelError(
             expected(CARD, str(file), f"describe a model ({error!r})", "saving the model anew")
         ) from error
-    if schema != SCHEMA:
-        raise ModelError(expected(f"{CARD}: schema", schema, f"be {SCHEMA}", "a newer fedkd"))
     return ModelMetadata(str(kind), labels, content)
 
 

@@ -15,7 +15,6 @@ import hmac
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import cast
 
 from pydantic import ValidationError
 
@@ -30,12 +29,13 @@ from fedkd.files import (
     write_json,
     write_text,
 )
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.privacy.accountant import Event, count_events, epsilon_rdp
 from fedkd.privacy.guarantee import NOBODY, protected_unit
 from fedkd.privacy.keystream import KEY_FILE, noise_secret
 from fedkd.privacy.ledger import (
-    CHAIN,
     FILE,
+    INCOMPATIBLE_HINT,
     Ledger,
     LedgerEntry,
     Totals,
@@ -52,7 +52,6 @@ SEEN = "seen.json"
 LOCK = "budget.lock"
 _ROWS = "rows"
 _MOST_ENTRIES = 2**40  # a server that claims more would use up the numbers of all entries to come
-_MERGED = "ledger-merged.jsonl"
 _REMEDY = "`fedkd deploy new-budget DIR --reason ...`"
 
 
@@ -68,6 +67,7 @@ class Spent(Frozen):
     number: int
     hash: str
     totals: Totals
+    format_version: int = FORMAT_VERSION
 
 
 @dataclass(frozen=True)
@@ -150,7 +150,7 @@ class Budget:
 
 
 def open_budget(root: Path, run: str | None) -> Budget:
-    """Return the budget at a party's root; the caller holds its lock.
+    """Return the budget at a party's root; a caller that writes to it holds its lock.
 
     Args:
         root: the party's folder, of all configurations and seeds in a deployment.
@@ -158,9 +158,13 @@ def open_budget(root: Path, run: str | None) -> Budget:
     Raises:
         LedgerError: the ledger was changed, or holds less than ``spent.json`` has seen.
     """
-    budget = _read_budget(root, run)
+    spent = None
     if run is not None:
-        _merge_ledgers(budget)
+        _refuse_per_run_ledgers(root)
+        spent = _read_spent(root)  # read first, as it is written last
+    budget = Budget(open_ledger((root / FILE).resolve()).follow(), run)
+    if spent is not None:
+        budget.check_witness(SPENT, spent.number, spent.hash)
     return budget
 
 
@@ -169,7 +173,7 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
 
     Raises :class:`LedgerError` where that is not known.
     """
-    ledger, seen = _read_budget(root, "").ledger, read_json_or_none(root / SEEN)
+    ledger, seen = open_budget(root, "").ledger, read_json_or_none(root / SEEN)
     spent = ", ".join(
         f"{out}{'' if most is None else f' of {most}'} {name}"
         for out, most, name in (
@@ -209,6 +213,7 @@ def begin_budget(root: Path, party: str, reason: str, texts: Iterable[str]) -> b
         texts: the private rows from now on.
     """
     with locked(root / LOCK):
+        _refuse_per_run_ledgers(root)
         path = (root / FILE).resolve()
         lines = list(read_lines(path)) if path.is_file() else []
         spent, seen = _read_spent(root), read_json_or_none(root / SEEN)
@@ -234,15 +239,6 @@ def begin_budget(root: Path, party: str, reason: str, texts: Iterable[str]) -> b
                 file.replace(file.with_name(f"{number}-{file.name.partition('-')[2]}"))
         (root / SEEN).unlink(missing_ok=True)
     return not continued
-
-
-def _read_budget(root: Path, run: str | None) -> Budget:
-    """Return the budget as it stands, also while somebody else writes it."""
-    spent = None if run is None else _read_spent(root)  # read first, as it is written last
-    budget = Budget(open_ledger((root / FILE).resolve()).follow(), run)
-    if spent is not None:
-        budget.check_witness(SPENT, spent.number, spent.hash)
-    return budget
 
 
 def _sum_up(lines: Iterable[LedgerEntry], known: Totals) -> Totals:
@@ -285,21 +281,10 @@ def _known_rows(root: Path, but: str = "-") -> set[str]:
     return {mark for file in files for mark in file.read_text(encoding="utf-8").split()}
 
 
-def _merge_ledgers(budget: Budget) -> None:
-    """Add what runs have spent whose ledgers lie in their own folders, as in older versions.
-
-    Every whole line counts, also where a chain is broken: two answers at once could break it then.
-    """
-    ledger = budget.ledger
-    for file in sorted(ledger.path.parent.glob(f"*/*/{FILE}")):
-        budget.check_rows(file.with_name("private.jsonl"))
-        run = "/".join(file.parts[-3:-1])
-        for line in read_lines(file):
-            entry = {key: value for key, value in line.items() if key not in CHAIN}
-            ledger.append(cast("LedgerEntry", entry | {"run": run}))
-        sync(ledger.path)
-        _write_spent(ledger)
-        file.replace(file.with_name(_MERGED))
+def _refuse_per_run_ledgers(root: Path) -> None:
+    """Refuse ledgers in run directories, whose spending the shared ledger does not include."""
+    for file in root.glob(f"*/*/{FILE}"):
+        check_version(None, file.relative_to(root), LedgerError, INCOMPATIBLE_HINT)
 
 
 def _write_spent(ledger: Ledger) -> None:
@@ -314,8 +299,11 @@ def _read_spent(root: Path) -> Spent | None:
     file = root / SPENT
     if not file.is_file():
         return None
+    values = read_json_or_none(file)
+    if isinstance(values, dict) and "hash" in values:  # anything else is corrupt, not old
+        check_version(values.get(VERSION_KEY), SPENT, LedgerError, INCOMPATIBLE_HINT)
     try:
-        return Spent.model_validate(read_json_or_none(file))
+        return Spent.model_validate(values)
     except ValidationError as error:
         raise LedgerError(
             expected(SPENT, "damaged", "be as fedkd wrote it", "removing it: the ledger stays")

@@ -23,6 +23,7 @@ from typing_extensions import TypedDict  # pydantic reads no other before Python
 
 from fedkd.errors import LedgerError
 from fedkd.files import append_json
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.privacy.accountant import Event, count_events
 from fedkd.privacy.description import describe_entry
 from fedkd.privacy.guarantee import UNITS, protected_unit
@@ -30,8 +31,12 @@ from fedkd.protocol.receipts import RECEIPT, SignEntry
 from fedkd.protocol.release import Account, Release, RowRange
 
 FILE = "ledger.jsonl"
-CHAIN = ("number", "previous", "hash", RECEIPT)
+CHAIN = ("number", VERSION_KEY, "previous", "hash", RECEIPT)
 _BEGIN = "0" * 64
+INCOMPATIBLE_HINT = (
+    "`fedkd ledger` of the version that wrote it. Its privacy budget is still spent: subtract it "
+    "from the limits in policy.toml before a new deployment uses the same data"
+)
 
 
 EventValues = Annotated[dict[str, Any], AfterValidator(lambda values: Event.of(values).values())]
@@ -97,6 +102,7 @@ class LedgerEntry(TypedDict):
     origin: NotRequired[str]
     begins: NotRequired[Totals]
     number: NotRequired[int]
+    format_version: NotRequired[int]
     previous: NotRequired[str]
     hash: NotRequired[str]
     receipt: NotRequired[dict[str, Any]]
@@ -279,7 +285,12 @@ class Ledger:
         if known is None:
             number, previous = self.newest
             # An entry that begins a budget has its number: it counts on behind what was lost.
-            chained = {"number": number + 1, **entry, "previous": previous}
+            chained = {
+                "number": number + 1,
+                VERSION_KEY: FORMAT_VERSION,
+                **entry,
+                "previous": previous,
+            }
             line = chained | {"hash": _hash(chained)}
         else:
             line = dict(known)
@@ -370,8 +381,6 @@ def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple
             if not line.endswith(b"\n"):
                 return
             entry = _parse(line)
-            if entry is None and _is_torn(line):
-                continue
             if entry is None or not _follows(entry, number, previous):
                 reply = (
                     ""
@@ -387,19 +396,16 @@ def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple
 
 
 def _parse(line: bytes) -> LedgerEntry | None:
-    """Return the entry in a line, None where it is none."""
+    """Parse a line, or return None if it is corrupt; refuse an incompatible format version."""
     try:
         value = json.loads(line)
+        if isinstance(value, dict) and "hash" in value:  # anything else is corrupt, not old
+            check_version(value.get(VERSION_KEY), FILE, LedgerError, INCOMPATIBLE_HINT)
         _ENTRY.validate_python(value)
         json.dumps(value, ensure_ascii=False).encode()  # half a character cannot be printed
     except (ValueError, RecursionError):
         return None
     return cast("LedgerEntry", value)
-
-
-def _is_torn(line: bytes) -> bool:
-    """Whether a line is the beginning of an entry that a kill cut short."""
-    return not line.strip() or (line.startswith(b'{"number"') and not line.rstrip().endswith(b"}"))
 
 
 def _follows(entry: LedgerEntry, number: int, previous: str) -> bool:

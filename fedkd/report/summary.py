@@ -10,6 +10,7 @@ from statistics import fmean
 from typing import Any
 
 from fedkd.files import write_text
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.row_sampling import PAIRED_ROW_ERROR, ROW_ERROR
 from fedkd.metrics.scores import GAPS, MEASURES, baseline_of
@@ -17,7 +18,6 @@ from fedkd.metrics.sharpness import CONTROL
 from fedkd.report.measures import Measure, Measured, compare_rows, over_seeds
 from fedkd.report.results import SeedResult
 
-SCHEMA = 1
 TEACHER = "teacher/"
 MOST_TEACHERS = 8
 TITLES = {
@@ -183,7 +183,7 @@ def summary_values(summary: Summary) -> dict[str, Any]:
         for group, rows in groups.items()
     }
     return {
-        "schema": SCHEMA,
+        VERSION_KEY: FORMAT_VERSION,
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),
         "best": _best_values(summary),

@@ -8,12 +8,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.metrics.intervals import holm
 from fedkd.report.measures import Measure, Measured, compare, over_seeds
 from fedkd.sweep.measuring import PointResult
 from fedkd.sweep.points import SweepPoint
 
-SCHEMA = 1
 SIGNIFICANT = 0.05
 ALIKE = 0.01  # costs that differ by less are the same to anybody
 
@@ -140,7 +140,7 @@ class SweepResults:
     def as_json(self) -> dict[str, Any]:
         """Return everything as plain values, for ``sweep.json``."""
         return {
-            "schema": SCHEMA,
+            VERSION_KEY: FORMAT_VERSION,
             "scenario": self.scenario,
             "objective": self.objective,
             "against": self.against,

@@ -93,17 +93,6 @@ def test_a_server_that_has_seen_more_than_the_ledger_holds_gets_nothing(party):
     assert "entry 7 as the server has seen it; it ends with entry 1" in reason
 
 
-def test_ledgers_of_older_versions_are_added_up(party):
-    party.ask(ONE, "query.answer", "a")
-    (party.state / "ledger.jsonl").rename(party.home(TWO) / "ledger.jsonl")
-    (party.state / "spent.json").unlink()
-    open_ledger.cache_clear()
-    release = content_release(party.ask(ONE, "query.answer", "b", start=50, stop=60), "b")
-    assert release.epsilon_spent == pytest.approx(cost(60))
-    entries = read_ledger(party.state / "ledger.jsonl")
-    assert [entry["run"] for entry in entries] == [TWO, ONE]
-
-
 def test_another_budget_begins_for_new_rows_alone_and_counts_on_behind_the_old_one(party):
     party.ask(ONE, "query.answer", "a")
     rows = read_rows(party.home(ONE) / "private.jsonl")

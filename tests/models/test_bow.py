@@ -175,7 +175,7 @@ def test_the_idf_is_that_of_the_fit_text_alone():
 def test_a_folder_that_is_no_model_is_refused(tmp_path: Path):
     with pytest.raises(ModelError, match=r"hold fedkd\.json"):
         classifier.load(tmp_path)
-    (tmp_path / "fedkd.json").write_text('{"schema": 1, "kind": "tree", "labels": []}')
+    (tmp_path / "fedkd.json").write_text('{"format_version": 1, "kind": "tree", "labels": []}')
     with pytest.raises(ModelError, match="one of bow, encoder"):
         classifier.load(tmp_path)
     (tmp_path / "fedkd.json").write_text("nonsense")

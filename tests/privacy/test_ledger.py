@@ -116,12 +116,6 @@ def test_a_line_torn_by_a_kill_is_no_tampering(missing, tmp_path):
     assert [line["request"] for line in read_ledger(path)][-2:] == ["answer/4", "answer/7"]
 
 
-def test_a_torn_line_that_an_older_version_closed_is_passed_over(tmp_path):
-    path = filled(tmp_path / "ledger.jsonl").path
-    path.write_bytes(path.read_bytes() + b'{"number": 7, "party": "a", "requ\n')
-    assert Ledger(path).append(entry(7)) == read_ledger(path)[7]
-
-
 def test_a_long_ledger_is_read_once(tmp_path, monkeypatch):
     """Appending a thousand entries parses each line once, not the whole file each time."""
     parsed = []
@@ -227,4 +221,10 @@ def test_no_ledger_is_an_error(tmp_path):
 def test_facts_leave_out_the_chain_and_the_words(tmp_path):
     path = filled(tmp_path / "ledger.jsonl").path
     for line in read_json_lines(path):
-        assert set(line) - set(facts(line)) == {"number", "previous", "hash", "plain"}
+        assert set(line) - set(facts(line)) == {
+            "number",
+            "format_version",
+            "previous",
+            "hash",
+            "plain",
+        }

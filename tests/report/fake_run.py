@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd.arrays import Float64Array, Int64Array, softmax
+from fedkd.format_version import write_marker
 from fedkd.metrics.scores import label_scores, score
 
 STARS = ("one star", "two stars", "three stars", "four stars", "five stars")
@@ -138,6 +139,7 @@ def _write_seed(  # noqa: PLR0917
         {"python": "3.11.9", "system": "Linux", "packages": {"fedkd": "0.1.0", "torch": "2.13.0"}},
     )
     (folder / "DONE").touch()
+    write_marker(folder)
     (folder / "scenario.toml").write_text(
         'name = "amazon-stars"\nseeds = [0, 1, 2, 3, 4]\n\n[data]\nsource = "amazon_stars"\n',
         encoding="utf-8",

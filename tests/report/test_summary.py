@@ -39,7 +39,15 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
             references={"teachers-mean": scores(k - 0.1)},
         )
     values = summary_values(summarise(load_results(tmp_path)))
-    assert {"schema", "scenario", "seeds", "best", "methods", "references", "paired"} == set(values)
+    assert {
+        "format_version",
+        "scenario",
+        "seeds",
+        "best",
+        "methods",
+        "references",
+        "paired",
+    } == set(values)
     assert values["seeds"] == [0, 2, 10]
     found = values["methods"]["knot"]["semantic_distance"]
     assert found["values"] == knot[::-1]

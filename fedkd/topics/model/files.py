@@ -9,7 +9,14 @@ from pathlib import Path
 
 from fedkd.errors import ModelError, expected
 from fedkd.files import read_json, write_text
-from fedkd.models.model_card import CARD, SCHEMA, read_weights, write_readme, write_weights
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.models.model_card import (
+    CARD,
+    check_model_format,
+    read_weights,
+    write_readme,
+    write_weights,
+)
 from fedkd.topics.model.network import TopicNetwork, build_network
 from fedkd.topics.model.settings import TopicShape
 from fedkd.topics.model.text_encoder import TextEncoder
@@ -44,7 +51,7 @@ def save_topic_model(
     shape = network.shape
     folder.mkdir(parents=True, exist_ok=True)
     name = encoder if isinstance(encoder, str) else encoder.name
-    metadata = {"schema": SCHEMA, "kind": KIND, "encoder": name, "shape": asdict(shape)}
+    metadata = {VERSION_KEY: FORMAT_VERSION, "kind": KIND, "encoder": name, "shape": asdict(shape)}
     fitted = ""
     if isinstance(encoder, TextEncoder):
         metadata |= encoder.save(folder)
@@ -63,11 +70,12 @@ def load_topic_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
 
     Raises :class:`ModelError` where the folder holds no topic model.
     """
+    check_model_format(folder)
     try:
         metadata = read_json(folder / CARD)
         words = tuple((folder / VOCABULARY).read_text(encoding="utf-8").splitlines())
-        if metadata["kind"] != KIND or metadata["schema"] != SCHEMA:
-            raise ValueError(f"kind {metadata['kind']!r}, schema {metadata['schema']}")
+        if metadata["kind"] != KIND:
+            raise ValueError(f"kind {metadata['kind']!r}")
         shape = metadata["shape"] | {"hidden": tuple(metadata["shape"]["hidden"])}
         network = build_network(TopicShape(**shape), 0)
     except (OSError, ValueError, KeyError, TypeError) as error:

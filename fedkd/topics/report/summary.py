@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.metrics.intervals import Interval
 from fedkd.report.formatting import DASH, interval_text, join_words, number
 from fedkd.report.measures import Measure, compare, compare_rows, over_seeds
@@ -150,7 +151,7 @@ def summary_values(summary: TopicSummary) -> dict[str, Any]:
     """
     baseline = summary.rows[summary.baseline]
     return {
-        "schema": 1,
+        VERSION_KEY: FORMAT_VERSION,
         "kind": "topics",
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),

@@ -1,0 +1,108 @@
+"""Runs, models, deployments and ledgers of another format version are refused before parsing.
+
+The files here hold no current field names, so only the version check can explain the refusal.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from fedkd.cli import app
+from fedkd.deploy import layout, lifecycle
+from fedkd.errors import DataError, DeployError, LedgerError, ModelError
+from fedkd.experiment.listing import list_runs
+from fedkd.experiment.runner import run_scenario
+from fedkd.files import append_json, write_json, write_text
+from fedkd.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
+from fedkd.models.classifier import load as load_classifier
+from fedkd.privacy.budget import begin_budget, open_budget
+from fedkd.topics.model.files import load_topic_model
+from tests.report.fake_run import write_fake_run
+from tests.system.small import small
+
+STUDENT_COMMANDS = ["predict {} text", "export {} --onnx", "calibrate {} a.csv", "push {} hub:a/b"]
+RUN_COMMANDS = [
+    *("report {}", "show {}", "ledger {}", "audit {}", "export {} --to csv", "compare {} {}"),
+    *STUDENT_COMMANDS,
+]
+
+
+@pytest.fixture(params=[{}, {VERSION_KEY: FORMAT_VERSION + 1}], ids=["unversioned", "newer"])
+def version(request):
+    return request.param
+
+
+def invoke(command: str, folder: Path):
+    arguments = [word.format(folder) for word in command.split()]
+    return CliRunner().invoke(app, arguments, catch_exceptions=False)
+
+
+def write_incompatible_run(folder: Path, version: dict[str, int]) -> Path:
+    write_text(folder / "scenario.toml", "not TOML")
+    if version:
+        write_json(folder / MARKER_FILE, version)
+    return folder
+
+
+@pytest.mark.parametrize("finished", [True, False])
+@pytest.mark.parametrize("command", RUN_COMMANDS)
+def test_commands_refuse_incompatible_runs(command, finished, version, tmp_path):
+    seed = write_incompatible_run(tmp_path / "name/hash/0", version)
+    if finished:
+        (seed / "DONE").touch()
+    for folder in (seed, *seed.parents[:2]):
+        with pytest.raises(DataError, match=VERSION_KEY):
+            invoke(command, folder)
+
+
+def test_incompatible_run_is_not_resumed(version, tmp_path):
+    scenario = small(tmp_path)
+    write_incompatible_run(scenario.folder(0), version)
+    with pytest.raises(DataError, match=VERSION_KEY):
+        run_scenario(scenario)
+
+
+def test_list_marks_incompatible_runs(version, tmp_path):
+    old = write_incompatible_run(tmp_path / "name/old/0", version).parent
+    new = write_fake_run(tmp_path / "name/new", rows=60)
+    states = {run.folder: run.state for run in list_runs(tmp_path)}
+    assert states == {old: "incompatible", new: "done"}
+    assert "incompatible" in invoke("list {}", tmp_path).output
+    assert invoke("show {}", tmp_path / "name").exit_code == 0
+
+
+def test_incompatible_models_are_refused(version, tmp_path):
+    write_json(tmp_path / "fedkd.json", {"schema": 1, **version})
+    for command in STUDENT_COMMANDS:
+        with pytest.raises(ModelError, match=VERSION_KEY):
+            invoke(command, tmp_path)
+    for load in (load_classifier, load_topic_model):
+        with pytest.raises(ModelError, match=VERSION_KEY):
+            load(tmp_path)
+
+
+def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path):
+    write_incompatible_run(tmp_path, version)
+    (tmp_path / "state").mkdir()
+    for command in (lifecycle.check, lifecycle.up, lifecycle.status):
+        with pytest.raises(DeployError, match=VERSION_KEY):
+            command(tmp_path, print)
+    with pytest.raises(DeployError, match=VERSION_KEY):
+        layout.begin_budget(tmp_path, "new data")
+    lifecycle.down(tmp_path, print)
+
+
+@pytest.mark.parametrize("name", ["ledger.jsonl", "spent.json", "hash/0/ledger.jsonl"])
+def test_incompatible_ledger_is_never_ignored_or_replaced(name, version, tmp_path):
+    file = tmp_path / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    append_json(file, {"hash": "0" * 64, **version})
+    before = file.read_bytes()
+    with pytest.raises(LedgerError, match=VERSION_KEY):
+        open_budget(tmp_path, "other/0")
+    with pytest.raises(LedgerError, match=VERSION_KEY):
+        begin_budget(tmp_path, "a", "new data", ["a new text"])
+    assert file.read_bytes() == before
