@@ -19,6 +19,8 @@ from fedkd.errors import PolicyError, ReleaseError, expected
 from fedkd.privacy.policy import FILE as POLICY
 from fedkd.protocol.messages import (
     REFUSED,
+    REFUSED_CODE,
+    REFUSED_KEY,
     ROUND,
     Fields,
     description_content,
@@ -155,7 +157,10 @@ def learn(party: Party, fields: Fields) -> RecordDict:
         teacher = _with_topics(party) if "beta" in fields else ClassifierParty(party)
         return metrics_content(teacher.learn(fields))
     except (PolicyError, ReleaseError) as error:
-        return description_content({REFUSED: " ".join(str(error).split())})
+        facts = {REFUSED: str(error), REFUSED_KEY: error.key, REFUSED_CODE: error.code}
+        return description_content(
+            {name: " ".join(text.split()) for name, text in facts.items() if text}
+        )
 
 
 @app.query("answer")

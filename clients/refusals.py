@@ -8,13 +8,17 @@ a hundred of them the party waits for its operator.
 
 from __future__ import annotations
 
+import logging
 import traceback
 
 from fedkd.errors import DeployError, FedkdError, LedgerError, PolicyError, ReleaseError, expected
 from fedkd.files import append_json, read_json_lines
+from fedkd.protocol.messages import Failure
 from fedkd.protocol.party_config import REFUSALS
 
 from .party import Party
+
+logger = logging.getLogger(__name__)
 
 LOG = "errors.log"
 MOST_UNEXPLAINED = 100
@@ -37,7 +41,7 @@ def check_refusals(party: Party) -> None:
             )
 
 
-def explain_refusal(party: Party | None, error: Exception) -> str:
+def explain_refusal(party: Party | None, error: Exception) -> Failure:
     """Return what the server is told of an error, and keep the rest with the party.
 
     Args:
@@ -45,16 +49,18 @@ def explain_refusal(party: Party | None, error: Exception) -> str:
         error: why.
     """
     deployed = party is not None and party.config.deployed
-    if isinstance(error, _EXPLAINED if deployed else FedkdError):
-        return f"{type(error).__name__}: {error}"
+    if isinstance(error, FedkdError) and (not deployed or isinstance(error, _EXPLAINED)):
+        return Failure.from_error(error)
+    name = type(error).__name__
     if party is None:
-        traceback.print_exception(error)
-        return f"{type(error).__name__}; see the output of this party's node"
+        logger.error("Could not load the client for a request.", exc_info=error)
+        return Failure(f"{name}; see the output of this party's node", name, code="withheld")
     log_error(party, error)
     if not deployed:
-        return f"{type(error).__name__}; see {LOG} of this party"
-    append_json(party.root / REFUSALS, {"error": type(error).__name__})
-    return UNEXPLAINED
+        return Failure(f"{name}; see {LOG} of this party", name, code="withheld")
+    append_json(party.root / REFUSALS, {"error": name})
+    # The real type, key and code may depend on private data, so all fields are constant.
+    return Failure(UNEXPLAINED, "DataError", code="withheld")
 
 
 def log_error(party: Party, error: Exception) -> None:

@@ -13,10 +13,10 @@ from pydantic.fields import FieldInfo
 from fedkd.methods import METHODS
 from fedkd.models import MODELS, is_finished
 from fedkd.privacy.mechanisms import MECHANISMS
-from fedkd.registry import table_in
 from fedkd.scenario.schema import default_text, is_list, type_name
 from fedkd.scenario.tables import Scenario
 from fedkd.topics.method import TopicMethod
+from fedkd.validation import table_in
 
 PAGE = Path(__file__).with_name("scenario.md")
 HEAD = """# Every key of a scenario

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import shutil
 import sys
@@ -27,6 +28,9 @@ from fedkd.commands.schema import schema
 from fedkd.commands.sweep import sweep
 from fedkd.deploy.commands import app as deploy_app
 from fedkd.errors import FedkdError
+from fedkd.logs import configure_logging
+
+logger = logging.getLogger(__name__)
 
 
 class _Argument(typer.core.TyperArgument):
@@ -61,8 +65,12 @@ def start(
         bool,
         typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
     ] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="Show debug logs and error tracebacks.")
+    ] = False,
 ) -> None:
     """One student distilled from many teachers that may not be shared."""
+    configure_logging(logging.DEBUG if verbose else logging.INFO)
 
 
 @app.command()
@@ -295,6 +303,7 @@ def main() -> None:
     try:
         app()
     except FedkdError as error:
+        logger.debug("The command failed.", exc_info=True)
         typer.secho(f"fedkd: {error}", err=True, fg=typer.colors.RED)
         sys.exit(2)
     except OSError as error:

@@ -1,36 +1,123 @@
-"""The mistakes a user can make, each with a message that says what to try next."""
+"""Structured errors and warnings.
+
+>>> error = ScenarioError("$key must be positive, but it is $value.", key="epochs", value=0)
+>>> error.key = "student.epochs"
+>>> print(error)
+`student.epochs` must be positive, but it is 0.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
-from typing import TYPE_CHECKING
+from typing import Any, Self
 
-if TYPE_CHECKING:
-    from pydantic_core import ErrorDetails
-
-_LONGEST_VALUE = 600
-_SCHEMA = "`fedkd schema`"
-_TYPES = {
-    **dict.fromkeys(("string_type",), "a text in quotes"),
-    **dict.fromkeys(("int_type", "int_parsing", "int_from_float"), "a whole number"),
-    **dict.fromkeys(("float_type", "float_parsing"), "a number"),
-    **dict.fromkeys(("bool_type", "bool_parsing"), "true or false"),
-    **dict.fromkeys(("tuple_type", "list_type"), "a list in [ ]"),
-    **dict.fromkeys(("dict_type", "model_type"), "a table"),
-}
-_TOO_SHORT = {"string_too_short": "not be empty", "too_short": "hold at least 1 value"}
-_NAMING_KEYS = ("model", "name", "by")  # by which a table says what it is
+_MAX_VALUE_LENGTH = 600
 
 
-class FedkdError(Exception):
-    """A mistake that the user can mend; the command line prints it without a traceback."""
+class StructuredError(Exception):
+    """An exception whose fields are for programs and whose ``str()`` is for people.
+
+    Attributes:
+        message: A full sentence. ``$key`` and ``$value`` are filled in when it is displayed, so a
+            caller that knows the full key path only has to change ``key``.
+        key: The scenario key, argument, command-line option or message field at fault.
+        value: The offending value. It must be picklable, since errors cross processes.
+        hint: A full sentence that says how to fix the problem.
+        code: A stable identifier, for failures that ``key`` alone does not tell apart.
+        suggestion: The probably intended key or value, displayed as "Did you mean ...?".
+        file: The file that contains the problem, if known.
+        line: The line number in that file, starting at 1, if known.
+        errors: The individual errors, if this one reports several at once.
+    """
+
+    def __init__(
+        self,
+        message: str = "",
+        *,
+        key: str | None = None,
+        value: Any = None,
+        hint: str | None = None,
+        code: str | None = None,
+        suggestion: str | None = None,
+        file: str | None = None,
+        line: int | None = None,
+        errors: Iterable[StructuredError] = (),
+    ) -> None:
+        if isinstance(message, _LegacyMessage):
+            message, key, value, hint = message.fields
+        super().__init__(message)
+        self.message = message
+        self.key = key
+        self.value = value
+        self.hint = hint
+        self.code = code
+        self.suggestion = suggestion
+        self.file = file
+        self.line = line
+        self.errors = tuple(errors)
+
+    @classmethod
+    def from_errors(cls, errors: Iterable[StructuredError]) -> Self:
+        """Combine errors into one of this class, without duplicates. A single one is converted."""
+        unique = list({str(leaf): leaf for error in errors for leaf in error.flatten()}.values())
+        if len(unique) != 1:
+            return cls(errors=unique)
+        converted = cls(unique[0].message)
+        vars(converted).update(vars(unique[0]))
+        return converted
+
+    def flatten(self) -> list[StructuredError]:
+        """Return the individual errors: those in ``errors``, or else this one."""
+        return [leaf for error in self.errors for leaf in error.flatten()] or [self]
+
+    def add_hint(self, sentence: str) -> None:
+        """Append a sentence to the hint."""
+        self.hint = f"{self.hint} {sentence}" if self.hint else sentence
+
+    def __str__(self) -> str:
+        message, location = self.message, self.file
+        if self.line and "$key" in message:
+            message = message.replace("$key", f"$key (line {self.line})", 1)
+        elif self.line:
+            location = f"{self.file}:{self.line}" if self.file else f"Line {self.line}"
+        fields = {"$key": f"`{self.key}`", "$value": _short_repr(self.value)}
+        fields["$legacy_key"] = str(self.key)
+        sentences = (
+            location and f"{location}:",
+            re.sub(r"\$\w+", lambda match: fields.get(match[0], match[0]), message),
+            *map(str, self.errors),
+            self.suggestion and f"Did you mean `{self.suggestion}`?",
+            self.hint,
+        )
+        return ("\n" if self.errors else " ").join(filter(None, sentences))
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({str(self)!r})"
 
 
-class ScenarioError(FedkdError):
-    """The scenario file asks for something that cannot be."""
+def _short_repr(value: object) -> str:
+    text, half = repr(value), _MAX_VALUE_LENGTH // 2
+    return text if len(text) <= _MAX_VALUE_LENGTH else f"{text[:half]}…{text[-half:]}"
+
+
+class ArgumentError(StructuredError, ValueError):
+    """A library function received an invalid argument.
+
+    This is a bug in the calling code rather than a :class:`FedkdError`: the command line shows its
+    traceback, and a client never sends its message to the server.
+    """
+
+
+class FedkdError(StructuredError):
+    """A problem that the user can fix. The command line prints it without a traceback."""
+
+
+# Also a ValueError, so that pydantic collects it from validators along with its location.
+class ScenarioError(FedkdError, ValueError):
+    """The scenario has an unknown key, an invalid value or conflicting settings."""
 
 
 class DataError(FedkdError):
@@ -73,54 +160,46 @@ class AuditError(FedkdError):
     """An attack on a finished run shows more than an accountant promised."""
 
 
-def expected(name: str, value: object, relation: str, remedy: str) -> str:
-    """Return the message for a mistake that its reader can mend.
+class Notice(str):
+    """The text of a warning, with a stable ``code`` and JSON-serializable ``details``.
 
-    It reads ``Expected name=value to relation. Try remedy.``
-
-    Args:
-        name: the key, argument or file that is wrong.
-        value: what it is.
-        relation: what it should do, such as "be at least 1".
-        remedy: what the reader can do about it, such as "rows = 100".
+    >>> Notice("Dropped 3 duplicate samples.", code="duplicate_samples", count=3).details
+    {'count': 3}
     """
-    shown = repr(value)
-    if len(shown) > _LONGEST_VALUE:
-        shown = f"{shown[: _LONGEST_VALUE // 2]}…{shown[-_LONGEST_VALUE // 2 :]}"
-    return f"Expected {name}={shown} to {relation}. Try {remedy.rstrip('.')}."
+
+    code: str
+    details: dict[str, Any]
+
+    def __new__(cls, text: str, code: str = "", **details: Any) -> Self:
+        """Attach the code and the details to the text."""
+        notice = super().__new__(cls, text)
+        notice.code, notice.details = code, details
+        return notice
 
 
 @contextmanager
 def key_called(short: str, whole: str) -> Iterator[None]:
-    """Call a key by its whole path in the mistakes of the block, which knows it by another one.
+    """Replace the key prefix ``short`` with ``whole`` in errors raised inside the block.
 
-    A model is told its name, say, and not whether the scenario gives it to student or teachers.
+    For example, a model reports ``model.name``, and only its caller knows it as ``student.name``.
     """
     try:
         yield
     except FedkdError as error:
-        told = str(error)
-        if short == whole or not told.startswith(f"Expected {short}"):
-            raise
-        told = told.replace(f"Expected {short}", f"Expected {whole}", 1)
-        raise type(error)(told) from error
+        for leaf in error.flatten():
+            if leaf.key and f"{leaf.key}.".startswith(f"{short}."):
+                leaf.key = whole + leaf.key.removeprefix(short)
+        raise
 
 
 @contextmanager
 def told_with_seed(seed: int) -> Iterator[None]:
-    """Say of the mistakes of the block with which seed they show; others may go well."""
+    """Name the seed in errors raised inside the block, since other seeds may succeed."""
     try:
         yield
     except FedkdError as error:
-        raise type(error)(f"{error} It is so with seed {seed}.") from error
-
-
-def one_of(name: str, names: Iterable[str]) -> str:
-    """Return the remedy for a name that does not exist: the closest one first, then all."""
-    names = tuple(names)
-    close = closest(name, names)
-    listed = ", ".join(names) or "none"
-    return f"{close!r}, or one of {listed}" if close else f"one of {listed}"
+        error.add_hint(f"This happens with seed {seed}.")
+        raise
 
 
 def closest(name: str, names: Iterable[str]) -> str | None:
@@ -131,107 +210,38 @@ def closest(name: str, names: Iterable[str]) -> str | None:
     return alike[close[0]] if close else None
 
 
-def fault_location(fault: ErrorDetails) -> list[str]:
-    """Return the keys that lead to a fault; pydantic also names each type that a value may have."""
-    types = r"(constrained-|\w+\[).*|int|float|str|bool"
-    return [str(part) for part in fault["loc"] if not re.fullmatch(types, str(part))]
+# Temporary support for call sites that still use the "Expected ... Try ..." template. Once they
+# are converted, delete everything below and the lines that mention "legacy" in the callers.
 
 
-def one_fault_a_place(faults: Iterable[ErrorDetails]) -> list[ErrorDetails]:
-    """Return each mistake once: pydantic finds it anew for every type that a value may have."""
-    places: dict[tuple[str, ...], list[ErrorDetails]] = {}
-    for fault in faults:
-        places.setdefault(tuple(fault_location(fault)), []).append(fault)
-    # A list that is no table is no news where one of its items is wrong.
-    inner = {place[:length] for place in places for length in range(len(place))}
-    return [_join_faults(group) for place, group in places.items() if place not in inner]
+class _LegacyMessage(str):
+    """A rendered message that also carries the template, key, value and hint."""
+
+    fields: tuple[str, str, object, str | None]
 
 
-def _join_faults(faults: Sequence[ErrorDetails]) -> ErrorDetails:
-    """Return one fault that names everything which its value could have been."""
-    for fault in faults:
-        if not fault["msg"].startswith("Input should be "):
-            return fault
-    names = (_TYPES.get(f["type"], f["msg"].removeprefix("Input should be ")) for f in faults)
-    return {**faults[0], "msg": f"Input should be {' or '.join(dict.fromkeys(names))}"}
-
-
-def explain_fault(
-    fault: ErrorDetails, key: str, keys: Sequence[str], inner: Sequence[str] = ()
-) -> str:
-    """Return the message for one fault that pydantic has found in a file of keys.
-
-    Args:
-        fault: one of ``ValidationError.errors()``.
-        key: the key with its tables, such as ``"run.deadline"``; empty for the whole file.
-        keys: the keys that may stand beside it.
-        inner: the keys of the table that it should hold, if any.
-    """
-    message = fault["msg"].removeprefix("Value error, ")
-    named = re.match(r"Expected ([a-z]\w*(?:\.\w+)*)(?==| to | only )", message)
-    if named and key:
-        # A table calls its keys by their names in it; the reader needs the whole path.
-        return f"Expected {_join_keys(key, named[1])}{message[named.end() :]}"
-    if message.startswith("Expected"):
-        return f"{key}: {message}" if key else message
-    if fault["type"] == "missing":
-        return f"Expected {key} to be given. Try adding {key.rpartition('.')[2]} = …"
-    if fault["type"] == "extra_forbidden":
-        return expected(key, fault["input"], "be a known key", one_of(key.rpartition(".")[2], keys))
-    if fault["type"] == "string_pattern_mismatch" and "A-Za-z0-9._-" in message:
-        name = re.sub(r"[^A-Za-z0-9._-]+", "-", str(fault["input"])).strip("._-")
-        relation = "be a name of letters (a to z), digits, '.', '_' and '-'"
-        return expected(key, fault["input"], relation, repr(name or "mine"))
-    relation = f"be valid: {message[0].lower()}{message[1:]}"
-    relation = _TOO_SHORT.get(fault["type"], relation)
-    if fault["type"] == "string_too_long":
-        relation = message.removeprefix("String should ")
-    if message.startswith("Input should "):
-        relation = message.removeprefix("Input should ")
-    names = re.findall(r"'([^']+)'", message)
-    close = closest(str(fault["input"]), names)
-    form = _right_form(fault["input"], relation, inner)
-    if isinstance(fault["input"], dict):
-        last, inside = key.rpartition(".")[2], "".join(map(str, fault["input"]))
-        if relation == f"be {_TYPES['list_type']}":
-            form = f"[[{key}]] in place of [{key}]"
-        elif last.isdecimal() and inside.isdecimal():  # TOML reads 1.5 = 0 as 1 = { 5 = 0 }
-            form = f'"{last}.{inside}" in quotes'
-    return expected(key, fault["input"], relation, repr(close) if close else form or _SCHEMA)
-
-
-def _join_keys(table: str, key: str) -> str:
-    """Return the whole path of a key, which may begin with what the path of its table ends with."""
-    above, below = table.split("."), key.split(".")
-    shared = (n for n in range(len(below), 0, -1) if above[-n:] == below[:n])
-    return ".".join([*above, *below[next(shared, 0) :]])
-
-
-def _right_form(value: object, relation: str, keys: Sequence[str]) -> str | None:
-    """Return a bare value as the list or table that it should be; None where nobody can tell.
-
-    Args:
-        value: as written, such as ``2`` for ``[2]`` or ``'knot'`` for ``{ name = 'knot' }``.
-        relation: what it should do.
-        keys: those of the table that is wanted, or of each in the list.
-    """
-    is_list, is_table = (relation == f"be {_TYPES[kind]}" for kind in ("list_type", "dict_type"))
-    if not (is_list or is_table) or type(value) not in (str, int, float):
-        return None
-    form = repr(value)
-    if keys:
-        naming = next((key for key in _NAMING_KEYS if key in keys), None)
-        if naming is None or not isinstance(value, str):
-            return None
-        form = f"{{ {naming} = {value!r} }}"
-    elif isinstance(value, str) and re.fullmatch(r"[\d\s,.]*\d", value):
-        form = value  # "0,1", as a command line has it
-    return f"[{form}]" if is_list else form if keys else None
+def expected(name: str, value: object, relation: str, remedy: str) -> str:
+    """Return ``Expected name=value to relation. Try remedy.`` with its fields attached."""
+    template, hint = f"Expected $legacy_key=$value to {relation}.", f"Try {remedy.rstrip('.')}."
+    message = _LegacyMessage(StructuredError(template, key=name, value=value, hint=hint))
+    message.fields = (template, name, value, hint)
+    return message
 
 
 def rejected(name: str, value: object, relation: str) -> ReleaseError:
-    """Return the error for a message that breaks the protocol: ``Expected name=value to relation.``
+    """Return the error ``Expected name=value to relation.`` for a protocol violation."""
+    return ReleaseError(f"Expected $legacy_key=$value to {relation}.", key=name, value=value)
 
-    No remedy goes with it: its reader is the peer's operator, or the log of what went wrong.
-    """
-    return ReleaseError(f"Expected {name}={value!r} to {relation}.")
+
+def one_of(name: str, names: Iterable[str]) -> str:
+    """Return the remedy for an unknown name: the closest valid name, then all of them."""
+    names = tuple(names)
+    close = closest(name, names)
+    listed = ", ".join(names) or "none"
+    return f"{close!r}, or one of {listed}" if close else f"one of {listed}"
+
+
+def upgrade_legacy_error(error: object) -> object:
+    """Convert ``ValueError(expected(...))`` to a structured error; return others unchanged."""
+    message = next(iter(getattr(error, "args", ())), None)
+    return ArgumentError(message) if isinstance(message, _LegacyMessage) else error

@@ -1,8 +1,8 @@
-"""What users add: methods, mechanisms and model kinds, one class a file, found by name.
+"""Lookup of methods, privacy mechanisms and model types by the names used in scenarios.
 
-A :class:`Registry` knows the classes of three places, in this order: the modules of its own
-package, files that a scenario names (:func:`use_plugins`), and installed packages that announce an
-entry point. A class that is broken is an error for whoever asks for it, and for nobody else.
+A :class:`Registry` searches its table of built-in classes, then the scenario's plugin files
+(:func:`use_plugins`), then the entry points of installed packages. Classes are imported on demand,
+so a broken third-party class only affects scenarios that use it.
 """
 
 from __future__ import annotations
@@ -10,26 +10,20 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module, metadata
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
-from pydantic_core import ErrorDetails
 
-from fedkd.errors import (
-    ScenarioError,
-    expected,
-    explain_fault,
-    fault_location,
-    one_fault_a_place,
-    one_of,
-)
+from fedkd.errors import ScenarioError, expected
+from fedkd.validation import suggest, translate_errors
 
 Kind = TypeVar("Kind", bound=BaseModel)
 
@@ -50,27 +44,27 @@ class Registry(Generic[Kind]):
     """The classes of one base by the names that a scenario calls them.
 
     Attributes:
-        package: package whose modules hold the built-in ones, such as ``"fedkd.methods"``.
+        package: Entry point group for third-party classes, such as ``"fedkd.methods"``.
         base: class that all of them extend.
+        builtin_paths: The ``"module:Class"`` path of each built-in class, by name.
         key: field that holds the name, as ``name: Literal["majority"] = "majority"``.
     """
 
     package: str
     base: type[Kind]
+    builtin_paths: Mapping[str, str]
     key: str = "name"
 
     def find(self, name: str) -> type[Kind] | None:
         """Return the class of a name, or None where nobody has it.
 
-        Only what has to be is imported: first the module that is called like the class.
-
         Raises:
             ScenarioError: the installed package that announces this name cannot be imported.
         """
-        own = _class_of_module(self, name)
-        if own is not None:
-            return own
-        return self._plugged_in().get(name) or self.built_in().get(name) or self._installed(name)
+        if name in self.builtin_paths:
+            builtin: type[Kind] = resolve_name(self.builtin_paths[name])
+            return builtin
+        return self._plugged_in().get(name) or self._installed(name)
 
     def parse(self, table: Mapping[str, Any], path: str) -> Kind:
         """Return what a table of a scenario describes: an instance of the class that it names.
@@ -97,25 +91,31 @@ class Registry(Generic[Kind]):
         except ValidationError as error:
             faults = [f for f in error.errors() if f["loc"] and f["type"] != "missing"]
             if faults:
-                raise _explained(faults, kind, path) from error
+                raise translate_errors(faults, kind, path) from error
 
     def _named(self, table: Mapping[str, Any], path: str) -> type[Kind]:
         name = str(table[self.key])
         kind = self.find(name)
         if kind is None:
             noun = self.package.rpartition(".")[2].removesuffix("s")
-            relation, remedy = f"be a known {noun}", one_of(name, self.names())
-            raise ScenarioError(expected(f"{path}.{self.key}", name, relation, remedy))
+            raise ScenarioError(
+                f"Unknown {noun} $value in $key.",
+                key=f"{path}.{self.key}",
+                value=name,
+                code="unknown_name",
+                suggestion=suggest(name, self.names()),
+                hint=f"Available {noun}s: {', '.join(self.names())}.",
+            )
         return kind
 
     def names(self) -> tuple[str, ...]:
         """Return every name that :meth:`find` may be asked for, sorted."""
-        classes = self.built_in() | self._plugged_in()
-        return tuple(sorted({*classes, *(point.name for point in self._entry_points())}))
+        installed = (point.name for point in self._entry_points())
+        return tuple(sorted({*self.builtin_paths, *self._plugged_in(), *installed}))
 
     def classes(self) -> dict[str, type[Kind]]:
         """Return every class by name, but for those of installed packages that are broken."""
-        classes = self.built_in() | self._plugged_in()
+        classes = self._plugged_in() | self.built_in()
         for point in self._entry_points():
             with suppress(ScenarioError):
                 installed = self._installed(point.name)
@@ -124,18 +124,13 @@ class Registry(Generic[Kind]):
 
     def built_in(self) -> dict[str, type[Kind]]:
         """Return the classes that come with fedkd, by name, in order."""
-        classes = self.classes_of(map(import_module, _defining_modules(self.package, self.key)))
-        return dict(sorted(classes.items()))
+        return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
 
     def _plugged_in(self) -> dict[str, type[Kind]]:
-        return self.classes_of(plugin.module for plugin in _plugins.values())
-
-    def classes_of(self, modules: Iterable[ModuleType]) -> dict[str, type[Kind]]:
-        """Return the classes that some modules define, by name."""
         return {
             str(name): value
-            for module in modules
-            for value in vars(module).values()
+            for plugin in _plugins.values()
+            for value in vars(plugin.module).values()
             if isinstance(value, type) and issubclass(value, self.base)
             for name in get_args(value.model_fields[self.key].annotation)
         }
@@ -158,28 +153,6 @@ class Registry(Generic[Kind]):
 
     def _entry_points(self) -> Iterator[metadata.EntryPoint]:
         yield from metadata.entry_points(group=self.package)
-
-
-@cache
-def _class_of_module(registry: Registry[Kind], name: str) -> type[Kind] | None:
-    """Return the class of a name in the built-in module that is called like it, None for none."""
-    module = name.replace("-", "_")
-    if not module.isidentifier() or not importlib.util.find_spec(f"{registry.package}.{module}"):
-        return None
-    return registry.classes_of([import_module(f"{registry.package}.{module}")]).get(name)
-
-
-@cache
-def _defining_modules(package: str, key: str) -> tuple[str, ...]:
-    """Return the modules of a package that define a name; what they build on takes long to import.
-
-    Args:
-        package: such as ``"fedkd.models"``.
-        key: field that holds the names.
-    """
-    files = (file for place in import_module(package).__path__ for file in Path(place).glob("*.py"))
-    mark = f"    {key}: Literal["
-    return tuple(f"{package}.{f.stem}" for f in files if mark in f.read_text(encoding="utf-8"))
 
 
 @cache
@@ -208,49 +181,7 @@ def parse_table(kind: type[Kind], table: Mapping[str, Any], path: str) -> Kind:
     try:
         return kind(**table)
     except ValidationError as error:
-        raise _explained(error.errors(), kind, path) from error
-
-
-def _explained(faults: Sequence[ErrorDetails], kind: type[BaseModel], path: str) -> ScenarioError:
-    return ScenarioError("\n".join(text for *_, text in explain_faults(faults, kind, path)))
-
-
-def explain_faults(
-    faults: Sequence[ErrorDetails], kind: type[BaseModel], path: str = ""
-) -> Iterator[tuple[ErrorDetails, list[str], str]]:
-    """Yield each mistake once, the keys that lead to it in its table, and what to tell the user.
-
-    ``path`` leads to the table itself.
-    """
-    for fault in one_fault_a_place(faults):
-        location = fault_location(fault)
-        key = ".".join([path, *location] if path else location)
-        beside, inner = keys_at(kind, location[:-1]), keys_at(kind, location)
-        yield fault, location, explain_fault(fault, key, beside, inner)
-
-
-def keys_at(model: type[BaseModel], location: list[str]) -> list[str]:
-    """Return the keys that the table at this location may hold; empty where there is no table."""
-    current: type[BaseModel] | None = model
-    for part in location:
-        if part.isdecimal() or current is None:
-            continue
-        fields = {field.alias or name: field for name, field in current.model_fields.items()}
-        current = table_in(fields[part].annotation) if part in fields else None
-    if current is None:
-        return []
-    return [field.alias or name for name, field in current.model_fields.items()]
-
-
-def table_in(annotation: Any) -> type[BaseModel] | None:
-    """Return the table that a key of this type holds, or None for a plain value."""
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return annotation
-    for argument in get_args(annotation):
-        table = table_in(argument)
-        if table is not None:
-            return table
-    return None
+        raise translate_errors(error.errors(), kind, path) from error
 
 
 def use_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:

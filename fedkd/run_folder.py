@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fedkd.errors import DataError, EngineError, ScenarioError, expected
+from fedkd.errors import DataError, EngineError, Notice, ScenarioError, expected
 from fedkd.files import (
     append_json,
     locked,
@@ -22,6 +23,8 @@ from fedkd.files import (
 )
 from fedkd.format_version import check_version, read_marker
 from fedkd.progress import keep_stage
+
+logger = logging.getLogger(__name__)
 
 _DONE = "DONE"
 ROUNDS = "rounds"
@@ -235,6 +238,7 @@ class RunFolder:
     @contextmanager
     def stage(self, name: str) -> Iterator[None]:
         """Time what is done inside the block as one stage of the run, and tell the user."""
+        logger.debug("Starting stage %r in %s", name, self.root)
         start = time.perf_counter()
         yield
         self.end_stage(name, time.perf_counter() - start)
@@ -246,12 +250,13 @@ class RunFolder:
 
     def warn(self, text: str) -> None:
         """Record something that the user should know; it is shown in the result."""
-        self.log("events", {"event": "warning", "warning": text})
+        fields = {"code": text.code, **text.details} if isinstance(text, Notice) else {}
+        self.log("events", {**fields, "event": "warning", "warning": text})
 
     def warnings(self) -> list[str]:
         """Return every warning once, in order."""
         events = (record for record in self.records("events") if record["event"] == "warning")
-        return list(dict.fromkeys(record["warning"] for record in events))
+        return list(dict.fromkeys(Notice(e["warning"], e.get("code", "")) for e in events))
 
     def records(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the records of ``<name>.jsonl``; none where there is no such file."""

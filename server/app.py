@@ -44,4 +44,6 @@ def main(grid: Grid, context: Context) -> None:
         try:
             run_seed(grid, scenario, seed, folder)
         except QuorumError as error:
-            raise QuorumError(" ".join((str(error), *failure_reasons(folder, before)))) from error
+            for reason in failure_reasons(folder, before):
+                error.add_hint(reason)
+            raise

@@ -9,9 +9,18 @@ from typing import TypeVar
 
 from flwr.app import RecordDict
 
-from fedkd.errors import rejected
+from fedkd.errors import Notice, rejected
 from fedkd.files import read_json_or_none
-from fedkd.protocol.messages import REFUSED, Figures, Scalar, description_facts, metrics_figures
+from fedkd.protocol.messages import (
+    REFUSED,
+    REFUSED_CODE,
+    REFUSED_KEY,
+    Failure,
+    Figures,
+    Scalar,
+    description_facts,
+    metrics_figures,
+)
 from fedkd.run_folder import RunFolder
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
@@ -163,14 +172,19 @@ def offer_digest(
 ) -> tuple[dict[str, Figures], list[str]]:
     """Ask clients to train on a consensus; return their metrics and the clients that declined."""
 
-    def metrics_or_reason(content: RecordDict) -> Figures | str:
-        reason = description_facts(content).get(REFUSED)
-        return parse(content) if reason is None else str(reason)[:_LONGEST_REASON]
+    def metrics_or_reason(content: RecordDict) -> Figures | Failure:
+        facts = {name: str(v)[:_LONGEST_REASON] for name, v in description_facts(content).items()}
+        if REFUSED not in facts:
+            return parse(content)
+        return Failure(facts[REFUSED], key=facts.get(REFUSED_KEY), code=facts.get(REFUSED_CODE))
 
     metrics, declined = {}, []
     for party, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
-        if isinstance(reply, str):
-            dispatcher.folder.warn(f"{party} learns from no digest: {reply}")
+        if isinstance(reply, Failure):
+            text = f"{party} learns from no digest: {reply.reason}"
+            dispatcher.folder.warn(
+                Notice(text, code="consensus_refused", key=reply.key, refusal_code=reply.code)
+            )
             declined.append(party)
         else:
             metrics[party] = reply

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 import traceback
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import islice
 
@@ -14,7 +15,16 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from fedkd._flower.serde import content_bytes, encode_content
-from fedkd.errors import LedgerError, QuorumError, ReleaseError, expected, rejected
+from fedkd.errors import (
+    BudgetError,
+    LedgerError,
+    Notice,
+    PolicyError,
+    QuorumError,
+    ReleaseError,
+    expected,
+    rejected,
+)
 from fedkd.privacy.accountant import Event
 from fedkd.privacy.ledger import (
     FILE,
@@ -28,12 +38,13 @@ from fedkd.progress import Progress
 from fedkd.protocol.messages import (
     FACTS,
     ROUND,
+    Failure,
     Scalar,
     check_reply,
     content_release,
     description_facts,
     figure_names,
-    refusal_reason,
+    read_refusal,
     request_content,
 )
 from fedkd.protocol.receipts import (
@@ -50,10 +61,11 @@ from fedkd.run_folder import RunFolder, run_name
 
 from .store import ReleaseStore
 
+logger = logging.getLogger(__name__)
+
 NODE_WAIT_SECONDS = 120.0
-_OUT_OF_BUDGET = "refused: BudgetError"
 _MOST_REASONS, _LONGEST_REASON = 3, 1000
-_FINAL = (_OUT_OF_BUDGET, "refused: PolicyError")
+_TIMEOUT = Failure("no reply within the deadline", code="timeout")
 Accept = Callable[["Request", RecordDict], Callable[[], None] | None]
 """Checks a reply and may return what stores it, once the reply stands in the ledger."""
 
@@ -128,7 +140,7 @@ class RequestDispatcher:
         answered: list[str] = []
         requests = [request.at_round(self.folder.round or 0) for request in requests]
         waiting = [request for request in requests if not self._would_overspend(request)]
-        reasons: dict[str, str] = {}
+        reasons: dict[str, Failure] = {}
         with Progress(title, len(requests)) as progress:
 
             def accept_one(request: Request, content: RecordDict) -> Callable[[], None] | None:
@@ -179,9 +191,9 @@ class RequestDispatcher:
         rules = REQUESTS[request_kind(request.message_type)]
         return rules.spends_budget and request.party in self._out_of_budget
 
-    def _is_final(self, request: Request, reason: str) -> bool:
+    def _is_final(self, request: Request, failure: Failure) -> bool:
         """Whether asking again is no use; a party that ran out of budget is remembered."""
-        if reason.startswith(_OUT_OF_BUDGET) and request.party not in self._out_of_budget:
+        if failure.error == BudgetError.__name__ and request.party not in self._out_of_budget:
             self._out_of_budget.add(request.party)
             self.folder.log(
                 "events",
@@ -189,18 +201,18 @@ class RequestDispatcher:
                     "event": "party asked for no more releases",
                     "party": request.party,
                     "request": request.identifier,
-                    "reason": reason,
+                    **asdict(failure),
                 },
             )
-            self.folder.warn(f"{request.party}: {reason.removeprefix('refused: ')}")
-        return reason.startswith(_FINAL)
+            self.folder.warn(Notice(f"{request.party} {failure.reason}", code="budget_exhausted"))
+        return failure.error in (BudgetError.__name__, PolicyError.__name__)
 
     def _attempt(
-        self, requests: Sequence[Request], last: dict[str, str], attempt: int, accept: Accept
-    ) -> dict[str, str]:
+        self, requests: Sequence[Request], last: dict[str, Failure], attempt: int, accept: Accept
+    ) -> dict[str, Failure]:
         """Send every request once; return why replies are missing or no use, by identifier."""
         messages = [self._message(r, attempt, last.get(r.identifier)) for r in requests]
-        reasons = {request.identifier: "no reply within the deadline" for request in requests}
+        reasons = {request.identifier: _TIMEOUT for request in requests}
         replies = self.grid.send_and_receive(messages, timeout=self.deadline)
         # An error made by the SuperLink bears no node: only the message tells whose it is.
         pairs = zip(messages, requests, strict=True)
@@ -214,39 +226,40 @@ class RequestDispatcher:
             if reason is None:
                 del reasons[request.identifier]
             else:
-                reasons[request.identifier] = reason
+                reasons[request.identifier] = _sanitize(reason)
         for request in requests:
             if request.identifier in reasons:
                 self._log_failure(request, attempt, reasons[request.identifier])
         return reasons
 
-    def _take(self, request: Request, reply: Message, accept: Accept) -> str | None:
+    def _take(self, request: Request, reply: Message, accept: Accept) -> Failure | None:
         """Check, record and store a reply; return the reason where it is no use.
 
         Whatever a reply breaks costs this reply alone; only the server's own files end the run.
         """
         if reply.has_error():
-            return _plain(f"Flower error {reply.error.code}: {reply.error.reason}")
+            reason = f"Flower error {reply.error.code}: {reply.error.reason}"
+            return Failure(reason, code="flower_error")
         try:
             return self._accept(request, reply.content, accept)
         except ReleaseError as error:
-            return _plain(f"rejected: {error}")
+            return replace(Failure.from_error(error), reason=f"rejected: {error}")
         except (LedgerError, OSError):
             raise
         except Exception as error:
             with (self.folder.root / "errors.log").open("a", encoding="utf-8") as log:
                 log.write(f"{request.identifier}:\n{traceback.format_exc()}")
-            return f"rejected: {type(error).__name__}; see errors.log"
+            return Failure(f"rejected: {type(error).__name__}; see errors.log", code="server_error")
 
-    def _accept(self, request: Request, content: RecordDict, accept: Accept) -> str | None:
+    def _accept(self, request: Request, content: RecordDict, accept: Accept) -> Failure | None:
         """Take a reply as :meth:`_take` does, but raise where it breaks the protocol."""
         size = content_bytes(content)
         self._count(request, "up", size)
         if size > request.limit:
             raise rejected("bytes", size, f"be at most {request.limit}")
-        refusal = refusal_reason(content)
+        refusal = read_refusal(content)
         if refusal is not None:
-            return _plain(f"refused: {refusal}")
+            return replace(refusal, reason=f"refused: {refusal.reason}")
         receipt = None if self.known is None else detach_receipt(content)
         check_reply(content)
         entry = ledger_entry(request, content)
@@ -261,14 +274,14 @@ class RequestDispatcher:
             store()
         return None
 
-    def _message(self, request: Request, attempt: int, reason: str | None) -> Message:
+    def _message(self, request: Request, attempt: int, failure: Failure | None) -> Message:
         fields: dict[str, Scalar] = {
             "request_id": request.identifier,
             "attempt": attempt,
             "limit": request.limit,
         }
-        if reason is not None:
-            fields["rejected"] = reason
+        if failure is not None:
+            fields["rejected"] = failure.reason
         last = None if self.known is None else self.known.last(request.party)
         if last is not None:
             fields["ledger_number"], fields["ledger_hash"] = last
@@ -277,6 +290,7 @@ class RequestDispatcher:
         return Message(content, self.nodes[request.party], request.message_type)
 
     def _count(self, request: Request, direction: str, count: int) -> None:
+        logger.debug("Request %s: %d bytes %s", request.identifier, count, direction)
         self.folder.log(
             "wire",
             {
@@ -288,7 +302,8 @@ class RequestDispatcher:
             },
         )
 
-    def _log_failure(self, request: Request, attempt: int, reason: str) -> None:
+    def _log_failure(self, request: Request, attempt: int, failure: Failure) -> None:
+        logger.debug("Request %s failed: %s", request.identifier, failure.reason)
         self.folder.log(
             "events",
             {
@@ -296,7 +311,7 @@ class RequestDispatcher:
                 "party": request.party,
                 "request": request.identifier,
                 "attempt": attempt,
-                "reason": reason,
+                **asdict(failure),
             },
         )
 
@@ -327,6 +342,11 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
 def _repeat(receipt: Receipt | None) -> SignEntry | None:
     """Return what puts a party's receipt into the server's ledger as it came."""
     return None if receipt is None else lambda *_: receipt.model_dump()
+
+
+def _sanitize(failure: Failure) -> Failure:
+    """Make every field safe to log, since an untrusted client may have chosen it."""
+    return Failure(**{name: text and _plain(text) for name, text in asdict(failure).items()})
 
 
 def _plain(reason: str) -> str:
@@ -372,7 +392,7 @@ def failure_reasons(folder: RunFolder, since: int = 0) -> list[str]:
     parties: dict[str, list[str]] = {}
     for event, kind in zip(failures, kinds, strict=True):
         if kind == kinds[-1]:
-            reason = " ".join(str(event["reason"]).removeprefix("refused: ").split())
+            reason = " ".join(str(event["reason"]).split())
             parties.setdefault(reason[:_LONGEST_REASON], []).append(event["party"])
     return [
         f"{join_words(dict.fromkeys(names))}: {reason}"

@@ -15,15 +15,15 @@ from pathlib import Path
 import pytest
 
 from fedkd.models.bow import Bow
-from fedkd.registry import keys_at
 from fedkd.scenario.tables import Scenario
+from fedkd.validation import keys_at
 
 ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
 # From the lowest up: a package imports only what stands on a line above its own.
 LAYERS = """
-errors arrays lazy machine_code
-files seeds requests student progress processes
+errors logs arrays lazy machine_code
+validation files seeds requests student progress processes
 format_version
 registry run_folder
 _flower

@@ -66,6 +66,11 @@ class SuperLinkControl:
         status = reply.run_dict[run].status
         return ":".join(filter(None, (status.status, status.sub_status)))
 
+    def failure_details(self, run: int) -> str:
+        """Return the error that the executor reported for a run, or an empty string."""
+        reply = self.client.ListRuns(messages.ListRunsRequest(run_id=run))
+        return reply.run_dict[run].status.details
+
     def stop(self, run: int) -> None:
         """Stop a run."""
         self.client.StopRun(messages.StopRunRequest(run_id=run))

@@ -5,9 +5,9 @@ Without Flower's own executor, which carries out whatever code a run brings.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
-import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from queue import Queue
@@ -51,6 +51,8 @@ from flwr.superlink.grid import HttpGrid
 from fedkd._flower.chunking import FRAMING, Arrival, Parcel
 from fedkd._flower.node import LONGEST_PAUSE, PreferWait, pause
 from fedkd._flower.runtime import set_identity
+
+logger = logging.getLogger(__name__)
 
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
@@ -205,7 +207,7 @@ def carry_out(
     except (KeyboardInterrupt, RunNotRunningException):
         pass  # whoever sent the run has stopped it
     except Exception as error:
-        print(traceback.format_exc(), flush=True)
+        logger.exception("The run failed.")
         details = f"{type(error).__name__}: {error}"
     finally:
         stop_log_uploader(output, log)

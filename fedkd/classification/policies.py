@@ -45,7 +45,7 @@ class PartyPolicies:
     """
 
     policies: dict[str, PrivacyPolicy]
-    refusals: dict[str, str]
+    refusals: dict[str, PolicyError]
     events: dict[str, Event | None]
 
 
@@ -94,7 +94,7 @@ def policies_of(scenario: Scenario, federation: Federation) -> PartyPolicies:
                 first = event and first_rounds(event, 1, times)
                 _check_price(policy, first, queries // times, seeds)
         except PolicyError as error:
-            settled.refusals[party.name] = str(error)
+            settled.refusals[party.name] = error
         settled.policies[party.name] = calibrated
         settled.events[party.name] = event
     _require_quorum(scenario, settled.refusals)
@@ -111,14 +111,14 @@ def check_party_sizes(scenario: Scenario, federation: Federation) -> None:
                 with as_in_scenario(arm.privacy, index, party.name):
                     check_policy(arm.privacy.for_party(index, party.name), len(party.train))
             except PolicyError as error:
-                refusals[party.name] = str(error)
+                refusals[party.name] = error
         _require_quorum(scenario, refusals)
 
 
-def _require_quorum(scenario: Scenario, refusals: Mapping[str, str]) -> None:
+def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> None:
     count = scenario.parties.count
     if count - len(refusals) < (scenario.parties.quorum or count):
-        raise PolicyError("\n".join(dict.fromkeys(refusals.values())))
+        raise PolicyError.from_errors(refusals.values())
 
 
 def queries_of(scenario: Scenario, transfer_rows: int) -> int:

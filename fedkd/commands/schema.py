@@ -104,8 +104,8 @@ def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
 
 def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str]]]:
     """Yield the path of every key below a table, and its lines."""
-    from fedkd.registry import table_in
     from fedkd.scenario.schema import key_lines, schema_lines
+    from fedkd.validation import table_in
 
     for name, field in model.model_fields.items():
         path = f"{prefix}{field.alias or name}"

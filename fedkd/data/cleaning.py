@@ -198,8 +198,8 @@ def _column(
     try:
         return [read(value) for value in values]
     except TypeError as error:
-        message = f"Expected data.{key} of {origin} to hold one text a row, not {error}."
-        raise DataError(f"{message} Try another column.") from error
+        message = f"Expected $legacy_key of {origin} to hold one text a row, not {error}."
+        raise DataError(message, key=f"data.{key}", hint="Try another column.") from error
 
 
 def _labels(raw: RawTable, origin: str) -> list[str]:
@@ -211,8 +211,8 @@ def _labels(raw: RawTable, origin: str) -> list[str]:
     try:
         names = [label_name(value) for value in values]
     except TypeError as error:
-        message = f"Expected data.label of {origin} to hold one label a row, not {error}."
-        raise DataError(f"{message} Try a single-label column.") from error
+        message = f"Expected $legacy_key of {origin} to hold one label a row, not {error}."
+        raise DataError(message, key="data.label", hint="Try a single-label column.") from error
     spellings = {value.strip() for value in values if isinstance(value, str)}
     for spelling in sorted(spellings):
         if label_name(spelling) != spelling and label_name(spelling) in spellings:

@@ -205,8 +205,8 @@ def _read_split(split: str, paths: Sequence[Path], origin: str, columns: ColumnN
     try:
         return read_files(paths, origin, columns)
     except DataError as error:
-        if split == "test" and "data.label=" in str(error):
-            raise DataError(f"{error} For a file without labels: {HOLD_OUT}.") from error
+        if split == "test" and error.key == "data.label":
+            error.add_hint(f"For a file without labels: {HOLD_OUT}.")
         raise
 
 

@@ -219,7 +219,8 @@ def _find_columns(names: Sequence[str], origin: str, columns: ColumnNames) -> di
             raise
         line = ",".join(sorted(columns.needed))
         hint = f"If its first line is a row already, put the columns' names above, as in {line}"
-        raise DataError(f"{error} {hint}.") from error
+        error.add_hint(f"{hint}.")
+        raise
 
 
 def _split_rows(lines: Iterator[str], delimiter: str) -> Iterator[list[str]]:

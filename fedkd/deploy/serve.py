@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
 import threading
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -25,12 +25,14 @@ from fedkd.deploy.settings import (
 from fedkd.deploy.worker import Worker, fork_from, serve_run
 from fedkd.errors import DeployError
 from fedkd.lazy import LazyModule
-from fedkd.protocol.messages import refusal_content
+from fedkd.protocol.messages import Failure, refusal_content
 
 if TYPE_CHECKING:
     from fedkd._flower import executor
 else:
     executor = LazyModule("fedkd._flower.executor")  # imports much that no party needs
+
+logger = logging.getLogger(__name__)
 
 ONLINE = "online as node"
 _QUEUE_SECONDS = 1.0
@@ -42,7 +44,7 @@ def serve(folder: Path) -> NoReturn:
         signal.signal(number, lambda number, frame: sys.exit(f"ended by signal {number}"))
     folder = folder.resolve()
     os.chdir(folder)  # what the scenario names lies relative to it, as it did for `check`
-    _say(f"fedkd {installed_code()}")
+    logger.info("fedkd %s", installed_code())
     if is_server(folder):
         serve_runs(folder)
     else:
@@ -54,12 +56,12 @@ def serve_party(folder: Path) -> NoReturn:
     worker = Worker(folder / STATE)
     settings = read_party(folder)
     with connect_party(settings.server, folder / "ca.crt", folder / "node.key") as connection:
-        _say(f"{settings.name}: {ONLINE} {connection.node.node_id}")
+        logger.info("%s: %s %s", settings.name, ONLINE, connection.node.node_id)
         while True:
             try:
                 _answer_next(connection, worker)
             except Exception as error:  # one bad request, or an error of the server's
-                _say(f"request lost: {type(error).__name__}: {error}")
+                logger.warning("Request lost: %r", error)
                 time.sleep(_QUEUE_SECONDS)
 
 
@@ -73,14 +75,14 @@ def _answer_next(connection: PartyConnection, worker: Worker) -> None:
     reply = _refuse_other_code(message, config) or worker.answer(message, node, config)
     seconds = time.monotonic() - began
     connection.send(reply, seconds)
-    _say(f"{message.metadata.message_type} {seconds:.2f} s")
+    logger.info("%s %.2f s", message.metadata.message_type, seconds)
 
 
 def _refuse_other_code(message: Message, config: RunConfig) -> Message | None:
     try:
         check_code(config, installed_code())
     except DeployError as error:
-        return Message(refusal_content(f"DeployError: {error}"), reply_to=message)
+        return Message(refusal_content(Failure.from_error(error)), reply_to=message)
     return None
 
 
@@ -98,7 +100,7 @@ def serve_runs(folder: Path) -> NoReturn:
                     target=serve_run, args=(server, ca, token, code), daemon=True
                 ).start()
         except Exception as error:  # of the server's: it may be starting, or busy
-            _say(f"no answer: {type(error).__name__}: {error}")
+            logger.warning("The SuperLink did not respond: %r", error)
         time.sleep(_QUEUE_SECONDS)
 
 
@@ -107,8 +109,3 @@ def _end_with(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(_QUEUE_SECONDS)
     os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _say(line: str) -> None:
-    with suppress(OSError):  # a log on a full disk ends no process
-        print(time.strftime("%H:%M:%S"), line, flush=True)

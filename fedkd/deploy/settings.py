@@ -10,13 +10,13 @@ from importlib import metadata
 from pathlib import Path
 from typing import Self, TypeVar
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, model_validator
 
 from fedkd.engines.apps import code_digest
 from fedkd.errors import DeployError, expected, one_of
 from fedkd.format_version import check_version, read_marker
 from fedkd.scenario.base import Count, Frozen
-from fedkd.scenario.load import explain
+from fedkd.scenario.load import validate_file
 from fedkd.scenario.party import PartyName, PartySettings, Port
 
 SERVER_FILE = "server.toml"
@@ -169,7 +169,4 @@ def _read(file: Path, kind: type[Settings]) -> Settings:
         raise DeployError(expected("settings", str(file), "exist", "fedkd deploy init")) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise DeployError(f"Expected {file} to be TOML: {error}. Try mending that line.") from error
-    try:
-        return kind(**values)
-    except ValidationError as error:
-        raise DeployError("\n".join(explain(error, kind, str(file), text))) from error
+    return validate_file(kind, values, str(file), text, error_type=DeployError)

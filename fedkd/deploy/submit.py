@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 import time
 from collections.abc import Iterator
@@ -29,7 +28,6 @@ _LOG_SECONDS = 10.0
 # A SuperLink starts a run at once; where its executor has died it never does, and does not say so.
 _PENDING_SECONDS = 180.0
 SILENT_SECONDS, RETRY_SECONDS = 30.0, 1.0  # how long a silent server is asked, and how often
-_REASON = re.compile(r"^(?:\S*\.)?([A-Z]\w*(?:Error|Exception)): (.*)$")
 
 
 @dataclass(frozen=True)
@@ -136,8 +134,7 @@ def follow_run(control: SuperLinkControl, run: int, folder: str, note: Note) -> 
         DeployError: it did not complete.
         httpx.TransportError: the server has been out of reach for half a minute.
     """
-    lines: list[str] = []
-    reader = threading.Thread(target=_read, args=(control.log(run), lines, note), daemon=True)
+    reader = threading.Thread(target=_read, args=(control.log(run), note), daemon=True)
     reader.start()
     last_start = time.monotonic() + _PENDING_SECONDS
     try:
@@ -155,8 +152,11 @@ def follow_run(control: SuperLinkControl, run: int, folder: str, note: Note) -> 
         control.stop(run)
         raise
     if status != COMPLETED:
+        details = control.failure_details(run) or "See the log of superlink.sh on the server."
         raise DeployError(
-            f"Expected run {run} to complete; it ended as {status}. {_reason(lines, folder)}"
+            f"Run {run} ({folder}) ended as {status}. {details}",
+            code="run_failed",
+            hint="Accepted replies are kept, so the same command resumes the run.",
         )
 
 
@@ -172,29 +172,14 @@ def _status(control: SuperLinkControl, run: int) -> str:
             time.sleep(RETRY_SECONDS)
 
 
-def _read(log: Iterator[str], lines: list[str], note: Note) -> None:
+def _read(log: Iterator[str], note: Note) -> None:
     """Pass the log on, tracebacks left out: the line that ends one says enough."""
     inside = False
     try:
         for line in (line for piece in log for line in piece.splitlines()):
-            lines.append(line.rstrip())
             starts = line.startswith("Traceback (most recent call last)")
             inside = starts or (inside and line[:1].isspace())
-            if lines[-1] and not inside:
-                note(f"  {lines[-1]}")
+            if line.strip() and not inside:
+                note(f"  {line.rstrip()}")
     except httpx.HTTPError:
         return  # the run's status says what has happened
-
-
-def _reason(lines: list[str], folder: str) -> str:
-    """Return why the ServerApp ended, as its log tells it, and what to do."""
-    matches = [match for match in map(_REASON.match, lines) if match]
-    if not matches:
-        return "Its log tells no reason. Try the log of superlink.sh on the server."
-    reason = f"{matches[-1][1]}: {matches[-1][2]}"
-    if f"{folder}/scenario.toml" in reason:
-        return (
-            f"The server has not laid out {folder}. Try the very scenario file (and version of "
-            "fedkd) that lies in the server's folder, or `fedkd deploy check` there with yours."
-        )
-    return f"{reason} What was accepted is kept; the same command goes on from there."

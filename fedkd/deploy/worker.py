@@ -5,12 +5,12 @@ The parts of this module that answer and run are called in those processes.
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 import multiprocessing.util
 import os
 import threading
 import time
-from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.forkserver import ensure_running
@@ -26,13 +26,17 @@ from fedkd.deploy.settings import WORK, check_code
 from fedkd.engines.apps import app_name, client_app, server_app
 from fedkd.errors import DeployError, expected
 from fedkd.lazy import LazyModule
+from fedkd.logs import configure_logging
 from fedkd.protocol.messages import reply_limit
+from fedkd.run_folder import RunFolder
 
 if TYPE_CHECKING:
     from fedkd._flower import executor
     from fedkd._flower.node import RunConfig
 else:
     executor = LazyModule("fedkd._flower.executor")  # no party's process needs it
+
+logger = logging.getLogger(__name__)
 
 LONGEST_LIFE = 3600.0
 LARGEST_GROWTH = 0.25  # of the machine's memory, since the first reply
@@ -113,6 +117,7 @@ class Worker:
 def answer_requests(pipe: Connection, data: str) -> None:
     """Answer what comes through ``pipe`` until its other end is gone."""
     _end_with_parent()
+    configure_logging()
     app = client_app()
     while True:
         try:
@@ -124,8 +129,7 @@ def answer_requests(pipe: Connection, data: str) -> None:
         try:
             reply = app(message, context)
         except Exception as error:  # of an unknown request; the party's own are refusals
-            with suppress(OSError):  # the disk of the log may be the one that is full
-                print(f"{message.metadata.message_type}: {error!r}", flush=True)
+            logger.error("Request %s failed: %r", message.metadata.message_type, error)
             reply = Message(Error(_RAISED, type(error).__name__), reply_to=message)
         pipe.send(reply)
 
@@ -133,6 +137,7 @@ def answer_requests(pipe: Connection, data: str) -> None:
 def serve_run(server: str, ca: bytes, token: str, code: str) -> None:
     """Carry out one run at the server with the installed app, which is of fedkd ``code``."""
     _end_with_parent()
+    configure_logging()
     executor.carry_out(server, ca, token, partial(run_server_app, code), reply_limit)
 
 
@@ -148,6 +153,15 @@ def run_server_app(code: str, grid: Grid, context: Context) -> None:
     if not folder.is_relative_to(runs) or folder.name != str(config.get("seed")):
         relation = "lie in runs/ and end with the seed"
         raise DeployError(expected("run-folder", named, relation, "fedkd run --backend remote"))
+    if not RunFolder(folder).scenario.is_file():
+        raise DeployError(
+            "The server has not prepared the run $value.",
+            key="run-folder",
+            value=named,
+            code="not_prepared",
+            hint="Submit the same scenario file as in the server's directory, or run "
+            "`fedkd deploy check` there with yours.",
+        )
     context.run_config = dict(config) | {"run-folder": str(folder)}
     server_app()(grid, context)
 

@@ -20,7 +20,26 @@ __all__ = [
 ]
 
 
-METHODS = Registry("fedkd.methods", Method)
+METHODS = Registry(
+    "fedkd.methods",
+    Method,
+    {
+        "crd": "fedkd.methods.embedding_companions:Crd",
+        "cross-entropy": "fedkd.methods.baselines:CrossEntropy",
+        "dist": "fedkd.methods.dkd_dist:Dist",
+        "dkd": "fedkd.methods.dkd_dist:Dkd",
+        "embedding-distillation": "fedkd.methods.embedding_companions:EmbeddingDistillation",
+        "fitnet": "fedkd.methods.embedding_companions:FitNet",
+        "kd": "fedkd.methods.kd:Kd",
+        "knot": "fedkd.methods.knot:Knot",
+        "lelp": "fedkd.methods.lelp:Lelp",
+        "logit-average": "fedkd.methods.baselines:LogitAverage",
+        "rkd": "fedkd.methods.embedding_companions:Rkd",
+        "sharpened-average": "fedkd.methods.baselines:SharpenedAverage",
+        "symmetric-kl": "fedkd.methods.baselines:SymmetricKl",
+        "vid": "fedkd.methods.embedding_companions:Vid",
+    },
+)
 
 
 def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:

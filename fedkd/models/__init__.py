@@ -6,10 +6,11 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from fedkd.errors import ScenarioError, closest, expected
+from fedkd.errors import ScenarioError, expected
 from fedkd.models.base import Classifier, Model, ModelKind
 from fedkd.registry import Registry
 from fedkd.scenario.tables import ModelSpec, TeacherSpec
+from fedkd.validation import suggest
 
 __all__ = [
     "MODELS",
@@ -28,7 +29,23 @@ __all__ = [
 # Parties are processes of their own already, and tokenizers would warn of every fork.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
-MODELS = Registry("fedkd.models", ModelKind, key="model")
+MODELS = Registry(
+    "fedkd.models",
+    ModelKind,
+    {
+        "answers": "fedkd.models.answers:AnswersFile",
+        "bow": "fedkd.models.bow:Bow",
+        "callable": "fedkd.models.callable:FunctionTeacher",
+        "encoder": "fedkd.models.encoder:Encoder",
+        "endpoint": "fedkd.models.endpoint:EndpointTeacher",
+        "frozen": "fedkd.models.frozen:FrozenTeacher",
+        "mlp": "fedkd.models.mlp:Mlp",
+        "prompt": "fedkd.models.prompt:PromptTeacher",
+        "static": "fedkd.models.static:Static",
+        "transformer": "fedkd.models.transformer:Transformer",
+    },
+    key="model",
+)
 
 
 def parse_teacher(table: ModelSpec, path: str) -> ModelKind:
@@ -107,11 +124,14 @@ def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> N
     for key in table.keys() - keys:
         owners = [name for name, kind in MODELS.classes().items() if key in kind.model_fields]
         if owners:
-            relation = f"be a key of model = {' or '.join(map(repr, sorted(kinds)))}"
-            remedy = f"model = {min(owners)!r}, which has it, or leaving it out"
-            own = closest(key, keys)
-            remedy = f"{own!r}, {remedy}" if own else remedy
-            raise ScenarioError(expected(f"{path}.{key}", table[key], relation, remedy))
+            raise ScenarioError(
+                f"Unknown key $key for model {' or '.join(map(repr, sorted(kinds)))}.",
+                key=f"{path}.{key}",
+                value=table[key],
+                code="unknown_key",
+                suggestion=suggest(key, keys),
+                hint=f"`{key}` only applies to other models, such as {min(owners)!r}.",
+            )
 
 
 def own_settings(table: dict[str, Any]) -> dict[str, Any]:

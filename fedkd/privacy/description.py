@@ -33,7 +33,7 @@ _UNITS = {
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Return an entry of the ledger in a sentence."""
     subject = _KINDS.get(str(entry["kind"]), str(entry["kind"]))
-    if entry["figures"] == [REFUSED]:
+    if REFUSED in entry["figures"]:
         return f"a refusal of this: {subject}"
     if entry["rows"] is None:
         return f"{subject}; exact, and covered by no guarantee"

@@ -21,12 +21,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedkd.privacy import laplace_threshold
-from fedkd.protocol.messages import REFUSED
+from fedkd.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
 
 NOBODY = "nobody"
 UNITS = ("party", "record", "document", NOBODY)  # each protects all that stand behind it
 _TRAININGS = ("train", "digest")
-_HARMLESS = {"rows", REFUSED}  # figures of a training: the number of rows is told anyway
+# Fields of a training reply that reveal nothing new: the sample count is reported anyway.
+_HARMLESS = {"rows", REFUSED, REFUSED_KEY, REFUSED_CODE}
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -12,7 +11,6 @@ from pathlib import Path
 from typing import Any, TypeVar, get_args
 
 import tomli_w
-from pydantic import ValidationError
 
 from fedkd.errors import PolicyError, expected
 from fedkd.files import write_text
@@ -20,7 +18,7 @@ from fedkd.privacy.accountant import check_budget
 from fedkd.privacy.mechanisms import mechanism_of
 from fedkd.requests import RequestKind
 from fedkd.scenario.base import path_for_party
-from fedkd.scenario.load import explain
+from fedkd.scenario.load import validate_file
 from fedkd.scenario.privacy import Acceptance, MechanismSpec, Privacy, PrivacyPolicy
 from fedkd.scenario.tables import ModelSpec
 
@@ -57,10 +55,7 @@ def open_policy() -> PrivacyPolicy:
 
 def parse_policy(values: dict[str, Any], text: str = "") -> PrivacyPolicy:
     """Turn plain values into a policy; raises :class:`PolicyError` naming key and line."""
-    try:
-        return PrivacyPolicy(**values)
-    except ValidationError as error:
-        raise PolicyError("\n".join(explain(error, PrivacyPolicy, FILE, text))) from error
+    return validate_file(PrivacyPolicy, values, FILE, text, error_type=PolicyError)
 
 
 @contextmanager
@@ -75,12 +70,11 @@ def as_in_scenario(privacy: Privacy, index: int, name: str) -> Iterator[None]:
     try:
         yield
     except PolicyError as error:
-        key = re.match(r"Expected (?:privacy\.)?(\w+)=", str(error))
-        if key is None or key[1] not in PrivacyPolicy.model_fields:
-            raise
-        keys, party = (key[1], "mechanism"), (index, name)
-        path = path_for_party("privacy", privacy, privacy.override, keys, party)
-        raise PolicyError(f"Expected {path}={str(error)[key.end() :]}") from error
+        key = (error.key or "").removeprefix("privacy.")
+        if error.file is None and key in PrivacyPolicy.model_fields:
+            keys, party = (key, "mechanism"), (index, name)
+            error.key = path_for_party("privacy", privacy, privacy.override, keys, party)
+        raise
 
 
 def calibrate_policy(policy: PrivacyPolicy, rows: int, labels: int) -> PrivacyPolicy:

@@ -10,12 +10,13 @@ import json
 import math
 import re
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
 from pydantic import TypeAdapter
 
-from fedkd.errors import rejected
+from fedkd.errors import FedkdError, rejected
 from fedkd.lazy import LazyModule
 from fedkd.protocol.release import Account, Release, ReleaseKind
 
@@ -33,6 +34,7 @@ REFUSAL = "refusal"
 METRICS = "metrics"
 ROUND = "round_number"  # field of a request, in all rounds but the first
 REFUSED = "refused"  # why a party learns nothing from a digest
+REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
 DESCRIPTION = "description"
 ARRAYS = "release.arrays"
 FACTS = "release.facts"
@@ -62,16 +64,48 @@ def reply_limit(content: RecordDict) -> float:
     return float(request_fields(content)["limit"])
 
 
-def refusal_content(reason: str) -> RecordDict:
-    """Return a reply that says why there is no release."""
-    return flower.RecordDict({REFUSAL: flower.ConfigRecord({"reason": reason})})
+@dataclass(frozen=True)
+class Failure:
+    """The description of a failed request, as sent in a refusal and logged in ``events.jsonl``.
+
+    Attributes:
+        reason: The explanation for people.
+        error: The name of the exception class, such as ``"BudgetError"``.
+        key: The error's key. Its ``value`` field is never sent.
+        code: The error's code.
+    """
+
+    reason: str
+    error: str | None = None
+    key: str | None = None
+    code: str | None = None
+
+    @classmethod
+    def from_error(cls, error: FedkdError) -> Failure:
+        """Describe an error whose message is safe to disclose."""
+        name, first = type(error).__name__, error.flatten()[0]
+        return cls(f"{name}: {error}", name, first.key, first.code)
+
+
+def refusal_content(failure: Failure) -> RecordDict:
+    """Build the reply with which a client refuses a request."""
+    fields = {name: text for name, text in asdict(failure).items() if text is not None}
+    return flower.RecordDict({REFUSAL: flower.ConfigRecord(fields)})
+
+
+def read_refusal(content: RecordDict) -> Failure | None:
+    """Return the refusal in a reply, or None if the client did not refuse."""
+    if REFUSAL not in content.config_records:
+        return None
+    fields = {name: str(value) for name, value in _config(content, REFUSAL).items()}
+    reason = fields.get("reason", "no reason given")
+    return Failure(reason, fields.get("error"), fields.get("key"), fields.get("code"))
 
 
 def refusal_reason(content: RecordDict) -> str | None:
-    """Return why the party refused, or None where it did not."""
-    if REFUSAL not in content.config_records:
-        return None
-    return str(_config(content, REFUSAL).get("reason", "no reason given"))
+    """Return the text of the refusal in a reply, or None if the client did not refuse."""
+    refusal = read_refusal(content)
+    return None if refusal is None else refusal.reason
 
 
 def check_reply(content: RecordDict) -> None:

@@ -16,10 +16,11 @@ from pydantic import (
 
 from fedkd.errors import expected
 from fedkd.files import LONGEST_NAME
+from fedkd.validation import NAME_PATTERN
 
 Count = Annotated[int, Field(ge=1)]
 Positive = Annotated[float, Field(gt=0)]
-FolderName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]*$", max_length=LONGEST_NAME)]
+FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=LONGEST_NAME)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
 PartyKeys = tuple[StrictInt | str, ...]  # numbers or names of parties
 

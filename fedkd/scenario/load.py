@@ -9,16 +9,18 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import tomli_w
 from pydantic import BaseModel, ValidationError
 
-from fedkd.errors import ScenarioError, expected, one_of
+from fedkd.errors import FedkdError, ScenarioError, expected, one_of
 from fedkd.files import bundled, similar_path
-from fedkd.registry import explain_faults, plugin_digest, use_plugins
+from fedkd.registry import plugin_digest, use_plugins
 from fedkd.scenario.tables import Scenario
+from fedkd.validation import translate_errors
 
+Config = TypeVar("Config", bound=BaseModel)
 _SLIPS = {  # what is often meant where TOML finds these mistakes
     "Invalid value": "texts in quotes, true or false in small letters, and no key for nothing",
     "'=' after a key": '= after each key, and quotes around names such as "very good" or "schön"',
@@ -116,13 +118,13 @@ def naming_lines(path: str | Path, overrides: Sequence[str] = ()) -> Iterator[No
         yield
     except ScenarioError as error:
         file = scenario_path(path)
-        text, lines = file.read_text(encoding="utf-8"), []
-        for message in str(error).splitlines():
-            key = re.match(r"(?:Expected )?((?:[\w-]+\.)+[\w-]+)[=: ]", message)
-            location = key[1].split(".") if key else []
-            line = None if _is_overridden(location, overrides) else line_of(text, location)
-            lines.append(f"{file}:{line}: {message}" if line else message)
-        raise ScenarioError("\n".join(lines)) from error
+        text = file.read_text(encoding="utf-8")
+        for leaf in error.flatten():
+            location = (leaf.key or "").split(".")
+            if leaf.file is None and len(location) > 1 and not _is_overridden(location, overrides):
+                leaf.line = line_of(text, location)
+                leaf.file = str(file) if leaf.line else None
+        raise
 
 
 def _open_plugins(values: dict[str, Any], import_plugins: bool) -> None:
@@ -169,13 +171,15 @@ def parse_scenario(
         overrides: what was laid over it.
     """
     for location, value in _infinite_numbers(values):
-        remedy = "a number, or leaving the key out where there is no limit"
-        message = expected(".".join(location), value, "be finite", remedy)
-        raise ScenarioError(_place(location, origin, text, overrides) + message)
-    try:
-        return Scenario(**values)
-    except ValidationError as error:
-        raise ScenarioError("\n".join(explain(error, Scenario, origin, text, overrides))) from error
+        error = ScenarioError(
+            "$key must be finite, but it is $value.",
+            key=".".join(location),
+            value=value,
+            code="invalid_value",
+            hint="Omit the key if you want no limit.",
+        )
+        raise _locate(error, origin, text, overrides)
+    return validate_file(Scenario, values, origin, text, overrides=overrides)
 
 
 def _infinite_numbers(
@@ -227,37 +231,39 @@ def _position(node: list[Any], part: str, override: str) -> int:
     )
 
 
-def explain(
-    error: ValidationError,
-    model: type[BaseModel],
+def validate_file(
+    model: type[Config],
+    values: Mapping[str, Any],
     origin: str,
-    text: str = "",
+    text: str,
+    *,
     overrides: Sequence[str] = (),
-) -> list[str]:
-    """Return a line for every fault in a file of keys: where it is, and what to try.
+    error_type: type[FedkdError] = ScenarioError,
+) -> Config:
+    """Validate the contents of a TOML file, reporting each error with its key and line.
 
     Args:
-        error: what ``model`` raised when it was made of the file's values.
-        model: the whole file's type, such as :class:`Scenario`.
-        origin: the file's name, for the reader.
-        text: its TOML, in which the keys' lines are looked up.
-        overrides: what was laid over it.
+        model: The configuration class of the whole file.
+        values: The parsed contents, with any overrides applied.
+        origin: The file name to show in errors.
+        text: The TOML source, used to find line numbers.
+        overrides: The applied ``key=value`` overrides, whose errors are not blamed on the file.
+        error_type: The exception class to raise.
     """
-    lines = []
-    for fault, location, message in explain_faults(error.errors(), model):
-        # What is wrong with a table as a whole names the key in its message alone.
-        key = re.match(r"Value error, Expected (\w+)", fault["msg"])
-        whole = [*location, key[1]] if key else location
-        lines.append(_place(whole, origin, text, overrides) + message)
-    return lines
+    try:
+        return model(**values)
+    except ValidationError as cause:
+        error = error_type.from_errors([translate_errors(cause.errors(), model)])
+        raise _locate(error, origin, text, overrides) from cause
 
 
-def _place(location: Sequence[str], origin: str, text: str, overrides: Sequence[str]) -> str:
-    """Return what a message begins with: file and line, or nothing where an override is wrong."""
-    if _is_overridden(location, overrides):
-        return ""
-    line = line_of(text, location)
-    return f"{origin}:{line}: " if line else f"{origin}: "
+def _locate(error: FedkdError, origin: str, text: str, overrides: Sequence[str]) -> FedkdError:
+    """Set the file and line of each error that was not caused by an override."""
+    for leaf in error.flatten():
+        location = leaf.key.split(".") if leaf.key else []
+        if not _is_overridden(location, overrides):
+            leaf.file, leaf.line = origin, line_of(text, location)
+    return error
 
 
 def _is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:

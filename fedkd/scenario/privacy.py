@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import expected
 from fedkd.registry import registry_of
 from fedkd.requests import REQUESTS, RequestKind
 from fedkd.scenario.base import (
@@ -32,10 +32,7 @@ class MechanismSpec(OpenTable):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
-        try:
-            self.resolve()
-        except ScenarioError as error:  # whoever reads the file adds the line
-            raise ValueError(str(error)) from error
+        self.resolve()
         return self
 
     def resolve(self) -> Any:

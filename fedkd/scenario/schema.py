@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from fedkd.registry import table_in
+from fedkd.validation import table_in
 
 WIDTH, COLUMN = 80, 30
 

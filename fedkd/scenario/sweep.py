@@ -14,8 +14,9 @@ from pydantic import (
     model_validator,
 )
 
-from fedkd.errors import expected
+from fedkd.errors import ScenarioError, expected
 from fedkd.scenario.base import Count, FolderName, Frozen
+from fedkd.validation import translate_errors
 
 _NO_AXES = ("name", "seeds", "run", "plugins", "sweep")  # keys that differ in no setting
 
@@ -90,7 +91,9 @@ class SweepSettings(Frozen):
     @model_validator(mode="after")
     def _check_axes(self) -> Self:
         if self.grid and self.space:
-            raise ValueError("Expected grid to be absent beside space. Try one of them")
+            raise ScenarioError(
+                "$key cannot be combined with `space`.", key="grid", hint="Remove one of them."
+            )
         table = "space" if self.space else "grid"
         for key, choices in self.axes.items():
             if key.partition(".")[0] in _NO_AXES:
@@ -128,6 +131,4 @@ def _range(key: str, ends: Mapping[str, Any]) -> SearchRange:
     try:
         return SearchRange(**ends)
     except ValidationError as error:
-        reason = error.errors()[0]["msg"].removeprefix("Value error, ").rstrip(".")
-        remedy = f'"{key}" = {{ low = 1, high = 100 }}'
-        raise ValueError(expected("space", {key: ends}, f"be a range ({reason})", remedy)) from None
+        raise translate_errors(error.errors(), SearchRange, key) from None

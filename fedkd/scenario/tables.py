@@ -148,10 +148,15 @@ class Partition(Frozen):
     @model_validator(mode="after")
     def _check_alpha(self) -> Self:
         if self.by == "dirichlet" and self.alpha is None:
-            raise ValueError("Expected alpha to be given for by = 'dirichlet'. Try alpha = 0.5")
+            raise ScenarioError(
+                "A Dirichlet partition requires $key.",
+                key="alpha",
+                code="missing_key",
+                hint="Try alpha = 0.5.",
+            )
         if self.alpha is not None and self.by != "dirichlet":
-            raise ValueError(
-                f"Expected alpha to be absent for by = {self.by!r}. Try by = 'dirichlet'"
+            raise ScenarioError(
+                "$key only applies to `by = 'dirichlet'`.", key="alpha", value=self.alpha
             )
         if self.alpha is not None and not self.alpha > 0:
             raise ValueError(expected("alpha", self.alpha, "be > 0", "alpha = 0.5"))
@@ -183,7 +188,7 @@ class Parties(Frozen):
             )
         if self.names is not None:
             if self.partition.by != "domain":
-                raise ValueError("Expected names only with by = 'domain'. Try removing names")
+                raise ScenarioError("$key only applies to a partition by domain.", key="names")
             if len(set(self.names)) != len(self.names) or len(self.names) != self.count:
                 raise ValueError(
                     expected(
@@ -354,9 +359,11 @@ class Scenario(Frozen):
     @model_validator(mode="after")
     def _check_domain_column(self) -> Self:
         if self.parties.partition.by == "domain" and self.data.domain is None:
-            raise ValueError(
-                "Expected data.domain to be given for partition by = 'domain'. "
-                "Try domain = 'domain' under [data]"
+            raise ScenarioError(
+                "A partition by domain requires $key.",
+                key="data.domain",
+                code="missing_key",
+                hint="Set it to the column that holds the domain.",
             )
         return self
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice, product
+from itertools import product
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -81,7 +81,7 @@ class SweepFile:
         Raises:
             ScenarioError: it names every mistake once, with a setting that has it.
         """
-        points, faults = [], dict[str, list[str]]()
+        points, faults = [], dict[str, tuple[FedkdError, list[str]]]()
         for values in settings:
             try:
                 with naming_lines(self.file, [*self.overrides, *values]):
@@ -91,18 +91,20 @@ class SweepFile:
                         make_plan(point.scenario)
                 points.append(point)
             except FedkdError as error:
-                faults.setdefault(str(error), []).append(name_values(values))
+                faults.setdefault(str(error), (error, []))[1].append(name_values(values))
         if faults:
-            raise ScenarioError("\n".join(_explain(faults)))
+            raise _combine_errors(list(faults.values()))
         return tuple(points)
 
 
-def _explain(faults: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    for message, names in islice(faults.items(), MOST_FAULTS):
+def _combine_errors(faults: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioError:
+    """Report the first few errors, each with the sweep points at which it occurs."""
+    shown, omitted = faults[:MOST_FAULTS], faults[MOST_FAULTS:]
+    for error, names in shown:
         others = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        yield f"{message}\n  with {names[0]}{others}"
-    if len(faults) > MOST_FAULTS:
-        yield f"… and {len(faults) - MOST_FAULTS} more mistakes"
+        error.add_hint(f"This happens with {names[0]}{others}.")
+    hint = f"… and {len(omitted)} more errors." if omitted else None
+    return ScenarioError(errors=[error for error, _ in shown], hint=hint)
 
 
 def grid_values(grid: Mapping[str, Sequence[Any]]) -> Iterator[PointValues]:

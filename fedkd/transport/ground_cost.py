@@ -219,7 +219,8 @@ def _read_matrix(labels: Labels, names: tuple[str, ...]) -> Float64Array:
     if labels.matrix is None:
         raise ScenarioError(
             "Expected labels.matrix to be given for geometry = 'matrix'. "
-            "Try labels.matrix = a csv or npy file with the cost between labels."
+            "Try labels.matrix = a csv or npy file with the cost between labels.",
+            key="labels.matrix",
         )
     if labels.power != 1:
         raise ScenarioError(

@@ -127,8 +127,8 @@ def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: s
             {},
             r"Try data\.source = { train = '.*Reviews_Train\.csv', test = '.*reviews_test\.csv' }",
         ),
-        (PLAIN, {"labels": {"rename": {"a": ""}}}, "labels.rename.a='' to not be empty"),
-        (PLAIN, {"name": "my data"}, "Try 'my-data'"),
+        (PLAIN, {"labels": {"rename": {"a": ""}}}, "labels.rename.a"),
+        (PLAIN, {"name": "my data"}, "my-data"),
         (PLAIN, BY_SITE, "which 39 private rows lack"),
         (PLAIN, {"server": {"rows": 99}}, "Try rows = 9 under .server."),
         (

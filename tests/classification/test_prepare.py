@@ -80,7 +80,9 @@ def test_every_seed_must_leave_a_small_party_enough_rows(tmp_path: Path) -> None
             refused.append(seed)
     assert 0 < len(refused) < 9
     good = min({*range(9)} - {*refused})
-    with pytest.raises(FedkdError, match=rf"minimum_rows=2 .* It is so with seed {refused[0]}\."):
+    with pytest.raises(
+        FedkdError, match=rf"minimum_rows=2 .* This happens with seed {refused[0]}\."
+    ):
         plan(seeds=[good, refused[0]], **tables)
 
 

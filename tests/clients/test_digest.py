@@ -97,7 +97,7 @@ def test_what_is_no_digest_is_refused_in_the_ledger(fields, reason, digest, ask,
     alone = answers(ask)
     assert reason in str(description_facts(digest(**fields))["refused"])
     entry = read_ledger(folder.party(0) / "ledger.jsonl")[-1]
-    assert (entry["kind"], entry["figures"]) == ("digest", ["refused"])
+    assert entry["kind"] == "digest" and "refused" in entry["figures"]
     assert entry["plain"].startswith("a refusal")
     assert (answers(ask, round_number=1) == alone).all()
 
@@ -118,4 +118,4 @@ def test_a_real_party_learns_only_where_its_operator_says_so(deployed):
     deployed.protect(run, accepts_digest=True)
     assert metrics_figures(deployed.ask(run, "train.digest", "two", **fields)) == {"rows": ROWS}
     kinds = [(e["kind"], e["figures"]) for e in read_ledger(deployed.state / "ledger.jsonl")]
-    assert kinds == [("digest", ["refused"]), ("digest", ["rows"])]
+    assert kinds == [("digest", ["refused", "refused_key"]), ("digest", ["rows"])]

@@ -8,7 +8,7 @@ from clients import refusals
 from clients.classification.party import ClassifierParty
 from fedkd.errors import DataError
 from fedkd.files import read_json, read_rows, write_json
-from fedkd.protocol.messages import refusal_reason
+from fedkd.protocol.messages import encode_content, refusal_reason
 from fedkd.protocol.party_config import DELIVERED
 from fedkd.protocol.release import fingerprint
 
@@ -37,7 +37,8 @@ def test_near_duplicates_tell_a_server_no_member(deployed, prepared):
 
 
 def test_errors_beside_private_rows_have_one_text_and_an_end(deployed, monkeypatch):
-    errors = iter([DataError("only 3 rows say 'gout'"), KeyError("gout"), *[ValueError()] * 9])
+    private = DataError("only 3 rows say 'gout'", key="gout", value=3, code="rare_label")
+    errors = iter([private, KeyError("gout"), *[ValueError()] * 9])
 
     def fail(party):
         raise next(errors)
@@ -45,7 +46,9 @@ def test_errors_beside_private_rows_have_one_text_and_an_end(deployed, monkeypat
     monkeypatch.setattr(ClassifierParty, "train", fail)
     monkeypatch.setattr(refusals, "MOST_UNEXPLAINED", 4)
     runs = [RUN, RUN, "0123456789ab/1"] * 2  # counted together
-    reasons = [refusal_reason(deployed.ask(run, "train.teacher", run)) for run in runs]
+    replies = [deployed.ask(run, "train.teacher", run) for run in runs]
+    assert len({encode_content(reply) for reply in replies[:4]}) == 1
+    reasons = [refusal_reason(reply) for reply in replies]
     assert reasons[:4] == [refusals.UNEXPLAINED] * 4
     assert all("until its operator has read errors.log" in reason for reason in reasons[4:])
     log = (deployed.home(RUN) / "errors.log").read_text()

@@ -37,6 +37,7 @@ from fedkd.run_folder import RunFolder
 from fedkd.scenario.adversaries import Attack
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.deploy.conftest import PARTIES
+from tests.errors import raises
 from tests.system.small import own_rows, small, write_scenario
 
 
@@ -71,7 +72,7 @@ def test_where_a_finished_teacher_lies_is_for_its_party_to_say(
     init_deployment(folder, PARTIES, "localhost", 8443, file)
     party = folder / "parties" / PARTIES[0]
     assert "unmapped" in (party / "party.toml").read_text()
-    with pytest.raises(ScenarioError, match=r"teacher\.path to be given"):
+    with raises(ScenarioError, key="teacher.path", code="missing_key"):
         lay_out_party(party)
     with (party / "party.toml").open("a") as settings:
         settings.write('\npath = "own.csv"\n')
@@ -352,7 +353,7 @@ def test_questions_about_single_texts_are_refused(deployment: Path) -> None:
 def test_a_policy_that_cannot_be_read_keeps_the_party_from_starting(deployment: Path) -> None:
     party = deployment / "parties" / "food"
     (party / "policy.toml").write_text("unit = 'record'\nepsilon = 0\n")
-    with pytest.raises(PolicyError, match=r"policy.toml:2"):
+    with raises(PolicyError, file="policy.toml", line=2):
         lay_out_party(party)
     assert not home(party).exists()
 

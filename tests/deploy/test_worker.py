@@ -28,6 +28,7 @@ from fedkd.processes import survivors
 from fedkd.protocol.messages import description_facts, request_content
 from fedkd.protocol.party_config import write_agreement
 from fedkd.run_folder import RunFolder
+from tests.errors import raises
 
 RUN = "runs/small/0123456789ab/0"
 NODE = 7
@@ -152,6 +153,10 @@ def test_run_works_in_the_operators_folder_and_writes_below_work(
     monkeypatch.setattr(worker, "server_app", lambda: run)
     monkeypatch.chdir(tmp_path)
     config = {"code": installed_code(), "run-folder": RUN, "seed": 0}
+    with raises(DeployError, code="not_prepared"):
+        run_server_app(installed_code(), InlineGrid, Context(1, 1, {}, RecordDict(), config))
+    (tmp_path / "work" / RUN).mkdir(parents=True)
+    (tmp_path / "work" / RUN / "scenario.toml").touch()
     run_server_app(installed_code(), InlineGrid, Context(1, 1, {}, RecordDict(), config))
     assert told == [str(tmp_path / "work" / RUN)]
 

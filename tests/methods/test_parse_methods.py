@@ -10,6 +10,7 @@ from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.knot import Knot
 from fedkd.scenario.tables import MethodSpec
+from tests.errors import raises
 
 
 def specs(*tables: dict[str, Any]) -> list[MethodSpec]:
@@ -72,44 +73,40 @@ def test_methods_keep_their_order_and_values() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tables", "words"),
+    ("tables", "fields"),
     [
-        ([{"name": "knott"}], ["method.0.name='knott'", "cross-entropy, "]),
-        ([{"name": "knot", "epsilo": 1}], ["method.0.epsilo=1", "epsilon"]),
-        ([{"name": "knot", "epsilon": 0}], ["method.0.epsilon=0", "greater than 0"]),
-        ([{"name": "knot", "epsilon": "big"}], ["method.0.epsilon='big'"]),
-        ([{"name": "knot", "weights": "sizes"}], ["method.0.weights='sizes'", "'size'"]),
-        ([{"name": "knot", "objective": "max"}], ["method.0.objective='max'", "'mixture'"]),
-        ([{"name": "cross-entropy", "epsilon": 1}], ["method.0.epsilon=1", "one of name, weights"]),
-        ([{"name": "logit-average", "temperature": -1}], ["method.0.temperature=-1"]),
+        ([{"name": "knott"}], {"key": "method.0.name", "suggestion": "knot"}),
+        ([{"name": "knot", "epsilo": 1}], {"key": "method.0.epsilo", "suggestion": "epsilon"}),
+        ([{"name": "knot", "epsilon": 0}], {"key": "method.0.epsilon"}),
+        ([{"name": "knot", "epsilon": "big"}], {"key": "method.0.epsilon"}),
+        ([{"name": "knot", "weights": "sizes"}], {"key": "method.0.weights", "suggestion": "size"}),
+        ([{"name": "knot", "objective": "max"}], {"key": "method.0.objective"}),
+        ([{"name": "cross-entropy", "epsilon": 1}], {"key": "method.0.epsilon"}),
+        ([{"name": "logit-average", "temperature": -1}], {"key": "method.0.temperature"}),
         (
             [{"name": "knot", "objective": "mixture", "normalise_weights": False}],
-            ["normalise_weights=False", "objective = 'sum'"],
+            {"key": "method.0.normalise_weights"},
         ),
         (
             [{"name": "knot", "objective": "barycentre", "solver": "geomloss_compat"}],
-            ["solver='geomloss_compat'"],
+            {"key": "method.0.solver"},
         ),
-        ([{"name": "sharpened-average", "normalise_weights": False}], ["normalise_weights"]),
         (
-            [{"name": "knot"}, {"name": "knot", "epsilon": 0.1}],
-            ["method.1='knot/mixture/size'", "Try label = "],
+            [{"name": "sharpened-average", "normalise_weights": False}],
+            {"key": "method.0.normalise_weights"},
         ),
+        ([{"name": "knot"}, {"name": "knot", "epsilon": 0.1}], {"key": "method.1"}),
         (
             [{"name": "knot", "label": "a"}, {"name": "cross-entropy", "label": "a"}],
-            ["method.1='a'", "Try label = "],
+            {"key": "method.1"},
         ),
     ],
 )
 def test_tables_that_are_no_method_are_refused(
-    tables: list[dict[str, Any]], words: list[str]
+    tables: list[dict[str, Any]], fields: dict[str, str]
 ) -> None:
-    with pytest.raises(ScenarioError) as refused:
+    with raises(ScenarioError, **fields):
         parse_methods(specs(*tables))
-    assert "Expected " in str(refused.value)
-    assert "Try " in str(refused.value)
-    for word in words:
-        assert word in str(refused.value)
 
 
 def test_a_label_tells_two_equal_keys_apart() -> None:

@@ -12,6 +12,7 @@ from fedkd.methods.support import FEATURES, Feature, Setting, support_lines
 from fedkd.scenario.tables import MethodSpec
 from fedkd.scenario.targets import Combination
 from fedkd.task import task_of
+from tests.errors import raises
 from tests.system.small import small
 
 PLAIN = [{"name": "cross-entropy"}]
@@ -57,14 +58,14 @@ def test_a_method_may_go_without_what_the_others_have(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("targets", "message"),
+    ("targets", "fields"),
     [
-        ({"prior_strength": 2}, r"method\.0\.targets\.prior_strength=2 to be less"),
-        ({"robusst": "median"}, r"method\.0\.targets\.robusst=.* Try 'robust', or one of prior, "),
+        ({"prior_strength": 2}, {"key": "method.0.targets.prior_strength"}),
+        ({"robusst": "median"}, {"key": "method.0.targets.robusst", "suggestion": "robust"}),
     ],
 )
-def test_mistakes_in_targets_of_a_method_name_their_path_and_its_keys(targets, message):
-    with pytest.raises(ScenarioError, match=message):
+def test_mistakes_in_targets_of_a_method_name_their_path_and_its_keys(targets, fields):
+    with raises(ScenarioError, **fields):
         parse_methods([MethodSpec(name="cross-entropy", targets=targets)])
 
 

@@ -34,6 +34,7 @@ from fedkd.registry import use_plugins
 from fedkd.scenario.load import parse_scenario
 from fedkd.scenario.tables import ModelSpec, TeacherSpec
 from fedkd.task import task_of
+from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
 
@@ -87,54 +88,43 @@ def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() ->
 
 
 @pytest.mark.parametrize(
-    ("tables", "words"),
+    ("tables", "fields"),
     [
-        ({"student": {"model": "magic"}}, ["student.model='magic'", "bow, callable, encoder"]),
-        ({"student": {"epoch": 4}}, ["student.epoch=4", "'epochs', or one of model"]),
-        ({"student": {"model": "encoder"}}, ["student.name to be given"]),
-        (
-            {"student": {"model": "transformer", "width": 30, "heads": 4}},
-            ["Expected student.width=30", "multiple of heads=4", "width = 32"],
-        ),
-        ({"teacher": {"features": 0}}, ["teacher.features=0", "greater than or equal to 1"]),
-        ({"teacher": {"override": [{"model": "magic"}]}}, ["teacher.override.0.model='magic'"]),
+        ({"student": {"model": "magic"}}, {"key": "student.model"}),
+        ({"student": {"epoch": 4}}, {"key": "student.epoch", "suggestion": "epochs"}),
+        ({"student": {"model": "encoder"}}, {"key": "student.name"}),
+        ({"student": {"model": "transformer", "width": 30, "heads": 4}}, {"key": "student.width"}),
+        ({"teacher": {"features": 0}}, {"key": "teacher.features"}),
+        ({"teacher": {"override": [{"model": "magic"}]}}, {"key": "teacher.override.0.model"}),
         (
             {"teacher": {"override": [{}, {"model": "mlp", "widths": ["a"]}]}},
-            ["teacher.override.1.widths.0='a'", "be a whole number"],
+            {"key": "teacher.override.1.widths.0"},
         ),
-        ({"teacher": {"override": [{"sizes": 1}]}}, ["teacher.override.0.sizes=1", "features"]),
-        (
-            {"student": {"widths": [3]}},
-            ["student.widths=(3,) to be a key of model = 'bow'", "Try model = 'mlp'"],
-        ),
-        (
-            {"teacher": {"model": "frozen", "name": "a", "examples": 4}},
-            ["teacher.examples=4", "model = 'frozen'", "model = 'prompt', which has it"],
-        ),
+        ({"teacher": {"override": [{"sizes": 1}]}}, {"key": "teacher.override.0.sizes"}),
+        ({"student": {"widths": [3]}}, {"key": "student.widths"}),
+        ({"teacher": {"model": "frozen", "name": "a", "examples": 4}}, {"key": "teacher.examples"}),
         (
             {"teacher": {"override": [{"model": "transformer", "hidden": 8}]}},
-            ["teacher.override.0.hidden=8", "'transformer'"],
+            {"key": "teacher.override.0.hidden"},
         ),
     ],
 )
 def test_what_cannot_be_is_named_with_its_whole_path(
-    tables: dict[str, Any], words: list[str]
+    tables: dict[str, Any], fields: dict[str, str]
 ) -> None:
     teacher = tables.get("teacher", {})
     override = [{"parties": [0]} | table for table in teacher.get("override", ())]
-    with pytest.raises(ScenarioError) as caught:
+    with raises(ScenarioError, **fields):
         check_tables(
             TeacherSpec(**teacher | {"override": override}), ModelSpec(**tables.get("student", {}))
         )
-    for word in words:
-        assert word in str(caught.value)
 
 
 def test_an_override_may_complete_another_but_not_leave_a_model_incomplete() -> None:
     halves = [{"parties": [0, 1], "model": "encoder"}, {"parties": [1], "name": "./encoder"}]
     teacher = TeacherSpec(override=halves)
     check_tables(teacher, ModelSpec())
-    with pytest.raises(ScenarioError, match=r"Expected teacher\.override\.0\.name to be given"):
+    with raises(ScenarioError, key="teacher.override.0.name", code="missing_key"):
         parse_teachers(teacher, ["a", "b"])
 
 
@@ -164,5 +154,5 @@ def test_every_scenario_is_checked_for_keys_that_no_model_has(family: dict[str, 
         "teacher": {"epoch": 3},
     }
     scenario = parse_scenario(tables | family)
-    with pytest.raises(ScenarioError, match=r"teacher\.epoch=3 to be a known key"):
+    with raises(ScenarioError, key="teacher.epoch", code="unknown_key"):
         task_of(scenario).check(scenario)

@@ -11,42 +11,45 @@ from fedkd.errors import PolicyError, ScenarioError
 from fedkd.privacy.description import describe_guarantee, disclaimers
 from fedkd.privacy.policy import check_policy, merge_policies, read_policy, write_policy
 from fedkd.scenario.privacy import Privacy, PrivacyPolicy
+from tests.errors import raises
 from tests.system.small import small
 
 BAD = {
-    "syntax": ("unit = 'record'\nepsilon = = 3\n", "line 2"),
-    "unknown key": ("unit = 'record'\nepsilom = 3\n", "policy.toml:2"),
-    "epsilon zero": ("epsilon = 0\nmechanism = { name = 'dp-sgd' }\n", "policy.toml:1"),
-    "epsilon negative": ("mechanism = { name = 'dp-sgd' }\nepsilon = -2\n", "policy.toml:2"),
-    "delta one": ("delta = 1\n", "policy.toml:1"),
-    "unit": ("unit = 'record'\nmechanism = { name = 'laplace' }\n", "unit='record'"),
-    "other unit": ("unit = 'party'\nmechanism = { name = 'dp-sgd' }\n", "unit='party'"),
-    "no such mechanism": ("mechanism = { name = 'magic' }\n", "policy.toml:1"),
-    "parameter": ("mechanism = { name = 'dp-sgd', temperature = 2 }\n", "temperature"),
-    "missing parameter": ("mechanism = { name = 'top-k' }\n", "keep"),
+    "syntax": ("unit = 'record'\nepsilon = = 3\n", {"mentions": "line 2"}),
+    "unknown key": ("unit = 'record'\nepsilom = 3\n", {"line": 2}),
+    "epsilon zero": ("epsilon = 0\nmechanism = { name = 'dp-sgd' }\n", {"line": 1}),
+    "epsilon negative": ("mechanism = { name = 'dp-sgd' }\nepsilon = -2\n", {"line": 2}),
+    "delta one": ("delta = 1\n", {"line": 1}),
+    "unit": ("unit = 'record'\nmechanism = { name = 'laplace' }\n", {"key": "unit"}),
+    "other unit": ("unit = 'party'\nmechanism = { name = 'dp-sgd' }\n", {"key": "unit"}),
+    "no such mechanism": ("mechanism = { name = 'magic' }\n", {"line": 1}),
+    "parameter": (
+        "mechanism = { name = 'dp-sgd', temperature = 2 }\n",
+        {"key": "mechanism.temperature"},
+    ),
+    "missing parameter": ("mechanism = { name = 'top-k' }\n", {"key": "mechanism.keep"}),
     "uncovered": (
         "epsilon = 3\nmechanism = { name = 'dp-sgd' }\nrequests = ['answer', 'evaluate']\n",
-        "policy.toml:3",
+        {"line": 3},
     ),
     "uncovered without a cap": (
         "mechanism = { name = 'dp-sgd', noise = 2 }\nrequests = ['answer', 'evaluate']\n",
-        "policy.toml:2",
+        {"line": 2},
     ),
     "uncovered bias": (
         "mechanism = { name = 'pate', noise = 9 }\nrequests = ['answer', 'bias']\n",
-        "policy.toml:2",
+        {"line": 2},
     ),
-    "bytes": ("\xff", "policy.toml"),
+    "bytes": ("\xff", {"mentions": "policy.toml"}),
 }
 
 
 @pytest.mark.parametrize("name", BAD)
 def test_a_policy_that_cannot_be_read_names_the_line(name, tmp_path: Path):
-    text, told = BAD[name]
+    text, fields = BAD[name]
     (tmp_path / "policy.toml").write_bytes(text.encode("latin-1"))
-    with pytest.raises(PolicyError, match="Expected") as error:
+    with raises(PolicyError, **fields):
         read_policy(tmp_path)
-    assert told in str(error.value) and "Try" in str(error.value)
 
 
 def test_a_policy_is_read_as_it_was_written(tmp_path):
@@ -166,7 +169,7 @@ def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
     ],
 )
 def test_a_scenario_with_impossible_privacy_is_refused(privacy, tmp_path):
-    with pytest.raises(ScenarioError, match=r"Expected|unknown|Try"):
+    with raises(ScenarioError, mentions="privacy"):
         small(tmp_path, privacy=privacy)
 
 

@@ -10,6 +10,7 @@ from fedkd._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.errors import ReleaseError
 from fedkd.protocol.messages import (
     FACTS,
+    Failure,
     content_release,
     description_content,
     figure_names,
@@ -69,12 +70,15 @@ def test_a_garbled_release_is_rejected(fact, value, reason):
 
 def test_figures_come_alone():
     assert metrics_figures(metrics_content({"rows": 3, "nll": 0.5})) == {"rows": 3.0, "nll": 0.5}
-    for other in (refusal_content("no"), RecordDict({"metrics": ConfigRecord({"rows": "3"})})):
+    for other in (
+        refusal_content(Failure("no")),
+        RecordDict({"metrics": ConfigRecord({"rows": "3"})}),
+    ):
         with pytest.raises(ReleaseError):
             metrics_figures(other)
 
 
 def test_a_refusal_has_a_reason_and_nothing_else_has():
-    assert refusal_reason(refusal_content("too much")) == "too much"
+    assert refusal_reason(refusal_content(Failure("too much"))) == "too much"
     assert refusal_reason(metrics_content({"rows": 3})) is None
     assert figure_names(description_content({"party": "a", "rows": 3})) == ["party", "rows"]

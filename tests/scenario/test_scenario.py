@@ -13,6 +13,7 @@ from fedkd.methods import parse_methods
 from fedkd.models import check_tables
 from fedkd.scenario.load import example_scenarios, load_scenario, naming_lines, parse_scenario
 from fedkd.task import make_plan
+from tests.errors import raises
 
 SCENARIOS = list(example_scenarios().values())
 PLAIN = """
@@ -76,43 +77,49 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("change", "parts"),
+    ("change", "fields"),
     [
-        ('[labels]\ngeometri = "ordinal"', ["scenario.toml:", "labels.geometri", "geometry"]),
-        ('[labels]\ngeometry = "round"', ["labels.geometry", "'round'", "onehot"]),
-        ("[run]\nblock_rows = 0", ["run.block_rows", "0", "greater than or equal to 1"]),
-        ('seeds = ["a"]', ["seeds.0='a' to be a whole number."]),
-        ("seeds = [true]", ["seeds=[True]", "neither true nor false"]),
-        ("[[privacy.override]]\nparties = [true]", ["privacy.override.0.parties=[True]"]),
-        ("[targets]\nprior_strength = 1.5", ["=1.5 to be less than or equal to 1 or 'tuned'."]),
-        ("[targets]\nprior_strength = 'tune'", ["to be a number or 'tuned'. Try 'tuned'."]),
-        ("[labels]\ngeometry = 'ordnal'", ["Try 'ordinal'."]),
-        ("[faults]\nrate = 1.0\nkinds = ['drop']", ["faults.rate=1.0", "parties.quorum=4"]),
-        ("seeds = [1, 1]", ["seeds", "differ"]),
-        ("seeds = []", ["seeds", "at least 1"]),
-        ('[parties.partition]\nby = "dirichlet"', ["alpha", "Try alpha = 0.5"]),
-        ('[parties.partition]\nby = "dirichlet"\nalpha = 0', ["alpha=0", "> 0"]),
-        ('[parties.partition]\nby = "dirichlet"\nalpha = -1.0', ["alpha=-1", "> 0"]),
-        ('[parties.partition]\nby = "iid"\nalpha = 1.0', ["alpha", "dirichlet"]),
-        ('[parties.partition]\nby = "domain"', ["data.domain", "Try domain"]),
-        ("[[teacher.override]]\nparties = [4]", ["parties", "4", "count=4"]),
-        ("[[privacy.override]]\nparties = [4]", ["privacy.override.0.parties", "count=4"]),
-        ("[[privacy.override]]\nparties = []", ["privacy.override.0.parties"]),
-        ("[parties.partition]\nby = 'shards'\nalpha = 1", ["Expected parties.partition.alpha"]),
-        ("[labels]\nvalues = ['a']", ["Expected labels.values.0='a'"]),
-        ("[run]\ndeadline = inf", ["scenario.toml:", "run.deadline=inf", "finite"]),
-        ("[labels]\nvalues = [0, nan]", ["labels.values.1=nan"]),
-        ("[privacy]\nmechanism = { name = 'dp-sgd', noise = inf }", ["privacy.mechanism.noise"]),
+        ('[labels]\ngeometri = "ordinal"', {"key": "labels.geometri", "suggestion": "geometry"}),
+        ('[labels]\ngeometry = "round"', {"key": "labels.geometry"}),
+        ("[run]\nblock_rows = 0", {"key": "run.block_rows"}),
+        ('seeds = ["a"]', {"key": "seeds.0"}),
+        ("seeds = [true]", {"key": "seeds"}),
+        ("[[privacy.override]]\nparties = [true]", {"key": "privacy.override.0.parties"}),
+        ("[targets]\nprior_strength = 1.5", {"key": "targets.prior_strength"}),
+        (
+            "[targets]\nprior_strength = 'tune'",
+            {"key": "targets.prior_strength", "suggestion": "tuned"},
+        ),
+        ("[labels]\ngeometry = 'ordnal'", {"key": "labels.geometry", "suggestion": "ordinal"}),
+        ("[faults]\nrate = 1.0\nkinds = ['drop']", {"key": "faults.rate"}),
+        ("seeds = [1, 1]", {"key": "seeds"}),
+        ("seeds = []", {"key": "seeds"}),
+        ('[parties.partition]\nby = "dirichlet"', {"key": "parties.partition.alpha"}),
+        ('[parties.partition]\nby = "dirichlet"\nalpha = 0', {"key": "parties.partition.alpha"}),
+        ('[parties.partition]\nby = "dirichlet"\nalpha = -1.0', {"key": "parties.partition.alpha"}),
+        ('[parties.partition]\nby = "iid"\nalpha = 1.0', {"key": "parties.partition.alpha"}),
+        ('[parties.partition]\nby = "domain"', {"key": "data.domain"}),
+        ("[[teacher.override]]\nparties = [4]", {"key": "teacher.override.0.parties"}),
+        ("[[privacy.override]]\nparties = [4]", {"key": "privacy.override.0.parties"}),
+        ("[[privacy.override]]\nparties = []", {"key": "privacy.override.0.parties"}),
+        ("[parties.partition]\nby = 'shards'\nalpha = 1", {"key": "parties.partition.alpha"}),
+        ("[labels]\nvalues = ['a']", {"key": "labels.values.0"}),
+        ("[run]\ndeadline = inf", {"key": "run.deadline"}),
+        ("[labels]\nvalues = [0, nan]", {"key": "labels.values.1"}),
+        (
+            "[privacy]\nmechanism = { name = 'dp-sgd', noise = inf }",
+            {"key": "privacy.mechanism.noise"},
+        ),
         (
             "[privacy]\nmechanism = { name = 'dp-sgd', nose = 1 }",
-            ["ted privacy.mechanism.nose"],
+            {"key": "privacy.mechanism.nose", "suggestion": "noise"},
         ),
-        ("[privacy]\narm = [{ name = 'a' }, { name = 'A' }]", ["Expected privacy.arm=['a', 'A']"]),
-        ("[adversary]\nkind = 'flip'", ["Try [[adversary]] in place of [adversary]"]),
-        ("[run]\ndedline = 3", ["run.dedline", "Try 'deadline'"]),
+        ("[privacy]\narm = [{ name = 'a' }, { name = 'A' }]", {"key": "privacy.arm"}),
+        ("[adversary]\nkind = 'flip'", {"key": "adversary", "suggestion": "[[adversary]]"}),
+        ("[run]\ndedline = 3", {"key": "run.dedline", "suggestion": "deadline"}),
     ],
 )
-def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, parts):
+def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, fields):
     head, sep, tail = PLAIN.partition("[data]")
     if change.startswith("["):
         text = PLAIN + change
@@ -120,18 +127,15 @@ def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, parts)
             text = PLAIN.replace("count = 4", f"count = 4\n{change}")
     else:
         text = f"{head}{change}\n{sep}{tail}"
-    with pytest.raises(ScenarioError) as caught:
+    with raises(ScenarioError, **fields) as caught:
         load_scenario(write(tmp_path, text))
-    message = str(caught.value)
-    assert message.count("Try") == 1
-    for part in parts:
-        assert part in message
+    assert len(caught.value.flatten()) == 1
 
 
 def test_a_table_is_found_wherever_it_stands_in_the_file(tmp_path):
     text = f"{PLAIN}[data.transfer]\nrow = 3\n"
     line = text.splitlines().index("row = 3") + 1
-    with pytest.raises(ScenarioError, match=rf"scenario\.toml:{line}: .*data\.transfer\.row=3"):
+    with raises(ScenarioError, key="data.transfer.row", value=3, line=line):
         load_scenario(write(tmp_path, text))
 
 
@@ -150,7 +154,7 @@ def test_quorum_above_count_is_refused(tmp_path):
 
 
 def test_missing_keys_and_files_are_named(tmp_path):
-    with pytest.raises(ScenarioError, match=r"Expected data\.source to be given"):
+    with raises(ScenarioError, key="data.source", code="missing_key"):
         load_scenario(write(tmp_path, PLAIN.replace('source = "generated:moods"', "")))
     with pytest.raises(ScenarioError, match="to be a file"):
         load_scenario(tmp_path / "absent.toml")
@@ -180,15 +184,14 @@ def test_mistakes_found_after_loading_name_their_line(tmp_path: Path) -> None:
         '[teacher]\nepoch = 4\n[[method]]\nname = "knot"\n'
     )
     scenario = load_scenario(file)
-    where = r"mine\.toml:7: Expected teacher\.epoch=4 to be a known key"
-    with pytest.raises(ScenarioError, match=where), naming_lines(file):
+    with raises(ScenarioError, key="teacher.epoch", file=str(file), line=7), naming_lines(file):
         make_plan(scenario)
 
 
 def test_long_values_are_cut_in_messages(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as caught:
         load_scenario(write(tmp_path, PLAIN.replace('name = "', f'name = "{"n" * 9000}')))
-    assert "name='nnn" in str(caught.value) and "…" in str(caught.value)
+    assert "'nnn" in str(caught.value) and "…" in str(caught.value)
     assert len(str(caught.value)) < 1000
 
 
@@ -211,15 +214,14 @@ def test_a_bare_value_is_answered_with_its_form_and_no_line_is_blamed(
     with pytest.raises(ScenarioError) as caught:
         load_scenario(file, [override])
     key = override.partition("=")[0]
-    assert str(caught.value).startswith(f"Expected {key}=")
-    assert str(caught.value).endswith(f"Try {form}.")
+    assert (caught.value.key, caught.value.suggestion, caught.value.line) == (key, form, None)
     load_scenario(file, [f"{key}={form}"])  # the remedy works
 
 
 def test_no_line_is_blamed_for_an_override_that_fails_after_loading(tmp_path: Path) -> None:
     file, changes = write(tmp_path, PLAIN), ["teacher.epoch=4"]
     scenario = load_scenario(file, changes)
-    blamed = pytest.raises(ScenarioError, match=r"^Expected teacher\.epoch=4")
+    blamed = raises(ScenarioError, key="teacher.epoch", line=None)
     with blamed, naming_lines(file, changes):
         make_plan(scenario)
 
@@ -227,7 +229,7 @@ def test_no_line_is_blamed_for_an_override_that_fails_after_loading(tmp_path: Pa
 def test_no_other_table_is_blamed_where_an_override_brought_the_whole(tmp_path: Path) -> None:
     file, blamed = (
         write(tmp_path, PLAIN + "[teacher]\n"),
-        pytest.raises(ScenarioError, match=r"^Exp"),
+        raises(ScenarioError, line=None),
     )
     with blamed, naming_lines(file, ["server.rows=9"]):
-        raise ScenarioError("Expected server.teacher=True to be false. Try false.")
+        raise ScenarioError("$key must be false.", key="server.teacher")

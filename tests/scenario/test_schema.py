@@ -6,10 +6,10 @@ import re
 
 from pydantic import Field
 
-from fedkd.registry import keys_at
 from fedkd.scenario.base import Frozen
 from fedkd.scenario.schema import schema_lines
 from fedkd.scenario.tables import Scenario
+from fedkd.validation import keys_at
 
 
 class Colour(Frozen):

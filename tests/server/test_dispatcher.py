@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from fedkd.errors import QuorumError, ReleaseError
+from fedkd.errors import PolicyError, QuorumError, ReleaseError
 from fedkd.protocol.messages import (
+    Failure,
     metrics_content,
     metrics_figures,
     refusal_content,
@@ -23,6 +24,7 @@ from server.requests import (
     wait_for_nodes,
 )
 from server.store import PublicSet
+from tests.errors import codes, events
 from tests.server.parties import PARTIES, dispatcher, reasons
 
 PUBLIC = PublicSet("transfer", ["one", "two"], 2)
@@ -80,7 +82,9 @@ def test_a_reply_above_its_limit_is_rejected(tmp_path):
 
 
 def test_what_a_policy_forbids_is_asked_once(tmp_path):
-    asker = dispatcher(tmp_path, lambda party, fields: refusal_content("PolicyError: no"))
+    asker = dispatcher(
+        tmp_path, lambda party, fields: refusal_content(Failure("PolicyError: no", "PolicyError"))
+    )
     assert ask_all(asker) == []
     assert reasons(asker) == ["refused: PolicyError: no"] * 3
 
@@ -91,7 +95,11 @@ def test_a_party_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
     def reply(party, fields):
         asked.append((party, fields["request_id"]))
         costs = str(fields["request_id"]).startswith("query")
-        return refusal_content("BudgetError: spent") if party == "a" and costs else HONEST
+        return (
+            refusal_content(Failure("BudgetError: spent", "BudgetError"))
+            if party == "a" and costs
+            else HONEST
+        )
 
     asker = dispatcher(tmp_path, reply)
     assert ask_all(asker, "query.answer") == ["b", "c"]
@@ -99,7 +107,26 @@ def test_a_party_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
     assert ask_all(asker, "query.bias") == ["b", "c"]
     assert ask_all(asker, "evaluate.teacher") == ["a", "b", "c"]
     assert [request for party, request in asked if party == "a"] == ["evaluate.teacher/a"]
-    assert asker.folder.warnings() == ["a: BudgetError: spent"]
+    assert codes(asker.folder.warnings()) == ["budget_exhausted"]
+
+
+def test_refusal_fields_reach_the_event_log_without_the_value(tmp_path):
+    error = PolicyError("No.", key="requests", value="secret", code="forbidden")
+    content = refusal_content(Failure.from_error(error))
+    asker = dispatcher(tmp_path, lambda party, fields: content)
+    ask_all(asker)
+    assert len(events(asker.folder, error="PolicyError", key="requests", code="forbidden")) == 3
+    assert "secret" not in repr(content)
+
+
+def test_hostile_refusal_fields_are_sanitized(tmp_path):
+    text = "\x1b\n" * 2000
+    content = refusal_content(Failure(text, text, text, text))
+    asker = dispatcher(tmp_path, lambda party, fields: content, retries=0)
+    ask_all(asker)
+    event = events(asker.folder)[0]
+    for name in ("reason", "error", "key", "code"):
+        assert event[name].isprintable() and len(event[name]) <= 1000
 
 
 def test_every_content_is_counted(tmp_path):
@@ -148,7 +175,10 @@ def test_a_quorum_is_enough_and_less_is_not(tmp_path, monkeypatch):
 
 
 def test_the_last_failures_are_told_with_their_reasons(tmp_path):
-    asker = dispatcher(tmp_path, lambda party, fields: refusal_content(f"ValueError: no {party}"))
+    asker = dispatcher(
+        tmp_path,
+        lambda party, fields: refusal_content(Failure(f"ValueError: no {party}", "ValueError")),
+    )
     ask_all(asker, "query.bias")
     ask_all(asker)
     told = failure_reasons(asker.folder)

@@ -23,6 +23,7 @@ from fedkd.sweep.points import (
     toml_text,
 )
 from fedkd.sweep.search import require_optuna
+from tests.errors import raises
 from tests.system.small import small, write_scenario
 
 
@@ -56,10 +57,9 @@ def test_all_bad_settings_are_told_at_once_with_what_is_wrong(file: Path) -> Non
     grid = {"student.hiden": [8], "student.epochs": [1, 0, -1]}
     with pytest.raises(ScenarioError) as error:
         SweepFile(file).check(grid_values(grid))
-    text = str(error.value)
-    assert "hidden" in text, "the key that was meant"
-    assert "epochs=0" in text
-    assert "epochs=-1" in text
+    errors = error.value.flatten()
+    assert errors[0].suggestion == "hidden"
+    assert [e.value for e in errors if e.key == "student.epochs"] == [0, -1]
 
 
 def test_grid_has_every_combination_and_its_corners_every_value() -> None:
@@ -88,7 +88,7 @@ def test_keys_are_named_as_short_as_they_can_be_told_apart() -> None:
         ([], ["method.0.weights=[size,norm]"], "quotes around texts"),
         ([], ["student.hidden=[8,8]"], "once"),
         ([], ["seeds=[0,1]"], "changes results"),
-        ([], ["student.epoch=[1]"], "Try 'epochs'"),
+        ([], ["student.epoch=[1]"], "epochs"),
         ([], [f"student.hidden={list(range(1, 600))}"], "--yes"),
         (["run.backend=remote"], ["student.hidden=[8]"], "remote"),
         (["sweep.objective=transfer/agrement"], ["student.epochs=[1]"], "'transfer/agreement'"),
@@ -116,18 +116,20 @@ def test_topic_models_have_no_epsilon_to_go_by(key: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("table", "message"),
+    ("table", "fields"),
     [
-        ({"grid": {"a": [1]}, "space": {"b": [1]}}, "beside space"),
-        ({"grid": {"a": 1}}, "lists"),
-        ({"grid": {"a": [1, 1]}}, "once"),
-        ({"space": {"a": {"low": 2, "high": 1}}}, "above low"),
-        ({"space": {"a": {"low": 0, "high": 1, "log": True}}}, "above 0"),
-        ({"space": {"a": {"low": 0}}}, "range"),
+        ({"grid": {"a": [1]}, "space": {"b": [1]}}, {"key": "grid"}),
+        ({"grid": {"a": 1}}, {"key": "grid"}),
+        ({"grid": {"a": [1, 1]}}, {"key": "grid"}),
+        ({"space": {"a": {"low": 2, "high": 1}}}, {"key": "space.a.high"}),
+        ({"space": {"a": {"low": 0, "high": 1, "log": True}}}, {"key": "space.a.low"}),
+        ({"space": {"a": {"low": 0}}}, {"key": "space.a.high"}),
     ],
 )
-def test_tables_that_cannot_be_are_refused(table: dict[str, object], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
+def test_tables_that_cannot_be_are_refused(
+    table: dict[str, object], fields: dict[str, str]
+) -> None:
+    with raises(ValueError, **fields):
         SweepSettings(**table)
 
 

@@ -125,7 +125,7 @@ def test_configuration_that_nobody_agreed_to_fails_in_words(
 ) -> None:
     other = deployment.scenario.model_copy(update={"name": "other"})
     notes: list[str] = []
-    with pytest.raises(DeployError, match="The server has not laid out runs/other/"):
+    with pytest.raises(DeployError, match=r"not prepared.*runs/other/"):
         run_remote(other, deployment.address, deployment.ca, deployment.token, note=notes.append)
     assert not [note for note in notes if "Traceback" in note]
 

@@ -55,7 +55,7 @@ def student_figures(folder: RunFolder) -> dict[str, dict[str, float]]:
 def test_who_refuses_stays_as_it_was_and_the_rounds_go_on(inline: RunFolder) -> None:
     figures = [round_["parties"] for round_ in read_json(inline.result)["rounds"]]
     assert figures[0]["work"] == figures[2]["work"] and figures[0]["food"] != figures[2]["food"]
-    refused = [e["party"] for e in inline.records("ledger") if e["figures"] == ["refused"]]
+    refused = [e["party"] for e in inline.records("ledger") if "refused" in e["figures"]]
     assert refused == ["work", "work"]
     assert any("work learns from no digest" in warning for warning in inline.warnings())
 
@@ -79,4 +79,4 @@ def test_real_machines_give_the_same_bits(tmp_path: Path) -> None:
             own += map(facts, read_json_lines(here.party(name) / "state/ledger.jsonl"))
         server = list(map(facts, remote.records("ledger")))
         assert sorted(server, key=str) == sorted(own, key=str)
-        assert sum(entry["figures"] == ["refused"] for entry in own) == 2
+        assert sum("refused" in entry["figures"] for entry in own) == 2

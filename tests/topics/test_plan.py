@@ -77,7 +77,7 @@ def test_every_seed_must_leave_enough_of_a_small_corpus(tmp_path):
     alone = {seed: refuses(seed) for seed in range(9)}
     good = next(seed for seed, told in alone.items() if not told)
     bad = next(seed for seed, told in alone.items() if told)
-    assert refuses(good, bad) == f"{alone[bad]} It is so with seed {bad}."
+    assert refuses(good, bad) == f"{alone[bad]} This happens with seed {bad}."
 
 
 def test_held_out_documents_need_words_that_are_agreed_on(tmp_path):

@@ -21,6 +21,7 @@ from fedkd.files import folder_digest, read_json
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.messages import (
     REFUSED,
+    Failure,
     Fields,
     content_release,
     description_content,
@@ -141,7 +142,7 @@ def test_who_refuses_digests_answers_from_its_own_topics(tmp_path: Path) -> None
     same = [name for name in NAMES if first["parties"][name] == last["parties"][name]]
     assert same == ["party-1"]
     digests = {e["party"]: e["figures"] for e in folder.records("ledger") if e["kind"] == "digest"}
-    assert digests.pop("party-1") == ["refused"] and len(digests) == 2
+    assert "refused" in digests.pop("party-1") and len(digests) == 2
     assert not list(folder.intake.glob("party-1/round-1-*")), "it was not asked the same again"
     assert any("party-1 learns from no digest" in warning for warning in folder.warnings())
 
@@ -175,7 +176,7 @@ def test_a_party_that_tells_of_other_topics_in_a_later_round_costs_its_own_answe
             return reply
         match message.metadata.message_type, "round_number" in fields:
             case "query.topics", False if fields.get("start"):
-                content = refusal_content("DataError: not now")
+                content = refusal_content(Failure("DataError: not now", "DataError"))
             case "train.digest", True:
                 content = description_content({REFUSED: "no"})
             case "train.topics", True:
@@ -205,7 +206,10 @@ def test_who_has_no_budget_for_words_is_out_of_all_rounds(tmp_path: Path) -> Non
     def spent(message: Message, context: Context) -> Message:
         last = context.node_config["partition-id"] == 2
         if last and message.metadata.message_type == "query.vocabulary":
-            return Message(refusal_content("BudgetError: all is spent"), reply_to=message)
+            return Message(
+                refusal_content(Failure("BudgetError: all is spent", "BudgetError")),
+                reply_to=message,
+            )
         return app(message, context)
 
     def work(name: str, **others: Any) -> RunFolder:
