@@ -79,7 +79,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": {"model": "mlp", "widths": [16], "steps": 40, "batch_size": 64},
         "student": {"model": "mlp", "widths": [16], "steps": 40, "batch_size": 64},
         "method": [
-            *({"name": "lelp", "label": d, "design": d} for d in ("a0", "a1", "a2", "b1", "b2")),
+            *({"name": "lelp", "label": d, "split_at": d} for d in ("client", "server")),
             {"name": "lelp", "label": "joint", "objective": "joint", "beta": 1.0},
             *({"name": name} for name in ("embedding-distillation", "fitnet", "vid", "rkd", "crd")),
         ],

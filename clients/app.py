@@ -195,7 +195,7 @@ def receive_consensus(party: Party, fields: Fields) -> RecordDict:
 @app.query("further")
 @guarded
 def follow_up(party: Party, fields: Fields) -> Release:
-    """Release subclasses, scores or embeddings for a block of the transfer set."""
+    """Release subclasses or embeddings for a block of the transfer set."""
     rows = (int(fields["start"]), int(fields["stop"]))
     return ClassifierParty(party).follow_up(fields, rows, str(fields["transfer_id"]))
 

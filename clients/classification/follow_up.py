@@ -18,9 +18,8 @@ from fedkd.models.subclass_distillation import learned_conditionals
 from fedkd.protocol.messages import Fields
 from fedkd.protocol.party_config import PartyConfig
 from fedkd.seeds import seed_for
-from fedkd.subclass.assignment import conditionals, project_embeddings, subclass_scores
-from fedkd.subclass.landmarks import choose_landmarks, gram_columns
-from fedkd.subclass.question import AGREED, LOWEST_SCORE, Question, decode_membership
+from fedkd.subclass.assignment import conditionals, project_embeddings
+from fedkd.subclass.question import AGREED, Question, decode_membership
 
 from ..party import Party
 from ..public_sets import store_values
@@ -39,25 +38,16 @@ def follow_up_values(
         question: what is asked, and the consensus of all teachers on the texts' labels.
         config: gives the name and the seed from which the party draws.
     Returns:
-        Subclasses or their scores (rows, labels, S), Gram columns (rows, labels, L) or embeddings
-        (rows, D).
+        Subclass probabilities (rows, labels, S) or embeddings (rows, D).
     """
     split, membership = question.split, question.membership.astype(np.float64)
     if question.kind == "subclasses" and split.splitter == "learned":
         return learned_conditionals(teacher, texts, split.subclasses, split.beta)
     embeddings, head = embed(teacher, texts), head_weights(teacher)
-    seeded = replace(split, seed=seed_for(config.seed, "", split.seed, "subclasses"))
-    match question.kind:
-        case "subclasses":
-            return conditionals(embeddings, head, membership, seeded, config.name)
-        case "scores":
-            scores = subclass_scores(embeddings, head, membership, seeded, config.name)
-            return np.asarray(np.maximum(scores, LOWEST_SCORE))
-        case "grams":
-            landmarks = choose_landmarks(len(texts), split.landmarks, split.seed)
-            return gram_columns(project_embeddings(embeddings, head, split), membership, landmarks)
-        case "embeddings":
-            return project_embeddings(embeddings, head, split)
+    if question.kind == "embeddings":
+        return project_embeddings(embeddings, head, split)
+    seeded = replace(split, seed=seed_for(config.seed, "", 0, "subclasses"))
+    return conditionals(embeddings, head, membership, seeded, config.name)
 
 
 def store_consensus(party: Party, fields: Fields) -> int:

@@ -204,7 +204,7 @@ class ClassifierParty:
         return {"rows": store_consensus(self.party, fields)}
 
     def follow_up(self, fields: Fields, rows: RowRange, public_id: str) -> Release:
-        """Return subclasses, scores, Gram columns or embeddings for a slice of the transfer set.
+        """Return subclasses or embeddings for a slice of the transfer set.
 
         The teacher's last weights are read here and stay here. Everything is fitted on public rows,
         so it is post-processing of the teacher.

@@ -75,9 +75,7 @@ def plan(scenario: Scenario) -> Plan:
     parties = tuple(_parties(scenario, methods, federation, sum(byte_counts.values())))
     most = max(party.sent_bytes for party in parties)
     if most > sum(byte_counts.values()):
-        byte_counts["of subclasses, scores, Grams or embeddings at most"] = most - sum(
-            byte_counts.values()
-        )
+        byte_counts["of subclasses or embeddings at most"] = most - sum(byte_counts.values())
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     run = scenario.run
     placement = place(run.backend, len(parties), run.resources, workers=run.workers)

@@ -12,7 +12,6 @@ from fedkd.protocol.encoding import encode
 from fedkd.protocol.message_size import release_size
 from fedkd.protocol.release import WIDEST_EMBEDDING, Release
 from fedkd.scenario.tables import ReleaseSettings
-from fedkd.subclass.question import answer_columns
 
 
 def answer_bytes(
@@ -64,7 +63,7 @@ def follow_up_bytes(
             if kind == "embeddings":
                 total += release_bytes({"embeddings": np.zeros((size, width + labels), dtype)})
             else:
-                block = np.zeros((size, labels, answer_columns(kind, split, rows)), dtype)
+                block = np.zeros((size, labels, split.subclasses), dtype)
                 total += release_bytes({kind: block})
     return total
 

@@ -60,8 +60,7 @@ def decoupled_loss(
 ) -> Tensor:
     """Return the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_h Σ_c Σ_s q_hcs log softmax_s(f_hc).
 
-    With a_hc = log Σ_s exp f_hcs and a their mean over the H heads. On the CPU one compiled pass
-    makes the loss and its gradient; elsewhere :func:`differentiable_loss` does.
+    With a_hc = log Σ_s exp f_hcs and a their mean over the H heads.
 
     Args:
         outputs: the student's f, (batch, heads, labels, S).
@@ -69,19 +68,6 @@ def decoupled_loss(
         rows: which transfer rows the batch holds, (batch,) int64.
         temperature: τ.
     """
-    if outputs.device.type != "cpu":
-        return differentiable_loss(outputs, targets, rows, temperature)
-    from fedkd.methods.compiled_loss import CompiledLoss  # noqa: PLC0415  # imports numba
-
-    terms = targets.soft, targets.subclasses, targets.weight
-    loss: Tensor = CompiledLoss.apply(outputs, *terms, rows, temperature)  # type: ignore[no-untyped-call]  # torch's
-    return loss
-
-
-def differentiable_loss(
-    outputs: Tensor, targets: SubclassTargets, rows: Tensor, temperature: float
-) -> Tensor:
-    """Return what :func:`decoupled_loss` does, of the same arguments, in steps of autograd."""
     p, q = targets.soft[rows].to(outputs), targets.subclasses[rows].to(outputs)
     label_scores = outputs.logsumexp(dim=3)
     inside = (q * (label_scores.unsqueeze(3) - outputs)).sum()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 import numpy as np
 from pydantic import Field, model_validator
 
-from fedkd.arrays import BoolArray, Float64Array, softmax
+from fedkd.arrays import BoolArray, Float64Array
 from fedkd.errors import expected
 from fedkd.lazy import torch
 from fedkd.methods.base import Method, Targets, check_logits, stack
@@ -23,10 +23,7 @@ from fedkd.protocol.intake import Intake
 from fedkd.protocol.release import ReleaseKind
 from fedkd.scenario.base import Count, Positive
 from fedkd.subclass.answers import (
-    aligned_scores,
-    joint_scores,
     lacking_subclasses,
-    mean_of_present,
     read_answers,
     split_embeddings,
     tempered_subclasses,
@@ -40,15 +37,7 @@ from fedkd.transport.ground_cost import LabelSpace
 if TYPE_CHECKING:
     from torch import Tensor
 
-Design = Literal["a0", "a1", "a2", "b1", "b2"]
 SHARES = (1.0, 0.3, 0.1, 0.0)
-FOLLOW_UPS: dict[Design, FollowUpKind] = {
-    "a0": "subclasses",
-    "a1": "subclasses",
-    "a2": "scores",
-    "b1": "embeddings",
-    "b2": "grams",
-}
 
 
 class Lelp(ConsensusMethod):
@@ -56,18 +45,9 @@ class Lelp(ConsensusMethod):
 
     Targets are q = p̄ ⊗ r with r = softmax(z / β), z the scores along the principal axes of a
     label's rows after the directions that the head reads are taken out (arXiv 2409.20449,
-    sections 3.1 and 3.2). The paper has one teacher; with K of them there are five designs:
-
-    - ``a1``: each party splits for itself and sends r_k; the student has a head for each
-    - ``a0``: the r_k are averaged: subclass s of one teacher is not that of another, so this
-      control falls back to plain distillation
-    - ``a2``: the parties send scores, which are rotated onto each other; one head
-    - ``b1``: embeddings are sent and split by the server; a head for each
-    - ``b2``: embeddings side by side are split once; one head. The parties send how each row
-      compares with ``landmarks`` of them, of which only the sum is used
-
-    ``a2`` and ``b2`` could run under secure summation; until that exists the server sees each
-    party's scores, or comparisons, which tell its embeddings up to a rotation.
+    sections 3.1 and 3.2). The paper has one teacher. Subclasses of different teachers do not
+    correspond, so the student gets one head per teacher. With ``split_at = "client"`` each client
+    computes r and sends it; with ``"server"`` clients send embeddings and the server computes r.
 
     ``objective`` ``decoupled`` is τ² KL(p̄^τ ‖ softmax(a/τ)) + λ Σ_c p̄_c^τ KL(r_c ‖ softmax_s f_c)
     with a = logsumexp_s f; ``joint`` is the paper's τ² KL(q ‖ softmax(f/τ)). With several heads
@@ -90,7 +70,11 @@ class Lelp(ConsensusMethod):
     """
 
     name: Literal["lelp"] = "lelp"
-    design: Design = Field("a1", description="what parties send, and who splits")
+    split_at: Literal["client", "server"] = Field(
+        "client",
+        description="where subclasses are computed: clients send subclass probabilities (client) "
+        "or embeddings (server)",
+    )
     objective: Literal["decoupled", "joint"] = Field(
         "decoupled", description="labels and subclasses as two terms, or as one distribution"
     )
@@ -109,13 +93,6 @@ class Lelp(ConsensusMethod):
     splitter: Splitter | Literal["oracle"] = Field("pca", description="how rows are split")
     null_projection: bool = Field(True, description="take out what the teacher's head reads")
     rotation: Rotation = Field("random", description="turn the axes so that none matters more")
-    fit_on: Literal["public", "private"] = Field(
-        "public", description="rows the axes are fitted on"
-    )
-    landmarks: Annotated[int, Field(ge=2)] = Field(
-        512, description="rows that all are compared with (b2)"
-    )
-    draw: Annotated[int, Field(ge=0)] = Field(0, description="another draw of the rotations")
 
     @model_validator(mode="before")
     @classmethod
@@ -125,19 +102,6 @@ class Lelp(ConsensusMethod):
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
-        if self.fit_on == "private":
-            raise ValueError(
-                expected(
-                    "fit_on",
-                    "private",
-                    "have a mechanism: axes of private rows would be a new release of them",
-                    "fit_on = 'public', which only post-processes the teacher",
-                )
-            )
-        if self.rotation == "hadamard" and self.subclasses & (self.subclasses - 1):
-            raise ValueError(
-                expected("subclasses", self.subclasses, "be a power of 2 for 'hadamard'", "4 or 8")
-            )
         if self.label_head != "none" and self.objective == "joint":
             raise ValueError(
                 expected(
@@ -147,24 +111,14 @@ class Lelp(ConsensusMethod):
                     "objective = 'decoupled'",
                 )
             )
-        if self.splitter in ("oracle", "learned") and self.design != "a1":
-            raise ValueError(
-                expected(
-                    "design",
-                    self.design,
-                    f"be 'a1' for splitter = {self.splitter!r}",
-                    "design = 'a1'",
-                )
-            )
-        if self.splitter not in ("pca", "oracle") and self.design in ("a2", "b2"):
-            raise ValueError(
-                expected("splitter", self.splitter, f"be 'pca' for {self.design!r}", "'pca'")
-            )
+        if self.splitter in ("oracle", "learned") and self.split_at != "client":
+            relation = f"be 'client' for splitter = {self.splitter!r}"
+            raise ValueError(expected("split_at", self.split_at, relation, "split_at = 'client'"))
         return self
 
     @property
     def default_key(self) -> str:
-        """``lelp/<design>/<objective>``, then what differs from the defaults."""
+        """``lelp/<split_at>/<objective>``, then what differs from the defaults."""
         usual_head = "none" if self.objective == "joint" else "tuned"
         extras = (
             self.splitter if self.splitter != "pca" else None,
@@ -173,7 +127,7 @@ class Lelp(ConsensusMethod):
             "tuned" if self.share == "tuned" else None,
             None if self.label_head == usual_head else f"label-head-{self.label_head}",
         )
-        return "/".join(("lelp", self.design, self.objective, *(e for e in extras if e)))
+        return "/".join(("lelp", self.split_at, self.objective, *(e for e in extras if e)))
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
@@ -192,28 +146,25 @@ class Lelp(ConsensusMethod):
 
     @property
     def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """Probabilities, then what the design sends."""
+        """Probabilities, then subclass probabilities or embeddings."""
         return ("probabilities", *(kind for kind, _ in self.planned_follow_ups))
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, Split], ...]:
-        """What the design sends; nothing where true fine labels split the rows."""
+        """The follow-up request; none for the oracle splitter."""
         if self.splitter == "oracle":
             return ()
-        split = self._split
-        if self.design == "b1":  # the server splits: parties only project
-            split = Split(1, 1.0, "pca", self.null_projection, "none", 0)
-        if self.design == "b2":
-            split = Split(1, 1.0, "pca", self.null_projection, "none", self.draw, self.landmarks)
-        return ((FOLLOW_UPS[self.design], split),)
+        if self.split_at == "server":  # clients only apply the null projection
+            return (("embeddings", Split(1, 1.0, "pca", self.null_projection, "none")),)
+        return (("subclasses", self._split),)
 
     @property
     def least_axes(self) -> int:
         """One for each subclass, where the server splits along them."""
-        return self.subclasses if (self.design, self.splitter) == ("b1", "pca") else 1
+        return self.subclasses if (self.split_at, self.splitter) == ("server", "pca") else 1
 
     def follow_ups(self, intake: Intake, space: LabelSpace) -> tuple[Question, ...]:
-        """Return the design's question, which carries the consensus on the labels."""
+        """Return the follow-up request, which carries the consensus on the labels."""
         if not self.planned_follow_ups:
             return ()
         membership = self.consensus(intake, space).astype(np.float16)
@@ -277,18 +228,10 @@ class Lelp(ConsensusMethod):
         if self.splitter == "oracle":
             return true_subclasses(intake, consensus)
         (question,) = self.follow_ups(intake, space)
-        match self.design:
-            case "a1":
-                answers = read_answers(intake, question)
-                return np.stack(answers, axis=1), lacking_subclasses(intake, answers)
-            case "a0":
-                return mean_of_present(read_answers(intake, question))[:, None], ()
-            case "b1":
-                return split_embeddings(intake, question, consensus, self._split), ()
-        combine = aligned_scores if self.design == "a2" else joint_scores
-        conditional = softmax(combine(intake, question, consensus, self._split), self.beta)
-        note = f"the server saw each party's {question.kind}: there is no secure summation of them"
-        return conditional[:, None], (note,)
+        if self.split_at == "server":
+            return split_embeddings(intake, question, consensus, self._split), ()
+        answers = read_answers(intake, question)
+        return np.stack(answers, axis=1), lacking_subclasses(intake, answers)
 
     @property
     def _tempers_subclasses(self) -> bool:
@@ -310,5 +253,4 @@ class Lelp(ConsensusMethod):
             "pca" if self.splitter == "oracle" else self.splitter,
             self.null_projection,
             self.rotation,
-            self.draw,
         )

@@ -18,8 +18,6 @@ _KINDS: dict[str, str] = {
     "domain": "how much likelier each public row is among the private rows",
     "embeddings": "embeddings of public rows",
     "subclasses": "subclass probabilities of public rows",
-    "scores": "subclass scores of public rows",
-    "grams": "comparisons of public rows with each other",
     "topics": "topic mixtures and word distributions of public rows",
     "masked": "weighted label probabilities for public rows, masked: only the sum can be opened",
 }

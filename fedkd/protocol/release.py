@@ -12,8 +12,6 @@ probabilities  probs (n, C)              float16, float32  the teacher's label d
 statistic      bias (C,)                 float16, float32  label distribution without content
 domain         ratios (n,)               float16, float32  how much likelier rows are among its own
 subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses of a label
-scores         scores (n, C, S)          float16, float32  scores of the subclasses, finite
-grams          grams (n, C, L)           float16, float32  similarity to L landmark rows, finite
 embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer, finite
 masked         masked (n, C + 1)         uint32            nothing, before all parties' are summed
 topics         see :mod:`fedkd.topics.protocol.release`, also for its kinds of statistic
@@ -42,9 +40,7 @@ from fedkd.protocol.encoding import answered_rows, check_codes, is_coded
 ReleaseKind = Literal[
     "probabilities",
     "embeddings",
-    "grams",
     "subclasses",
-    "scores",
     "topics",
     "statistic",
     "domain",
@@ -159,7 +155,7 @@ def check_release(
         label_id: fingerprint of the label list.
         rows: the slice asked for.
         labels: number of labels, C.
-        columns: numbers for each row and label, S or L, for subclasses, scores and grams.
+        columns: number of subclasses per label, S.
     Raises:
         ReleaseError: naming the first thing that is otherwise.
     """
@@ -169,8 +165,6 @@ def check_release(
         "statistic": {"bias": (labels,)},
         "domain": {"ratios": (count,)},
         "subclasses": {"subclasses": (count, labels, columns)},
-        "scores": {"scores": (count, labels, columns)},
-        "grams": {"grams": (count, labels, columns)},
         "embeddings": {"embeddings": (count, _width(release)), "probs": (count, labels)},
         "masked": {"masked": (count, labels + 1)},
     }

@@ -45,8 +45,7 @@ class Split:
             trained on; the others are controls.
         null_projection: whether the directions that the teacher's head reads are taken out.
         rotation: how the principal axes are turned.
-        seed: the run's; each teacher draws its own rotation from it.
-        landmarks: rows that all are compared with, where Gram matrices are asked for.
+        seed: base seed of the rotations; set locally and not part of a request.
     """
 
     subclasses: int = 5
@@ -55,7 +54,6 @@ class Split:
     null_projection: bool = True
     rotation: Rotation = "random"
     seed: int = 0
-    landmarks: int = 0
 
     def least_width(self, labels: int) -> int:
         """Return how wide embeddings must be to have so many principal axes."""
@@ -65,7 +63,8 @@ class Split:
 
     def fields(self) -> dict[str, int | float | str]:
         """Return the settings as plain scalars, for a request."""
-        return asdict(self) | {"null_projection": int(self.null_projection)}
+        settings = {name: value for name, value in asdict(self).items() if name != "seed"}
+        return settings | {"null_projection": int(self.null_projection)}
 
     @classmethod
     def of(cls, fields: dict[str, Any]) -> Split:
@@ -76,8 +75,6 @@ class Split:
             fields["splitter"],
             bool(int(fields["null_projection"])),
             fields["rotation"],
-            int(fields["seed"]),
-            int(fields["landmarks"]),
         )
         if split.subclasses < 1 or not split.beta > 0:
             raise ReleaseError(
@@ -210,9 +207,7 @@ def _basis(
     else:
         seed = seed_for(split.seed, "", 0, "low rank")
         basis = low_rank_basis(rows, weights, split.subclasses, seed)
-    count = basis.subclasses
-    kind = "random" if split.rotation == "hadamard" and count & (count - 1) else split.rotation
-    return rotate(basis, kind, generator)
+    return rotate(basis, generator) if split.rotation == "random" else basis
 
 
 def _control_conditionals(shape: tuple[int, ...], split: Split, teacher: str) -> Float64Array:

@@ -12,14 +12,12 @@ from typing import Literal
 import numpy as np
 
 from fedkd.arrays import Float64Array, FloatArray
-from fedkd.errors import ModelError, ScenarioError, expected
+from fedkd.errors import ModelError, expected
 from fedkd.lazy import linalg
-from fedkd.seeds import numpy_generator
-from fedkd.subclass.statistics import Moments, blocks
+from fedkd.subclass.statistics import Moments
 
-Rotation = Literal["random", "hadamard", "none"]
+Rotation = Literal["random", "none"]
 WIDEST_EXACT = 2048
-EXTRA, SWEEPS = 8, 4
 RANK_TOLERANCE = 1e-10
 
 
@@ -92,37 +90,21 @@ def principal_basis(moments: Moments, count: int) -> Basis:
 
 
 def low_rank_basis(embeddings: FloatArray, weights: FloatArray, count: int, seed: int) -> Basis:
-    """Return the leading principal axes without any (D, D) matrix.
-
-    Subspace iteration on the weighted, centred rows (Halko et al. 2011) with 8 extra directions
-    and 4 sweeps over the data, in float64; memory O(block + D · count).
+    """Return the leading principal axes by randomized SVD, without a (D, D) covariance matrix.
 
     Args:
-        embeddings: (rows, D), perhaps mapped from a file.
+        embeddings: (rows, D).
         weights: how much each row belongs to the label, (rows,).
         count: number of axes.
         seed: what the first directions are drawn from.
     """
-    total = float(np.sum(weights, dtype=np.float64)) or 1.0
-    mean = np.zeros(embeddings.shape[1])
-    for start, block in blocks(embeddings):
-        mean += weights[start : start + len(block)] @ np.asarray(block, np.float64)
-    mean /= total
-    size = min(count + EXTRA, len(mean))
-    span = np.linalg.qr(
-        numpy_generator(seed, "", 0, "low-rank start").normal(size=(len(mean), size))
-    )[0]
-    values, vectors = np.zeros(0), span
-    for _ in range(SWEEPS):
-        image = np.zeros_like(span)
-        for start, block in blocks(embeddings):
-            rows = np.asarray(block, np.float64) - mean
-            block_weights = weights[start : start + len(block), None]
-            image += rows.T @ ((rows @ span) * block_weights)
-        values, inner = np.linalg.eigh(span.T @ image / total)
-        vectors = span @ inner[:, ::-1]
-        span = np.linalg.qr(image)[0]
-    return _principal(mean, values[::-1][:count], vectors[:, :count])
+    from sklearn.utils.extmath import randomized_svd  # noqa: PLC0415  # slow to import
+
+    normalized = np.asarray(weights, np.float64) / (float(weights.sum()) or 1.0)
+    mean = normalized @ embeddings
+    centered = (embeddings - mean) * np.sqrt(normalized)[:, None]
+    _, singular_values, axes = randomized_svd(centered, count, random_state=seed % 2**32)
+    return _principal(mean, singular_values**2, axes.T)
 
 
 def random_basis(moments: Moments, count: int, generator: np.random.Generator) -> Basis:
@@ -133,29 +115,11 @@ def random_basis(moments: Moments, count: int, generator: np.random.Generator) -
     return Basis(moments.mean, directions, _radius(variances))
 
 
-def rotate(basis: Basis, kind: Rotation, generator: np.random.Generator) -> Basis:
-    """Return the basis with directions V Q for an orthonormal Q (S, S); the radius stays.
-
-    ``random`` makes the variances along the directions equal in expectation; ``hadamard`` exactly,
-    for S a power of two (:class:`ScenarioError` otherwise).
-    """
-    matrix = rotation(basis.subclasses, kind, generator)
-    return Basis(basis.mean, basis.directions @ matrix, basis.radius)
-
-
-def rotation(size: int, kind: Rotation, generator: np.random.Generator) -> Float64Array:
-    """Return an orthonormal matrix (size, size) float64."""
-    if kind == "random":
-        matrix, upper = np.linalg.qr(generator.normal(size=(size, size)))
-        # The signs make it uniform over all rotations (Mezzadri 2007).
-        return np.asarray(matrix * np.sign(np.diag(upper)))
-    if kind == "none":
-        return np.eye(size)
-    if size & (size - 1):
-        raise ScenarioError(
-            expected("subclasses", size, "be a power of 2 for 'hadamard'", "rotation = 'random'")
-        )
-    return np.asarray(linalg.hadamard(size) / np.sqrt(size), np.float64)
+def rotate(basis: Basis, generator: np.random.Generator) -> Basis:
+    """Rotate the axes at random, which makes their variances equal in expectation."""
+    matrix, upper = np.linalg.qr(generator.normal(size=(basis.subclasses, basis.subclasses)))
+    # The signs make it uniform over all rotations (Mezzadri 2007).
+    return Basis(basis.mean, basis.directions @ (matrix * np.sign(np.diag(upper))), basis.radius)
 
 
 def _principal(mean: Float64Array, values: Float64Array, vectors: Float64Array) -> Basis:

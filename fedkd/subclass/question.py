@@ -14,10 +14,9 @@ from fedkd.arrays import Float16Array
 from fedkd.errors import ReleaseError, expected
 from fedkd.subclass.assignment import Split
 
-FollowUpKind = Literal["subclasses", "scores", "embeddings", "grams"]
-FOLLOW_UP: tuple[FollowUpKind, ...] = ("subclasses", "scores", "embeddings", "grams")
+FollowUpKind = Literal["subclasses", "embeddings"]
+FOLLOW_UP: tuple[FollowUpKind, ...] = ("subclasses", "embeddings")
 AGREED = "questions.json"  # in a deployed party's folder: those that its scenario asks
-LOWEST_SCORE = -1e4  # sent for a subclass that a label lacks: float16 does not hold −∞ safely
 
 
 @dataclass(frozen=True)
@@ -25,7 +24,7 @@ class Question:
     """A follow-up question: what every teacher is to send for the rows of the transfer set.
 
     Attributes:
-        kind: subclass conditionals, scores, Gram columns, or the embeddings themselves.
+        kind: subclass conditionals or the embeddings themselves.
         split: how subclasses are made.
         membership: how much each row belongs to each label, (rows, labels) float16: the consensus
             of all teachers, so that all of them split the same population.
@@ -40,31 +39,15 @@ class Question:
         """The kind and twelve hex digits of everything that the answer depends on."""
         return question_name(self.kind, self.split, self.membership)
 
-    @property
-    def columns(self) -> int:
-        """How many numbers an answer holds for each row and label."""
-        return answer_columns(self.kind, self.split, len(self.membership))
-
-
-def answer_columns(kind: str, split: Split, rows: int) -> int:
-    """Return how many numbers an answer holds for each of ``rows`` rows and each label."""
-    return min(split.landmarks, rows) if kind == "grams" else split.subclasses
-
 
 def describe_question(kind: str, split: Split, rows: int) -> str:
     """Return what the ledger says of an answer that was fitted on so many rows."""
     if kind == "subclasses" and split.splitter == "learned":
         return f"{split.subclasses} subclasses that the teacher learnt with its labels"
     subject = f"{kind}, null projection {'on' if split.null_projection else 'off'}"
-    match kind:
-        case "embeddings":
-            return subject
-        case "grams":
-            return (
-                f"{subject}, {rows} public rows beside {answer_columns(kind, split, rows)} of them"
-            )
-        case _:
-            return f"{split.subclasses} {subject}, fitted on {rows} public rows"
+    if kind == "embeddings":
+        return subject
+    return f"{split.subclasses} {subject}, fitted on {rows} public rows"
 
 
 def question_name(kind: str, split: Split, membership: Float16Array) -> str:

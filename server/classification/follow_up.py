@@ -1,4 +1,4 @@
-"""Follow-up questions: subclasses, scores or embeddings, once the label probabilities are in."""
+"""Follow-up questions: subclasses or embeddings, once the label probabilities are in."""
 
 from __future__ import annotations
 

@@ -148,7 +148,9 @@ class FollowUpStore(ReleaseStore):
     def reply_limit(self, party: str, rows: RowRange) -> int:
         """Return the most bytes that an honest answer for these rows can take on the wire."""
         wide = self.question.kind == "embeddings"
-        values = self.labels + WIDEST_EMBEDDING if wide else self.labels * self.question.columns
+        values = (
+            self.labels + WIDEST_EMBEDDING if wide else self.labels * self.question.split.subclasses
+        )
         return (rows[1] - rows[0]) * values * WIDEST_VALUE + FRAMING
 
     def check_content(self, party: str, release: Release, rows: RowRange) -> None:
@@ -160,7 +162,7 @@ class FollowUpStore(ReleaseStore):
             label_id=self.label_id,
             rows=rows,
             labels=self.labels,
-            columns=self.question.columns,
+            columns=self.question.split.subclasses,
         )
         _check_form(self._path(party), release.arrays[self.question.kind])
 
@@ -173,7 +175,7 @@ class FollowUpStore(ReleaseStore):
     def fill_silent(self, party: str) -> None:
         """Store an answer without any row for a party that gave none, so that readers find one."""
         wide = self.question.kind == "embeddings"
-        shape = (1,) if wide else (self.labels, self.question.columns)
+        shape = (1,) if wide else (self.labels, self.question.split.subclasses)
         self._create(party, shape, np.dtype(np.float16))
 
     def _path(self, party: str) -> Path:

@@ -48,7 +48,7 @@ def audited(tmp_path_factory):
         tmp_path_factory.mktemp("audit"),
         teacher={"model": "bow", "hidden": 32, "steps": 100},
         student={"model": "bow", "epochs": 1},
-        method=[{"name": "lelp", "design": "b1", "subclasses": 2}],
+        method=[{"name": "lelp", "split_at": "server", "subclasses": 2}],
     )
     finished = run_scenario(scenario)
     intake = finished.seeds[0].intake

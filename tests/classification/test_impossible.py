@@ -56,7 +56,7 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         ({"teacher": {"model": "static", "name": "./gone"}}, r"teacher\.name='./gone' to be a fol"),
         (
             {
-                "method": [{"name": "lelp", "design": "b1", "subclasses": 9}],
+                "method": [{"name": "lelp", "split_at": "server", "subclasses": 9}],
                 "teacher": HIDDEN,
             },
             r"embedding=8 to be at least subclasses = 9 wide for 'lelp",

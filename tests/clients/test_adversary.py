@@ -26,7 +26,7 @@ def spoilt(kind: str, name: str = "a", share: float = 1.0, seed: int = 0) -> np.
 
 def test_an_honest_party_answers_as_its_teacher():
     assert spoil_probabilities(PROBS, HONEST, "transfer") is PROBS
-    assert exchange_rows(PROBS, HONEST, "grams") is PROBS
+    assert exchange_rows(PROBS, HONEST, "embeddings") is PROBS
 
 
 @pytest.mark.parametrize(
@@ -68,6 +68,6 @@ def test_a_share_of_the_rows_is_spoilt_and_the_rest_left(kind):
 def test_follow_up_answers_change_places_among_the_spoilt_rows():
     config = replace(HONEST, adversary=Attack(kind="flip", share=0.5))
     values = np.arange(400.0)
-    exchanged = exchange_rows(values, config, "grams")
+    exchanged = exchange_rows(values, config, "embeddings")
     np.testing.assert_array_equal(np.sort(exchanged), values)
     assert 0.35 < (exchanged != values).mean() < 0.65

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedkd.protocol.intake import Intake
-from fedkd.subclass.landmarks import choose_landmarks, gram_columns
 from fedkd.subclass.question import Question
 
 
@@ -31,14 +30,9 @@ def answer_follow_ups(
     for question in questions:
         for number, party in enumerate(intake.parties):
             shape: tuple[int, ...] = (intake.rows, width + number)
-            if question.kind in ("subclasses", "scores"):
+            if question.kind == "subclasses":
                 shape = (intake.rows, intake.labels, question.split.subclasses)
             values = draw.normal(size=shape)
-            if question.kind == "grams":
-                chosen = choose_landmarks(
-                    intake.rows, question.split.landmarks, question.split.seed
-                )
-                values = gram_columns(values, question.membership.astype(np.float64), chosen)
             if question.kind == "subclasses":
                 values = np.exp(values) / np.exp(values).sum(axis=2, keepdims=True)
             values[(lost or {}).get(number, slice(0, 0))] = np.nan

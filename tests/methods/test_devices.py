@@ -67,7 +67,7 @@ EVERY: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().it
     "knot, closed form": Knot(objective="sum", geometry="onehot"),
     "lelp, one distribution": Lelp(objective="joint"),
     "lelp, outputs of the labels' own": Lelp(label_head="own"),
-    "lelp, one head": Lelp(design="a2", label_head="none"),
+    "lelp, server split": Lelp(split_at="server", label_head="none"),
 }
 
 

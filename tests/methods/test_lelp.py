@@ -13,8 +13,6 @@ from fedkd.methods.kd import Kd
 from fedkd.methods.lelp import Lelp
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.scenario.tables import Labels, MethodSpec
-from fedkd.subclass.assignment import subclass_scores
-from fedkd.subclass.question import LOWEST_SCORE
 from fedkd.transport.ground_cost import label_space
 
 from .follow_ups import answer_follow_ups
@@ -129,7 +127,7 @@ def test_a_student_of_one_head_answers_with_the_sum_of_subclass_probabilities():
         {"objective": "joint", "beta": 1.0},
         {"objective": "decoupled"},
         {"objective": "joint", "splitter": "learned"},
-        {"objective": "joint", "design": "a2"},
+        {"objective": "joint", "split_at": "server"},
     ],
     ids=str,
 )
@@ -179,55 +177,18 @@ def test_uniform_subclasses_leave_the_optimum_of_plain_distillation(answered, sp
     assert torch.allclose(answer, targets.probs.double(), atol=1e-6)
 
 
-@pytest.mark.parametrize("design", ["a0", "a1", "a2", "b1", "b2"])
-def test_every_design_gives_conditionals_and_bears_lost_rows(answered, space, design):
-    method = Lelp(design=design)
+@pytest.mark.parametrize("split_at", ["client", "server"])
+def test_targets_have_one_head_per_teacher_and_tolerate_missing_samples(answered, space, split_at):
+    method = Lelp(split_at=split_at)
     lost = {1: slice(0, 7)}
     for intake in (answered(method, 3), answered(method, 3, lost)):
         targets = method.targets(intake, space)
-        heads = 3 if design in ("a1", "b1") else 1
         fine, soft = targets.subclasses, targets.soft
-        assert fine.shape == (ROWS, heads, LABELS, 5)
-        assert targets.layout == OutputLayout(heads, 5)
-        assert torch.allclose(fine.sum(dim=(1, 3))[7:], soft[7:], atol=1e-5)
-        if heads == 3:
-            assert torch.allclose(fine.sum(dim=(1, 3)), soft, atol=1e-5)
-        loss = method.loss(outputs(heads * LABELS * 5), targets, torch.arange(ROWS))
+        assert fine.shape == (ROWS, 3, LABELS, 5)
+        assert targets.layout == OutputLayout(3, 5)
+        assert torch.allclose(fine.sum(dim=(1, 3)), soft, atol=1e-5)
+        loss = method.loss(outputs(3 * LABELS * 5), targets, torch.arange(ROWS))
         assert torch.isfinite(loss)
-
-
-@pytest.mark.parametrize(("mass", "known"), [(3, 1), (7, 2), (9, 3), (30, 5)])
-def test_aligned_scores_of_a_rare_label_are_those_of_the_subclasses_it_has(
-    make_intake, space, mass, known
-):
-    """Two teachers who agree: what they say together is what each says, of `known` subclasses."""
-    method = Lelp(design="a2", rotation="none", temperature=1)
-    rare = np.full(ROWS, mass / ROWS)
-    intake = make_intake(np.stack([rare, 1 - rare], axis=1)[None].repeat(2, axis=0))
-    (question,) = method.follow_ups(intake, space)
-    vectors = np.random.default_rng(1).normal(size=(ROWS, WIDTH))
-    member = question.membership.astype(np.float64)
-    scores = subclass_scores(vectors, np.zeros((2, WIDTH)), member, question.split, "one")
-    for party in intake.parties:
-        np.save(intake.folder / party / f"{question.name}.npy", np.maximum(scores, LOWEST_SCORE))
-    found = method.targets(intake, space).subclasses[:, 0, 0].double().numpy() / (mass / ROWS)
-    expected = np.exp(scores[:, 0, :known] / method.beta)
-    np.testing.assert_allclose(
-        found[:, :known], expected / expected.sum(axis=1, keepdims=True), atol=1e-3
-    )
-    assert not found[:, known:].any()
-
-
-def test_the_average_of_many_teachers_says_nothing_and_one_head_each_does(answered, space):
-    """Unaligned conditionals average to the uniform one, which is plain distillation."""
-    spread = {}
-    for design in ("a0", "a1"):
-        method = Lelp(design=design)
-        targets = method.targets(answered(method, 40), space)
-        fine, soft = targets.subclasses, targets.soft
-        heads = fine.shape[1]
-        spread[design] = float((fine * heads / soft[:, None, :, None]).std())
-    assert spread["a0"] < spread["a1"] / 4
 
 
 def test_the_label_targets_may_be_a_barycentre(make_intake, space):
@@ -268,7 +229,7 @@ def test_subclasses_never_teach_more_than_the_labels_do(make_intake, space):
     tuned = Lelp(share="tuned", label_head="none")
     assert [m.share for m in tuned.tuning_candidates] == [1, 0.3, 0.1, 0]
     assert [m.label_head for m in Lelp().tuning_candidates] == ["none", "own"]
-    assert tuned.key == "lelp/a1/decoupled/tuned/label-head-none"
+    assert tuned.key == "lelp/client/decoupled/tuned/label-head-none"
     joint = Lelp(objective="joint")
     assert joint.tuning_candidates == (joint,)
 
@@ -276,16 +237,12 @@ def test_subclasses_never_teach_more_than_the_labels_do(make_intake, space):
 @pytest.mark.parametrize(
     ("keys", "told"),
     [
-        ({"fit_on": "private"}, "mechanism"),
         ({"beta": 0}, "greater than 0"),
         ({"temperature": -1}, "greater than 0"),
         ({"subclasses": 0}, "greater than or equal to 1"),
-        ({"rotation": "hadamard"}, "power of 2"),
-        ({"splitter": "oracle", "design": "a2"}, "design"),
-        ({"splitter": "k-means", "design": "b2"}, "splitter"),
+        ({"splitter": "oracle", "split_at": "server"}, "split_at"),
         ({"objective": "joint", "label_head": "own"}, "label_head"),
-        ({"splitter": "learned", "design": "b1"}, "design"),
-        ({"design": "b2", "landmarks": 1}, "greater than or equal to 2"),
+        ({"splitter": "learned", "split_at": "server"}, "split_at"),
         ({"normalise_weights": False}, "normalise_weights"),
     ],
 )

@@ -40,8 +40,6 @@ def check(given: Release, kind: Any = None) -> None:
         release("probabilities", probs=PROBS.astype(np.float16)),
         release("statistic", bias=PROBS[0]),
         release("subclasses", subclasses=FINE),
-        release("scores", scores=FINE - 2),
-        release("grams", grams=FINE - 2),
         release("embeddings", embeddings=EMBEDDINGS, probs=PROBS),
         release("masked", masked=np.full((ROWS, LABELS + 1), 2**32 - 1, np.uint32)),
     ],
@@ -65,8 +63,8 @@ def test_honest_releases_pass(honest):
         (release("subclasses", subclasses=FINE * 2), "simplex"),
         (release("subclasses", subclasses=FINE.astype(np.float64)), "dtype"),
         (release("subclasses", scores=FINE), "arrays"),
-        (release("scores", scores=FINE * np.inf), "non-finite"),
-        (release("grams", grams=FINE[:, :, :2]), "shape"),
+        (release("subclasses", subclasses=FINE * np.inf), "non-finite"),
+        (release("subclasses", subclasses=FINE[:, :, :2]), "shape"),
         (release("embeddings", embeddings=FINE, probs=PROBS), "shape"),
         (release("embeddings", embeddings=EMBEDDINGS), "arrays"),
         (
@@ -97,7 +95,7 @@ def test_an_answer_to_something_else_is_rejected(change, reason):
     with pytest.raises(ReleaseError, match=f"Expected {reason}="):
         check(replace(release("probabilities", probs=PROBS), **change))
     with pytest.raises(ReleaseError, match="Expected kind="):
-        check(release("probabilities", probs=PROBS), kind="scores")
+        check(release("probabilities", probs=PROBS), kind="subclasses")
 
 
 def test_fingerprints_tell_order_and_borders_of_texts():

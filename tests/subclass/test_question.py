@@ -22,7 +22,7 @@ def test_the_consensus_survives_the_way():
 def test_a_question_is_named_after_all_that_its_answer_depends_on():
     names = {
         question_name("subclasses", Split(), MEMBERSHIP),
-        question_name("scores", Split(), MEMBERSHIP),
+        question_name("embeddings", Split(), MEMBERSHIP),
         question_name("subclasses", Split(beta=0.5), MEMBERSHIP),
         question_name("subclasses", Split(), MEMBERSHIP + np.float16(0.1)),
     }

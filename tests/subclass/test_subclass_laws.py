@@ -1,4 +1,4 @@
-"""Laws of the subclass mathematics (Loo et al., arXiv 2409.20449, and its federated designs)."""
+"""Laws of the subclass mathematics (Loo et al., arXiv 2409.20449)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from fedkd.arrays import softmax
 from fedkd.errors import ReleaseError, ScenarioError
-from fedkd.subclass.align import aligned_mean, normalised_block, procrustes
 from fedkd.subclass.assignment import (
     Split,
     conditionals,
@@ -22,9 +21,7 @@ from fedkd.subclass.basis import (
     principal_basis,
     project_out,
     rotate,
-    rotation,
 )
-from fedkd.subclass.landmarks import landmark_scores
 from fedkd.subclass.statistics import block_moments, class_moments
 
 RNG = np.random.default_rng(0)
@@ -57,7 +54,7 @@ def test_directions_of_every_label_are_hidden_from_the_head():
     embeddings, head, membership = teacher()
     rows = project_out(embeddings, head_directions(head))
     for moments in class_moments(rows, membership):
-        basis = rotate(principal_basis(moments, 5), "random", np.random.default_rng(1))
+        basis = rotate(principal_basis(moments, 5), np.random.default_rng(1))
         assert np.abs((head - head.mean(axis=0)) @ basis.directions).max() < 1e-10
 
 
@@ -95,20 +92,15 @@ def test_a_memory_mapped_float16_file_is_fitted_as_the_array(tmp_path):
     np.testing.assert_array_equal(np.asarray(mapped), rows)
 
 
-def test_rotation_keeps_the_span_and_hadamard_levels_the_variances():
+def test_rotation_preserves_span_and_mean_variance():
     embeddings, _, membership = teacher()
     moments = class_moments(embeddings, membership)[0]
     plain = principal_basis(moments, 4)
-    for kind in ("random", "hadamard"):
-        turned = rotate(plain, kind, np.random.default_rng(2))
-        angles = np.linalg.svd(plain.directions.T @ turned.directions)[1]
-        np.testing.assert_allclose(angles, 1, atol=1e-12)
-        spread = np.diag(turned.directions.T @ moments.covariance @ turned.directions)
-        assert spread.mean() == pytest.approx(plain.radius**2)
-        if kind == "hadamard":
-            np.testing.assert_allclose(spread, spread.mean(), rtol=1e-10)
-    with pytest.raises(ScenarioError, match="power of 2"):
-        rotation(5, "hadamard", np.random.default_rng(0))
+    turned = rotate(plain, np.random.default_rng(2))
+    angles = np.linalg.svd(plain.directions.T @ turned.directions)[1]
+    np.testing.assert_allclose(angles, 1, atol=1e-12)
+    spread = np.diag(turned.directions.T @ moments.covariance @ turned.directions)
+    assert spread.mean() == pytest.approx(plain.radius**2)
 
 
 def test_scores_have_unit_mean_square_whatever_the_scale_of_the_teacher():
@@ -191,33 +183,4 @@ def test_bad_embeddings_and_settings_are_told():
     for wrong in ({"subclasses": 0}, {"beta": 0.0}, {"beta": float("nan")}):
         with pytest.raises(ReleaseError, match="subclasses, beta"):
             Split.of(Split().fields() | wrong)
-    assert Split.of(Split(seed=3).fields()) == Split(seed=3)
-
-
-def test_a_planted_rotation_is_found():
-    reference = RNG.normal(size=(300, 5))
-    weights = RNG.random(300)
-    planted = rotation(5, "random", np.random.default_rng(4))
-    found = procrustes(reference @ planted.T, reference, weights)
-    np.testing.assert_allclose(found, planted, atol=1e-6)
-    turned = [reference @ rotation(5, "random", np.random.default_rng(s)) for s in range(3)]
-    mean = aligned_mean(turned, [1 / 3] * 3, weights)
-    cosines = np.linalg.svd(np.linalg.qr(mean)[0].T @ np.linalg.qr(reference)[0])[1]
-    np.testing.assert_allclose(cosines, 1, atol=1e-9)
-
-
-def test_side_by_side_embeddings_are_the_sum_of_grams():
-    weights = RNG.random(120)
-    blocks = [
-        normalised_block(RNG.normal(size=(120, width)), weights, share)
-        for width, share in ((8, 0.5), (20, 0.3), (13, 0.2))
-    ]
-    gram = sum(block @ block.T for block in blocks)
-    side_by_side = np.concatenate(blocks, axis=1)
-    np.testing.assert_allclose(gram, side_by_side @ side_by_side.T, atol=1e-12)
-    moments = block_moments(side_by_side, weights)
-    basis = principal_basis(moments, 4)
-    expected = basis.scores(side_by_side)
-    found = landmark_scores(gram, np.arange(120), weights, 4)
-    signs = np.sign((found * expected).sum(axis=0))
-    np.testing.assert_allclose(found * signs, expected, atol=1e-9)
+    assert Split.of(Split(beta=0.5).fields()) == Split(beta=0.5)

@@ -153,7 +153,7 @@ ANSWERS: Mapping[str, Spoil] = {
     "an answer to another request": told(FACTS, request_id="answer/transfer/food/0-64"),
     "other rows": told(FACTS, start=1),
     "another public set": told(FACTS, transfer_id="0" * 64),
-    "another kind of release": told(FACTS, kind="scores"),
+    "another kind of release": told(FACTS, kind="topics"),
     "an account as deep as a well": account("[" * 9_000),
     "an account that is no number": account('{"epsilon_rdp": NaN}'),
     "a negative account": account('{"epsilon_rdp": -5, "delta": 1e-5, "unit": "party"}'),

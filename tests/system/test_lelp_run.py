@@ -28,9 +28,11 @@ from tests.system.small import Recorder, run, small
 pytestmark = pytest.mark.slow  # each compares several runs
 
 BOW = {"model": "bow", "hidden": 16, "epochs": 3}
-DESIGNS = ["a0", "a1", "a2", "b1", "b2"]
-METHODS = [{"name": "kd", "temperature": 4}] + [
-    {"name": "lelp", "design": design, "subclasses": 3} for design in DESIGNS
+METHODS = [
+    {"name": "kd", "temperature": 4},
+    {"name": "lelp", "subclasses": 3},
+    {"name": "lelp", "subclasses": 3, "objective": "joint"},
+    {"name": "lelp", "subclasses": 3, "split_at": "server"},
 ]
 FURTHER_FIELDS = {
     "request_id",
@@ -48,8 +50,6 @@ FURTHER_FIELDS = {
     "splitter",
     "null_projection",
     "rotation",
-    "seed",
-    "landmarks",
 }
 
 
@@ -65,10 +65,10 @@ def traffic(tmp_path_factory):
     return finished.seeds[0], recorder.messages
 
 
-def test_every_design_ends_in_a_student(traffic):
+def test_each_variant_trains_a_student(traffic):
     folder, _ = traffic
     result = read_json(folder.result)
-    expected = {"kd/4"} | {f"lelp/{design}/decoupled" for design in DESIGNS}
+    expected = {"kd/4", "lelp/client/decoupled", "lelp/client/joint", "lelp/server/decoupled"}
     assert set(result["methods"]) == expected
     for key in expected:
         probs = training.predict(classifier.load(folder.student(key)), ["the day was long"])
@@ -95,9 +95,7 @@ def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
             kinds.add((release.kind, tuple(sorted(release.arrays))))
     assert kinds == {
         ("subclasses", ("subclasses",)),
-        ("scores", ("scores",)),
         ("embeddings", ("embeddings", "probs")),
-        ("grams", ("grams",)),
     }
     stream = b"\0".join(data for *_, data in messages)
     for index in range(4):
@@ -133,9 +131,7 @@ def test_ledgers_agree_and_the_wire_is_counted(traffic):
         "probabilities",
         "agree",
         "subclasses",
-        "scores",
         "embeddings",
-        "grams",
         "evaluate",
     }
     told = {entry["made"] for entry in own if entry["kind"] == "subclasses"}
@@ -144,7 +140,7 @@ def test_ledgers_agree_and_the_wire_is_counted(traffic):
     assert total == sum(len(data) for *_, data in messages)
 
 
-def test_two_designs_that_ask_the_same_are_asked_once(traffic):
+def test_identical_follow_up_requests_are_sent_once(traffic):
     folder, _ = traffic
     names = sorted(
         file.name
@@ -152,7 +148,7 @@ def test_two_designs_that_ask_the_same_are_asked_once(traffic):
             "*-????????????.npy"
         )
     )
-    assert [name.split("-")[0] for name in names] == ["embeddings", "grams", "scores", "subclasses"]
+    assert [name.split("-")[0] for name in names] == ["embeddings", "subclasses"]
 
 
 def test_a_repeated_question_gives_the_same_bytes_and_a_wrong_one_is_refused(traffic):
