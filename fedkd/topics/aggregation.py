@@ -25,14 +25,12 @@ class Consensus:
         mean: of the Wasserstein barycentre of the Gaussian posteriors, Σ w_n μ_n, (documents,
             topics).
         std: of the barycentre, Σ w_n σ_n, (documents, topics).
-        disagreement: Σ w_n W₂²(N_n, barycentre), (documents,).
         covered: topics that at least one teacher has, (topics,).
     """
 
     words: Float64Array
     mean: Float64Array
     std: Float64Array
-    disagreement: Float64Array
     covered: BoolArray
 
     def standardised(self) -> Consensus:
@@ -55,15 +53,9 @@ class Consensus:
         log_variance = 2 * np.log(np.maximum(self.std, SMALL) / temperature)
         return expected_proportions(self.mean / temperature, log_variance, noise)
 
-    def agreement_weights(self, kappa: float) -> Float64Array:
-        """Return exp(−D / (κ · median D)) of the disagreement D, (documents,)."""
-        scale = max(kappa * float(np.median(self.disagreement)), TINY)
-        weights: Float64Array = np.exp(-self.disagreement / scale)
-        return weights
-
 
 class TopicAggregator:
-    """Running sums over the teachers; O(words + 4·topics) numbers a document, however many answer.
+    """Running sums over the teachers; O(words + 3·topics) numbers a document, however many answer.
 
     It rests on two identities: Σ w_n CE(q_n, p) = CE(Σ w_n q_n, p), and Σ w_n W₂²(N_n, S) =
     W₂²(barycentre, S) + a constant, with weights that sum to one over the teachers that answered
@@ -73,7 +65,7 @@ class TopicAggregator:
     def __init__(self, documents: int, words: int, topics: int = 0) -> None:
         self._weight = np.zeros(documents)
         self._words = np.zeros((documents, words))
-        self._coverage, self._mean, self._std, self._square = np.zeros((4, documents, topics))
+        self._coverage, self._mean, self._std = np.zeros((3, documents, topics))
 
     def add(
         self,
@@ -101,7 +93,6 @@ class TopicAggregator:
         self._coverage += w * present
         self._mean += w * np.where(present, mean, 0)
         self._std += w * np.where(present, std, 0)
-        self._square += w * np.where(present, mean**2 + std**2, 0)
 
     def consensus(self) -> Consensus:
         """Return the weighted means; raises :class:`QuorumError` for an unanswered document."""
@@ -116,25 +107,21 @@ class TopicAggregator:
             words=self._words / self._weight[:, None],
             mean=mean,
             std=std,
-            disagreement=np.maximum(self._square / coverage - mean**2 - std**2, 0).sum(axis=1),
             covered=self._coverage.sum(axis=0) > 0,
         )
 
 
 def document_weights(
-    kind: TopicWeights, words: FloatArray, bags: csr_array, *, size: float, tau: float = 1.0
+    kind: TopicWeights, words: FloatArray, bags: csr_array, *, size: float
 ) -> Float64Array:
     """Return how much one teacher counts on each public document, (documents,), not normalised.
 
     Args:
-        kind: ``uniform``: 1. ``size``: documents of the party. ``confidence``: size times the
-            distance ‖√q − √b‖ of its answer from its mean answer b, as KNOT weighs (Bhardwaj et
-            al., COLING 2022). ``likelihood``: size times exp(τ · mean log-likelihood per word of
-            the public text under q).
+        kind: ``uniform``: 1. ``size``: documents of the party. ``likelihood``: size times
+            exp(mean log-likelihood per word of the public text under q).
         words: the teacher's word distributions q, (documents, words).
         bags: word counts of the public documents, (documents, words).
         size: private documents of the party.
-        tau: τ of ``likelihood``.
     """
     ones = np.ones(len(words))
     match kind:
@@ -142,13 +129,8 @@ def document_weights(
             return ones
         case "size":
             return size * ones
-        case "confidence":
-            q = np.asarray(words, np.float64)
-            difference = np.sqrt(q) - np.sqrt(q.mean(axis=0))
-            distance: Float64Array = np.sqrt((difference * difference).sum(axis=1))
-            return size * distance + FLOOR
         case "likelihood":
             total = log_likelihoods(np.maximum(words, FLOOR), bags)
             length = np.maximum(np.asarray(bags.sum(axis=1)), 1)
-            fit: Float64Array = np.exp(np.maximum(tau * total / length, LEAST_EXPONENT))
+            fit: Float64Array = np.exp(np.maximum(total / length, LEAST_EXPONENT))
             return size * fit

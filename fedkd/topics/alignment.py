@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -11,7 +11,7 @@ from scipy.optimize import linear_sum_assignment
 
 from fedkd.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd.errors import ScenarioError, expected
-from fedkd.topics.method import PlanKind, TopicCost
+from fedkd.topics.method import PlanKind
 
 TINY = 1e-12
 ITERATIONS = 5
@@ -26,48 +26,16 @@ class TopicFeatures:
     Attributes:
         activity: standardised posterior means, (topics, documents).
         words: mean word distribution of the documents that use a topic, (topics, words).
-        centroids: mean text embedding of those documents, (topics, width), or None.
         mass: share of all documents, (topics,).
     """
 
     activity: Float64Array
     words: Float64Array
-    centroids: Float64Array | None
     mass: Float64Array
 
     def take(self, topics: Int64Array) -> TopicFeatures:
         """Return these topics, in this order."""
-        centroids = None if self.centroids is None else self.centroids[topics]
-        return TopicFeatures(
-            self.activity[topics], self.words[topics], centroids, self.mass[topics]
-        )
-
-
-@dataclass(frozen=True)
-class Alignment:
-    """The parties' topics matched with common ones.
-
-    Attributes:
-        maps: of each party, (its topics, common topics); columns sum to one, or are zero where the
-            party has no such topic.
-        common: features of the common topics.
-    """
-
-    maps: tuple[Float64Array, ...]
-    common: TopicFeatures
-
-    def padded_map(self, party: int, topics: int) -> Float64Array:
-        """Return a party's map onto so many common topics, zero columns where there are fewer."""
-        columns = self.maps[party][:, :topics]
-        return np.pad(columns, ((0, 0), (0, topics - columns.shape[1])))
-
-    def common_distances(self, topics: int) -> Float64Array:
-        """Return Hellinger distances (topics, topics) of common topics, 1 where there are fewer."""
-        distances = 1 - np.eye(topics)
-        count = min(topics, len(self.common.words))
-        distances[:count, :count] = hellinger(self.common.words, self.common.words)[:count, :count]
-        np.fill_diagonal(distances, 0)
-        return distances
+        return TopicFeatures(self.activity[topics], self.words[topics], self.mass[topics])
 
 
 def standardise(
@@ -82,15 +50,12 @@ def standardise(
     return (mean - mean.mean(axis=0)) / std, log_variance - log_variance.mean(axis=0)
 
 
-def topic_features(
-    mean: Float64Array, words: FloatArray, vectors: FloatArray | None = None
-) -> TopicFeatures:
+def topic_features(mean: Float64Array, words: FloatArray) -> TopicFeatures:
     """Return the features of a model's topics.
 
     Args:
         mean: of the posteriors, (documents, topics); a document uses topic k by softmax(mean)_k.
         words: word distributions, (documents, words).
-        vectors: text embeddings, (documents, width), or None where topics are matched without.
     """
     theta = softmax(mean)
     weight = theta / np.maximum(theta.sum(axis=0), TINY)
@@ -100,28 +65,22 @@ def topic_features(
     return TopicFeatures(
         activity=activity.T,
         words=weight.T @ np.asarray(words, np.float64),
-        centroids=None if vectors is None else weight.T @ np.asarray(vectors, np.float64),
         mass=theta.mean(axis=0),
     )
 
 
-def topic_cost(a: TopicFeatures, b: TopicFeatures, cost: TopicCost) -> Float64Array:
-    """Return the cost (topics of a, topics of b) of matching: a weighted sum of three distances.
+def topic_cost(a: TopicFeatures, b: TopicFeatures) -> Float64Array:
+    """Return the ground cost between two models' topics, shape (topics of a, topics of b).
 
-    These are the correlation distance of ``activity``, the squared Hellinger distance of ``words``
-    and the cosine distance of centred ``centroids``, each divided by its median.
+    The cost is the correlation distance of ``activity`` plus the squared Hellinger distance of
+    ``words``, each divided by its median.
     """
-    total = np.zeros((len(a.mass), len(b.mass)))
-    distances: list[tuple[float, Callable[[], Float64Array]]] = [
-        (cost.activity, lambda: 1 - _cosine(a.activity, b.activity)),
-        (cost.words, lambda: hellinger(a.words, b.words) ** 2),
-        (cost.places, lambda: 1 - _cosine(_centred(a.centroids), _centred(b.centroids))),
-    ]
-    for weight, distance in distances:
-        if weight:
-            values = distance()
-            total += weight * values / max(float(np.median(values)), TINY)
-    return total
+    activity, words = 1 - _cosine(a.activity, b.activity), hellinger(a.words, b.words) ** 2
+    return _scale_by_median(activity) + _scale_by_median(words)
+
+
+def _scale_by_median(cost: Float64Array) -> Float64Array:
+    return cost / max(float(np.median(cost)), TINY)
 
 
 def hellinger(a: Float64Array, b: Float64Array) -> Float64Array:
@@ -132,20 +91,19 @@ def hellinger(a: Float64Array, b: Float64Array) -> Float64Array:
 
 
 def match_topics(
-    a: TopicFeatures, b: TopicFeatures, cost: TopicCost, plan: PlanKind = "permutation"
+    a: TopicFeatures, b: TopicFeatures, plan: PlanKind = "permutation"
 ) -> Float64Array:
     """Return a transport plan (topics of a, topics of b) between two models' topics.
 
     Args:
         a: features of one model's topics.
         b: features of the other's.
-        cost: how much each distance counts.
         plan: ``permutation`` matches one to one as far as there are topics (Hungarian method),
             ``soft`` is entropic transport, ``unbalanced`` lets mass stay where every match costs
             too much, and ``index`` pairs topics by their numbers, which means nothing and is there
             to be compared with.
     """
-    prices = topic_cost(a, b, cost)
+    prices = topic_cost(a, b)
     if plan in ("index", "permutation"):
         count = min(prices.shape)
         pairs = (
@@ -156,7 +114,7 @@ def match_topics(
         matching = np.zeros_like(prices)
         matching[pairs] = 1 / count
         return matching
-    scaled = prices / max(float(np.median(prices)), TINY)
+    scaled = _scale_by_median(prices)
     mass_a, mass_b = a.mass / a.mass.sum(), b.mass / b.mass.sum()
     if plan == "soft":
         # After so many iterations the plan is within 1e-6 of its masses, and no key changes that.
@@ -176,12 +134,10 @@ def match_topics(
 def align(
     parties: Sequence[TopicFeatures],
     *,
-    topics: int | None = None,
+    topics: int,
     plan: PlanKind = "permutation",
-    cost: TopicCost | None = None,
-    new_slot: float | None = None,
     weights: Sequence[float] | None = None,
-) -> Alignment:
+) -> list[Float64Array]:
     """Match the parties' topics with common ones, which are their weighted means.
 
     The common topics start as those of the party with the most weight (most topics among equals),
@@ -190,38 +146,32 @@ def align(
 
     Args:
         parties: features of each party's topics.
-        topics: most common topics; as many as there are where None.
+        topics: number of topics of the student.
         plan: how topics are matched, see :func:`match_topics`.
-        cost: how much each feature counts.
-        new_slot: Hellinger distance beyond which a party's topic does not belong to its match and
-            becomes a common topic of its own, as do topics without a match.
         weights: of the parties, such as their sizes; equal where None.
 
+    Returns:
+        One map per party, shape (its topics, ``topics``). A column sums to one, or is zero if the
+        party has no matching topic.
+
     Raises:
-        ScenarioError: no parties, or a cost of centroids without text embeddings.
+        ScenarioError: no parties.
     """
     if not parties:
         raise ScenarioError(expected("parties", 0, "be at least 1", "another quorum"))
-    cost = cost or TopicCost()
     share = np.ones(len(parties)) if weights is None else np.asarray(weights, np.float64)
     orders = [_canonical_order(party, plan) for party in parties]
     parties = [party.take(order) for party, order in zip(parties, orders, strict=True)]
     first = max(range(len(parties)), key=lambda n: (share[n], len(parties[n].mass), -n))
     common = parties[first]
-    if topics is not None and topics < len(common.mass):
+    if topics < len(common.mass):
         common = common.take(np.sort(np.argsort(-common.mass, kind="stable")[:topics]))
     maps: list[Float64Array] = []
     for _ in range(ITERATIONS):
-        maps = [_map_onto(common, party, plan, cost) for party in parties]
-        if new_slot is not None and plan != "index":
-            free = None if topics is None else topics - len(common.mass)
-            common, maps = _add_unmatched(parties, common, maps, new_slot, free)
+        maps = [_map_onto(common, party, plan) for party in parties]
         common = _average(parties, maps, share, common)
-    for index, order in enumerate(orders):
-        original = np.empty_like(maps[index])
-        original[order] = maps[index]
-        maps[index] = original
-    return Alignment(tuple(maps), common)
+    padding = (0, 0), (0, topics - len(common.mass))
+    return [np.pad(m[np.argsort(order)], padding) for m, order in zip(maps, orders, strict=True)]
 
 
 def transport_latents(
@@ -242,57 +192,13 @@ def _canonical_order(party: TopicFeatures, plan: PlanKind) -> Int64Array:
     return np.lexsort((party.words.argmax(axis=1), party.words.max(axis=1), party.mass))
 
 
-def _map_onto(
-    common: TopicFeatures, party: TopicFeatures, plan: PlanKind, cost: TopicCost
-) -> Float64Array:
-    """Return a party's map (its topics, common topics), see :class:`Alignment`."""
-    matching = match_topics(party, common, cost, plan)
+def _map_onto(common: TopicFeatures, party: TopicFeatures, plan: PlanKind) -> Float64Array:
+    """Return a party's map (its topics, common topics), see :func:`align`."""
+    matching = match_topics(party, common, plan)
     total = matching.sum(axis=0)
     # A column that next to nothing reaches has no counterpart at this party.
     present = total > 1e-3 / len(total)
     return np.where(present, matching / np.maximum(total, TINY), 0.0)
-
-
-def _add_unmatched(
-    parties: Sequence[TopicFeatures],
-    common: TopicFeatures,
-    maps: list[Float64Array],
-    limit: float,
-    free: int | None,
-) -> tuple[TopicFeatures, list[Float64Array]]:
-    """Make common topics of the parties' topics that resemble none, ``free`` of them at most.
-
-    A topic resembles a common one within a Hellinger distance of ``limit``. Returns the common
-    topics, the new ones last, and the maps with columns for them.
-    """
-    maps = [topic_map.copy() for topic_map in maps]
-    unmatched: list[tuple[int, int]] = []
-    for number, party in enumerate(parties):
-        distance = hellinger(party.words, common.words)
-        for topic in range(len(party.mass)):
-            match = np.flatnonzero(maps[number][topic] > 0.5)
-            nearest = distance[topic, match[0]] if len(match) else distance[topic].min()
-            if nearest <= limit or (free is not None and len(unmatched) >= free):
-                continue
-            maps[number][topic, match] = 0.0
-            unmatched.append((number, topic))
-    if not unmatched:
-        return common, maps
-    added = [parties[number].take(np.array([topic])) for number, topic in unmatched]
-    maps = [np.pad(topic_map, ((0, 0), (0, len(added)))) for topic_map in maps]
-    for column, (number, topic) in enumerate(unmatched, start=len(common.mass)):
-        maps[number][topic, column] = 1.0
-    return _stack([common, *added]), maps
-
-
-def _stack(parts: Sequence[TopicFeatures]) -> TopicFeatures:
-    centroids = [p.centroids for p in parts if p.centroids is not None]
-    return TopicFeatures(
-        np.vstack([p.activity for p in parts]),
-        np.vstack([p.words for p in parts]),
-        np.vstack(centroids) if centroids else None,
-        np.concatenate([p.mass for p in parts]),
-    )
 
 
 def _average(
@@ -313,22 +219,11 @@ def _average(
 
     masses = zip(weight, maps, parties, strict=True)
     mass = np.asarray(sum(w * (m.T @ party.mass) for w, m, party in masses))
-    centroids = [party.centroids for party in parties if party.centroids is not None]
     return TopicFeatures(
         mean([party.activity for party in parties], previous.activity),
         mean([party.words for party in parties], previous.words),
-        None if previous.centroids is None else mean(centroids, previous.centroids),
         np.where(total > 0, mass, previous.mass),
     )
-
-
-def _centred(centroids: Float64Array | None) -> Float64Array:
-    if centroids is None:
-        raise ScenarioError(
-            expected("text embeddings", None, "be given where cost.places > 0", "places = 0")
-        )
-    centred: Float64Array = centroids - centroids.mean(axis=0)
-    return centred
 
 
 def _cosine(a: Float64Array, b: Float64Array) -> Float64Array:

@@ -17,17 +17,8 @@ from fedkd.scenario.topics import Widths
 
 PlanKind = Literal["index", "permutation", "soft", "unbalanced"]
 SoftLabel = Literal["bn", "repo"]
-TopicWeights = Literal["uniform", "size", "confidence", "likelihood"]
+TopicWeights = Literal["uniform", "size", "likelihood"]
 LatentLoss = Literal["w2", "squared-error"]
-ProportionsLoss = Literal["transport", "cross-entropy"]
-
-
-class TopicCost(Frozen):
-    """How much each distance counts when topics are matched."""
-
-    activity: float = Field(1.0, ge=0, description="use on the same documents")
-    words: float = Field(1.0, ge=0, description="Hellinger distance of words")
-    places: float = Field(0.0, ge=0, description="cosine distance of text vectors")
 
 
 class TopicQuery(Frozen):
@@ -56,34 +47,17 @@ class TopicMethod(Frozen):
     )
     words: bool = Field(True, description="the cross-entropy of word distributions is on")
     weights: TopicWeights = Field("size", description="how much each teacher counts on a document")
-    tau: Positive = Field(1.0, description="sharpness of weights = 'likelihood'")
     latent: float = Field(0.0, ge=0, description="weight of W2² between latents (the paper: 1)")
     latent_loss: LatentLoss = Field(
         "w2",
         description="how latents are compared: W2² (w2), or the squared error of means and log "
         "variances, the mean over topics (squared-error)",
     )
-    align: PlanKind | Literal["student"] = Field(
-        "permutation", description="how topics correspond; 'student' matches them as it trains"
-    )
-    cost: TopicCost = TopicCost()
-    new_slot: float | None = Field(
-        None, gt=0, lt=1, description="Hellinger distance beyond which a topic stands alone"
-    )
+    align: PlanKind = Field("permutation", description="method for matching topics across teachers")
     standardise: bool = Field(True, description="latents get mean 0 and deviation 1 first")
-    emphasis: Positive | None = Field(
-        None, description="kappa of exp(-D/(kappa median D)): disputed documents count less"
-    )
     proportions: float = Field(
-        0.0, ge=0, description="weight of the loss between topic proportions"
+        0.0, ge=0, description="weight of the cross-entropy between topic proportions"
     )
-    proportions_loss: ProportionsLoss = Field(
-        "transport",
-        description="how topic proportions are compared: entropic OT (transport), or cross-entropy "
-        "at the temperature (cross-entropy)",
-    )
-    epsilon: Positive = Field(0.1, description="entropic epsilon of that OT")
-    refresh: Count = Field(5, description="epochs between matchings (align = 'student')")
     control: Literal["uniform", "shuffled"] | None = Field(
         None, description="no knowledge in the words: all alike, or another document's answer"
     )
@@ -99,11 +73,6 @@ class TopicMethod(Frozen):
         if self.alpha and not (self.words or self.latent or self.proportions):
             relation = "be true where latent and proportions are 0, and teachers would say nothing"
             raise ValueError(expected("words", False, relation, "words = true, or alpha = 0"))
-        if self.proportions and self.align == "student":
-            relation = "be 0 beside align='student', which has no common topics"
-            raise ValueError(
-                expected("proportions", self.proportions, relation, "align = 'permutation'")
-            )
         return self
 
     @property
@@ -126,7 +95,7 @@ class TopicMethod(Frozen):
     @property
     def needs_alignment(self) -> bool:
         """Whether it compares latents, and so needs topics that correspond."""
-        return bool(self.alpha and (self.latent or self.proportions or self.emphasis))
+        return bool(self.alpha and (self.latent or self.proportions))
 
 
 def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:

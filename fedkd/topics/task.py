@@ -45,7 +45,7 @@ class TopicTask:
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Refuse methods that cannot be, most of ``[privacy]``, and ``whole`` where deployed."""
-        _check_costs(scenario)
+        parse_topic_methods(scenario.method)
         check_tables(scenario.teacher, scenario.student)  # unused here, but a typo is an error
         if scenario.privacy is not None:
             _check_privacy(scenario.privacy)
@@ -130,16 +130,6 @@ class TopicTask:
         """Raise :class:`ModelError`: what counts and embeds texts is no part of the network."""
         relation = "be a classifier: a topic model reads word counts and embeddings made elsewhere"
         raise ModelError(expected("student", str(student), relation, "`fedkd predict` on it"))
-
-
-def _check_costs(scenario: Scenario) -> None:
-    """Refuse methods that cannot be, or that match topics by embeddings which nobody reads."""
-    student = (scenario.topics or Topics()).student
-    for number, method in enumerate(parse_topic_methods(scenario.method)):
-        if student.inputs == "bag" and method.cost.places and method.needs_alignment:
-            relation = "be 0 beside topics.student.inputs='bag', which reads no embeddings"
-            path = f"method.{number}.cost.places"
-            raise ScenarioError(expected(path, method.cost.places, relation, "places = 0"))
 
 
 def _check_unread_keys(scenario: Scenario) -> None:

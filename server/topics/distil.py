@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from fedkd.aggregation.priors import limit_shares
-from fedkd.arrays import Float64Array, softmax
+from fedkd.arrays import Float64Array
 from fedkd.files import write_json
 from fedkd.models.determinism import single_thread
 from fedkd.run_folder import RunFolder
@@ -19,7 +19,6 @@ from fedkd.scenario.topics import Topics
 from fedkd.seeds import numpy_generator, seed_for
 from fedkd.topics.aggregation import TopicAggregator, document_weights
 from fedkd.topics.alignment import (
-    Alignment,
     TopicFeatures,
     align,
     standardise,
@@ -37,7 +36,6 @@ from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, student_settings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.model.training import EachEpoch, Objective, negative_elbo
-from fedkd.topics.online_alignment import OnlineAlignment, PartyLatents
 
 from .store import TopicAnswers, TopicIntake
 
@@ -149,115 +147,65 @@ class TopicStudentTrainer:
 
     def party_features(self, method: TopicMethod) -> dict[str, TopicFeatures]:
         """Return the features by which each party's topics are matched."""
-        return {
-            party: self._features(self.intake.read(party, method), method)
-            for party in self.intake.parties
-        }
+        answers = ((party, self.intake.read(party, method)) for party in self.intake.parties)
+        return {party: topic_features(answer.mean, answer.words) for party, answer in answers}
 
     @cached_property
     def _text_encoder(self) -> TextEncoder:
         return fit_text_encoder(self.settings().encoder, self.intake.public.texts)
 
-    def _features(self, answers: TopicAnswers, method: TopicMethod) -> TopicFeatures:
-        vectors = self.public.vectors if method.cost.places else None
-        return topic_features(answers.mean, answers.words, vectors)
-
     def _objective(self, method: TopicMethod, topics: int) -> tuple[Objective, EachEpoch | None]:
         """Return the loss of a student with so many topics, and what precedes each epoch."""
         if not method.alpha:
             return negative_elbo, None
-        objective: Objective
-        prepare: EachEpoch | None = None
-        if method.align == "student" and method.needs_alignment:
-            objective = online = self._online_alignment(method)
-            prepare = online.each_epoch
-        else:
-            objective = self._distillation(method, topics)
+        objective = Distillation(
+            self._targets(method, topics),
+            alpha=method.alpha,
+            temperature=method.temperature,
+            latent=method.latent,
+            latent_loss=method.latent_loss,
+            proportions=method.proportions,
+            words=method.words,
+        )
         if method.distil_epochs is None:
-            return objective, prepare
-        first = FirstEpochs(objective, method.distil_epochs, prepare)
+            return objective, None
+        first = FirstEpochs(objective, method.distil_epochs)
         return first, first.each_epoch
 
-    def _distillation(self, method: TopicMethod, topics: int) -> Distillation:
-        """Return the loss to what all teachers together say, their topics aligned first."""
-        alignment = self._align(method, topics) if method.needs_alignment else None
-        aggregator = self._aggregator(topics)
+    def _targets(self, method: TopicMethod, topics: int) -> TopicTargets:
+        """Aggregate the teachers' outputs, aligning their topics if the loss compares latents."""
+        maps = None
+        if method.needs_alignment:
+            features, sizes = list(self.party_features(method).values()), list(self._sizes.values())
+            maps = align(features, topics=topics, plan=method.align, weights=sizes)
+        aggregator = TopicAggregator(len(self.public), len(self.intake.vocabulary.words), topics)
         for number, (answers, weight) in enumerate(self._weighted_answers(method)):
-            if alignment is None:
+            if maps is None:
                 aggregator.add(weight, answers.words)
                 continue
-            topic_map = alignment.padded_map(number, topics)
+            topic_map = maps[number]
             mean, std = transport_latents(*_latents(answers, method), topic_map)
             aggregator.add(weight, answers.words, mean, std, topic_map.sum(axis=0) > 0)
         consensus = aggregator.consensus()
         words = _tensor(self._controlled(method, consensus.words))
-        if alignment is None:
-            return _loss(method, TopicTargets(words), latent=0.0)
+        if maps is None:
+            return TopicTargets(words)
         latents = consensus.standardised() if method.standardise else consensus
-        weights = None if method.emphasis is None else consensus.agreement_weights(method.emphasis)
-        proportions = softmax(consensus.mean)
-        if method.proportions_loss == "cross-entropy":
-            seed = seed_for(self.seed, "server", 0, "topic proportions")
-            proportions = consensus.proportions(method.temperature, seed)
-        targets = TopicTargets(
+        seed = seed_for(self.seed, "server", 0, "topic proportions")
+        return TopicTargets(
             words,
             mean=_tensor(latents.mean),
             std=_tensor(latents.std),
             covered=torch.from_numpy(consensus.covered),
-            weights=None if weights is None else _tensor(weights),
-            proportions=_tensor(proportions),
-            cost=_tensor(alignment.common_distances(topics)),
+            proportions=_tensor(consensus.proportions(method.temperature, seed)),
         )
-        return _loss(method, targets, method.latent)
-
-    def _online_alignment(self, method: TopicMethod) -> OnlineAlignment:
-        """Return the loss whose latent targets follow the student's own topics."""
-        aggregator, parties = self._aggregator(0), []
-        for answers, weight in self._weighted_answers(method):
-            aggregator.add(weight, answers.words)
-            mean, std = _latents(answers, method)
-            parties.append(PartyLatents(mean, std, self._features(answers, method), weight))
-        words = self._controlled(method, aggregator.consensus().words)
-        return OnlineAlignment(
-            _loss(method, TopicTargets(_tensor(words)), latent=0.0),
-            parties,
-            self.public,
-            method.cost,
-            latent=method.latent,
-            refresh=method.refresh,
-            limit=method.new_slot,
-            kappa=method.emphasis,
-            standardise=method.standardise,
-        )
-
-    def _align(self, method: TopicMethod, topics: int) -> Alignment:
-        features = self.party_features(method)
-        return align(
-            list(features.values()),
-            topics=topics,
-            plan="permutation" if method.align == "student" else method.align,
-            cost=method.cost,
-            new_slot=method.new_slot,
-            weights=[self._sizes[party] for party in features],
-        )
-
-    def _aggregator(self, topics: int) -> TopicAggregator:
-        return TopicAggregator(len(self.public), len(self.intake.vocabulary.words), topics)
 
     def _weighted_answers(self, method: TopicMethod) -> Iterator[tuple[TopicAnswers, Float64Array]]:
         """Yield each party's answer with its weight on every public document (documents,)."""
         for party in self.intake.parties:
             answers = self.intake.read(party, method)
-            yield (
-                answers,
-                document_weights(
-                    method.weights,
-                    answers.words,
-                    self.public.bags,
-                    size=self._sizes[party],
-                    tau=method.tau,
-                ),
-            )
+            bags, size = self.public.bags, self._sizes[party]
+            yield answers, document_weights(method.weights, answers.words, bags, size=size)
 
     @cached_property
     def _sizes(self) -> dict[str, float]:
@@ -284,20 +232,6 @@ def _latents(answers: TopicAnswers, method: TopicMethod) -> tuple[Float64Array, 
     if method.standardise:
         mean, log_variance = standardise(mean, log_variance)
     return mean, np.exp(0.5 * log_variance)
-
-
-def _loss(method: TopicMethod, targets: TopicTargets, latent: float) -> Distillation:
-    return Distillation(
-        targets,
-        alpha=method.alpha,
-        temperature=method.temperature,
-        latent=latent,
-        latent_loss=method.latent_loss,
-        proportions=method.proportions,
-        proportions_loss=method.proportions_loss,
-        epsilon=method.epsilon,
-        words=method.words,
-    )
 
 
 def _tensor(values: Float64Array) -> torch.Tensor:

@@ -14,7 +14,7 @@ from fedkd.files import read_arrays, read_json, read_rows, write_json
 from fedkd.report.results import SeedResult
 from fedkd.run_folder import RunFolder
 from fedkd.topics.alignment import hellinger, match_topics, topic_features
-from fedkd.topics.method import TopicCost, TopicMethod
+from fedkd.topics.method import TopicMethod
 from fedkd.topics.metrics.coherence import npmi
 from fedkd.topics.metrics.diversity import diversity, top_words
 from fedkd.topics.metrics.evaluation import TopicEvaluator
@@ -234,7 +234,7 @@ def _match_parties(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
     student = topic_features(np.asarray(mean, np.float64), words)
     matches = {}
     for party, teacher in trainer.party_features(method).items():
-        matching = match_topics(teacher, student, TopicCost())
+        matching = match_topics(teacher, student)
         likeness = 1 - hellinger(student.words, teacher.words)
         matches[party] = {
             "likeness": np.round(likeness, 4).tolist(),

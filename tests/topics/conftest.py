@@ -35,15 +35,15 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> FinishedRun:
     def tap(direction: str, message: Message, data: bytes) -> None:
         messages.append((direction, message.metadata.message_type, data))
 
-    latent = {"name": "topics", "latent": 0.1, "cost": {"places": 1.0}}
+    latent = {"name": "topics", "latent": 0.1}
     methods = [
         {"name": "topics"},
         {"name": "topics", "alpha": 0.0},
-        latent | {"align": "student", "refresh": 1},
-        latent | {"align": "unbalanced", "emphasis": 1.0, "proportions": 0.1},
+        latent | {"align": "soft"},
+        latent | {"align": "unbalanced", "proportions": 0.1},
         latent
         | {"label": "options", "latent_loss": "squared-error", "distil_epochs": 1}
-        | {"proportions": 0.1, "proportions_loss": "cross-entropy"},
+        | {"proportions": 0.1},
         {"name": "topics", "control": "uniform"},
         {"name": "topics", "control": "shuffled"},
     ]

@@ -43,7 +43,8 @@ def test_sum_of_losses_is_the_loss_to_the_aggregate():
     pairs = list(zip(shares, teachers, strict=True))
     separate = sum(share * w2(mean, std, *student) for share, (mean, std, _) in pairs)
     together = w2(consensus.mean, consensus.std, *student)
-    np.testing.assert_allclose(separate, together + consensus.disagreement, rtol=1e-12)
+    constant = sum(share * w2(m, s, consensus.mean, consensus.std) for share, (m, s, _) in pairs)
+    np.testing.assert_allclose(separate, together + constant, rtol=1e-12)
     separate = sum(-share * (q * logs).sum(axis=1) for share, (_, _, q) in pairs)
     np.testing.assert_allclose(separate, -(consensus.words * logs).sum(axis=1), rtol=1e-12)
     means, stds = (
@@ -70,26 +71,10 @@ def test_each_kind_of_weight_prefers_what_it_names():
     assert set(document_weights("uniform", words, data.bags, size=7)) == {1.0}
     assert set(document_weights("size", words, data.bags, size=7)) == {7.0}
     bland = np.repeat(words.mean(axis=0, keepdims=True), 60, axis=0)
-    confident, unsure = (
-        document_weights("confidence", q, data.bags, size=1) for q in (words, bland)
-    )
-    assert confident.min() > unsure.max()
     true = data.bags.toarray() + 1e-3
     true /= true.sum(axis=1, keepdims=True)
     likely, less = (document_weights("likelihood", q, data.bags, size=1) for q in (true, bland))
     assert (likely > less).all()
-
-
-def test_disagreement_lowers_the_weight_of_a_document():
-    aggregator = TopicAggregator(3, 2, 1)
-    half, latents = np.full((3, 2), 0.5), np.array([[0.0], [1.0], [2.0]])
-    for mean in (latents, -latents):
-        aggregator.add(np.ones(3), half, mean, np.ones((3, 1)))
-    consensus = aggregator.consensus()
-    # The squared distances from the barycentre are 0, 1 and 4, their median is 1.
-    for kappa in (1.0, 2.0):
-        weights = consensus.agreement_weights(kappa)
-        np.testing.assert_allclose(weights, np.exp(-np.array([0, 1, 4]) / kappa), rtol=1e-12)
 
 
 def test_a_document_that_nobody_answered_for_is_an_error():

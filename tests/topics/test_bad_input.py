@@ -61,13 +61,6 @@ def test_a_round_without_a_quorum_is_an_error(tmp_path):
         ({"method": [{"name": "topics", "hidden": []}]}, r"method\.0\.hidden=\[\]"),
         ({"method": [{"name": "topics", "words": False}]}, "teachers would say nothing"),
         (
-            {
-                "method": [{"name": "topics", "latent": 1, "cost": {"places": 1}}],
-                "topics": {"student": {"inputs": "bag"}},
-            },
-            r"method\.0\.cost\.places=1.* to be 0 beside topics\.student\.inputs",
-        ),
-        (
             {"data": {"source": "generated:topics", "transfer": {"rows": 5000}}},
             "rows=5000 to",
         ),

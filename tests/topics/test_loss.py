@@ -128,7 +128,6 @@ def test_options_are_those_of_the_papers_code():
         alpha=alpha,
         temperature=temperature,
         proportions=temperature**2,  # the code multiplies by T² twice
-        proportions_loss="cross-entropy",
         words=False,
     )
     # The code adds its squared error to a whole ELBO; the same up to a factor, at another alpha.
@@ -184,22 +183,6 @@ def test_without_a_teacher_it_is_the_elbo(forward_pass):
     targets = TopicTargets(uniform(forward_pass[3], WORDS))
     loss, _ = Distillation(targets, alpha=0.0)(*forward_pass)
     assert torch.equal(loss, negative_elbo(*forward_pass)[0])
-
-
-def test_documents_of_weight_zero_are_silent(forward_pass):
-    rows = forward_pass[3]
-    latents = torch.zeros(len(rows), TOPICS), torch.ones(len(rows), TOPICS)
-    targets = TopicTargets(uniform(rows, WORDS), *latents, weights=torch.zeros(len(rows)))
-    assert float(Distillation(targets, alpha=1.0)(*forward_pass)[0].detach()) == 0
-
-
-def test_transport_of_proportions_moves_the_posterior(forward_pass):
-    rows, cost = forward_pass[3], 1 - torch.eye(TOPICS)
-    targets = TopicTargets(uniform(rows, WORDS), proportions=uniform(rows, TOPICS), cost=cost)
-    loss, terms = Distillation(targets, alpha=1.0, proportions=1.0)(*forward_pass)
-    mean = forward_pass[1].mean
-    (gradient,) = torch.autograd.grad(terms["proportions"], mean, retain_graph=True)
-    assert float(gradient.abs().sum()) > 0 and torch.isfinite(loss)
 
 
 def test_distillation_brings_a_student_closer_to_its_teacher():

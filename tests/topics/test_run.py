@@ -75,7 +75,7 @@ def test_the_result_measures_every_model(folder):
     assert set(result["methods"]) == {
         "topics/size",
         "student-alone",
-        "topics/size/student/w2-0.1",
+        "topics/size/soft/w2-0.1",
         "topics/size/unbalanced/w2-0.1",
         "options",
         "topics/size/uniform",
@@ -92,7 +92,7 @@ def test_the_result_measures_every_model(folder):
     assert len(set(result["hashes"]["student"].values())) == len(result["methods"])
     losses = result["methods"]["topics/size/unbalanced/w2-0.1"]["loss"]
     assert set(losses) == {"reconstruction", "kl", "cross_entropy", "transport", "proportions"}
-    assert "transport" in result["methods"]["topics/size/student/w2-0.1"]["loss"]
+    assert "transport" in result["methods"]["topics/size/soft/w2-0.1"]["loss"]
     first, last = read_json(folder.student("options") / "history.json")
     assert set(first) == {"reconstruction", "kl", "cross_entropy", "squared_error", "proportions"}
     assert set(last) == {"reconstruction", "kl"}, "its second epoch is without teachers"
