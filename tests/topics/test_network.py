@@ -200,7 +200,7 @@ def test_early_stopping_keeps_the_weights_of_the_lowest_validation_loss():
     assert train(8) == (kept, losses[: best + 8]), "it stops eight epochs after the best one"
 
 
-def test_the_optimiser_is_torchs_own():
+def test_training_matches_a_plain_adam_loop():
     data, settings = documents(64), TrainingSettings(epochs=3, batch=64)
     network, plain = (build_network(shape("combined"), 3) for _ in range(2))
     train_network(network, data, settings, seed=5)

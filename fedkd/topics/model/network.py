@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -160,14 +159,14 @@ def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
 
 def sparse_product(bags: BagTensors, matrix: Tensor) -> Tensor:
     """Return bags @ matrix, (documents, width), at a cost that grows with the non-zeros alone."""
-    product: Tensor = _SparseProduct.apply(matrix, bags)  # type: ignore[no-untyped-call]  # torch's
-    return product
+    products = matrix.index_select(0, bags.word) * bags.count[:, None]
+    return matrix.new_zeros(len(bags.length), matrix.shape[1]).index_add(0, bags.row, products)
 
 
 def reconstruction_loss(logits: Tensor, bags: BagTensors) -> Tensor:
     """Return the reconstruction loss −Σ_dv x_dv log softmax(logits_d)_v of the batch."""
-    loss: Tensor = _Reconstruction.apply(logits, bags)  # type: ignore[no-untyped-call]  # torch's
-    return loss
+    log_probs = torch.log_softmax(logits, dim=1)
+    return -torch.dot(log_probs.flatten().index_select(0, bags.flat), bags.count)
 
 
 def parameter_counts(shape: TopicShape) -> dict[str, int]:
@@ -191,37 +190,6 @@ def parameter_counts(shape: TopicShape) -> dict[str, int]:
     dead = PUBLISHED_DEAD_WIDTH * PUBLISHED_DEAD_WIDTH + PUBLISHED_DEAD_WIDTH
     published = adapted + dead if shape.inputs == "combined" else collapsed
     return {"built": built, "collapsed": collapsed, "published": published}
-
-
-class _SparseProduct(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, matrix: Tensor, bags: BagTensors) -> Tensor:
-        ctx.bags, ctx.size = bags, matrix.shape
-        products = matrix.index_select(0, bags.word).mul_(bags.count[:, None])
-        return matrix.new_zeros(len(bags.length), matrix.shape[1]).index_add_(0, bags.row, products)
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
-        bags = ctx.bags
-        products = grads[0].index_select(0, bags.row).mul_(bags.count[:, None])
-        return grads[0].new_zeros(ctx.size).index_add_(0, bags.word, products), None
-
-
-class _Reconstruction(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, logits: Tensor, bags: BagTensors) -> Tensor:
-        logs = torch.log_softmax(logits, dim=1)
-        flat = bags.flat
-        ctx.bags, ctx.flat = bags, flat
-        ctx.save_for_backward(logs)
-        return -torch.dot(logs.view(-1).index_select(0, flat), bags.count)
-
-    @staticmethod
-    def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, None]:
-        (logs,) = ctx.saved_tensors
-        gradient = logs.exp().mul_(ctx.bags.length)
-        gradient.view(-1).index_add_(0, ctx.flat, ctx.bags.count, alpha=-1)
-        return gradient.mul_(grads[0]), None
 
 
 def _uniform(fan: int, *size: int) -> nn.Parameter:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim.adam import adam
 
 from fedkd.errors import DataError, ModelError, expected
 from fedkd.models.determinism import forked_generator
@@ -97,7 +96,8 @@ def train_network(
     epochs = max(settings.epochs, math.ceil(settings.least_steps * batch / size))
     generator = np.random.default_rng(seed)
     parameters = list(network.parameters())
-    optimiser = _Adam(parameters, settings)
+    betas = settings.momentum, settings.momentum
+    optimizer = torch.optim.Adam(parameters, lr=settings.rate, betas=betas, fused=True)
     history = TrainingHistory()
     network.train()
     with forked_generator(seed), Progress(progress, epochs) as bar:
@@ -110,7 +110,9 @@ def train_network(
             sums: dict[str, Tensor] = {}
             for place, bags, vectors in documents.take(order).batches(batch, parameters[0].dtype):
                 loss, terms = objective(network, network(bags, vectors), bags, rows[place])
-                optimiser.step(torch.autograd.grad(loss, parameters, allow_unused=True))
+                optimizer.zero_grad()
+                torch.autograd.backward(loss)
+                optimizer.step()
                 for name, value in terms.items():
                     sums[name] = sums.get(name, 0) + value.detach()
             history.epochs.append({name: float(value) / size for name, value in sums.items()})
@@ -163,35 +165,3 @@ class _EarlyStopping:
             self.loss, self.epoch = loss, epoch
             self.weights = {name: value.clone() for name, value in network.state_dict().items()}
         return epoch - self.epoch >= self.patience
-
-
-class _Adam:
-    """Torch's fused Adam without the checks around each step, which outweigh a small model's."""
-
-    def __init__(self, parameters: Sequence[Tensor], settings: TrainingSettings) -> None:
-        self._parameters = list(parameters)
-        self._settings = settings
-        self._first_moments = [torch.zeros_like(p) for p in parameters]
-        self._second_moments = [torch.zeros_like(p) for p in parameters]
-        self._steps = [torch.zeros(()) for _ in parameters]
-
-    @torch.no_grad()
-    def step(self, gradients: Sequence[Tensor | None]) -> None:
-        """Move the parameters that have a gradient."""
-        indices = [i for i, gradient in enumerate(gradients) if gradient is not None]
-        adam(
-            [self._parameters[i] for i in indices],
-            [gradient for gradient in gradients if gradient is not None],
-            [self._first_moments[i] for i in indices],
-            [self._second_moments[i] for i in indices],
-            [],
-            [self._steps[i] for i in indices],
-            fused=True,
-            amsgrad=False,
-            beta1=self._settings.momentum,
-            beta2=self._settings.momentum,
-            lr=self._settings.rate,
-            weight_decay=0.0,
-            eps=1e-8,
-            maximize=False,
-        )
