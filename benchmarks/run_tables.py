@@ -35,7 +35,6 @@ from fedkd.topics.report.summary import (
     BEST_TEACHERS,
     MEAN_TEACHERS,
     MEASURES,
-    TopicSummary,
     markdown_table,
     summarise_topics,
 )
@@ -246,24 +245,24 @@ def topics(run: Path) -> Iterator[str]:
     yield from (line for line in markdown_table(summary).splitlines() if line.startswith("|"))
 
 
-def _without_single_teachers(summary: TopicSummary) -> TopicSummary:
+def _without_single_teachers(summary: Summary) -> Summary:
     """Return the summary with the best and the mean teacher alone, with one of them where alike."""
-    rows = {name: row for name, row in summary.rows.items() if not name.startswith(TEACHER)}
-    if rows[BEST_TEACHERS] == rows[MEAN_TEACHERS]:
+    rows = {row.name: row for row in summary.references if not row.name.startswith(TEACHER)}
+    if rows[BEST_TEACHERS].measures == rows[MEAN_TEACHERS].measures:
         del rows[MEAN_TEACHERS]
-    return replace(summary, rows=rows)
+    return replace(summary, references=tuple(rows.values()))
 
 
 def topic_gains(run: Path) -> Iterator[str]:
     """Yield how far the first student is above each other model, and on how many seeds lower."""
     summary = _without_single_teachers(summarise_topics(load_results(run)))
-    first = {name: over_seeds(summary.rows[summary.baseline][name]) for name in TOPIC_MEASURES}
+    first = summary.methods[0].measures
     titles = [MEASURES[name].title for name in TOPIC_MEASURES]
     yield from _header(f"{summary.baseline} − model, paired by seed", titles)
-    for model, row in summary.rows.items():
-        if model != summary.baseline:
-            pairs = {m: compare(first[m], over_seeds(row[m])) for m in TOPIC_MEASURES}
-            yield _line(model, [_difference(d, MEASURES[m].decimals) for m, d in pairs.items()])
+    for row in summary.models:
+        if row.name != summary.baseline:
+            pairs = {m: compare(first[m], row.measures[m]) for m in TOPIC_MEASURES}
+            yield _line(row.name, [_difference(d, MEASURES[m].decimals) for m, d in pairs.items()])
 
 
 KNOT, PLAIN = "knot/sum/size", "cross-entropy"

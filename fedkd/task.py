@@ -20,7 +20,7 @@ from fedkd.files import can_write, read_json
 from fedkd.protocol.party_config import check_transfer_rows
 from fedkd.report.measures import Measure
 from fedkd.report.plan_table import Plan
-from fedkd.report.run_figures import RunFigures
+from fedkd.report.summary import Summary
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.party import PartySettings, PrivateFile
 from fedkd.scenario.privacy import PrivacyPolicy
@@ -132,12 +132,15 @@ class Task(Protocol):
     def print_table(self, folder: Path) -> None:
         """Print the measures of a configuration's finished seeds."""
 
-    def figures(self, folder: Path) -> RunFigures:
+    def figures(self, folder: Path) -> Summary:
         """Return what the finished seeds of a configuration come to.
 
         Raises:
             DataError: no seed has finished, or the folder is that of a sweep over privacy settings.
         """
+
+    def headline(self, summary: Summary) -> Sequence[str]:
+        """Return the main findings as sentences."""
 
     def load_student(self, folder: Path) -> Student:
         """Load a saved student, to ask it for predictions."""

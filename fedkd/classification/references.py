@@ -6,18 +6,19 @@ They need what no server has, so the simulation computes them, outside the proto
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.data.rows import normal_form
 from fedkd.engines.workers import run_all
-from fedkd.files import read_arrays, read_json, read_rows, write_arrays, write_json
+from fedkd.files import read_arrays, read_json, read_rows, write_arrays
 from fedkd.metrics.row_sampling import row_errors, sample_rows
 from fedkd.metrics.scores import baseline_of, label_scores, score_parties
 from fedkd.models import parse_model, training
 from fedkd.models.determinism import single_thread
+from fedkd.report.results import read_result
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import ModelSpec, Scenario
 from fedkd.seeds import seed_for
@@ -36,7 +37,7 @@ class LabelledText:
 
 def has_references(folder: RunFolder) -> bool:
     """Whether the result of this seed holds the reference students."""
-    return folder.result.is_file() and POOLED in read_json(folder.result)["references"]
+    return folder.result.is_file() and POOLED in read_result(folder).references
 
 
 def add_references(scenario: Scenario, seed: int, folder: RunFolder) -> None:
@@ -61,29 +62,24 @@ def add_references(scenario: Scenario, seed: int, folder: RunFolder) -> None:
     for key, probs in references.items():
         predictions[f"probs/{key}"] = probs.astype(np.float16)
     write_arrays(folder.predictions, predictions)
-    result, space = read_json(folder.result), read_json(folder.root / "labels.json")
+    result, space = read_result(folder), read_json(folder.root / "labels.json")
     cost, points = np.asarray(space["cost"]), space["coordinates"]
     coordinates = None if points is None else np.asarray(points)
-    methods = list(result["methods"])
+    methods = list(result.methods)
     baseline = baseline_of(methods)
     errors = row_errors(
         {baseline: predictions[f"probs/{baseline}"].astype(np.float64), **references},
         methods,
         sample_rows(truth, cost, coordinates),
     )
+    scores, by_label = dict(result.references), dict(result.by_label)
     for key, probs in references.items():
-        result["references"][key] = score_parties(
-            probs,
-            truth,
-            owner,
-            list(result["parties"]),
-            cost=cost,
-            coordinates=coordinates,
+        metrics = score_parties(
+            probs, truth, owner, list(result.parties), cost=cost, coordinates=coordinates
         )
-        result["references"][key] |= errors[key]
-        scores = label_scores(truth, probs.argmax(axis=1), result["labels"])
-        result.setdefault("by_label", {})[key] = scores
-    write_json(folder.result, result)
+        scores[key] = metrics | errors[key]
+        by_label[key] = label_scores(truth, probs.argmax(axis=1), result.labels)
+    replace(result, references=scores, by_label=by_label).write()
 
 
 def pool_private_rows(folder: RunFolder, parties: int) -> LabelledText:

@@ -23,6 +23,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.protocol.encoding import answered_rows
 from fedkd.protocol.intake import Intake
 from fedkd.report.measures import Measure
+from fedkd.report.results import read_result
 from fedkd.report.summary import TITLES
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.server import SERVER
@@ -67,14 +68,14 @@ def measure_students(
         names: some of :func:`selection_measures`; no test row is read unless one is ``test/…``.
     """
     folder = RunFolder(scenario.folder(seed))
-    result = read_json(folder.result)
-    measured: dict[str, dict[str, float | None]] = {key: {} for key in result["hashes"]["student"]}
+    result = read_result(folder)
+    measured: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
     wanted = {name.partition("/")[0] for name in names}
     if "test" in wanted:
         for key, values in measured.items():
-            values.update({f"test/{name}": result["methods"][key].get(name) for name in TITLES})
+            values.update({f"test/{name}": result.methods[key].get(name) for name in TITLES})
     if "transfer" in wanted:
-        parties = result["parties"]
+        parties = result.parties
         sizes = {name: party["rows"] for name, party in parties.items()}
         texts, teachers = _held_out_answers(scenario, seed, folder, sizes)
         if texts:

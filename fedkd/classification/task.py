@@ -26,9 +26,8 @@ from fedkd.report.formatting import printable
 from fedkd.report.measures import Measure
 from fedkd.report.plan_table import Plan
 from fedkd.report.results import load_results
-from fedkd.report.run_figures import RunFigures, classifier_figures
-from fedkd.report.summary import summarise
-from fedkd.report.summary_text import print_results
+from fedkd.report.summary import Summary, summarise
+from fedkd.report.summary_text import headline, print_results
 from fedkd.report.sweep import is_sweep, print_sweep
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import ModelSpec, Scenario
@@ -133,9 +132,13 @@ class ClassificationTask:
         else:
             print_results(folder)
 
-    def figures(self, folder: Path) -> RunFigures:
+    def figures(self, folder: Path) -> Summary:
         """Return methods and references over the finished seeds."""
-        return classifier_figures(summarise(load_results(folder)))
+        return summarise(load_results(folder))
+
+    def headline(self, summary: Summary) -> Sequence[str]:
+        """Return the main findings as sentences."""
+        return headline(summary)
 
     def load_student(self, folder: Path) -> SavedClassifier:
         """Load a classifier and its label names."""

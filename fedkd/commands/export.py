@@ -11,7 +11,7 @@ import typer
 from fedkd.errors import DataError, ScenarioError, expected
 
 if TYPE_CHECKING:
-    from fedkd.report.run_figures import RunFigures
+    from fedkd.report.summary import Summary
 
 
 class ExportFormat(StrEnum):
@@ -89,7 +89,7 @@ def _export_figures(run_folder: Path, file: Path | None, to: ExportFormat) -> st
     return f"figures  {target}"
 
 
-def _read_figures(run_folder: Path) -> tuple[Path, RunFigures]:
+def _read_figures(run_folder: Path) -> tuple[Path, Summary]:
     """Return the folder and the figures of a finished configuration; refuse anything else."""
     from fedkd.experiment.listing import read_run
     from fedkd.experiment.results import single_configuration
@@ -107,7 +107,7 @@ def _read_figures(run_folder: Path) -> tuple[Path, RunFigures]:
     return folder, task_of_results(folder).figures(folder)
 
 
-def _write_figures(figures: RunFigures, target: Path, to: ExportFormat) -> None:
+def _write_figures(figures: Summary, target: Path, to: ExportFormat) -> None:
     from fedkd.files import write_text
     from fedkd.report.export_tables import latex_table, write_csv, write_parquet
 

@@ -59,7 +59,7 @@ def show(
         if run is not None:
             print_text(run.describe())
         if not is_sweep(folder):
-            for sentence in task.figures(folder).headline:
+            for sentence in task.headline(task.figures(folder)):
                 print_text(sentence)
         typer.echo()
         task.print_table(folder)

@@ -13,6 +13,7 @@ from fedkd.experiment.settings import differing_settings, flat_settings, read_sc
 from fedkd.files import locked, read_json_or_none, similar_path
 from fedkd.format_version import FORMAT_VERSION, read_marker
 from fedkd.report.formatting import MINUS, join_words, number
+from fedkd.report.summary import best_values
 from fedkd.run_folder import RunFolder, lock_file, started_seeds
 from fedkd.task import task_of_results
 
@@ -57,7 +58,7 @@ class ListedRun:
             if summary["seeds"] == list(self.finished):
                 return _best_text(summary["best"])
         with suppress(Exception):  # what is damaged is told by `fedkd show`
-            return _best_text(task_of_results(self.folder).figures(self.folder).best_values())
+            return _best_text(best_values(task_of_results(self.folder).figures(self.folder)))
         return None
 
 

@@ -18,7 +18,7 @@ from fedkd.experiment.settings import flat_settings, read_scenario_values
 from fedkd.files import slug
 from fedkd.models.finished import optional_package
 from fedkd.report.results import SeedResult, load_results
-from fedkd.report.run_figures import RunFigures
+from fedkd.report.summary import Summary
 
 _LONGEST_VALUE = 500  # of a parameter in MLflow's tables
 
@@ -42,12 +42,12 @@ class StudentRecord:
     losses: tuple[float, ...]
 
 
-def student_records(folder: Path, figures: RunFigures) -> tuple[StudentRecord, ...]:
+def student_records(folder: Path, figures: Summary) -> tuple[StudentRecord, ...]:
     """Return every student of every finished seed in a configuration's folder."""
     return tuple(_records(folder, figures))
 
 
-def _records(folder: Path, figures: RunFigures) -> Iterator[StudentRecord]:
+def _records(folder: Path, figures: Summary) -> Iterator[StudentRecord]:
     for place, result in enumerate(load_results(folder)):
         settings = flat_settings(read_scenario_values(result.folder.scenario))
         for model in figures.models:

@@ -15,7 +15,7 @@ from fedkd.metrics.intervals import LEVEL, PairedDifference, holm
 from fedkd.metrics.row_sampling import RowSampling, difference_errors, sample_rows
 from fedkd.report.measures import Measure, Measured, compare_rows
 from fedkd.report.results import SeedResult, load_labels
-from fedkd.report.run_figures import ModelFigures, RunFigures
+from fedkd.report.summary import Row, Summary
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class ComparedRun:
     """A finished run: a short name for it, its figures, and the seeds that these are of."""
 
     name: str
-    figures: RunFigures
+    figures: Summary
     results: tuple[SeedResult, ...]
 
 
@@ -67,11 +67,11 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
     first, *others = runs
     students = [
         ComparedStudent(first.name, model.name, "", model.measures, {}, {})
-        for model in first.figures.methods
+        for model in first.figures.students
     ]
-    known = {model.name: model for model in first.figures.methods}
+    known = {model.name: model for model in first.figures.students}
     for run in others:
-        own = run.figures.methods
+        own = run.figures.students
         like = {m.name: m.name if m.name in known else first.figures.baseline for m in own}
         errors = _row_errors(first.results, run.results, like)
         students += [
@@ -81,26 +81,27 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
     return _corrected(students)
 
 
-def merge_figures(runs: Sequence[ComparedRun]) -> RunFigures:
+def merge_figures(runs: Sequence[ComparedRun]) -> Summary:
     """Return the students of all runs as those of one, each with the name of its run behind."""
     figures = [run.figures for run in runs]
     return replace(
         figures[0],
         scenario=" and ".join(dict.fromkeys(own.scenario for own in figures)),
         seeds=tuple(sorted({seed for own in figures for seed in own.seeds})),
-        models=tuple(
+        references=(),
+        methods=tuple(
             replace(model, name=f"{model.name} ({run.name})")
             for run in runs
-            for model in run.figures.methods
+            for model in run.figures.students
         ),
     )
 
 
 def _compare(
     run: ComparedRun,
-    model: ModelFigures,
-    first: RunFigures,
-    like: ModelFigures,
+    model: Row,
+    first: Summary,
+    like: Row,
     errors: Mapping[str, float],
 ) -> ComparedStudent:
     """Return a student with its differences, over test rows too where ``errors`` are known."""

@@ -26,7 +26,7 @@ def comparison_sentences(
 ) -> tuple[str, ...]:
     """Return the result in words: which students differ from the first run's beyond chance."""
     figures = runs[0].figures
-    name, measure = figures.primary, figures.titles[figures.primary]
+    name, measure = figures.primary_measure, figures.titles[figures.primary_measure]
     compared = [student for student in students if name in student.differences]
     if not compared:
         return (
@@ -65,7 +65,7 @@ def _name_students(names: Sequence[str], count: int, run: str) -> str:
 def print_comparison(runs: Sequence[ComparedRun], students: Sequence[ComparedStudent]) -> None:
     """Print a row a student: the measure that ranks methods, accuracy, and their differences."""
     figures = runs[0].figures
-    names = list(dict.fromkeys((figures.primary, "accuracy")))
+    names = list(dict.fromkeys((figures.primary_measure, "accuracy")))
     measures = [(name, figures.titles[name]) for name in names]
     header = ["", "run"]
     for _, measure in measures:
@@ -138,7 +138,7 @@ def _compare_students(
     runs: Sequence[ComparedRun], students: Sequence[ComparedStudent], titles: Mapping[str, Measure]
 ) -> StripChart:
     """Return the students' means, intervals and seeds, those of one name below one another."""
-    primary = runs[0].figures.primary
+    primary = runs[0].figures.primary_measure
     shown = [name for name in dict.fromkeys((primary, *_COMPARED)) if name in titles]
     names = list(dict.fromkeys(student.name for student in students))
     in_order = sorted(students, key=lambda student: names.index(student.name))

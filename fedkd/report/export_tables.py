@@ -16,7 +16,7 @@ from fedkd.metrics.intervals import PairedDifference
 from fedkd.metrics.scores import GAPS
 from fedkd.report.formatting import MINUS, interval_text, join_words
 from fedkd.report.measures import Measure, Measured
-from fedkd.report.run_figures import ModelFigures, RunFigures
+from fedkd.report.summary import Row, Summary
 
 Cell = str | float | None
 _LATEX = {
@@ -27,7 +27,7 @@ _LATEX = {
 }
 
 
-def write_csv(figures: RunFigures, file: Path) -> None:
+def write_csv(figures: Summary, file: Path) -> None:
     """Write a line for every model, party and measure; numbers are exactly those measured."""
     columns = figure_columns(figures)
     text = StringIO(newline="")
@@ -37,7 +37,7 @@ def write_csv(figures: RunFigures, file: Path) -> None:
     write_text(file, text.getvalue())
 
 
-def write_parquet(figures: RunFigures, file: Path) -> None:
+def write_parquet(figures: Summary, file: Path) -> None:
     """Write the same columns as :func:`write_csv`, with their types."""
     texts = ("model", "kind", "party", "measure")
     columns = {
@@ -48,7 +48,7 @@ def write_parquet(figures: RunFigures, file: Path) -> None:
     pq.write_table(pa.table(columns), file)
 
 
-def figure_columns(figures: RunFigures) -> dict[str, list[Cell]]:
+def figure_columns(figures: Summary) -> dict[str, list[Cell]]:
     """Return the figures as columns of one length.
 
     ``model``, ``kind`` (method or reference), ``party`` ("" for the test rows of all), ``measure``;
@@ -60,7 +60,7 @@ def figure_columns(figures: RunFigures) -> dict[str, list[Cell]]:
     return {name: [line[name] for line in lines] for name in names}
 
 
-def _lines(model: ModelFigures, figures: RunFigures) -> Iterator[dict[str, Cell]]:
+def _lines(model: Row, figures: Summary) -> Iterator[dict[str, Cell]]:
     """Yield a line for each measure, first of all test rows, then of those of each party."""
     kind = "method" if model.is_method else "reference"
     for party, measures in {"": model.measures, **model.parties}.items():
@@ -92,9 +92,9 @@ def _spread(measured: Measured, difference: PairedDifference | None) -> dict[str
     return values
 
 
-def latex_table(figures: RunFigures) -> str:
+def latex_table(figures: Summary) -> str:
     """Return the methods as a table for a paper: booktabs, intervals, the best value bold."""
-    methods = figures.methods
+    methods = figures.students
     titles = {
         name: measure
         for name, measure in figures.titles.items()
@@ -119,7 +119,7 @@ def latex_table(figures: RunFigures) -> str:
     return "\n".join([note, bold, *lines]) + "\n"
 
 
-def _best(methods: list[ModelFigures], name: str, measure: Measure) -> float | None:
+def _best(methods: list[Row], name: str, measure: Measure) -> float | None:
     """Return the best of several means as it is printed, so that equal figures are bold alike."""
     intervals = [model.measures[name].interval for model in methods]
     means = [round(i.mean, measure.decimals) for i in intervals if i is not None]
@@ -129,7 +129,7 @@ def _best(methods: list[ModelFigures], name: str, measure: Measure) -> float | N
 
 
 def _latex_cells(
-    model: ModelFigures, titles: Mapping[str, Measure], best: Mapping[str, float | None]
+    model: Row, titles: Mapping[str, Measure], best: Mapping[str, float | None]
 ) -> Iterator[str]:
     yield escape_latex(model.name)
     for name, measure in titles.items():

@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedkd.report.formatting import shorten
-from fedkd.report.run_figures import RunFigures
+from fedkd.report.summary import Summary
 
 # Text stays text in both formats, so that a journal's fonts can take its place.
 _STYLE: dict[str, Any] = {
@@ -23,7 +23,7 @@ _MOST_PANELS = 4
 _LONGEST_NAME = 40
 
 
-def write_figure(figures: RunFigures, file: Path, kind: str) -> None:
+def write_figure(figures: Summary, file: Path, kind: str) -> None:
     """Draw mean, 95 % interval and single seeds of every method.
 
     Args:
@@ -31,7 +31,7 @@ def write_figure(figures: RunFigures, file: Path, kind: str) -> None:
         file: what to write.
         kind: "svg" or "pdf", whatever the file is called.
     """
-    methods = figures.methods
+    methods = figures.students
     shown = [
         name
         for name in _MEASURES
@@ -49,8 +49,8 @@ def write_figure(figures: RunFigures, file: Path, kind: str) -> None:
         figure.savefig(file, format=kind, metadata={when: None})
 
 
-def _draw_measure(panel: Axes, figures: RunFigures, name: str) -> None:
-    methods = figures.methods
+def _draw_measure(panel: Axes, figures: Summary, name: str) -> None:
+    methods = figures.students
     measure = figures.titles[name]
     panel.set_title(f"{measure.title} {measure.arrow}", loc="left")
     panel.set_yticks(range(len(methods)), [shorten(m.name, _LONGEST_NAME) for m in methods])

@@ -16,6 +16,7 @@ from fedkd.privacy.ledger_comparison import PartyTotals, compare_ledgers
 from fedkd.report.formatting import DASH, interval_text, number, printable
 from fedkd.report.measures import Measured
 from fedkd.report.results import SeedResult
+from fedkd.report.summary import Summary
 from fedkd.run_folder import RunFolder
 
 MOST_PARTIES = 30
@@ -23,15 +24,12 @@ HUB = "hub:"
 METRICS = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # what the hub calls them
 
 
-def write_model_cards(
-    results: Sequence[SeedResult], measures: Mapping[str, Mapping[str, Measured]]
-) -> None:
-    """Complete the model card of every student of some seeds.
-
-    Args:
-        results: one a seed.
-        measures: those of each student over the seeds, by its name and their titles.
-    """
+def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
+    """Complete the model card of every student of every seed."""
+    measures = {
+        row.name: {summary.titles[name].title: value for name, value in row.measures.items()}
+        for row in summary.methods
+    }
     for place, result in enumerate(results):
         students = dict(_students(result))
         if not students:

@@ -69,11 +69,7 @@ def write_report(config_folder: Path) -> Path:
     results = load_results(config_folder)
     summary = summarise(results)
     write_summary(config_folder, summary)
-    measures = {
-        row.name: {TITLES[name].title: measured for name, measured in row.measures.items()}
-        for row in summary.methods
-    }
-    write_model_cards(results, measures)
+    write_model_cards(results, summary)
     return write_page(config_folder, render_report(results, summary))
 
 
@@ -175,7 +171,7 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
 
 def _students(summary: Summary) -> ScoreGroup | None:
     """Return what each student loses against its teachers; nothing for results without that."""
-    rows = [row for row in summary.methods if not row.is_control]
+    rows = summary.students
     if all(row.measures[gap].interval is None for row in rows for gap in GAPS):
         return None
     cells = {row.name: tuple(score_cell(TITLES[g], row.measures[g]) for g in GAPS) for row in rows}

@@ -64,7 +64,7 @@ class SeedResult:
     @property
     def traffic(self) -> dict[str, tuple[int, int]]:
         """Bytes (sent, received) by each client."""
-        return {party: (count["up"], count["down"]) for party, count in self.bytes.items()}
+        return {party: (n.get("up", 0), n.get("down", 0)) for party, n in self.bytes.items()}
 
     @property
     def fingerprints(self) -> dict[str, str]:

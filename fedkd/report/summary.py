@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -13,7 +13,7 @@ from fedkd.files import write_text
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.row_sampling import PAIRED_ROW_ERROR, ROW_ERROR
-from fedkd.metrics.scores import GAPS, MEASURES, baseline_of
+from fedkd.metrics.scores import baseline_of
 from fedkd.metrics.sharpness import CONTROL
 from fedkd.report.measures import Measure, Measured, compare_rows, over_seeds
 from fedkd.report.results import SeedResult
@@ -40,9 +40,11 @@ class Row:
     against the ensemble that taught it; ``parties`` are the same measures on each party's own test
     rows, ``paired`` the differences from the baseline row
     (without measures that either side lacks; empty for the baseline itself).
+    ``is_method`` is false for references and sharpness controls, which are not ranked.
     """
 
     name: str
+    is_method: bool
     measures: Mapping[str, Measured]
     parties: Mapping[str, Mapping[str, Measured]]
     paired: Mapping[str, PairedDifference]
@@ -60,11 +62,17 @@ class Row:
 
 @dataclass(frozen=True)
 class Summary:
-    """Every row over all seeds; ``baseline`` names the method that ``Row.paired`` compares with."""
+    """The metrics of every model over all seeds, for either task.
+
+    ``baseline`` is the method that ``Row.paired`` compares with, ``titles`` describes the metrics,
+    and ``primary_measure`` is the one that ranks methods.
+    """
 
     scenario: str
     seeds: tuple[int, ...]
     baseline: str
+    titles: Mapping[str, Measure]
+    primary_measure: str
     methods: tuple[Row, ...]
     references: tuple[Row, ...]
 
@@ -73,26 +81,27 @@ class Summary:
         return next((r for r in (*self.methods, *self.references) if r.name == name), None)
 
     @property
-    def primary_measure(self) -> str:
-        """The measure that ranks methods: Semantic Distance, or W1 for labels without points."""
-        ranked = [row.mean("semantic_distance") for row in self.methods]
-        return "semantic_distance" if ranked and None not in ranked else "w1"
+    def models(self) -> tuple[Row, ...]:
+        """All rows in display order."""
+        return (*self.methods_in_order, *self.references)
+
+    @property
+    def students(self) -> list[Row]:
+        """The methods without their sharpness controls."""
+        return [row for row in self.methods if row.is_method]
 
     @property
     def ranked(self) -> list[tuple[float, Row]]:
         """The methods with their means of the primary measure; controls are no methods."""
         measure = self.primary_measure
-        return [
-            (mean, row)
-            for row in self.methods
-            if not row.is_control and (mean := row.mean(measure)) is not None
-        ]
+        return [(mean, row) for row in self.students if (mean := row.mean(measure)) is not None]
 
     @property
     def best(self) -> Row | None:
-        """The method with the lowest mean of the primary measure."""
+        """The method with the best mean of the primary measure."""
         ranked = self.ranked
-        return min(ranked, key=lambda pair: pair[0])[1] if ranked else None
+        choose = max if self.titles[self.primary_measure].higher_is_better else min
+        return choose(ranked, key=lambda pair: pair[0])[1] if ranked else None
 
     @property
     def methods_in_order(self) -> tuple[Row, ...]:
@@ -114,39 +123,47 @@ class Summary:
 
 
 def summarise(results: Sequence[SeedResult]) -> Summary:
-    """Bring the results of all seeds together; rows keep the order of the first seed that has them.
+    """Summarize a classification run.
 
-    Methods are compared with "cross-entropy", or with the first method where it did not run.
+    The baseline is "cross-entropy", or else the first method. Methods are ranked by semantic
+    distance, or by W1 if the classes have no coordinates.
     """
+    baseline = baseline_of([name for result in results for name in result.methods])
+    summary = summarise_metrics(results, TITLES, baseline, "w1")
+    if all(row.mean("semantic_distance") is not None for row in summary.methods):
+        return replace(summary, primary_measure="semantic_distance")
+    return summary
+
+
+def summarise_metrics(
+    results: Sequence[SeedResult], titles: Mapping[str, Measure], baseline: str, primary: str
+) -> Summary:
+    """Aggregate the metrics in ``titles`` over seeds, and compare every model with ``baseline``."""
     methods = _by_row([result.methods for result in results])
-    references = _by_row(align_teachers(results))
-    baseline = baseline_of(list(methods))
-    against = _measures(methods.get(baseline) or [{}] * len(results))
+    references = _by_row([result.references for result in results])
+    against = _measures(methods.get(baseline) or [{}] * len(results), titles)
+
+    def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> Row:
+        measures = _measures(seeds, titles)
+        errors = {measure: _row_error(seeds, PAIRED_ROW_ERROR, measure) for measure in titles}
+        parties = _by_row([scores.get("parties") or {} for scores in seeds])
+        return Row(
+            name=name,
+            is_method=name in methods and not name.startswith(CONTROL),
+            measures=measures,
+            parties={party: _measures(scores, titles) for party, scores in parties.items()},
+            paired={} if name == baseline else compare_rows(measures, against, errors),
+        )
+
     return Summary(
         scenario=results[0].scenario,
         seeds=tuple(result.seed for result in results),
         baseline=baseline,
-        methods=tuple(_row(name, seeds, baseline, against) for name, seeds in methods.items()),
-        references=tuple(
-            _row(name, seeds, baseline, against) for name, seeds in references.items()
-        ),
+        titles=titles,
+        primary_measure=primary,
+        methods=tuple(row(name, seeds) for name, seeds in methods.items()),
+        references=tuple(row(name, seeds) for name, seeds in references.items()),
     )
-
-
-def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[str, Any]]]:
-    """Return each seed's references, with one teacher name per client across all seeds.
-
-    A domain partition names clients after their domains, which it can group differently in each
-    seed. Such clients are matched in name order and reported as ``teacher/a+b or a+c``.
-    """
-    stable = set.intersection(*(set(result.parties) for result in results))
-    varying = [sorted(set(result.parties) - stable) for result in results]
-    merged = [" or ".join(sorted(set(names))) for names in zip(*varying, strict=False)]
-    aligned: list[Mapping[str, Mapping[str, Any]]] = []
-    for result, names in zip(results, varying, strict=True):
-        renamed = {TEACHER + old: TEACHER + new for old, new in zip(names, merged, strict=False)}
-        aligned.append({renamed.get(name, name): row for name, row in result.references.items()})
-    return aligned
 
 
 def write_summary(config_folder: Path, summary: Summary) -> None:
@@ -186,27 +203,19 @@ def summary_values(summary: Summary) -> dict[str, Any]:
         VERSION_KEY: FORMAT_VERSION,
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),
-        "best": _best_values(summary),
+        "best": best_values(summary),
         **measured,
         "paired": {"baseline": summary.baseline, **paired},
     }
 
 
-def best_values(
-    method: str, name: str, measure: Measure, interval: Interval | None
-) -> dict[str, Any] | None:
-    """Return the best method's figure as plain values, which lists of runs show."""
-    if interval is None:
-        return None
-    title = measure.short or measure.title
-    return {"method": method, "measure": name, "title": title, **interval_values(interval)}
-
-
-def _best_values(summary: Summary) -> dict[str, Any] | None:
+def best_values(summary: Summary) -> dict[str, Any] | None:
+    """Return the best method and its primary metric as plain values."""
     best, name = summary.best, summary.primary_measure
-    if best is None:
+    if best is None or (interval := best.measures[name].interval) is None:
         return None
-    return best_values(best.name, name, TITLES[name], best.measures[name].interval)
+    title = summary.titles[name].short or summary.titles[name].title
+    return {"method": best.name, "measure": name, "title": title, **interval_values(interval)}
 
 
 def _by_row(seeds: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, list[Mapping[str, Any]]]:
@@ -215,27 +224,10 @@ def _by_row(seeds: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, list[
     return {name: [rows.get(name) or {} for rows in seeds] for name in names}
 
 
-def _row(
-    name: str,
-    seeds: Sequence[Mapping[str, Any]],
-    baseline: str,
-    against: Mapping[str, Measured],
-) -> Row:
-    measures = _measures(seeds)
-    errors = {measure: _row_error(seeds, PAIRED_ROW_ERROR, measure) for measure in measures}
-    parties = _by_row([scores.get("parties") or {} for scores in seeds])
-    return Row(
-        name=name,
-        measures=measures,
-        parties={party: _measures(scores) for party, scores in parties.items()},
-        paired={} if name == baseline else compare_rows(measures, against, errors),
-    )
-
-
-def _measures(seeds: Sequence[Mapping[str, Any]]) -> dict[str, Measured]:
+def _measures(seeds: Sequence[Mapping[str, Any]], names: Iterable[str]) -> dict[str, Measured]:
     return {
         name: over_seeds([s.get(name) for s in seeds], _row_error(seeds, ROW_ERROR, name))
-        for name in (*MEASURES, *GAPS)
+        for name in names
     }
 
 

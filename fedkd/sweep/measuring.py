@@ -11,11 +11,10 @@ from fedkd.engines.workers import run_all
 from fedkd.errors import FedkdError
 from fedkd.experiment.damage import describe_crash, explain_damage
 from fedkd.experiment.runner import run_scenario, share_references
-from fedkd.files import read_json
 from fedkd.progress import Progress, silent
 from fedkd.registry import use_plugins
 from fedkd.report.measures import Measure
-from fedkd.report.results import seed_guarantee
+from fedkd.report.results import read_result, seed_guarantee
 from fedkd.run_folder import RunFolder
 from fedkd.sweep.points import SweepPoint
 from fedkd.task import task_of
@@ -134,10 +133,10 @@ def _costs(folder: RunFolder, names: Collection[str]) -> dict[str, float]:
     """Return what a seed cost its parties; an epsilon only where each of them has one."""
     costs: dict[str, float] = {}
     if "bytes" in names:
-        traffic = read_json(folder.result)["bytes"].values()
+        traffic = read_result(folder).bytes.values()
         costs["bytes"] = float(sum(directions.get("up", 0) for directions in traffic))
     if "seconds" in names:
-        costs["seconds"] = float(sum(read_json(folder.result)["seconds"].values()))
+        costs["seconds"] = float(sum(read_result(folder).seconds.values()))
     if "epsilon" in names:
         epsilon = seed_guarantee(folder).epsilon_rdp
         if epsilon is not None:

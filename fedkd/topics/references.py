@@ -6,7 +6,7 @@ They need what no server has, so the simulation trains them, outside the protoco
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ import torch
 
 from fedkd.files import read_json, read_rows, write_json
 from fedkd.models.determinism import single_thread
+from fedkd.report.results import read_result
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import Scenario
 from fedkd.scenario.topics import Companion, Topics
@@ -57,21 +58,22 @@ def add_references(scenario: Scenario, seed: int, folder: RunFolder) -> None:
             file = folder.bounds / f"{name}.json"
             if not file.is_file():
                 write_json(file, trainer.measure(name, method))
-    references = {name: read_json(folder.bounds / f"{name}.json") for name in topics.companions}
+    references: dict[str, Any] = {
+        name: read_json(folder.bounds / f"{name}.json") for name in topics.companions
+    }
     measured = read_json(folder.root / "topics.json")
     for name, model in references.items():
         measured["topics"][name] = model["topics"]
         measured["npmi"][name] = model["npmi_by_topic"]
     write_json(folder.root / "topics.json", measured)
-    result = read_json(folder.result)
-    result["references"] |= references
-    write_json(folder.result, result)
+    result = read_result(folder)
+    replace(result, references={**result.references, **references}).write()
 
 
 def has_references(scenario: Scenario, folder: RunFolder) -> bool:
     """Whether the result of this seed holds every reference model that the scenario names."""
     names = set((scenario.topics or Topics()).companions)
-    return folder.result.is_file() and names <= set(read_json(folder.result)["references"])
+    return folder.result.is_file() and names <= set(read_result(folder).references)
 
 
 @dataclass(frozen=True)

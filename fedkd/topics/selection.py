@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from fedkd.files import read_json
 from fedkd.report.measures import Measure
+from fedkd.report.results import read_result
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import Scenario
 from fedkd.topics.metrics.evaluation import measure_topics
@@ -33,11 +34,11 @@ def measure_students(
         names: some of :func:`selection_measures`.
     """
     folder = RunFolder(scenario.folder(seed))
-    result = read_json(folder.result)
-    measured: dict[str, dict[str, float | None]] = {key: {} for key in result["hashes"]["student"]}
+    result = read_result(folder)
+    measured: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
     if any(name.startswith("test/") for name in names):
         for key, values in measured.items():
-            values.update({f"test/{name}": result["methods"][key].get(name) for name in MEASURES})
+            values.update({f"test/{name}": result.methods[key].get(name) for name in MEASURES})
     if any(name.startswith("transfer/") for name in names):
         documents = folder.public_texts("transfer")
         topics = read_json(folder.root / "topics.json")["topics"]

@@ -15,7 +15,7 @@ from fedkd.models import check_tables
 from fedkd.report.measures import Measure
 from fedkd.report.plan_table import Plan
 from fedkd.report.results import load_results
-from fedkd.report.run_figures import RunFigures
+from fedkd.report.summary import Summary
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.privacy import Privacy
 from fedkd.scenario.tables import Scenario
@@ -24,7 +24,7 @@ from fedkd.student import Prediction, check_texts
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.plan import plan
 from fedkd.topics.prepare import input_digests, prepare
-from fedkd.topics.report.summary import print_topic_table, summarise_topics, topic_figures
+from fedkd.topics.report.summary import headline, print_topic_table, summarise_topics
 from fedkd.topics.rounds import check_rounds
 
 if TYPE_CHECKING:
@@ -114,9 +114,13 @@ class TopicTask:
         """Print teachers, references and students, one row each."""
         print_topic_table(folder)
 
-    def figures(self, folder: Path) -> RunFigures:
+    def figures(self, folder: Path) -> Summary:
         """Return every topic model over the finished seeds."""
-        return topic_figures(summarise_topics(load_results(folder)))
+        return summarise_topics(load_results(folder))
+
+    def headline(self, summary: Summary) -> Sequence[str]:
+        """Return the main findings as sentences."""
+        return (headline(summary),)
 
     def load_student(self, folder: Path) -> SavedTopicModel:
         """Load the network, its vocabulary and how it reads texts."""

@@ -35,7 +35,8 @@ def test_the_headline_is_that_of_the_summary_with_and_without_the_file(tmp_path)
     assert measured is not None
     task_of_results(folder).write_report(folder)
     assert run.best() == measured
-    assert measured[0] in task_of_results(folder).figures(folder).headline[0]
+    task = task_of_results(folder)
+    assert measured[0] in task.headline(task.figures(folder))[0]
 
 
 def test_list_and_show_print_where_a_run_lies_and_what_it_came_to(tmp_path, capsys):

@@ -52,7 +52,7 @@ def test_differences_are_paired_and_coloured_by_the_better_end(write_run: WriteR
     assert html.count('<span class="paired bad" title="lower on 3, higher on 0 of 3 seeds">') == 5
     assert 'class="paired good"' not in html
     summary = read_json(write_run() / "summary.json")
-    assert summary["paired"]["alone"]["npmi"]["mean"] == pytest.approx(-0.05)
+    assert summary["paired"]["methods"]["alone"]["npmi"]["mean"] == pytest.approx(-0.05)
 
 
 def test_what_is_missing_is_a_dash_or_said(write_run: WriteRun) -> None:

@@ -115,7 +115,7 @@ def test_table_and_summary_name_every_model(finished, folder, capsys):
     print_topic_table(finished.run.folder)
     printed = capsys.readouterr().out
     assert all(f"\n{name}  " in printed for name in result["methods"] | result["references"])
-    assert read_json(finished.run.folder / "summary.json")["baseline"] == "topics/size"
+    assert read_json(finished.run.folder / "summary.json")["paired"]["baseline"] == "topics/size"
 
 
 def test_a_finished_run_is_left_as_it_is(folder):

@@ -8,15 +8,14 @@ from pathlib import Path
 import numpy as np
 
 from fedkd.arrays import Float64Array
-from fedkd.files import read_json, write_json, write_text
+from fedkd.files import read_json, write_text
 from fedkd.report.formatting import byte_text, number
 from fedkd.report.leakage import leak_sentences
 from fedkd.report.measures import ScoreGroup, ScoreRow, score_cell
 from fedkd.report.model_cards import write_model_cards
 from fedkd.report.results import SeedResult, load_results
-from fedkd.report.run_figures import RunFigures
 from fedkd.report.skeleton import render_page, seeds_fact, write_page
-from fedkd.report.summary import TEACHER
+from fedkd.report.summary import TEACHER, Summary, write_summary
 from fedkd.topics.report.plots import (
     LIKENESS,
     PartyTopics,
@@ -27,12 +26,9 @@ from fedkd.topics.report.plots import (
 from fedkd.topics.report.rounds import rounds_section
 from fedkd.topics.report.summary import (
     MEASURES,
-    TopicSummary,
     headline,
     markdown_table,
     summarise_topics,
-    summary_values,
-    topic_figures,
 )
 
 MOST_COMPARED = 6
@@ -46,19 +42,15 @@ def write_topic_report(config_folder: Path) -> Path:
     """
     results = load_results(config_folder)
     summary = summarise_topics(results)
-    write_json(config_folder / "summary.json", summary_values(summary))
+    write_summary(config_folder, summary)
     write_text(config_folder / "summary.md", markdown_table(summary))
-    measures = {
-        model.name: {MEASURES[key].title: measured for key, measured in model.measures.items()}
-        for model in topic_figures(summary).methods
-    }
-    write_model_cards(results, measures)
+    write_model_cards(results, summary)
     student = load_student_topics(results[0], summary.baseline)
     return write_page(config_folder, render_topic_report(results, summary, student))
 
 
 def render_topic_report(
-    results: Sequence[SeedResult], summary: TopicSummary, student: StudentTopics
+    results: Sequence[SeedResult], summary: Summary, student: StudentTopics
 ) -> str:
     """Return the page as HTML; it shows the topics of one student."""
     shown = student.parties[:MOST_COMPARED]
@@ -71,7 +63,7 @@ def render_topic_report(
         facts=_facts(results, student),
         table_note=_table_note(summary),
         measures=list(MEASURES.values()),
-        groups=_groups(topic_figures(summary)),
+        groups=_groups(summary),
         topics_note=_topics_note(student, shown),
         student=student.name,
         parties=[party.name for party in shown],
@@ -125,7 +117,7 @@ def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[
     ]
 
 
-def _table_note(summary: TopicSummary) -> str:
+def _table_note(summary: Summary) -> str:
     if len(summary.seeds) == 1:
         spread = "One seed, so figures have no interval and differences may be chance."
     else:
@@ -139,13 +131,13 @@ def _table_note(summary: TopicSummary) -> str:
     )
 
 
-def _groups(figures: RunFigures) -> list[ScoreGroup]:
+def _groups(summary: Summary) -> list[ScoreGroup]:
     groups: dict[str, list[ScoreRow]] = {
         "Students": [],
         "Parties’ own models": [],
         "References": [],
     }
-    for model in figures.models:
+    for model in summary.models:
         cells = tuple(
             score_cell(measure, model.measures[key], model.paired.get(key))
             for key, measure in MEASURES.items()
@@ -157,7 +149,7 @@ def _groups(figures: RunFigures) -> list[ScoreGroup]:
             if model.name.startswith(TEACHER)
             else "References"
         )
-        kind = "baseline" if model.name == figures.baseline else ""
+        kind = "baseline" if model.name == summary.baseline else ""
         groups[group].append(ScoreRow(model.name, cells, kind))
     return [ScoreGroup(title, tuple(rows)) for title, rows in groups.items() if rows]
 

@@ -1,20 +1,21 @@
-"""All seeds of a configuration with topic models, brought together: values, table, JSON."""
+"""All seeds of a configuration with topic models, brought together as tables."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
-from fedkd.metrics.intervals import Interval
 from fedkd.report.formatting import DASH, interval_text, join_words, number
-from fedkd.report.measures import Measure, compare, compare_rows, over_seeds
+from fedkd.report.measures import Measure
 from fedkd.report.results import SeedResult, load_results
-from fedkd.report.run_figures import ModelFigures, RunFigures
-from fedkd.report.summary import TEACHER, align_teachers, interval_values
+from fedkd.report.summary import (
+    TEACHER,
+    Row,
+    Summary,
+    summarise_metrics,
+)
 from fedkd.report.table import print_table
 
 MEASURES = {
@@ -26,61 +27,32 @@ MEASURES = {
     "accuracy": Measure("Accuracy of θ"),
 }
 BEST_TEACHERS, MEAN_TEACHERS = "teachers: best of each seed", "teachers: mean"
-PerSeed = tuple[float | None, ...]
 _WIDTH = 30
 
 
-@dataclass(frozen=True)
-class TopicSummary:
-    """Every model over all seeds: ``rows`` hold one value a seed for each of MEASURES.
-
-    ``methods`` names the students; the others are compared with the first, ``baseline``.
-    """
-
-    scenario: str
-    seeds: tuple[int, ...]
-    methods: tuple[str, ...]
-    rows: Mapping[str, Mapping[str, PerSeed]]
-
-    @property
-    def baseline(self) -> str:
-        """The student of the first method."""
-        return self.methods[0]
+def summarise_topics(results: Sequence[SeedResult]) -> Summary:
+    """Summarize a topic modeling run. The baseline is the first method; NPMI ranks the methods."""
+    baseline = next(iter(results[0].methods))
+    return summarise_metrics([_add_teacher_rows(r) for r in results], MEASURES, baseline, "npmi")
 
 
-def summarise_topics(results: Sequence[SeedResult]) -> TopicSummary:
-    """Bring the seeds together, methods first, and add the best and the mean of the teachers."""
-    rows: dict[str, dict[str, PerSeed]] = {}
-    for seeds in ([r.methods for r in results], align_teachers(results)):
-        for name in dict.fromkeys(name for models in seeds for name in models):
-            rows[name] = {m: tuple(s.get(name, {}).get(m) for s in seeds) for m in MEASURES}
-    teachers = [figures for name, figures in rows.items() if name.startswith(TEACHER)]
-    rows[BEST_TEACHERS], rows[MEAN_TEACHERS] = {}, {}
+def _add_teacher_rows(result: SeedResult) -> SeedResult:
+    """Add the best and the mean value of each metric over the teachers as two references."""
+    teachers = [row for name, row in result.references.items() if name.startswith(TEACHER)]
+    best, mean = {}, {}
     for name, measure in MEASURES.items():
-        best = max if measure.higher_is_better else min
-        values_by_seed = [
-            [v for figures in teachers if (v := figures[name][seed]) is not None]
-            for seed in range(len(results))
-        ]
-        rows[BEST_TEACHERS][name] = tuple(best(v) if v else None for v in values_by_seed)
-        rows[MEAN_TEACHERS][name] = tuple(
-            statistics.fmean(v) if v else None for v in values_by_seed
-        )
-    return TopicSummary(
-        scenario=results[0].scenario,
-        seeds=tuple(result.seed for result in results),
-        methods=tuple(dict.fromkeys(name for result in results for name in result.methods)),
-        rows=rows,
+        if values := [row[name] for row in teachers if row.get(name) is not None]:
+            best[name] = max(values) if measure.higher_is_better else min(values)
+            mean[name] = statistics.fmean(values)
+    return replace(
+        result, references={**result.references, BEST_TEACHERS: best, MEAN_TEACHERS: mean}
     )
 
 
-def headline(summary: TopicSummary) -> str:
+def headline(summary: Summary) -> str:
     """Say how coherent the first student's topics are, beside those of the parties' own models."""
-
-    def npmi(name: str) -> Interval | None:
-        return over_seeds(summary.rows[name]["npmi"]).interval
-
-    student, mean, best = map(npmi, (summary.baseline, MEAN_TEACHERS, BEST_TEACHERS))
+    npmi = {row.name: row.measures["npmi"].interval for row in summary.models}
+    student, mean, best = npmi[summary.baseline], npmi[MEAN_TEACHERS], npmi[BEST_TEACHERS]
     if student is None:
         return f"The topics of {summary.baseline} have no measure of coherence."
     count = len(summary.seeds)
@@ -94,106 +66,38 @@ def headline(summary: TopicSummary) -> str:
     )
 
 
-def topic_figures(summary: TopicSummary) -> RunFigures:
-    """Return the same figures in the shape that every family has."""
-    measured = {n: {m: over_seeds(row[m]) for m in MEASURES} for n, row in summary.rows.items()}
-    baseline = measured[summary.baseline]
-    return RunFigures(
-        scenario=summary.scenario,
-        seeds=summary.seeds,
-        baseline=summary.baseline,
-        primary="npmi",
-        titles=MEASURES,
-        models=tuple(
-            ModelFigures(
-                name,
-                name in summary.methods,
-                row,
-                paired={} if row is baseline else compare_rows(row, baseline),
-            )
-            for name, row in measured.items()
-        ),
-        headline=(headline(summary),),
-    )
-
-
 def print_topic_table(config_folder: Path) -> None:
     """Print median and range of every model's measures over the finished seeds."""
     summary = summarise_topics(load_results(config_folder))
     print_table(
         ["model", *(measure.title for measure in MEASURES.values())],
-        [[name, *_cells(row)] for name, row in summary.rows.items()],
+        [[row.name, *_cells(row)] for row in summary.models],
         title=f"{summary.scenario}, seeds {join_words(summary.seeds)}",
         essential=(1, 3),
     )
 
 
-def markdown_table(summary: TopicSummary) -> str:
+def markdown_table(summary: Summary) -> str:
     """Return medians and ranges as a table for Markdown."""
     lines = [
         f"{summary.scenario}, seeds {list(summary.seeds)}: median (smallest … largest)",
         "",
         f"| {'model':<{_WIDTH}} | {' | '.join(MEASURES)} |",
         f"|{'-' * (_WIDTH + 2)}|{'|'.join(['---'] * len(MEASURES))}|",
-        *(
-            f"| {name:<{_WIDTH}} | {' | '.join(_cells(row))} |"
-            for name, row in summary.rows.items()
-        ),
+        *(f"| {row.name:<{_WIDTH}} | {' | '.join(_cells(row))} |" for row in summary.models),
     ]
     return "\n".join(lines) + "\n"
 
 
-def summary_values(summary: TopicSummary) -> dict[str, Any]:
-    """Return the summary as plain values with stable keys, for ``summary.json``.
-
-    ``rows`` {model: {measure: {values: one a seed, median, smallest, largest}}}; ``paired``
-    {model: {measure: mean, interval, and on how many seeds it is higher and lower than baseline}}.
-    """
-    baseline = summary.rows[summary.baseline]
-    return {
-        VERSION_KEY: FORMAT_VERSION,
-        "kind": "topics",
-        "scenario": summary.scenario,
-        "seeds": list(summary.seeds),
-        "best": topic_figures(summary).best_values(),
-        "rows": {
-            name: {m: {"values": list(row[m]), **_spread(row[m])} for m in MEASURES}
-            for name, row in summary.rows.items()
-        },
-        "paired": {
-            name: {m: _paired(row[m], baseline[m]) for m in MEASURES}
-            for name, row in summary.rows.items()
-            if name != summary.baseline
-        },
-        "baseline": summary.baseline,
-    }
-
-
-def _spread(values: PerSeed) -> dict[str, float | None]:
-    measurements = [value for value in values if value is not None]
-    return {
-        "median": statistics.median(measurements) if measurements else None,
-        "smallest": min(measurements, default=None),
-        "largest": max(measurements, default=None),
-    }
-
-
-def _paired(values: PerSeed, baseline: PerSeed) -> dict[str, Any] | None:
-    difference = compare(over_seeds(values), over_seeds(baseline))
-    if difference is None:
-        return None
-    counts = {"higher": difference.higher, "lower": difference.lower}
-    return interval_values(difference.interval) | counts
-
-
-def _cells(row: Mapping[str, PerSeed]) -> list[str]:
+def _cells(row: Row) -> list[str]:
     """Return median and range of every measure as text."""
     cells = []
     for name, measure in MEASURES.items():
-        texts = [f"{v:.{measure.decimals}f}" for v in _spread(row[name]).values() if v is not None]
-        if not texts:
+        values = [value for value in row.measures[name].values if value is not None]
+        if not values:
             cells.append(DASH)
             continue
-        median, low, high = texts
+        spread = statistics.median(values), min(values), max(values)
+        median, low, high = (f"{value:.{measure.decimals}f}" for value in spread)
         cells.append(median if low == high else f"{median} ({low} … {high})")
     return cells
