@@ -21,7 +21,7 @@ from statistics import fmean
 from typing import Any
 
 from fedkd.experiment.results import configuration_folder
-from fedkd.files import read_json_or_none, write_text
+from fedkd.files import read_json, read_json_or_none, write_text
 from fedkd.metrics.intervals import PairedDifference
 from fedkd.metrics.sharpness import CONTROL
 from fedkd.report.audit import membership_rows
@@ -29,8 +29,7 @@ from fedkd.report.formatting import DASH, interval_text
 from fedkd.report.measures import compare, over_seeds
 from fedkd.report.results import load_results
 from fedkd.report.summary import TEACHER, TITLES, Row, Summary, summarise
-from fedkd.report.sweep import TITLES as ARM_TITLES
-from fedkd.report.sweep import load_arms
+from fedkd.sweep.privacy import METRIC_TITLES, privacy_utility
 from fedkd.topics.report.summary import (
     BEST_TEACHERS,
     MEAN_TEACHERS,
@@ -196,16 +195,19 @@ def standings(run: Path) -> Iterator[str]:
             )
 
 
-def arms(run: Path) -> Iterator[str]:
-    """Yield what each arm of an audited sweep over privacy settings costs and leaks."""
-    _, found = load_arms(run)
-    yield from _header(f"{len(found[0].results)} seeds", ["Unit", *ARM_TITLES.values()])
-    for arm in found:
-        yield _line(arm.name, arm.cells()[1:])
-    audits = _audits(found[0].results[0].folder.root.parent)
+def privacy(run: Path) -> Iterator[str]:
+    """Yield utility, epsilon and leakage for the audited privacy sweep that a run belongs to."""
+    sweep = read_json(run.parent / "sweep" / "sweep.json")
+    yield from _header(f"{len(sweep['seeds'])} seeds", ["Unit", *METRIC_TITLES.values()])
+    for point in sweep["points"]:
+        policy = point["values"]["privacy"]
+        parts = (*policy["mechanism"].values(), policy.get("epsilon"))
+        summary = privacy_utility(load_results(run.parent / point["configuration"]))
+        yield _line("-".join(str(part) for part in parts if part), summary.cells())
+    audits = _audits(run.parent / sweep["points"][0]["configuration"])
     uniform = over_seeds([_mean_leak(audit["label_inference"], ["uniform_tv"]) for audit in audits])
     measured = {"label_tv": interval_text(uniform.interval)}
-    yield _line("a uniform guess", [DASH, *(measured.get(name, DASH) for name in ARM_TITLES)])
+    yield _line("a uniform guess", [DASH, *(measured.get(name, DASH) for name in METRIC_TITLES)])
 
 
 def attacks(run: Path) -> Iterator[str]:
@@ -270,7 +272,7 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
     "scores": scores,
     "gains": gains,
     "standings": standings,
-    "arms": arms,
+    "privacy": privacy,
     "attacks": attacks,
     "leaks": leaks,
     "topics": topics,

@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -51,6 +52,17 @@ SMALL_TRANSFORMER = {
     "max_tokens": 32,
     "epochs": 1,
 }
+POLICIES: list[dict[str, Any]] = [
+    {"mechanism": {"name": "none"}},
+    {"mechanism": {"name": "rounding", "decimals": 1}},
+    {"mechanism": {"name": "argmax"}},
+    {"mechanism": {"name": "temperature", "temperature": 3}},
+    {"mechanism": {"name": "top-k", "keep": 2}},
+    *(
+        {"epsilon": 8, "mechanism": {"name": name}}
+        for name in ("dp-sgd", "pate", "randomised-response", "gaussian", "laplace")
+    ),
+]
 SCENARIOS: dict[str, dict[str, Any]] = {
     "probabilities": {
         "teacher": BOW | {"override": [{"parties": [1], "hidden": 8}]},
@@ -90,20 +102,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     },
     "arms": {
         "method": [{"name": "cross-entropy"}],
-        "privacy": {
-            "delta": 1e-4,
-            "arm": [
-                {"name": "nothing"},
-                {"name": "rounding", "mechanism": {"name": "rounding", "decimals": 1}},
-                {"name": "argmax", "mechanism": {"name": "argmax"}},
-                {"name": "soft", "mechanism": {"name": "temperature", "temperature": 3}},
-                {"name": "top", "mechanism": {"name": "top-k", "keep": 2}},
-                *(
-                    {"name": name, "epsilon": 8, "mechanism": {"name": name}}
-                    for name in ("dp-sgd", "pate", "randomised-response", "gaussian", "laplace")
-                ),
-            ],
-        },
+        "sweep": {"grid": {"privacy": [{"delta": 1e-4} | policy for policy in POLICIES]}},
     },
     "faulty": {
         "data": MOODS["data"] | {"transfer": {"from": "train", "rows": 150, "delivery": "server"}},
@@ -197,11 +196,18 @@ def _free_port() -> int:
 
 def bits_of(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield place and bits of every result below a folder."""
+    # Configuration hashes change with every new key, so places use the sweep point's index instead.
+    points = {
+        point["configuration"]: index
+        for file in folder.rglob("sweep.json")
+        for index, point in enumerate(json.loads(file.read_text(encoding="utf-8"))["points"])
+    }
     for file in sorted(folder.rglob("result.json")):
         result = json.loads(file.read_text(encoding="utf-8"))
         kept = {key: result[key] for key in ("hashes", "methods", "references")}
         up = {party: count["up"] for party, count in result["bytes"].items()}
-        yield file.parent.relative_to(folder).as_posix(), kept | {"bytes up": up}
+        *above, configuration, seed = file.parent.relative_to(folder).parts
+        yield "/".join([*above, str(points.get(configuration, 0)), seed]), kept | {"bytes up": up}
 
 
 def record(folder: Path, checkout: Path, only: list[str]) -> None:
@@ -210,7 +216,8 @@ def record(folder: Path, checkout: Path, only: list[str]) -> None:
     for name in only or SCENARIOS:
         print(name, flush=True)
         file = write_scenario(folder, name)
-        command(checkout, folder, "run", file, "--fresh", "--quiet")
+        shutil.rmtree(folder / "runs" / name, ignore_errors=True)
+        command(checkout, folder, "sweep" if "sweep" in SCENARIOS[name] else "run", file, "--quiet")
         if name == "machines":
             run_on_machines(checkout, folder, file)
     bits = dict(bits_of(folder))

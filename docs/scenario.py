@@ -44,7 +44,11 @@ def render() -> str:
     lines = [HEAD, "## The file itself", *_table(_rows(Scenario)), *_tables(Scenario)]
     lines += [*_kinds("Methods", "[[method]]", METHODS.built_in(), "name"), METHOD_KEYS]
     lines += _kinds("Methods for topic models", "[[method]]", {"topics": TopicMethod}, "name")
-    lines += _kinds("Mechanisms", "mechanism", MECHANISMS.built_in(), "name")
+    mechanisms = MECHANISMS.built_in()
+    perturbations = {n: kind for n, kind in mechanisms.items() if kind.protection == "heuristic"}
+    private = {n: kind for n, kind in mechanisms.items() if n not in perturbations}
+    lines += _kinds("Mechanisms", "mechanism", private, "name")
+    lines += _kinds("Output perturbations without a guarantee", "mechanism", perturbations, "name")
     lines += _kinds("Models of teachers and students", "[teacher]", trained, "model")
     lines += _kinds("Teachers that exist already", "[teacher]", finished, "model")
     return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)) + "\n"

@@ -136,7 +136,7 @@ class Task(Protocol):
         """Return what the finished seeds of a configuration come to.
 
         Raises:
-            DataError: no seed has finished, or the folder is that of a sweep over privacy settings.
+            DataError: no seed has finished.
         """
 
     def headline(self, summary: Summary) -> Sequence[str]:
@@ -188,32 +188,30 @@ def check_results(scenario: Scenario) -> None:
     """
     for file in scenario.folder().glob("*/scenario.toml"):
         RunFolder(file.parent).check_format()
-    for one in scenario.arms or (scenario,):
-        for file in sorted(one.folder().glob("*/federation.json")):
-            before = read_json(file).get("inputs")
-            if before is None:
-                continue  # deployments record no input hashes
-            try:
-                now = task_of(one).input_digests(one)
-            except DataError:
-                return  # the data are gone, so nothing new can be added to the results
-            changed = sorted(n for n in before.keys() | now.keys() if before.get(n) != now.get(n))
-            if changed:
-                relation = f"be as they were for the results in {file.parent}"
-                remedy = "`fedkd run` with --fresh, which discards those results and runs anew"
-                raise DataError(expected("files", changed, relation, remedy))
+    for file in sorted(scenario.folder().glob("*/federation.json")):
+        before = read_json(file).get("inputs")
+        if before is None:
+            continue  # deployments record no input hashes
+        try:
+            now = task_of(scenario).input_digests(scenario)
+        except DataError:
+            return  # the data are gone, so nothing new can be added to the results
+        changed = sorted(n for n in before.keys() | now.keys() if before.get(n) != now.get(n))
+        if changed:
+            relation = f"be as they were for the results in {file.parent}"
+            remedy = "`fedkd run` with --fresh, which discards those results and runs anew"
+            raise DataError(expected("files", changed, relation, remedy))
 
 
 def task_of_results(folder: Path) -> Task:
-    """Return the family whose results lie in the folder of a configuration or a sweep.
+    """Return the family whose results lie in the folder of a configuration.
 
     The scenario is not loaded: its plugins may be gone. Raises :class:`DataError` where no seed was
     ever started.
     """
-    for pattern in ("*/scenario.toml", "*/*/*/scenario.toml"):
-        for file in folder.glob(pattern):
-            scenario = tomllib.loads(file.read_text(encoding="utf-8"))
-            return _family("topics" if "topics" in scenario else "classification")
+    for file in folder.glob("*/scenario.toml"):
+        scenario = tomllib.loads(file.read_text(encoding="utf-8"))
+        return _family("topics" if "topics" in scenario else "classification")
     raise DataError(expected("folder", str(folder), "hold a run", "runs/NAME, after fedkd run"))
 
 

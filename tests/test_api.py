@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.errors import DataError, ModelError, ScenarioError
+from fedkd.errors import ModelError, ScenarioError
 from fedkd.run_folder import RunFolder
 from tests.system.small import small, write_scenario
 
@@ -52,12 +52,6 @@ def test_student_of_a_run_labels_texts(honest: RunFolder):
 def test_students_read_lists_of_texts_alone(honest: RunFolder, texts):
     with pytest.raises(ModelError, match=r"be a (list of texts|text)\."):
         fedkd.load_student(honest.root).predict(texts)
-
-
-def test_a_sweep_over_privacy_settings_has_a_student_for_each_arm(tmp_path: Path):
-    (tmp_path / "arms.json").write_text('{"arms": []}')
-    with pytest.raises(DataError, match="one of its arms"):
-        fedkd.load_student(tmp_path)
 
 
 def test_student_of_a_users_own_kind_needs_its_file(honest: RunFolder, tmp_path: Path):

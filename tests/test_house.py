@@ -252,7 +252,9 @@ def _text(call: ast.Call) -> str:
 
 def _is_key(key: str) -> bool:
     *tables, last = key.split(".")
-    return last in keys_at(Scenario, tables) or (tables == ["teacher"] and last in _model_keys())
+    return last in keys_at(Scenario, tables) or (
+        tables in (["teacher"], ["student"]) and last in _model_keys()
+    )
 
 
 @cache

@@ -198,7 +198,7 @@ class PolicyHolders:
     """The parties that hold one policy.
 
     Attributes:
-        name: theirs, with the arm of a sweep.
+        name: theirs.
         policy: with its noise calibrated.
         forecast: sentences on what it costs and leaves.
         refusals: who of them would refuse, and why.
@@ -211,26 +211,23 @@ class PolicyHolders:
 
 
 def _policy_holders(scenario: Scenario, federation: Federation) -> Iterator[PolicyHolders]:
-    """Yield each different policy with the parties that hold it, of every arm of a sweep."""
+    """Yield each different policy with the parties that hold it."""
     if scenario.privacy is None:
         yield PolicyHolders("every party", PrivacyPolicy())
-    for arm in scenario.arms or (scenario,):
-        settled = policies_of(arm, federation)
-        holders: dict[PrivacyPolicy, list[str]] = {}
-        for party, policy in settled.policies.items():
-            holders.setdefault(policy, []).append(party)
-        for policy, parties in holders.items():
-            names = "every party" if len(holders) == 1 else ", ".join(parties)
-            yield PolicyHolders(
-                f"{arm.name}, {names}" if scenario.arms else names,
-                policy,
-                tuple(forecast(arm, federation, policy, settled.events[parties[0]])),
-                tuple(
-                    f"{p} would refuse: {settled.refusals[p]}"
-                    for p in parties
-                    if p in settled.refusals
-                ),
-            )
+    settled = policies_of(scenario, federation)
+    holders: dict[PrivacyPolicy, list[str]] = {}
+    for party, policy in settled.policies.items():
+        holders.setdefault(policy, []).append(party)
+    for policy, parties in holders.items():
+        names = "every party" if len(holders) == 1 else ", ".join(parties)
+        yield PolicyHolders(
+            names,
+            policy,
+            tuple(forecast(scenario, federation, policy, settled.events[parties[0]])),
+            tuple(
+                f"{p} would refuse: {settled.refusals[p]}" for p in parties if p in settled.refusals
+            ),
+        )
 
 
 def _privacy_facts(holder: PolicyHolders) -> Iterator[Fact]:

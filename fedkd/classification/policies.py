@@ -103,16 +103,16 @@ def policies_of(scenario: Scenario, federation: Federation) -> PartyPolicies:
 
 def check_party_sizes(scenario: Scenario, federation: Federation) -> None:
     """Raise :class:`~fedkd.errors.PolicyError` where too many parties have too few rows."""
-    for arm in scenario.arms or (scenario,):
-        refusals = {}
-        for index, party in enumerate(federation.parties if arm.privacy else ()):
-            assert arm.privacy is not None
-            try:
-                with as_in_scenario(arm.privacy, index, party.name):
-                    check_policy(arm.privacy.for_party(index, party.name), len(party.train))
-            except PolicyError as error:
-                refusals[party.name] = error
-        _require_quorum(scenario, refusals)
+    if scenario.privacy is None:
+        return
+    refusals = {}
+    for index, party in enumerate(federation.parties):
+        try:
+            with as_in_scenario(scenario.privacy, index, party.name):
+                check_policy(scenario.privacy.for_party(index, party.name), len(party.train))
+        except PolicyError as error:
+            refusals[party.name] = error
+    _require_quorum(scenario, refusals)
 
 
 def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> None:

@@ -189,13 +189,12 @@ def _find_lonely_texts(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def _privately_trained(scenario: Scenario, teachers: Mapping[str, Model]) -> dict[Model, str]:
-    """Return the mechanism of each teacher whose linear layers some arm trains in private."""
+    """Return the mechanism of each teacher whose linear layers are trained in private."""
     return {
         teacher: mechanism.name
-        for arm in scenario.arms or (scenario,)
         for index, (name, teacher) in enumerate(teachers.items())
-        if arm.privacy is not None
-        and (mechanism := mechanism_of(arm.privacy.for_party(index, name))).needs_linear_layers
+        if scenario.privacy is not None
+        and (mechanism := mechanism_of(scenario.privacy.for_party(index, name))).needs_linear_layers
     }
 
 
@@ -266,7 +265,7 @@ def _is_linear(model: Model) -> bool:
     return model.model == "bow" and model.embedding_width is None
 
 
-@lru_cache(maxsize=8)  # seeds and arms share models and texts
+@lru_cache(maxsize=8)  # seeds and sweep points share models and texts
 def _check_answers(model: Model, texts: tuple[str, ...], labels: int) -> bool:
     """Raise a :class:`~fedkd.errors.FedkdError` where an untrained model cannot answer.
 

@@ -94,14 +94,12 @@ def _untaught(
 
 
 def _mechanisms(privacy: Privacy | None) -> Iterator[tuple[str, Mechanism]]:
-    """Yield the mechanism of every party and arm, with the path of its key."""
+    """Yield the mechanism of every party, with the path of its key."""
     if privacy is not None:
         yield "privacy.mechanism", privacy.mechanism.resolve()
         for number, override in enumerate(privacy.override):
             if override.mechanism is not None:
                 yield f"privacy.override.{number}.mechanism", override.mechanism.resolve()
-        for number, arm in enumerate(privacy.arm):
-            yield f"privacy.arm.{number}.mechanism", arm.mechanism.resolve()
 
 
 def _obstacles(

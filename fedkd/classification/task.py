@@ -28,7 +28,6 @@ from fedkd.report.plan_table import Plan
 from fedkd.report.results import load_results
 from fedkd.report.summary import Summary, summarise
 from fedkd.report.summary_text import headline, print_results
-from fedkd.report.sweep import is_sweep, print_sweep
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import ModelSpec, Scenario
 from fedkd.student import Prediction, check_texts
@@ -41,7 +40,7 @@ class ClassificationTask:
     party_table = "teacher"
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
-        """Refuse methods and models that cannot be, and arms that real parties would pay for."""
+        """Refuse methods and models that cannot be."""
         methods = parse_methods(scenario.method)
         check_tables(scenario.teacher, scenario.student)
         check_support(methods, scenario.targets, scenario.privacy, scenario.adversary)
@@ -67,11 +66,6 @@ class ClassificationTask:
             raise DeployError(
                 "Expected adversary to be absent in a deployment: a party attacks by its own will. "
                 "Try [adversary] in the party.toml of those that shall"
-            )
-        if deployed and scenario.arms:
-            raise DeployError(
-                "Expected privacy.arm to be absent in a deployment: each arm spends budget anew. "
-                "Try one [privacy] table without arms."
             )
 
     def plan(self, scenario: Scenario) -> Plan:
@@ -119,18 +113,14 @@ class ClassificationTask:
         return open_deployment(scenario, seed)
 
     def write_report(self, folder: Path) -> Path:
-        """Write ``summary.json`` and ``report.html``, or the page of a sweep."""
+        """Write ``summary.json`` and ``report.html``."""
         from fedkd.report.page import write_report  # noqa: PLC0415  # imports matplotlib
-        from fedkd.report.privacy_utility import write_sweep_report  # noqa: PLC0415
 
-        return write_sweep_report(folder) if is_sweep(folder) else write_report(folder)
+        return write_report(folder)
 
     def print_table(self, folder: Path) -> None:
-        """Print references and methods, or the arms of a sweep, one row each."""
-        if is_sweep(folder):
-            print_sweep(folder)
-        else:
-            print_results(folder)
+        """Print references and methods, one row each."""
+        print_results(folder)
 
     def figures(self, folder: Path) -> Summary:
         """Return methods and references over the finished seeds."""

@@ -92,14 +92,14 @@ def _export_figures(run_folder: Path, file: Path | None, to: ExportFormat) -> st
 def _read_figures(run_folder: Path) -> tuple[Path, Summary]:
     """Return the folder and the figures of a finished configuration; refuse anything else."""
     from fedkd.experiment.listing import read_run
-    from fedkd.experiment.results import single_configuration
+    from fedkd.experiment.results import configuration_folder
     from fedkd.task import task_of_results
 
     if (run_folder / "fedkd.json").is_file():
         relation = "be a run, for a student alone has no figures over seeds"
         remedy = "the folder of its run, or --onnx"
         raise DataError(expected("folder", str(run_folder), relation, remedy))
-    folder = single_configuration(run_folder)
+    folder = configuration_folder(run_folder)
     run = read_run(folder)
     if run is not None and run.state == "running":
         relation = f"be finished: a process works on it, {len(run.finished)} seeds are complete"

@@ -43,7 +43,6 @@ def show(
     from fedkd.experiment.damage import explain_damage
     from fedkd.experiment.listing import list_runs, read_run
     from fedkd.experiment.results import configuration_folder
-    from fedkd.report.sweep import is_sweep
     from fedkd.report.table import print_text
     from fedkd.task import task_of_results
 
@@ -58,9 +57,8 @@ def show(
         task, run = task_of_results(folder), read_run(folder)
         if run is not None:
             print_text(run.describe())
-        if not is_sweep(folder):
-            for sentence in task.headline(task.figures(folder)):
-                print_text(sentence)
+        for sentence in task.headline(task.figures(folder)):
+            print_text(sentence)
         typer.echo()
         task.print_table(folder)
     typer.echo(f"\nfolder   {folder}")

@@ -42,7 +42,8 @@ def scenario_lines() -> Iterator[str]:
     yield from schema_lines(Scenario)
     for tables, key, classes in (
         ("[[method]]", "name", _methods()),
-        ("a mechanism", "name", _mechanisms()),
+        ("a mechanism", "name", _mechanisms(private=True)),
+        ("an output perturbation (no guarantee)", "name", _mechanisms(private=False)),
         ("[teacher] and [student]", "model", _models(finished=False)),
         ("[teacher]", "model", _models(finished=True)),
     ):
@@ -168,10 +169,11 @@ def _methods() -> dict[str, type[BaseModel]]:
     return {**METHODS.built_in(), "topics": TopicMethod}
 
 
-def _mechanisms() -> dict[str, type[BaseModel]]:
+def _mechanisms(*, private: bool | None = None) -> dict[str, type[BaseModel]]:
     from fedkd.privacy.mechanisms import MECHANISMS
 
-    return {**MECHANISMS.built_in()}
+    kinds = MECHANISMS.built_in().items()
+    return {name: kind for name, kind in kinds if private in (None, kind.unit is not None)}
 
 
 def _models(*, finished: bool) -> dict[str, type[BaseModel]]:

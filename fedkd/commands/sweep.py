@@ -37,20 +37,11 @@ def sweep(
     scenario = load_scenario(file, [*changes, *side_by_side])
     note(f"sweeping {scenario.name}")  # before what takes seconds to import
     from fedkd.experiment.results import run_warnings
-    from fedkd.experiment.runner import run_scenario
     from fedkd.progress import silent
-    from fedkd.sweep.plan import plan_sweep, require_simulation
+    from fedkd.sweep.plan import plan_sweep
     from fedkd.sweep.runner import run_sweep
     from fedkd.sweep.summary import print_sweep_table
-    from fedkd.task import task_of
 
-    if scenario.arms and scenario.sweep is None and not grid:
-        require_simulation(scenario.run.backend)
-        with silent() if quiet else nullcontext():
-            finished = run_scenario(scenario, note=note)
-        task_of(scenario).print_table(finished.folder)
-        typer.echo(f"report   {finished.report}")
-        return
     plan = plan_sweep(file, changes, grid=grid or [], workers=workers, many=yes)
     with silent() if quiet else nullcontext():
         results = run_sweep(plan, note=note)

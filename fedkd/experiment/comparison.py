@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd.errors import DataError, expected
-from fedkd.experiment.results import single_configuration
+from fedkd.experiment.results import configuration_folder
 from fedkd.experiment.settings import (
     DifferingSetting,
     differing_settings,
@@ -27,7 +27,7 @@ def open_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
         folders: of configurations, or of scenarios, whose newest configuration is taken.
 
     Raises:
-        DataError: there are fewer than two, one is a sweep or has no finished seed, or they were
+        DataError: there are fewer than two, one has no finished seed, or they were
             not measured on the same test rows; what differs in their scenarios is named.
     """
     if len(folders) < 2:
@@ -36,7 +36,7 @@ def open_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
     names = string.ascii_uppercase if len(folders) <= 26 else range(1, len(folders) + 1)
     runs = []
     for name, place in zip(names, folders, strict=False):
-        folder = single_configuration(place, "two")
+        folder = configuration_folder(place)
         figures = task_of_results(folder).figures(folder)
         runs.append(ComparedRun(str(name), figures, load_results(folder)))
     for run, place in zip(runs[1:], folders[1:], strict=True):

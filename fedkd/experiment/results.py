@@ -4,19 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from fedkd.errors import DataError, ModelError, expected, one_of
+from fedkd.errors import ModelError, expected, one_of
 from fedkd.files import read_json, read_json_or_none
-from fedkd.lazy import LazyModule
 from fedkd.models.model_card import check_model_format
 from fedkd.run_folder import RunFolder, finished_seeds, started_seeds
 from fedkd.task import task_of_student
-
-if TYPE_CHECKING:
-    from fedkd.report import sweep
-else:
-    sweep = LazyModule("fedkd.report.sweep")
 
 MOST_WARNINGS = 20
 
@@ -36,11 +29,7 @@ def student_folder(run: Path, method: str | None) -> Path:
     if (run / "fedkd.json").is_file():
         check_model_format(run)
         return run
-    try:
-        seed = finished_seeds(run)[0]
-    except DataError:
-        single_configuration(run)  # says so where there are several
-        raise
+    seed = finished_seeds(run)[0]
     folder = seed.root / "student" if method is None else seed.student(method)
     if (folder / "fedkd.json").is_file():
         return folder
@@ -50,23 +39,11 @@ def student_folder(run: Path, method: str | None) -> Path:
 
 
 def configuration_folder(run: Path) -> Path:
-    """Return the folder that holds a report: a configuration's, or that of a sweep.
+    """Return the directory of a configuration, which holds its report.
 
     ``run`` is that folder, one below it, or the scenario's above, of which the newest is taken.
     """
-    return sweep.sweep_folder(run) or finished_seeds(run)[0].root.parent
-
-
-def single_configuration(run: Path, arms: str = "one") -> Path:
-    """Return the folder of one configuration, as :func:`configuration_folder` finds it.
-
-    Raises :class:`DataError` for a sweep, and says how many of its ``arms`` to take instead.
-    """
-    folder = configuration_folder(run)
-    if sweep.is_sweep(folder):
-        remedy = f"{arms} of its arms; `fedkd list {folder}` shows them"
-        raise DataError(expected("run", str(run), "be one configuration", remedy))
-    return folder
+    return finished_seeds(run)[0].root.parent
 
 
 def run_warnings(seeds: Sequence[RunFolder]) -> tuple[str, ...]:

@@ -17,8 +17,6 @@ from fedkd.engines.placement import place
 from fedkd.engines.workers import open_workers
 from fedkd.experiment.layout import prepare_run
 from fedkd.experiment.settings import read_scenario_values
-from fedkd.files import write_json
-from fedkd.privacy.mechanisms import mechanism_of
 from fedkd.progress import Note
 from fedkd.run_folder import RunFolder, working_alone
 from fedkd.scenario.tables import Scenario
@@ -51,9 +49,9 @@ def run_scenario(
     """Run every seed that is not done yet, then write ``summary.json`` and ``report.html``.
 
     Args:
-        scenario: what to run; a sweep over privacy settings is run arm by arm.
+        scenario: what to run.
         fresh: discard earlier results of the same configuration.
-        note: is given a line for every seed and arm.
+        note: is given a line for every seed.
         tap: sees every message that crosses the boundary (inline engine; for tests).
         client_app: stands in for the parties' app (for tests).
 
@@ -72,8 +70,6 @@ def run_scenario(
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_results(scenario)
-        if scenario.arms:
-            return _run_sweep(scenario, note)
         return _run_seeds(scenario, note, tap, client_app)
 
 
@@ -127,19 +123,6 @@ def open_engine(
         yield lambda folder, config: InlineGrid(client_app, scenario.parties.count, config, tap)
 
 
-def _run_sweep(scenario: Scenario, note: Note) -> RunResults:
-    """Run every arm as a scenario of its own, then draw them in one picture."""
-    seeds: list[RunFolder] = []
-    for arm in scenario.arms:
-        note(f"arm {arm.name}")
-        for seed in arm.seeds:
-            share_references(scenario.arms[0], arm, seed)
-        seeds += run_scenario(arm, note=note).seeds
-    folder = scenario.folder()
-    _write_arms(scenario, folder / "arms.json")
-    return RunResults(folder, tuple(seeds), task_of(scenario).write_report(folder))
-
-
 def share_references(source: Scenario, target: Scenario, seed: int) -> None:
     """Copy the reference students of another scenario, if it has trained them already.
 
@@ -151,17 +134,3 @@ def share_references(source: Scenario, target: Scenario, seed: int) -> None:
         partial = wanted.bounds.with_name(".bounds.partial")  # a stopped copy is none
         shutil.copytree(ready.bounds, partial, dirs_exist_ok=True)
         partial.rename(wanted.bounds)
-
-
-def _write_arms(scenario: Scenario, file: Path) -> None:
-    """Write which arms there are and where their results lie, for the report."""
-    arms = [
-        {
-            "name": arm.name,
-            "folder": str(arm.folder().relative_to(file.parent)),
-            "mechanism": arm.privacy.mechanism.name if arm.privacy else "none",
-            "unit": mechanism_of(arm.privacy).unit if arm.privacy else None,
-        }
-        for arm in scenario.arms
-    ]
-    write_json(file, {"scenario": scenario.name, "arms": arms})

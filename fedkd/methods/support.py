@@ -150,11 +150,10 @@ def _refuse(
 
 
 def _privacy_settings(privacy: Privacy | None) -> set[Setting]:
-    """Return what the scenario's mechanisms, of all arms and overrides, amount to."""
+    """Return what the scenario's mechanisms, overrides included, amount to."""
     if privacy is None:
         return set()
     specs = [privacy.mechanism, *(override.mechanism for override in privacy.override)]
-    specs += [arm.mechanism for arm in privacy.arm]
     protections = {spec.resolve().protection for spec in specs if spec is not None}
     settings: set[Setting] = {setting for setting in _SETTINGS if setting in protections}
     if privacy.secure_sum:

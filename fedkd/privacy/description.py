@@ -51,21 +51,29 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     )
 
 
+def mechanism_label(name: str) -> str:
+    """Name a mechanism for reports, marking output perturbations and negative baselines."""
+    kind = MECHANISMS.find(name)
+    if kind is not None and kind.protection == "heuristic":
+        return f"none (output perturbation: {name})"
+    return f"{name} (negative baseline)" if kind is not None and kind.negative_baseline else name
+
+
 def describe_guarantee(policy: PrivacyPolicy) -> str:
     """Return in a sentence what a policy guarantees to whom."""
     mechanism = mechanism_of(policy)
     if mechanism.unit is None:
-        claim = (
-            f"No formal privacy guarantee is claimed (mechanism: {mechanism.name}, epsilon: none)."
-        )
+        claim = "No formal privacy guarantee is claimed (mechanism: none, epsilon: none)."
         if mechanism.protection is None:
             return claim
-        return f"{claim} Answers leave {mechanism.plain_words}."
+        return (
+            f"{claim} Output perturbation {mechanism.name}: answers leave {mechanism.plain_words}."
+        )
     spent = None if policy.epsilon is None else f"epsilon {policy.epsilon:g}"
     budget = spent or "as much as its noise costs"
     return (
-        f"{mechanism.name}, {budget} at delta {policy.delta:g}, for {_UNITS[mechanism.unit]}. "
-        f"How: {mechanism.proof}."
+        f"{mechanism_label(mechanism.name)}, {budget} at delta {policy.delta:g}, "
+        f"for {_UNITS[mechanism.unit]}. How: {mechanism.proof}."
     )
 
 
@@ -77,8 +85,7 @@ def disclaimers(privacy: Privacy | None) -> tuple[str, ...]:
     ]
     specs: list[MechanismSpec | None] = []
     if privacy is not None:
-        common = [privacy.mechanism, *(override.mechanism for override in privacy.override)]
-        specs = [arm.mechanism for arm in privacy.arm] or common
+        specs = [privacy.mechanism, *(override.mechanism for override in privacy.override)]
     mechanisms: list[Mechanism] = [spec.resolve() for spec in specs if spec is not None]
     units = {mechanism.unit for mechanism in mechanisms} or {None}
     if None in units:

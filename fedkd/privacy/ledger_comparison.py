@@ -11,6 +11,7 @@ from pydantic import ValidationError
 from fedkd.errors import LedgerError, expected
 from fedkd.files import read_json_lines
 from fedkd.privacy.budget import SPENT
+from fedkd.privacy.description import mechanism_label
 from fedkd.privacy.guarantee import Guarantee, promised, promised_by_party
 from fedkd.privacy.ledger import FILE, LedgerEntry, entry_key, facts, ledger_of, read_ledger
 from fedkd.protocol.receipts import RECEIPT, Receipt, has_signed
@@ -203,7 +204,8 @@ def _total(party: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> 
         releases=len(releases),
         rows=sum(stop - start for _, _, (start, stop) in blocks),
         wire_bytes=sum(entry["wire_bytes"] for entry in entries),
-        mechanism=", ".join(dict.fromkeys(entry["mechanism"] for entry in releases)) or "none",
+        mechanism=", ".join(map(mechanism_label, dict.fromkeys(e["mechanism"] for e in releases)))
+        or "none",
         figures=tuple(sorted({name for entry in entries for name in entry["figures"]})),
         guarantee=guarantee,
         partial=promised(covered),

@@ -15,6 +15,7 @@ import numpy as np
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.errors import DataError, expected
 from fedkd.files import read_json_lines, read_json_or_none, write_json
+from fedkd.format_version import FORMAT_VERSION
 from fedkd.metrics.checks import check_predictions
 from fedkd.privacy.guarantee import Guarantee, promised_by_party, weakest_guarantee
 from fedkd.run_folder import RunFolder, finished_seeds
@@ -42,7 +43,7 @@ class SeedResult:
     seed: int
     methods: Mapping[str, Mapping[str, Any]]
     references: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    schema: int = 1
+    format_version: int = FORMAT_VERSION
     scenario: str = ""
     labels: Sequence[str] = ()
     transfer_rows: int | None = None

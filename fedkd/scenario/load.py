@@ -274,7 +274,7 @@ def _is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:
 def line_of(text: str, location: Sequence[str]) -> int | None:
     """Return the number of the line that a location in TOML text leads to, as far as it is there.
 
-    ``["privacy", "arm", "1", "epsilon"]`` is looked for below the second ``[[privacy.arm]]``.
+    ``["method", "1", "weights"]`` is looked for below the second ``[[method]]``.
     """
     lines = [line.split("#")[0].strip() for line in text.splitlines()]
     line, table = -1, ""

@@ -11,7 +11,6 @@ from fedkd.registry import registry_of
 from fedkd.requests import REQUESTS, RequestKind
 from fedkd.scenario.base import (
     Count,
-    FolderName,
     Fraction,
     Frozen,
     OpenTable,
@@ -28,7 +27,9 @@ MECHANISMS = "fedkd.privacy.mechanisms"
 class MechanismSpec(OpenTable):
     """What is done to a teacher, or to each of its answers, before anything leaves."""
 
-    name: str = Field("none", description="the mechanism; docs/privacy.md says what each proves")
+    name: str = Field(
+        "none", description="a DP mechanism, or an output perturbation without a guarantee"
+    )
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
@@ -191,16 +192,6 @@ class PrivacyOverride(OverrideTable, Frozen):
     )
 
 
-class Arm(Frozen):
-    """One setting of a sweep; an absent key keeps the common value."""
-
-    name: FolderName = Field(description="name of the arm and of its folder")
-    epsilon: Positive | None = Field(None, description="privacy budget of this arm")
-    mechanism: MechanismSpec = Field(
-        default_factory=MechanismSpec, description="What protects the answers of this arm."
-    )
-
-
 class Privacy(PrivacyPolicy):
     """What leaves the parties and at what price; in a simulation it becomes their policies."""
 
@@ -208,17 +199,6 @@ class Privacy(PrivacyPolicy):
         False, description="the server gets the weighted sum over parties and no single answer"
     )
     override: tuple[PrivacyOverride, ...] = ()
-    arm: tuple[Arm, ...] = ()
-
-    @model_validator(mode="before")
-    @classmethod
-    def _share_mechanism(cls, values: Any) -> Any:
-        """Give the common mechanism to arms without one, which would protect nobody."""
-        arms = values.get("arm") if isinstance(values, dict) and "mechanism" in values else None
-        if not isinstance(arms, list | tuple):
-            return values
-        common = {"mechanism": values["mechanism"]}
-        return values | {"arm": [common | arm if isinstance(arm, dict) else arm for arm in arms]}
 
     @model_validator(mode="after")
     def _check_overridden_units(self) -> Self:
@@ -229,41 +209,13 @@ class Privacy(PrivacyPolicy):
                 raise ValueError(expected("unit", self.unit, relation, "leaving it out"))
         return self
 
-    @model_validator(mode="after")
-    def _check_arms(self) -> Self:
-        names = [arm.name for arm in self.arm]
-        if len({name.lower() for name in names}) != len(names):
-            raise ValueError(expected("privacy.arm", names, "have different names", "another name"))
-        for name in names:
-            self.with_arm(name)
-        return self
-
-    def with_arm(self, name: str) -> Privacy:
-        """Return the table for one arm of the sweep.
-
-        One that itself names a mechanism which bounds nothing has no use for the common epsilon,
-        which stays only for parties that have protection and no budget of their own.
-        """
-        (arm,) = (arm for arm in self.arm if arm.name == name)
-        values = self.model_dump(exclude={"arm"}, exclude_unset=True)
-        common = self.mechanism if "mechanism" in self.model_fields_set else None
-        is_named = "mechanism" in arm.model_fields_set and arm.mechanism != common
-        if is_named and arm.mechanism.resolve().unit is None:
-            protected = [o for o in self.override if o.mechanism and o.mechanism.resolve().unit]
-            if all(override.epsilon for override in protected):
-                values.pop("epsilon", None)
-            if not protected:
-                for override in values.get("override", ()):
-                    override.pop("epsilon", None)
-        return Privacy(**values | arm.model_dump(exclude={"name"}, exclude_none=True))
-
     def for_party(self, index: int, name: str) -> PrivacyPolicy:
         """Return the policy of one party.
 
         One whose own table names a mechanism that bounds nothing has no use for the common epsilon,
         and of the common requests it answers those that its mechanism covers.
         """
-        values = self.model_dump(exclude={"override", "arm", "secure_sum"}, exclude_unset=True)
+        values = self.model_dump(exclude={"override", "secure_sum"}, exclude_unset=True)
         own = [override for override in self.override if override.holds_for(index, name)]
         named = [override.mechanism for override in own if override.mechanism is not None]
         if named and named[-1].resolve().unit is None:

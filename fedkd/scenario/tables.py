@@ -446,26 +446,6 @@ class Scenario(Frozen):
         combinations = [self.targets.for_method(Combination(**table)) for table in tables]
         return any(c.abstain == "density-ratio" for c in combinations)
 
-    @property
-    def arms(self) -> tuple[Scenario, ...]:
-        """The scenarios of a sweep over privacy settings, named after their arms; often none.
-
-        An arm's results lie in ``<this scenario's folder>/<arm>/<configuration>/<seed>``.
-        """
-        if self.privacy is None:
-            return ()
-        run = self.run.model_copy(update={"out": str(self.folder())})
-        return tuple(
-            self.model_copy(
-                update={
-                    "name": arm.name,
-                    "privacy": self.privacy.with_arm(arm.name),
-                    "run": run,
-                }
-            )
-            for arm in self.privacy.arm
-        )
-
     def folder(self, seed: int | None = None) -> Path:
         """Return the folder of this configuration's results, or of one seed's."""
         base = Path(self.run.out) / self.name / self.config_hash

@@ -15,11 +15,12 @@ from fedkd.report.scatter import Point, draw_scatter
 from fedkd.report.skeleton import Drawing, render_page, write_page
 from fedkd.report.svg import BLUE, GREY
 from fedkd.sweep.points import SweepFile, short_keys, toml_text
+from fedkd.sweep.privacy import privacy_section
 from fedkd.sweep.results import SweepResults
 from fedkd.sweep.summary import command, sentences
 
 MOST_VALUES = 12  # of a key that have a row each; more numbers are drawn in a plane
-_LONGEST_VALUE = 40
+_LONGEST_VALUE = 70
 WIDE = 20  # numbers that differ by more than this factor stand on a logarithmic axis
 
 
@@ -41,6 +42,7 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
         strips=[(titles[key], _compare_values(results, key)) for key in strips],
         planes=_draw_planes(results, planes) if planes else None,
         frontier=_draw_frontier(results),
+        privacy=privacy_section(results),
         header=_header(results),
         rows=_rows(results),
         text_columns=1 + len(results.keys),
@@ -194,6 +196,15 @@ interval over seeds; pale dots are the means of all settings that have it.</p>{%
 {% if planes %}{{ drawing(planes) }}{% endif %}
 <h2>What it costs</h2>
 {{ drawing(frontier) }}
+{% if privacy %}<h2>Privacy-utility trade-off</h2>
+{{ drawing(privacy.chart) }}
+{{ plain_table(privacy.header, privacy.rows, 3, "privacy") }}
+<p class="note">Accuracy and semantic distance (SD) are measured on the test set. Epsilon is the
+largest of any party and is not comparable between privacy units. Attacks give only a lower bound on
+leakage. Label inference TV is the total variation distance between a party’s label distribution and
+the attacker’s estimate (higher leaks less). A membership AUC of 0.5 is chance.</p>
+{% if not privacy.audited %}<p class="absent">To add leakage, run <code>fedkd audit</code> on the
+scenario’s results directory and repeat the sweep.</p>{% endif %}{% endif %}
 <h2>All settings</h2>
 {{ plain_table(header, rows, text_columns, "settings") }}
 <p class="note">Means over seeds, ± 95 % Student-t intervals. The number leads to the setting’s own

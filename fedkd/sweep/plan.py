@@ -134,25 +134,15 @@ def check_sweep(
     Raises:
         FedkdError: it names every setting that no run could have.
     """
-    if scenario.arms:
-        names = [arm.name for arm in scenario.arms]
-        relation = "be absent beside other settings of a sweep"
-        remedy = '"privacy" = [{ mechanism = … }, …] in sweep.grid'
-        raise ScenarioError(expected("privacy.arm", names, relation, remedy))
-    require_simulation(scenario.run.backend)
+    if scenario.run.backend == "remote":
+        relation = "be another one for a sweep: real parties pay for every setting anew"
+        raise ScenarioError(expected("run.backend", "remote", relation, "backend = 'inline'"))
     points = source.check(corner_values(settings), data=True)
     if not settings.space and (most is None or count_points(settings) <= most):
         points = source.check(grid_values(settings.grid))
         require_different(points)
     measures = _choose_measures([point.scenario for point in points], settings)
     return SweepPlan(source, scenario, settings, points, measures)
-
-
-def require_simulation(backend: str) -> None:
-    """Raise :class:`ScenarioError` for real parties."""
-    if backend == "remote":
-        relation = "be another one for a sweep: real parties pay for every setting anew"
-        raise ScenarioError(expected("run.backend", "remote", relation, "backend = 'inline'"))
 
 
 def _choose_measures(scenarios: Sequence[Scenario], settings: SweepSettings) -> dict[str, Measure]:

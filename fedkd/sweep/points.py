@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -177,7 +176,7 @@ def short_keys(keys: Sequence[str]) -> dict[str, str]:
 def toml_text(value: Any) -> str:
     """Return a value on one line of TOML."""
     if isinstance(value, Mapping):
-        items = (f"{json.dumps(key)} = {toml_text(item)}" for key, item in value.items())
+        items = (tomli_w.dumps({k: 0}).removesuffix("0\n") + toml_text(v) for k, v in value.items())
         return f"{{ {', '.join(items)} }}"
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(toml_text, value))}]"

@@ -166,7 +166,6 @@ def _check_privacy(privacy: Privacy) -> None:
     for key, value, due, remedy in (
         ("privacy.secure_sum", privacy.secure_sum, False, "secure_sum = false"),
         ("privacy.mechanism", noisy, "none", "topics.vocabulary.epsilon"),
-        ("privacy.arm", [arm.name for arm in privacy.arm], [], "one scenario for each"),
         ("privacy.epsilon", privacy.epsilon, None, "words_epsilon, for the words alone"),
     ):
         if value != due:

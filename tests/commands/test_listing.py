@@ -15,12 +15,10 @@ from tests.report.fake_run import write_fake_run
 def test_states_follow_seeds_and_locks(tmp_path):
     done = write_fake_run(tmp_path / "runs/a/1", rows=60)
     stopped = write_fake_run(tmp_path / "runs/b/2", rows=60, seeds=(0, 1))
-    arm = write_fake_run(tmp_path / "runs/c/3/arm/4", rows=60)
     runs = {run.folder: run for run in list_runs(tmp_path / "runs")}
     assert {folder: run.state for folder, run in runs.items()} == {
         done: "done",
         stopped: "stopped",
-        arm: "done",
     }
     assert (runs[stopped].finished, runs[stopped].missing) == ((0, 1), (2, 3, 4))
     with working_alone(done):

@@ -21,7 +21,6 @@ from fedkd.deploy.init import init_deployment
 from fedkd.deploy.layout import agreed_scenario, begin_budget, lay_out_party, lay_out_server
 from fedkd.errors import (
     DataError,
-    DeployError,
     ModelError,
     PolicyError,
     ReleaseError,
@@ -394,14 +393,6 @@ def test_party_uses_code_that_its_own_operator_names(deployment: Path) -> None:
     lay_out_party(party)
     assert read_party_config(home(party)).plugins == (str(party / "mine.py"),)
     assert read_policy(home(party)).mechanism.name == "mine"
-
-
-def test_a_sweep_is_not_deployed(deployment: Path) -> None:
-    party = deployment / "parties" / "food"
-    file = party / "scenario.toml"
-    file.write_text(file.read_text() + "\n[[privacy.arm]]\nname = 'nothing'\n")
-    with pytest.raises(DeployError, match="arm"):
-        lay_out_party(party)
 
 
 def test_party_attacks_by_its_own_settings_alone(deployment: Path) -> None:

@@ -19,7 +19,7 @@ PLAIN = [{"name": "cross-entropy"}]
 SCENARIOS: dict[Setting, dict[str, Any]] = {
     "secure sum": {"privacy": {"secure_sum": True}},
     "noisy answers": {"privacy": {"mechanism": {"name": "gaussian", "noise": 1}}},
-    "noisy labels": {"privacy": {"arm": [{"name": "votes", "mechanism": {"name": "pate"}}]}},
+    "noisy labels": {"privacy": {"mechanism": {"name": "pate"}}},
     "each teacher": {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]},
     "topics": {
         "topics": {},

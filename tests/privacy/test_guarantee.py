@@ -6,7 +6,8 @@ import pytest
 
 from fedkd.files import append_json, write_json
 from fedkd.privacy.guarantee import Guarantee, promised, weakest_guarantee
-from fedkd.report.sweep import load_arms
+from fedkd.report.results import load_results
+from fedkd.sweep.privacy import privacy_utility
 
 
 def release(unit, epsilon, *, pld=None, mechanism="gaussian", delta=1e-5, party="a"):
@@ -90,18 +91,16 @@ def test_what_holds_for_all_parties_is_the_weakest():
     assert weakest_guarantee([party, record, NONE]) == NONE
 
 
-def test_a_party_without_a_guarantee_leaves_none_for_its_arm(tmp_path):
-    """The page of a sweep read the protected parties alone."""
-    write_json(tmp_path / "arms.json", {"arms": [{"name": "x", "mechanism": "m", "folder": "x"}]})
+def test_one_unprotected_party_voids_the_guarantee_of_a_sweep_point(tmp_path):
     for seed in range(2):
         folder = tmp_path / "x" / str(seed)
         write_json(folder / "result.json", {"seed": seed, "methods": {"knot": {}}})
         (folder / "DONE").touch()
         append_json(folder / "ledger.jsonl", release("record", 3.0))
-    _, (arm,) = load_arms(tmp_path)
-    assert arm.unit == "record" and arm.measured["epsilon_rdp"].mean == 3.0
-    assert arm.cells()[4:6] == ["3", "–"], "the other accountant was too dear"
+    point = privacy_utility(load_results(tmp_path))
+    assert point.unit == "record" and point.metrics["epsilon_rdp"].mean == 3.0
+    assert point.cells()[3:5] == ["3", "–"], "the other accountant was too dear"
     append_json(folder / "ledger.jsonl", release(None, None, party="b"))
-    _, (arm,) = load_arms(tmp_path)
-    assert arm.unit is None and arm.measured["epsilon_rdp"] is None
-    assert arm.cells()[4:6] == ["none", "none"]
+    point = privacy_utility(load_results(tmp_path))
+    assert point.unit is None and point.metrics["epsilon_rdp"] is None
+    assert point.cells()[3:5] == ["none", "none"]

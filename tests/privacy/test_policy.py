@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from fedkd.errors import PolicyError, ScenarioError
-from fedkd.privacy.description import describe_guarantee, disclaimers
+from fedkd.privacy.description import describe_guarantee, disclaimers, mechanism_label
 from fedkd.privacy.policy import check_policy, merge_policies, read_policy, write_policy
 from fedkd.scenario.privacy import Privacy, PrivacyPolicy
 from tests.errors import raises
@@ -163,37 +163,12 @@ def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
         {"epsilon": 0},
         {"delta": 1.5},
         {"unit": "record", "mechanism": {"name": "laplace"}},
-        {"arm": [{"name": "x"}, {"name": "x"}]},
-        {"unit": "record", "arm": [{"name": "x", "mechanism": {"name": "gaussian"}}]},
         {"epsilom": 3},
     ],
 )
 def test_a_scenario_with_impossible_privacy_is_refused(privacy, tmp_path):
     with raises(ScenarioError, mentions="privacy"):
         small(tmp_path, privacy=privacy)
-
-
-def test_an_arm_without_a_mechanism_has_the_common_one():
-    arms = [{"name": "one", "epsilon": 1}, {"name": "open", "mechanism": {"name": "none"}}]
-    privacy = Privacy(mechanism={"name": "gaussian"}, arm=arms)
-    mechanisms = [privacy.with_arm(arm.name).mechanism.name for arm in privacy.arm]
-    assert mechanisms == ["gaussian", "none"]
-    assert Privacy(arm=arms[1:]).with_arm("open") == Privacy(mechanism={"name": "none"})
-
-
-def test_an_arm_that_names_no_protection_is_a_baseline_beside_a_common_epsilon():
-    arms = [{"name": "open", "mechanism": {"name": "none"}}, {"name": "forgotten"}]
-    privacy = Privacy(epsilon=3, arm=[*arms, {"name": "closed", "mechanism": {"name": "dp-sgd"}}])
-    epsilons = {arm.name: privacy.with_arm(arm.name).epsilon for arm in privacy.arm}
-    assert epsilons == {"open": None, "forgotten": 3, "closed": 3}
-    less = Privacy(epsilon=3, override=[{"parties": [0], "epsilon": 1}], arm=privacy.arm)
-    budgets = {arm.name: less.with_arm(arm.name).for_party(0, "a").epsilon for arm in less.arm}
-    assert budgets == {"open": None, "forgotten": 1, "closed": 1}
-    own = {"parties": [0], "epsilon": 1, "mechanism": {"name": "dp-sgd"}}
-    mixed = Privacy(epsilon=3, override=[own], arm=arms).with_arm("open")
-    assert [mixed.for_party(index, "a").epsilon for index in (0, 1)] == [1, None]
-    with pytest.raises(PolicyError, match="bound epsilon"):
-        check_policy(privacy.with_arm("forgotten"), 100)
 
 
 def test_a_party_with_another_mechanism_answers_what_that_covers_of_the_common_requests():
@@ -220,21 +195,6 @@ def test_a_party_that_names_no_protection_has_no_use_for_the_common_epsilon():
         check_policy(own.for_party(0, "a"), 100)
 
 
-@pytest.mark.parametrize(
-    "common",
-    [
-        {"mechanism": {"name": "argmax"}, "arm": [{"name": "open"}]},
-        {
-            "override": [{"parties": [0], "mechanism": {"name": "dp-sgd", "noise": 0.3}}],
-            "arm": [{"name": "open", "mechanism": {"name": "none"}}],
-        },
-    ],
-    ids=["an arm that names nothing", "a party with protection of its own"],
-)
-def test_the_common_epsilon_is_never_dropped_in_silence(common):
-    assert Privacy(epsilon=3, **common).with_arm("open").for_party(0, "a").epsilon == 3
-
-
 def test_overrides_reach_their_party_and_no_table_keeps_the_configuration(tmp_path):
     privacy = Privacy(
         epsilon=3,
@@ -259,3 +219,12 @@ def test_words_claim_what_is_proved_and_no_more():
     claims = " ".join(disclaimers(Privacy(epsilon=3, mechanism={"name": "pate"})))
     assert "not publishable" in claims and "number of private rows" in claims
     assert "Without a guarantee" in " ".join(disclaimers(None))
+
+
+def test_reports_mark_output_perturbations_and_negative_baselines():
+    for name in ("rounding", "temperature", "top-k", "argmax"):
+        assert mechanism_label(name).startswith("none")
+    for name in ("laplace", "gaussian", "randomised-response"):
+        assert "negative baseline" in mechanism_label(name)
+    for name in ("none", "dp-sgd", "pate", "not-installed"):
+        assert mechanism_label(name) == name

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fedkd.files import append_json, write_json
-from tests.report.fake_run import write_fake_run
+from fedkd.files import write_json
 
 
 def write_fake_audit(seed: Path, parties: Sequence[str], auc: float) -> None:
@@ -45,31 +44,6 @@ def write_fake_subclasses(seed: Path, method: str, heads: Sequence[str]) -> None
         "examples": [[["a public text"], [], []], [["another one"] * 3, [], ["a last one"]]],
     }
     write_json(seed / "subclasses" / "one.json", values)
-
-
-def write_fake_sweep(folder: Path, parties: Sequence[str]) -> Path:
-    """Write a sweep of three mechanisms: none, noise for a record, noise for a party."""
-    arms = []
-    for place, (name, unit) in enumerate((("none", None), ("dp-sgd", "record"), ("pate", "party"))):
-        arm = write_fake_run(
-            folder / name,
-            seeds=(0, 1),
-            parties=parties,
-            methods=("cross-entropy",),
-            rows=120 - 30 * place,
-        )
-        for seed in (arm / "0", arm / "1"):
-            write_fake_audit(seed, parties, 0.8 - 0.1 * place)
-            for party in parties:
-                epsilon = None if unit is None else 10.0**place
-                account = {"delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": epsilon}
-                entry = {"party": party, "kind": "probabilities", "rows": [0, 9], "figures": []}
-                append_json(
-                    seed / "ledger.jsonl", entry | account | {"unit": unit, "mechanism": name}
-                )
-        arms.append({"name": f"{name}-{place}", "folder": name, "mechanism": name, "unit": unit})
-    write_json(folder / "arms.json", {"scenario": "frontier", "arms": arms})
-    return folder
 
 
 _ENDS = ("", "_low", "_high")

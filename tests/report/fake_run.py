@@ -91,7 +91,7 @@ def _write_seed(  # noqa: PLR0917
     _write_json(
         folder / "result.json",
         {
-            "schema": 1,
+            "format_version": 1,
             "scenario": scenario,
             "seed": seed,
             "labels": list(labels),

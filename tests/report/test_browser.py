@@ -13,11 +13,10 @@ from fedkd.experiment.comparison import open_runs
 from fedkd.report.comparison import compare_runs
 from fedkd.report.comparison_page import comparison_page
 from fedkd.report.page import write_report
-from fedkd.report.privacy_utility import write_sweep_report
 from fedkd.topics.report.page import write_topic_report
-from tests.report.fake_audit import write_fake_audit, write_fake_subclasses, write_fake_sweep
+from tests.report.fake_audit import write_fake_audit, write_fake_subclasses
 from tests.report.fake_run import METHODS, write_fake_run
-from tests.sweep.fake_results import write_fake_page
+from tests.sweep.fake_results import write_fake_page, write_fake_privacy_page
 from tests.topics.fake_topic_run import write_topic_run
 
 CHROMIUM = shutil.which("chromium")
@@ -86,7 +85,7 @@ def compared_page(folder: Path) -> Path:
 
 
 def sweep_page(folder: Path) -> Path:
-    return write_sweep_report(write_fake_sweep(folder, PARTIES))
+    return write_fake_privacy_page(folder, PARTIES)
 
 
 def settings_page(folder: Path) -> Path:

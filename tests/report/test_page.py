@@ -79,12 +79,12 @@ def test_report_is_copied_above_and_leaves_no_temporary_file(five_seeds: Path, h
 
 def test_links_to_files_lead_there_from_both_copies(tmp_path: Path) -> None:
     links = (
-        '<a href="arm/report.html"><a href="#top"><a href="data:text/csv,1"><a href="https://x">'
+        '<a href="run/report.html"><a href="#top"><a href="data:text/csv,1"><a href="https://x">'
     )
     page = write_page(tmp_path / "config", links)
     assert page.read_text(encoding="utf-8") == links
     above = (tmp_path / "report.html").read_text(encoding="utf-8")
-    assert above == links.replace("arm/", "config/arm/")
+    assert above == links.replace("run/", "config/run/")
 
 
 def test_same_results_make_the_same_page(five_seeds: Path, html: str) -> None:

@@ -24,7 +24,7 @@ def scores(sd: float | None, accuracy: float = 0.5) -> dict[str, Any]:
 def write_seed(folder: Path, seed: int, methods: dict[str, Any], **others: Any) -> None:
     path = folder / str(seed)
     path.mkdir(parents=True)
-    values = {"schema": 1, "scenario": "small", "seed": seed, "methods": methods, **others}
+    values = {"format_version": 1, "scenario": "small", "seed": seed, "methods": methods, **others}
     (path / "result.json").write_text(json.dumps(values), encoding="utf-8")
     (path / "DONE").touch()
 

@@ -65,7 +65,7 @@ def test_effective_scenario_reads_back_unchanged(tmp_path):
 def test_hash_ignores_where_and_which_seeds_but_not_what(tmp_path):
     base = load_scenario(write(tmp_path, PLAIN))
     same = load_scenario(tmp_path / "scenario.toml", ["run.out=elsewhere", "seeds=[7]"])
-    other = load_scenario(tmp_path / "scenario.toml", ["method.0.objective=mixture"])
+    other = load_scenario(tmp_path / "scenario.toml", ["method.0.objective=sum"])
     assert base.config_hash == same.config_hash != other.config_hash
 
 
@@ -114,7 +114,6 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
             "[privacy]\nmechanism = { name = 'dp-sgd', nose = 1 }",
             {"key": "privacy.mechanism.nose", "suggestion": "noise"},
         ),
-        ("[privacy]\narm = [{ name = 'a' }, { name = 'A' }]", {"key": "privacy.arm"}),
         ("[adversary]\nkind = 'flip'", {"key": "adversary", "suggestion": "[[adversary]]"}),
         ("[run]\ndedline = 3", {"key": "run.dedline", "suggestion": "deadline"}),
     ],

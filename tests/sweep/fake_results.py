@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from fedkd.files import append_json
 from fedkd.report.measures import Measure
 from fedkd.sweep.measuring import PointResult
 from fedkd.sweep.page import write_sweep_page
 from fedkd.sweep.points import SweepFile, SweepPoint
 from fedkd.sweep.results import MeasuredPoint, SweepResults
+from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
 
@@ -45,4 +49,27 @@ def write_fake_page(folder: Path, scores: list[list[float]], costs: list[float])
         place = measured.point.scenario.folder()
         write_fake_run(place, seeds=found.seeds, rows=60)
         (place / "report.html").write_text("its own")
+    return write_sweep_page(found, SweepFile("small.toml"))
+
+
+def write_fake_privacy_page(folder: Path, parties: Sequence[str]) -> Path:
+    """Write the page of an audited sweep with no, record-level and party-level privacy."""
+    found, points = fake_results(folder, [[0.8, 0.9], [0.7, 0.8], [0.5, 0.6]], [1, 2, 3]), []
+    for index, (name, unit) in enumerate(
+        {"none": None, "dp-sgd": "record", "laplace": "party"}.items()
+    ):
+        values = {"privacy": {"mechanism": {"name": name}}}
+        point = SweepPoint(values, small(folder, seeds=found.seeds, **values))
+        write_fake_run(
+            point.scenario.folder(), seeds=found.seeds, parties=parties, rows=120 - 30 * index
+        )
+        epsilon = 10.0**index if unit else None
+        entry = {"kind": "probabilities", "rows": [0, 9], "figures": [], "mechanism": name}
+        entry |= {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": epsilon}
+        for seed in point.folders:
+            write_fake_audit(seed.root, parties, 0.8 - 0.1 * index)
+            for party in parties:
+                append_json(seed.root / "ledger.jsonl", entry | {"party": party})
+        points.append(replace(found.points[index], point=point))
+    found = replace(found, keys=("privacy",), points=tuple(points))
     return write_sweep_page(found, SweepFile("small.toml"))

@@ -104,9 +104,9 @@ def test_sweeps_that_cannot_be_are_refused(
         plan_sweep(file, overrides, grid=grid)
 
 
-def test_key_without_effect_is_refused() -> None:
-    with pytest.raises(ScenarioError, match="depends on this key"):
-        plan_sweep("topics-quickstart", grid=["topics.vocabulary.delta=[1e-5,1e-6]"])
+def test_points_with_the_same_resolved_configuration_are_refused() -> None:
+    with pytest.raises(ScenarioError, match=r"sweep\.grid"):
+        plan_sweep("quickstart", grid=["release=[{}, {encoding='float16'}]"])
 
 
 @pytest.mark.parametrize("key", ["objective", "against"])

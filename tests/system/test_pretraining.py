@@ -65,9 +65,6 @@ def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_pat
     assert all(len(np.load(party / "probs.npy")) == 70 for party in intake.iterdir())
 
 
-DP_SGD = {"name": "a", "mechanism": {"name": "dp-sgd"}}
-
-
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -80,10 +77,10 @@ DP_SGD = {"name": "a", "mechanism": {"name": "dp-sgd"}}
             {
                 "privacy": {
                     "epsilon": 9,
-                    "arm": [DP_SGD, {"name": "b", "mechanism": {"name": "pate"}}],
+                    "mechanism": {"name": "pate"},
                 }
             },
-            r"privacy\.arm\.1\.mechanism='pate' to train one teacher",
+            r"privacy\.mechanism='pate' to train one teacher",
         ),
         ({"server": {"rows": 99}, "rounds": {"count": 2, "rows": 70}}, "teacher or judge"),
     ],

@@ -17,9 +17,12 @@ from fedkd.privacy.accountant import Event, calibrate
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
 from fedkd.protocol.messages import content_release
-from fedkd.report.privacy_utility import write_sweep_report
+from fedkd.report.results import load_results
 from fedkd.run_folder import RunFolder
 from fedkd.scenario.tables import Scenario
+from fedkd.sweep.plan import plan_sweep
+from fedkd.sweep.privacy import privacy_utility
+from fedkd.sweep.runner import run_sweep
 from tests.system.small import PowerCutError, power_cut, run, small, write_scenario
 
 CAP = 3.0
@@ -163,57 +166,6 @@ def check_weights(folder: RunFolder, stream: bytes) -> None:
                 assert tensor.ravel()[:8].tobytes() not in stream, f"weights {name} crossed"
 
 
-@pytest.mark.slow
-def test_a_sweep_runs_every_arm_and_draws_them(tmp_path):
-    scenario = small(
-        tmp_path,
-        seeds=[0, 1],
-        teacher=QUICK,
-        student=QUICK,
-        method=ONE_METHOD,
-        privacy={
-            "arm": [
-                {"name": "nothing"},
-                {
-                    "name": "dp-sgd-3",
-                    "epsilon": 3,
-                    "mechanism": {"name": "dp-sgd", "steps": 4},
-                },
-            ]
-        },
-    )
-    finished = run_scenario(scenario)
-    assert finished.folder == scenario.folder()
-    assert len(finished.seeds) == 4 and all(seed.done for seed in finished.seeds)
-    values = read_json(finished.folder / "frontier.json")
-    nothing, private = values["arms"]
-    assert nothing["epsilon_rdp"] is None and nothing["unit"] is None
-    assert 2.9 < private["epsilon_rdp"]["mean"] <= 3
-    assert private["epsilon_pld"]["mean"] <= private["epsilon_rdp"]["mean"]
-    assert private["accuracy"]["half_width"] is not None
-    page = finished.report.read_text()
-    assert "dp-sgd-3" in page and "fedkd audit" in page and "<svg" in page
-    bounds = [seed.bounds / "student-pooled.npz" for seed in finished.seeds]
-    assert bounds[0].read_bytes() == bounds[2].read_bytes()
-    before = [seed.result.stat().st_mtime_ns for seed in finished.seeds]
-    assert [s.result.stat().st_mtime_ns for s in run_scenario(scenario).seeds] == before
-    for number, seed in enumerate(finished.seeds):
-        audit = {
-            "label_inference": {"a": {"tv": 0.1 * number}, "b": {"tv": 0.3}},
-            "membership": {
-                "a": {"confidence": {"auc": 0.6, "low": 0.5, "high": 0.7}, "other": {"auc": 0.5}},
-            },
-        }
-        write_json(seed.root / "audit.json", audit)
-    write_sweep_report(finished.folder)
-    audited = read_json(finished.folder / "frontier.json")["arms"][0]
-    assert audited["label_tv"]["mean"] == pytest.approx((0.15 + 0.2) / 2)
-    assert audited["member_auc"]["mean"] == pytest.approx(0.6)
-    assert "fedkd audit" not in (finished.folder / "report.html").read_text()
-    printed = CliRunner().invoke(app, ["report", str(tmp_path / "small")])
-    assert printed.exit_code == 0 and "dp-sgd-3" in printed.output
-
-
 def test_the_check_says_what_is_guaranteed_and_what_is_not(tmp_path):
     privacy = {
         "epsilon": 3,
@@ -223,8 +175,8 @@ def test_the_check_says_what_is_guaranteed_and_what_is_not(tmp_path):
     file = write_scenario(tmp_path / "noisy.toml", small(tmp_path, privacy=privacy))
     printed = CliRunner().invoke(app, ["check", str(file)])
     assert printed.exit_code == 0
-    assert "gaussian, epsilon 3 at delta 1e-05" in printed.output
-    assert "gaussian, epsilon 1 at delta 1e-05" in printed.output
+    assert "gaussian (negative baseline), epsilon 3 at delta 1e-05" in printed.output
+    assert "gaussian (negative baseline), epsilon 1 at delta 1e-05" in printed.output
     assert "not claimed" in printed.output and "number of private rows" in printed.output
     assert "0 B for the public test set" in printed.output
     file.write_text(file.read_text().replace("epsilon = 3", "delta = 0.2\nepsilon = 3"))
@@ -249,3 +201,31 @@ def test_the_ledger_command_agrees_and_tells_of_tampering(whole):
         assert told.exit_code != 0 and "the server has no entry" in str(told.exception)
     finally:
         file.write_text(text)
+
+
+@pytest.mark.slow
+def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
+    scenario = small(tmp_path, seeds=[0, 1], teacher=QUICK, student=QUICK, method=ONE_METHOD)
+    grid = "privacy=[{}, {epsilon=3, mechanism={name='dp-sgd', steps=4}}]"
+    plan = plan_sweep(write_scenario(tmp_path / "small.toml", scenario), grid=[grid])
+    page = run_sweep(plan).folder / "report.html"
+    plain, private = (privacy_utility(load_results(p.scenario.folder())) for p in plan.points)
+    assert plain.unit is None and plain.metrics["epsilon_rdp"] is None
+    assert 2.9 < private.metrics["epsilon_rdp"].mean <= 3
+    assert private.metrics["epsilon_pld"].mean <= private.metrics["epsilon_rdp"].mean
+    panels = page.read_text().count("<svg")
+    seeds = [seed for point in plan.points for seed in point.folders]
+    before = [seed.result.stat().st_mtime_ns for seed in seeds]
+    blind = {"uniform_tv": 0.5, "constant_tv": 0.5}
+    for number, seed in enumerate(seeds):
+        audit = {
+            "label_inference": {"a": {"tv": 0.1 * number} | blind, "b": {"tv": 0.3} | blind},
+            "membership": {"a": {"confidence": {"auc": 0.6}, "other": {"auc": 0.5}}},
+        }
+        write_json(seed.root / "audit.json", audit)
+    run_sweep(plan)
+    assert [seed.result.stat().st_mtime_ns for seed in seeds] == before
+    assert page.read_text().count("<svg") == panels + 2
+    audited = privacy_utility(load_results(plan.points[0].scenario.folder())).metrics
+    assert audited["label_tv"].mean == pytest.approx((0.15 + 0.2) / 2)
+    assert audited["member_auc"].mean == pytest.approx(0.6)

@@ -35,7 +35,6 @@ from tests.topics.small_run import small_topics
         ),
         ({"privacy": {"words_epsilon": 1}}, r"topics\.vocabulary\.epsilon=None to be given under"),
         ({"privacy": {"minimum_rows": 100_000}}, "minimum_rows=100000"),
-        ({"privacy": {"arm": [{"name": "plain"}]}}, r"privacy\.arm"),
         ({"privacy": {"secure_sum": True}}, r"privacy\.secure_sum"),
         ({"privacy": {"epsilon": 3}}, r"privacy\.epsilon=3.0 to be absent .* Try words_epsilon"),
         ({"data": {"source": "generated:topics", "rows": 90}}, r"data\.rows=90 to be absent"),

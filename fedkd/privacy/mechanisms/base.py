@@ -102,6 +102,8 @@ class Mechanism(Frozen):
         plain_words: how the ledger goes on after "label probabilities for public rows".
         proof: why the guarantee holds, in a line for ``fedkd check``.
         disclaimer: what else is not claimed, as a sentence.
+        negative_baseline: whether it is kept for comparison only, because its noise leaves the
+            student at chance accuracy at practical budgets.
         safer_larger: settings of which the larger value protects more.
         safer_smaller: settings of which the smaller value protects more.
         needs_linear_layers: whether the teacher must be a
@@ -113,6 +115,7 @@ class Mechanism(Frozen):
     plain_words: ClassVar[str] = ""
     proof: ClassVar[str] = ""
     disclaimer: ClassVar[str] = ""
+    negative_baseline: ClassVar[bool] = False
     safer_larger: ClassVar[tuple[str, ...]] = ()
     safer_smaller: ClassVar[tuple[str, ...]] = ()
     needs_linear_layers: ClassVar[bool] = False

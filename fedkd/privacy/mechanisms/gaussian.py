@@ -18,11 +18,12 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Gaussian(AdditiveNoise):
-    """Gaussian noise of deviation ``noise`` on every probability."""
+    """Negative baseline: Gaussian noise of standard deviation ``noise`` on every probability."""
 
     name: Literal["gaussian"] = "gaussian"
 
     plain_words = "with Gaussian noise"
+    negative_baseline = True
     proof = "Gaussian noise on every answer; every answer costs"
     order = 2
     diameter = math.sqrt(2)

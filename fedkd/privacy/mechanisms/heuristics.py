@@ -1,4 +1,4 @@
-"""Heuristics that save bytes or soften answers and GUARANTEE NOTHING.
+"""Output perturbations without a privacy guarantee. These are not privacy mechanisms.
 
 Proof: none, for the output is a function of the answer without noise. Measured on released answers,
 rounding, top-k and argmax leave the inference of a party's label distribution where it was, and

@@ -17,11 +17,12 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Laplace(AdditiveNoise):
-    """Laplace noise of scale ``noise`` on every probability; pure epsilon for the whole party."""
+    """Negative baseline: Laplace noise of scale ``noise`` on every probability."""
 
     name: Literal["laplace"] = "laplace"
 
     plain_words = "with Laplace noise"
+    negative_baseline = True
     proof = "Laplace noise on every answer; every answer costs"
     order = 1
     diameter = 2.0

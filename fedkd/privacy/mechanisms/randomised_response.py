@@ -22,7 +22,7 @@ from fedkd.scenario.base import Positive
 
 
 class RandomisedResponse(Mechanism):
-    """The most probable label of each row, randomised with ``epsilon_each``."""
+    """Negative baseline: randomized response on the predicted label."""
 
     name: Literal["randomised-response"] = "randomised-response"
     epsilon_each: Positive | None = Field(
@@ -32,6 +32,7 @@ class RandomisedResponse(Mechanism):
     unit = "party"
     protection = "noisy labels"
     plain_words = "as randomised labels"
+    negative_baseline = True
     proof = "every released label is a randomised one; every label costs"
     safer_smaller = ("epsilon_each",)
 

@@ -1,0 +1,129 @@
+"""The privacy-utility table and chart of a sweep whose points differ in privacy settings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+from fedkd.metrics.intervals import Interval
+from fedkd.privacy.description import mechanism_label
+from fedkd.privacy.guarantee import weakest_guarantee
+from fedkd.report.formatting import interval_text
+from fedkd.report.measures import over_seeds
+from fedkd.report.results import SeedResult, load_results, seed_guarantee
+from fedkd.report.scatter import Point, draw_scatter
+from fedkd.report.skeleton import Drawing
+from fedkd.report.svg import BLUE, GREY, ORANGE
+from fedkd.sweep.results import SweepResults
+
+METRIC_TITLES = {
+    "accuracy": "Accuracy",
+    "semantic_distance": "SD",
+    "epsilon_rdp": "Epsilon (RDP)",
+    "epsilon_pld": "Epsilon (PLD)",
+    "label_tv": "Label inference TV",
+    "member_auc": "Membership AUC",
+}
+_COLORS = {"record": BLUE, "party": ORANGE, None: GREY}
+
+
+@dataclass(frozen=True)
+class PrivacyUtility:
+    """Test metrics, privacy cost and audited leakage of one sweep point.
+
+    Attributes:
+        unit: The privacy unit that holds for every party and seed; None without a guarantee.
+        metrics: An interval over seeds, or None, for each key of ``METRIC_TITLES``.
+    """
+
+    unit: str | None
+    metrics: Mapping[str, Interval | None]
+
+    def cells(self) -> list[str]:
+        """Format the unit and the metrics as table cells."""
+        cells = {name: interval_text(interval) for name, interval in self.metrics.items()}
+        for name in ("epsilon_rdp", "epsilon_pld"):
+            if self.unit is None:
+                cells[name] = "none"
+            elif epsilon := self.metrics[name]:
+                cells[name] = f"{epsilon.mean:.3g}"
+        return [self.unit or "none", *cells.values()]
+
+
+def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUtility:
+    """Summarize the seeds of one sweep point for the student of the method with this index."""
+    guarantees = [seed_guarantee(result.folder) for result in results]
+    unit = weakest_guarantee(guarantees).unit
+    seeds = [
+        {**list(result.methods.values())[method], **_leakage(result), **(vars(own) if unit else {})}
+        for result, own in zip(results, guarantees, strict=True)
+    ]
+    metrics = {name: over_seeds([s.get(name) for s in seeds]).interval for name in METRIC_TITLES}
+    return PrivacyUtility(unit, metrics)
+
+
+def privacy_section(results: SweepResults) -> dict[str, Any] | None:
+    """Build the report section, or return None unless classifiers differ in privacy settings."""
+    scenarios = {n + 1: results.points[n].point.scenario for n in sorted(results.ranking)}
+    first = next(iter(scenarios.values()))
+    if first.topics or all(other.privacy == first.privacy for other in scenarios.values()):
+        return None
+    points, rows = {}, []
+    for number, scenario in scenarios.items():
+        seeds = [load_results(scenario.folder(seed))[0] for seed in results.seeds]
+        point = privacy_utility(seeds, results.method)
+        mechanism = scenario.privacy.mechanism.name if scenario.privacy else "none"
+        points[f"{number} {mechanism}"] = point
+        rows.append([str(number), mechanism_label(mechanism), *point.cells()])
+    audited = any(point.metrics["member_auc"] for point in points.values())
+    panels = [
+        _draw_panel(points, cost, score)
+        for score in ("accuracy", "semantic_distance")
+        for cost in (("epsilon_rdp", "member_auc") if audited else ("epsilon_rdp",))
+    ]
+    caption = "Filled circles: record-level DP. Squares: party-level DP. Hollow: no guarantee."
+    return {
+        "header": ["Setting", "Mechanism", "Unit", *METRIC_TITLES.values()],
+        "rows": rows,
+        "chart": Drawing(caption, "".join(panels)),
+        "audited": audited,
+    }
+
+
+def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> str:
+    beyond = "no guarantee" if cost == "epsilon_rdp" else ""
+    marks = [
+        Point(
+            name,
+            x.mean if x else None,
+            y.mean,
+            text=f"{name}: {interval_text(y)} at {interval_text(x)}",
+            colour=_COLORS[point.unit],
+            marker="s" if point.unit == "party" else "o",
+            filled=point.unit is not None,
+            x_ends=x.bounds if x else None,
+            y_ends=y.bounds,
+        )
+        for name, point in points.items()
+        if (y := point.metrics[score]) and ((x := point.metrics[cost]) or beyond)
+    ]
+    titles = METRIC_TITLES[cost], METRIC_TITLES[score]
+    return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, beyond=beyond)
+
+
+def _leakage(result: SeedResult) -> dict[str, float | None]:
+    """Average label inference and the strongest membership attack over parties, if audited."""
+    members = list((result.audit.get("membership") or {}).values())
+    attacks = {attack for party in members for attack in party}
+    aucs = (_mean("auc", [party.get(attack) for party in members]) for attack in attacks)
+    return {
+        "label_tv": _mean("tv", (result.audit.get("label_inference") or {}).values()),
+        "member_auc": max((auc for auc in aucs if auc is not None), default=None),
+    }
+
+
+def _mean(name: str, parties: Iterable[Mapping[str, Any] | None]) -> float | None:
+    values = [party[name] for party in parties if party and party.get(name) is not None]
+    return fmean(values) if values else None
