@@ -33,6 +33,8 @@ def test_wheel_puts_nothing_beside_fedkd_and_runs_next_to_a_users_own_server(sit
     top = {path.name for path in site.iterdir()}
     assert {name for name in top if not name.endswith(".dist-info")} == {"fedkd"}
     assert (site / "fedkd/py.typed").is_file() and (site / "fedkd/_apps/constraints.txt").is_file()
+    templates = (ROOT / "fedkd/report/templates").rglob("*.*")
+    assert all((site / file.relative_to(ROOT)).is_file() for file in templates)
     for package in ("server", "clients"):
         (tmp_path / "mine" / package).mkdir(parents=True)
         (tmp_path / "mine" / package / "__init__.py").write_text("raise ImportError('mine')")

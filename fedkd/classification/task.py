@@ -148,8 +148,10 @@ class ClassificationTask:
     def export_student(self, student: Path, file: Path) -> str:
         """Write a classifier as an ONNX graph that gives label probabilities."""
         from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only where it is asked for
+        from fedkd.report.onnx_readme import write_onnx_readme  # noqa: PLC0415
 
         export = export_onnx(student, file)
+        write_onnx_readme(export)
         near = f"within {export.difference:.1g} of the student on {export.rows} texts"
         return f"onnx     {export.file}  ({near})"
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from decimal import Decimal
 
 from fedkd.data.cleaning import are_numbers, sort_names
 from fedkd.data.profile import DataProfile
 from fedkd.report.formatting import printable
+from fedkd.report.parts import render_template
 
 SCHEMA_FILE = "fedkd-schema.json"
 FEW_PARTIES = 4
@@ -37,51 +38,22 @@ def draft_scenario(name: str, source: str, profile: DataProfile, parties: int | 
         profile: what the data hold.
         parties: how many; one for each domain, or up to four, when absent.
     """
-    return "\n".join(_lines(name, source, profile, parties)) + "\n"
-
-
-def _lines(name: str, source: str, profile: DataProfile, parties: int | None) -> Iterator[str]:
-    order = label_order(profile)
-    yield f"#:schema ./{SCHEMA_FILE}"
-    yield _comment(f"{profile.rows:,} rows; labels: {describe_labels(profile)}")
-    if profile.rows < _FEW_ROWS:
-        yield "# That is few: expect students near chance, and intervals that are wide."
-    yield f"name = {_text(name)}"
-    yield "seeds = [0] # [0, 1, 2] gives intervals, and takes three times as long"
-    yield ""
-    yield "[data]"
-    yield f"source = {_text(source)}"
-    yield f"text = {_text(profile.text)}"
-    yield f"label = {_text(profile.label)}"
-    yield from _domain_lines(profile)
-    yield 'on_bad_rows = "drop" # rows without a text or label are counted and left out'
-    yield "# Public texts on which the teachers are asked: 2,000 or more are good. Here they are"
-    yield '# rows of the same file without their labels; { source = "public.csv" } takes others.'
-    yield f'transfer = {{ from = "train", rows = {_transfer_rows(profile)} }}'
-    yield ""
-    yield "[labels]"
-    yield from _label_lines(profile, order)
-    yield ""
-    yield "[parties]"
-    yield f"count = {parties or default_parties(profile)}"
-    yield from _partition_lines(profile)
-    yield ""
-    yield "# Each party trains a teacher on its own rows; the student learns from all of them."
-    yield '# "bow", a bag of words, takes seconds; "encoder" reads short texts better'
-    yield "# (`fedkd schema student.encoder`)."
-    yield "[teacher]"
-    yield 'model = "bow"'
-    yield "[student]"
-    yield 'model = "bow"'
-    yield ""
-    yield "# Each method trains a student of its own, and the report compares them."
-    yield "[[method]]"
-    yield 'name = "cross-entropy" # plain distillation, which others are compared with'
-    yield "[[method]]"
-    if order is None:
-        yield 'name = "logit-average" # "knot" pays where some mistakes are smaller than others'
-    else:
-        yield 'name = "knot" # optimal transport: near labels are small mistakes'
+    return render_template(
+        "scenario.toml.jinja",
+        schema_file=SCHEMA_FILE,
+        name=name,
+        source=source,
+        profile=profile,
+        summary=f"{profile.rows:,} rows; labels: {describe_labels(profile)}",
+        is_small=profile.rows < _FEW_ROWS,
+        class_names=sort_names(profile.labels),
+        suggest_ordinal=2 < len(profile.labels) <= _MOST_SHOWN,
+        order=label_order(profile),
+        num_clients=parties or default_parties(profile),
+        transfer_size=_transfer_rows(profile),
+        quote=_text,
+        comment=_comment,
+    )
 
 
 def describe_labels(profile: DataProfile) -> str:
@@ -101,37 +73,6 @@ def default_parties(profile: DataProfile) -> int:
 
 def _transfer_rows(profile: DataProfile) -> int:
     return max(1, min(_MOST_TRANSFER, profile.rows // 3))
-
-
-def _domain_lines(profile: DataProfile) -> Iterator[str]:
-    if profile.domain is not None:
-        yield f"domain = {_text(profile.domain)} # who holds a row"
-        return
-    others = [name for name in profile.columns if name not in (profile.text, profile.label)]
-    if others:
-        yield _comment(f'domain = "…" says who holds a row; columns are {", ".join(others)}')
-
-
-def _partition_lines(profile: DataProfile) -> Iterator[str]:
-    if profile.domain is not None:
-        yield 'partition = { by = "domain" } # a party for each domain'
-    else:
-        yield 'partition = { by = "iid" } # alike; { by = "dirichlet", alpha = 0.5 } is more real'
-
-
-def _label_lines(profile: DataProfile, order: Sequence[tuple[str, str]] | None) -> Iterator[str]:
-    """Yield where labels lie on a line, or that all mistakes cost the same."""
-    if order is not None:
-        values = ", ".join(f"{_text(name)} = {value}" for name, value in order)
-        yield 'geometry = "ordinal" # near labels are small mistakes; "onehot" makes all cost alike'
-        yield f"values = {{ {values} }}"
-        return
-    yield 'geometry = "onehot" # all mistakes cost the same'
-    if 2 < len(profile.labels) <= _MOST_SHOWN:
-        names = sort_names(profile.labels)
-        values = ", ".join(f"{_text(name)} = {place}" for place, name in enumerate(names))
-        yield '# geometry = "ordinal" # or labels lie on a line, and near ones cost less:'
-        yield f"# values = {{ {values} }}"
 
 
 def label_order(profile: DataProfile) -> Sequence[tuple[str, str]] | None:

@@ -41,26 +41,6 @@ PROSE = (
     "",
 )
 TOLERANCE = 1e-4  # how far a probability may be from the student's own
-_PAGE = """# {file}
-
-A classifier in ONNX (opset {opset}), made by fedkd. It reads {reads} and gives the
-probabilities of {labels}. Any language that has onnxruntime can ask it; in Python:
-
-```python
-import json
-
-import numpy as np
-from onnxruntime import InferenceSession
-
-session = InferenceSession("{file}")
-labels = json.loads(session.get_modelmeta().custom_metadata_map["{names}"])
-{snippet}
-(probabilities,) = session.run(None, inputs)
-print(labels[probabilities[0].argmax()])
-```
-
-In a scenario of fedkd it teaches again: `model = "frozen"`, `name = "{file}"`.
-"""
 
 
 @dataclass(frozen=True)
@@ -68,14 +48,20 @@ class Export:
     """An exported student.
 
     Attributes:
-        file: the graph; a page beside it says how it is asked.
+        file: path of the ONNX graph.
         rows: on how many rows it was compared with the student.
         difference: the largest between two probabilities there.
+        class_names: in the order of the graph's outputs.
+        reads: description of the graph's inputs.
+        snippet: example code that builds the inputs.
     """
 
     file: Path
     rows: int
     difference: float
+    class_names: tuple[str, ...]
+    reads: str
+    snippet: str
 
 
 def export_onnx(student: Path, file: Path) -> Export:
@@ -85,7 +71,7 @@ def export_onnx(student: Path, file: Path) -> Export:
 
     Args:
         student: its folder.
-        file: where the graph goes; its page, and a tokenizer where it reads tokens, lie beside it.
+        file: output path. The model's tokenizer, if any, is saved in the same directory.
 
     Raises:
         ModelError: the kind of model cannot be exported, a package is missing, answers differ, or
@@ -115,19 +101,8 @@ def export_onnx(student: Path, file: Path) -> Export:
         )
         texts = network.probe or probe_texts()
         difference = _compare(model, draft, texts)
-        draft.with_suffix(".md").write_text(
-            _PAGE.format(
-                file=file.name,
-                opset=OPSET,
-                reads=network.reads,
-                labels=", ".join(names),
-                names=LABEL_NAMES,
-                snippet=network.snippet,
-            ),
-            encoding="utf-8",
-        )
         _copy(Path(folder), file)
-    return Export(file, len(texts), difference)
+    return Export(file, len(texts), difference, names, network.reads, network.snippet)
 
 
 class LabelProbabilities(nn.Module):

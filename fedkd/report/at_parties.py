@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from statistics import fmean
 
 from fedkd.report.formatting import DASH, join_words, number
+from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
-from fedkd.report.skeleton import render_part
 
 _FIGURES = ("accuracy", "macro_f1", "nll")
 
@@ -31,8 +31,8 @@ def student_at_parties(results: Sequence[SeedResult]) -> str:
         for why, parties in silent.items()
         if parties
     ]
-    return render_part(
-        _PART,
+    return render_template(
+        "sections/client_evaluation.html",
         method=results[0].student_at_parties["method"],
         rows=list(_rows(results)),
         silent=sentences,
@@ -53,12 +53,3 @@ def _rows(results: Sequence[SeedResult]) -> Iterator[tuple[str, ...]]:
                 *(number(fmean(figures[key] for figures in told)) for key in _FIGURES),
                 number(fmean(alone)) if alone else DASH,
             )
-
-
-_PART = """
-<h3>The student on the parties’ own rows</h3>
-<p>{% if rows %}Each party measured {{ method }} on test rows of its own, beside the teacher that it
-had alone.{% else %}No party told figures of {{ method }}.{% endif %} {{ silent|join(" ") }}</p>
-{% if rows %}{{ plain_table(["", "Test rows", "Accuracy", "Macro-F1", "NLL", "Accuracy alone"],
-rows, name="at-parties") }}{% endif %}
-"""

@@ -9,8 +9,8 @@ from typing import Any
 from fedkd.metrics.intervals import interval
 from fedkd.report.charts import Legend, Mark, StripChart, StripRow
 from fedkd.report.formatting import DASH, interval_text, number
+from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
-from fedkd.report.skeleton import render_part
 from fedkd.report.table import print_table, print_text
 
 Audit = Mapping[str, Any]
@@ -55,8 +55,8 @@ def audit_section(results: Sequence[SeedResult]) -> str:
     if not audits:
         return ""
     first, many = f"seed {audits[0]['seed']}", len(audits) > 1
-    return render_part(
-        _SECTION,
+    return render_template(
+        "sections/audit.html",
         seeds=f"{len(audits)} of {len(results)} seeds" if many else first,
         notes=list(dict.fromkeys(note for audit in audits for note in audit["notes"])),
         broken=[line for audit in audits for line in audit["broken_promises"]],
@@ -197,22 +197,3 @@ def _mark(values: Sequence[float], look: str, text: str, ends: tuple[float, floa
     if ends:
         told += f" [{number(ends[0])}, {number(ends[1])}]"
     return Mark(mean, look, told, ends, tuple(values) if len(values) > 1 else ())
-
-
-_SECTION = """
-<h2>What the releases give away</h2>
-<p>Attacks on exactly what left the parties, measured after the run by <code>fedkd audit</code>
-({{ seeds }}). They show what a curious server finds with the means of today; that an attack fails
-is no guarantee.</p>
-{% for note in notes %}<p class="note">{{ note }}</p>{% endfor %}
-{% for line in broken %}<p class="lead">Broken promise: {{ line }}</p>{% endfor %}
-{% if members.rows %}<h3>Who was in the private data?</h3>{{ strip_chart(members) }}{% endif %}
-{% if labels.rows %}<h3>Which labels does a party hold?</h3>{{ strip_chart(labels) }}{% endif %}
-{% if rows %}{{ plain_table(["", "Attack", "AUC", "TPR at 1 % FPR", "TPR at 0.1 % FPR", "n",
-  "ε at least", "ε at most"], rows, 2, "membership") }}
-<p class="note">In brackets 95 % intervals (AUC: Newcombe; TPR: Clopper–Pearson) of {{ seed }}. A
-level of FPR below 10/n is not shown. “ε at least” is the attack’s 95 % lower bound, “ε at most”
-what the party’s accountant promised; none means no formal guarantee.</p>{% endif %}
-{% if sentences %}<ul class="sentences">{% for line in sentences %}<li>{{ line }}</li>
-{%- endfor %}</ul>{% endif %}
-"""

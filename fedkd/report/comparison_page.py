@@ -119,7 +119,7 @@ def comparison_page(
         for run in runs
     ]
     return render_page(
-        _CONTENT,
+        "pages/comparison.html",
         (),
         title=" and ".join(dict.fromkeys(run.figures.scenario for run in runs)),
         lead=comparison_sentences(runs, students),
@@ -177,17 +177,3 @@ def _score_cell(student: ComparedStudent, name: str, measure: Measure) -> ScoreC
     p_value = student.p_values[name]
     detail = f"{cell.detail}; p = {number(p_value)} by Holm's method"
     return replace(cell, verdict=cell.verdict if p_value <= 1 - LEVEL else "", detail=detail)
-
-
-_CONTENT = """
-<h2>Students</h2>
-{{ strip_chart(chart) }}
-<p class="note">Mean ± half width of the 95 % interval over seeds; (±) is how far other test rows
-would move it. The second line is the difference from the student of the same name in {{ first }},
-paired by seed, or from the one that is named beside it. It is coloured where it holds for all
-students of this page together (Holm, 95 %).</p>
-{{ score_table(measures, groups) }}
-<h2>What the scenarios differ in</h2>
-{% if settings %}{{ plain_table(names, settings, names|length, "settings") }}
-{% else %}<p>Nothing that changes a result.</p>{% endif %}
-"""

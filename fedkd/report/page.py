@@ -80,7 +80,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     by_label = _label_tables(results)
     label_header, label_scores = _label_scores(by_label)
     return render_page(
-        _CONTENT,
+        "pages/classification.html",
         results,
         title=summary.scenario,
         lead=(*headline(summary), *outsider_sentence(results)),
@@ -309,66 +309,3 @@ def _mean_figure(results: Sequence[SeedResult], party: str, figure: str) -> str:
     """Return the mean over seeds of a figure that a party may lack."""
     values = [r.parties[party][figure] for r in results if figure in r.parties.get(party, {})]
     return number(fmean(values)) if values else "–"
-
-
-_CONTENT = """
-<h2>Methods and references</h2>
-{{ choose(measures, groups) }}
-{{ strip_chart(comparison) }}
-<p class="note">{{ table_note }}</p>
-{{ score_table(measures, groups) }}
-{% if students %}<h3>What students lose against their teachers</h3>
-<p class="note">Accuracy and macro-F1 of the ensemble of teachers that made a student’s targets,
-minus those of the student, on the same test rows; below zero the student is the better one. More
-transfer rows or another kind of student close the gap; better teachers raise both sides. A dash
-means that not every teacher answered for the test set.</p>
-{{ score_table(gaps, [students], "lost") }}{% endif %}
-{% if teachers %}<details><summary>All {{ teachers.rows|length }} teachers</summary>
-{{ score_table(measures, [teachers], "teachers") }}</details>{% endif %}
-{% if parties %}<details><summary>Each party’s own test rows</summary>
-<p class="note">Mean over seeds, with the interval where there are several.</p>
-{{ score_table(measures, parties, "parties") }}</details>
-{% else %}<p class="note">The figures of each party are in summary.json.</p>{% endif %}
-
-<h2>Labels</h2>
-{% if label_scores %}<h3>F1 of each label</h3>
-{{ plain_table(label_header, label_scores, name="labels") }}
-<details><summary>Precision and recall of each label</summary>
-{% for name, rows in by_label.items() %}{{ plain_table([name, "Precision", "Recall", "F1", "Rows"],
-rows, name="labels") }}{% endfor %}</details>{% endif %}
-<h3>Confusions and what they cost</h3>
-{% if confusions.matrices %}{{ matrices(confusions.matrices, confusions.note) }}
-{% elif confusions.pairs %}<p class="note">{{ confusions.note }}</p>
-{{ plain_table(confusions.header, confusions.pairs, 2, "confusions") }}
-{% else %}<p class="absent">{{ confusions.note }}</p>{% endif %}
-<h3>Ground cost</h3>{{ drawing(geometry) }}
-
-<h2>Calibration</h2>{{ curves(reliability, reliability_caption) }}
-
-{% if controls %}<h2>Sharpness is not meaning</h2>
-<p>Semantic Distance and W1 reward a student for being more confident, even where it has learnt
-nothing about the labels. Each method below is therefore set beside a control, CE<sup>γ</sup>: a
-cross-entropy student with its probabilities raised to a power γ and renormalised, so that its mean
-entropy equals that of the method. It predicts the same labels as cross-entropy and knows nothing of
-their geometry. Only what a method gains <em>beyond its control</em> can come from the
-meaning of labels.</p>
-{{ score_table(controlled, controls, "sharpness") }}{% endif %}
-
-<h2>Parties</h2>
-{{ bar_chart(partition) }}
-{% if party_rows %}<details{{ ' open' if party_rows|length <= 12 }}>
-<summary>What each party sent, and how its answers go with the others</summary>
-<p class="note">Agreement is the correlation with a party’s answers, its mean answer set aside, that
-a third of the others reach; distance is that from the middle of all answers, 0 to 2; influence is
-how far the mean answer moves without the party, 0 to 1.</p>{{ plain_table(["", "Teacher", "Rows",
-"Test rows", "Sent", "Received", "Agreement", "Distance", "Influence"], party_rows, 2, "parties")
-}}</details>{% endif %}
-
-{{ at_parties|safe }}
-{{ rounds|safe }}
-{{ subclasses|safe }}
-{{ audit|safe }}
-<h2>Time</h2>{{ bar_chart(seconds) }}
-{% if epoch_seconds %}<details><summary>Seconds of a student’s epoch</summary>
-{{ plain_table(["", "Forward", "Loss", "Backward", "Step"], epoch_seconds) }}</details>{% endif %}
-"""

@@ -12,8 +12,9 @@ from matplotlib.ticker import MaxNLocator
 
 from fedkd.metrics.intervals import paired_difference
 from fedkd.report.formatting import DASH, byte_text, interval_text
+from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
-from fedkd.report.skeleton import Drawing, render_part
+from fedkd.report.skeleton import Drawing
 from fedkd.report.svg import INK, PANEL, draw_svg, tip
 
 MOST_STUDENTS = 6
@@ -27,8 +28,8 @@ def rounds_section(results: Sequence[SeedResult]) -> str:
         return ""
     rows = list(_party_rows(results))
     losers = [name for name, *_, before, after in rows if after < before]
-    return render_part(
-        _SECTION,
+    return render_template(
+        "sections/rounds.html",
         course=draw_course(results),
         rounds=list(_round_rows(results)),
         parties=[row[:-2] for row in rows],
@@ -142,21 +143,3 @@ def _party_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
                 *(name, *(f"{mean:.3f}" for mean in means), interval_text(gain)),
                 *(f"{fmean(known):.3f}" if known else DASH, *means),
             )
-
-
-_SECTION = """
-<h2>Rounds</h2>
-{% if parties %}<p>{% if losers %}{{ losers|length }} of {{ total }} parties
-{{ "was" if losers|length == 1 else "were" }} better alone: {{ losers|join(", ") }}.
-{% else %}No party was better alone.{% endif %}</p>{% endif %}
-{{ drawing(course) }}
-{% if parties %}<details{{ ' open' if parties|length <= 12 }}>
-<summary>What each party got out of it</summary>
-<p class="note">Accuracy on test rows of its own: of its model before the first digest, and of the
-one that it ends with; and of the first student on the same rows.</p>
-{{ plain_table(["", "Alone", "After the rounds", "Gain", "Student"], parties, name="gains") }}
-</details>
-{% endif %}<details><summary>What each round took</summary>
-{{ plain_table(["Round", "Sent and received", "Largest ε so far"], rounds, name="rounds") }}
-</details>
-"""

@@ -14,8 +14,9 @@ from fedkd.arrays import Float64Array
 from fedkd.files import read_json_or_none
 from fedkd.report.charts import BarChart, Segment
 from fedkd.report.formatting import shorten
+from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
-from fedkd.report.skeleton import Drawing, render_part
+from fedkd.report.skeleton import Drawing
 from fedkd.report.svg import INK, MUTED, PANEL, draw_svg
 
 MOST_HEADS, MOST_LABELS = 14, 4
@@ -42,8 +43,8 @@ def subclass_section(results: Sequence[SeedResult]) -> str:
 
 def _render(facts: Mapping[str, Any], seed: int) -> str:
     labels = list(facts["labels"])
-    return render_part(
-        _SECTION,
+    return render_template(
+        "sections/subclasses.html",
         title=f"{facts['method']}, seed {seed}",
         usage=compare_usage(np.asarray(facts["usage"], np.float64), list(facts["heads"]), labels),
         cut="".join(
@@ -120,16 +121,3 @@ def draw_plane(plane: Mapping[str, Any], heads: Sequence[str], labels: Sequence[
         "likeliest subclass, an arrow where it pulls.",
         draw_svg("subclass-plane", "Rows of one label by subclass", (PANEL, 3.4), draw),
     )
-
-
-_SECTION = """
-<h2>Subclasses</h2><p class="note">{{ title }}.</p>
-<p>How the transfer rows of a label are shared among its subclasses, by each teacher; the figure is
-the largest share. Equal shares are not the aim, but one subclass alone says nothing.
-{{- cut }}</p>
-<div class="charts">{% for label, chart in usage %}<div><h3>{{ label|breakable }}</h3>
-{{ bar_chart(chart) }}</div>{% endfor %}</div>
-{{ drawing(plane) }}
-{% if examples %}<details><summary>Public texts furthest along each subclass</summary>
-{{ plain_table(["Label", "Subclass", "Transfer texts"], examples, 3) }}</details>{% endif %}
-"""

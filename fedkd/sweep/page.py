@@ -31,7 +31,7 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
     planes = [key for key in results.keys if _needs_plane(results, key)]
     strips = [key for key in results.keys if key not in planes]
     page = render_page(
-        _CONTENT,
+        "pages/sweep.html",
         best,
         title=results.scenario,
         kind="sweep",
@@ -185,33 +185,3 @@ def _point(results: SweepResults, number: int, across: float, filled: bool) -> P
         colour=BLUE if filled else GREY,
         filled=filled,
     )
-
-
-_CONTENT = """
-<p>The best setting again, or with other seeds:</p><pre>{{ command }}</pre>
-<h2>Key by key</h2>
-{% for title, chart in strips %}<h3>{{ title }}</h3>{{ strip_chart(chart) }}{% endfor %}
-{% if strips %}<p class="note">For each value the best setting that has it, with its 95 % Student-t
-interval over seeds; pale dots are the means of all settings that have it.</p>{% endif %}
-{% if planes %}{{ drawing(planes) }}{% endif %}
-<h2>What it costs</h2>
-{{ drawing(frontier) }}
-{% if privacy %}<h2>Privacy-utility trade-off</h2>
-{{ drawing(privacy.chart) }}
-{{ plain_table(privacy.header, privacy.rows, 3, "privacy") }}
-<p class="note">Accuracy and semantic distance (SD) are measured on the test set. Epsilon is the
-largest of any party and is not comparable between privacy units. Attacks give only a lower bound on
-leakage. Label inference TV is the total variation distance between a party’s label distribution and
-the attacker’s estimate (higher leaks less). A membership AUC of 0.5 is chance.</p>
-{% if not privacy.audited %}<p class="absent">To add leakage, run <code>fedkd audit</code> on the
-scenario’s results directory and repeat the sweep.</p>{% endif %}{% endif %}
-<h2>All settings</h2>
-{{ plain_table(header, rows, text_columns, "settings") }}
-<p class="note">Means over seeds, ± 95 % Student-t intervals. The number leads to the setting’s own
-report{% if pruned %}. The search gave up settings that were below the median after some of the
-seeds{% endif %}.</p>
-{% if faults %}<h2>What could not be run</h2><ul>{% for name, fault in faults %}
-<li><code>{{ name }}</code>: {{ fault }}</li>{% endfor %}</ul>{% endif %}
-<p class="note">Warnings, scenario and versions on this page are those of the best setting, and so
-is what left the parties.</p>
-"""

@@ -20,6 +20,7 @@ from fedkd.models.onnx_export import TOLERANCE, export_onnx
 from fedkd.models.static import Static
 from fedkd.models.subclass_head import PLAIN, MarginalisedClassifier, OutputLayout
 from fedkd.models.transformer import Transformer
+from fedkd.report.onnx_readme import write_onnx_readme
 from fedkd.task import task_of_student
 
 from .conftest import LABELS, sentences
@@ -74,7 +75,9 @@ def test_an_exported_student_answers_alike_everywhere(
     student, texts = drawn(kind, tiny_bert, layout)
     student.save(tmp_path / "student", LABELS)
     file = tmp_path / "export" / "model.onnx"
-    assert export_onnx(tmp_path / "student", file).difference <= TOLERANCE
+    export = export_onnx(tmp_path / "student", file)
+    write_onnx_readme(export)
+    assert export.difference <= TOLERANCE
     own = training.predict(student, texts)
     assert np.ptp(own, axis=0).min() > 1e-3, "a student that always says the same shows nothing"
     again, _ = ask_teacher(FrozenTeacher(name=str(file)), texts, TeacherContext(LABELS))

@@ -55,7 +55,7 @@ def render_topic_report(
     """Return the page as HTML; it shows the topics of one student."""
     shown = student.parties[:MOST_COMPARED]
     return render_page(
-        _CONTENT,
+        "pages/topics.html",
         results,
         title=summary.scenario,
         lead=(headline(summary),),
@@ -184,24 +184,3 @@ def _topic_row(
         "note": f"topic {topic + 1}, {number(float(student.npmi[topic]))}",
         "matches": matches,
     }
-
-
-_CONTENT = """
-<h2>Topic models</h2>
-<p class="note">{{ table_note }}</p>
-{{ choose(measures, groups) }}{{ score_table(measures, groups) }}
-
-<h2>Topics</h2>
-<p class="note">{{ topics_note }}</p>
-<div class="scroll"><table class="topics"><thead><tr><th>{{ student }}</th>
-{% for name in parties %}<th>{{ name }}</th>{% endfor %}</tr></thead><tbody>
-{% for topic in topics %}<tr><td>{{ topic.words }}
-<span class="paired">{{ topic.note }}</span></td>
-{% for words, note in topic.matches %}<td class="own">{% for word, shared in words %}
-{% if shared %}<b>{{ word }}</b>{% else %}{{ word }}{% endif %}{{ " " }}
-{%- endfor %}<span class="paired">{{ note }}</span></td>{% endfor %}</tr>
-{% endfor %}</tbody></table></div>
-{{ strip_chart(coherence) }}
-{{ drawing(alignment) }}
-{{ rounds|safe }}
-"""

@@ -7,9 +7,10 @@ from statistics import fmean
 from typing import Any
 
 from fedkd.report.formatting import byte_text
+from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
 from fedkd.report.rounds import PARTIES, by_round, draw_lines, student_courses
-from fedkd.report.skeleton import Drawing, render_part
+from fedkd.report.skeleton import Drawing
 
 _NOTE = "of students, and of the models with which parties answered, mean over the parties."
 
@@ -25,7 +26,7 @@ def rounds_section(results: Sequence[SeedResult]) -> str:
         for number, (parties, sizes) in enumerate((zip(*pairs, strict=True) for pairs in took), 1)
     ]
     courses = [_draw_course(results, "npmi", "NPMI"), _draw_course(results, "perplexity")]
-    return render_part(_SECTION, courses=courses, rounds=rows)
+    return render_template("sections/topic_rounds.html", courses=courses, rounds=rows)
 
 
 def _draw_course(results: Sequence[SeedResult], measure: str, name: str = "") -> Drawing:
@@ -36,12 +37,3 @@ def _draw_course(results: Sequence[SeedResult], measure: str, name: str = "") ->
     lines = student_courses(results, measure)
     lines[PARTIES] = [fmean(values) for values in by_round(results, own) if values]
     return draw_lines(name or measure, lines, _NOTE)
-
-
-_SECTION = """
-<h2>Rounds</h2>
-{% for course in courses %}{{ drawing(course) }}{% endfor %}
-<details><summary>What each round took</summary>
-{{ plain_table(["Round", "Parties", "Sent and received"], rounds, name="rounds") }}
-</details>
-"""

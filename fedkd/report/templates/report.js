@@ -1,0 +1,69 @@
+// Adds tooltips, row and column filters, sorting and navigation highlighting.
+// Reports remain readable without JavaScript.
+(() => {
+  const all = (selector, within = document) => [...within.querySelectorAll(selector)];
+  document.documentElement.classList.add("script");
+
+  // What a pointer rests on says its figure at once.
+  for (const title of all("main svg title")) {
+    title.parentNode.dataset.tip = title.textContent;
+    title.remove();
+  }
+  for (const element of all("main [title]")) {
+    element.dataset.tip = element.title;
+    element.removeAttribute("title");
+  }
+  const tip = document.body.appendChild(document.createElement("div"));
+  tip.id = "tip";
+  document.addEventListener("pointerover", event => {
+    const element = event.target.closest("[data-tip]");
+    tip.style.visibility = element ? "visible" : "hidden";
+    if (!element) return;
+    tip.textContent = element.dataset.tip;
+    const place = element.getBoundingClientRect(), size = tip.getBoundingClientRect();
+    const left = Math.min(event.clientX + 12, innerWidth - size.width - 8);
+    const above = place.top - size.height - 8;
+    tip.style.left = `${Math.max(8, left)}px`;
+    tip.style.top = `${above < 8 ? place.bottom + 8 : above}px`;
+  });
+
+  // Boxes for methods and measures hide their rows and columns everywhere.
+  for (const box of all(".choose input")) {
+    box.addEventListener("change", () => {
+      for (const element of all(`[data-${box.name}]`))
+        if (element.dataset[box.name] === box.value) element.classList.toggle("off", !box.checked);
+    });
+  }
+
+  // A heading sorts the rows below it, group by group.
+  const figure = text => parseFloat(text.replace("\u2212", "-").replace(/,/g, ""));
+  const compare = (a, b) => {
+    const [x, y] = [a, b].map(figure);
+    return isNaN(x) || isNaN(y) ? isNaN(x) - isNaN(y) || a.localeCompare(b) : x - y;
+  };
+  for (const heading of all(".sorted th")) {
+    heading.tabIndex = 0;
+    heading.addEventListener("keydown", event => event.key === "Enter" && heading.click());
+    heading.addEventListener("click", () => {
+      const order = heading.ariaSort === "descending" ? "ascending" : "descending";
+      for (const other of heading.parentNode.cells) other.removeAttribute("aria-sort");
+      heading.ariaSort = order;
+      const text = row => row.cells[heading.cellIndex].textContent.trim();
+      for (const body of heading.closest("table").tBodies) {
+        const rows = [...body.rows].filter(row => !row.matches(".group"));
+        rows.sort((a, b) => (order === "ascending" ? 1 : -1) * compare(text(a), text(b)));
+        body.append(...rows);
+      }
+    });
+  }
+
+  // The contents list marks the section in view.
+  const links = new Map(all("nav a").map(link => [link.hash.slice(1), link]));
+  const mark = () => {
+    const passed = all("h2[id]").filter(title => title.getBoundingClientRect().top < 120);
+    for (const link of links.values()) link.classList.remove("here");
+    if (passed.length) links.get(passed.at(-1).id)?.classList.add("here");
+  };
+  addEventListener("scroll", mark, { passive: true });
+  mark();
+})();
