@@ -140,7 +140,7 @@ def summarise_metrics(
 ) -> Summary:
     """Aggregate the metrics in ``titles`` over seeds, and compare every model with ``baseline``."""
     methods = _by_row([result.methods for result in results])
-    references = _by_row([result.references for result in results])
+    references = _by_row(align_teachers(results))
     against = _measures(methods.get(baseline) or [{}] * len(results), titles)
 
     def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> Row:
@@ -164,6 +164,22 @@ def summarise_metrics(
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         references=tuple(row(name, seeds) for name, seeds in references.items()),
     )
+
+
+def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[str, Any]]]:
+    """Return each seed's references, with one teacher name per client across all seeds.
+
+    A domain partition names clients after their domains, which it can group differently in each
+    seed. Such clients are matched in name order and reported as ``teacher/a+b or a+c``.
+    """
+    stable = set.intersection(*(set(result.parties) for result in results))
+    varying = [sorted(set(result.parties) - stable) for result in results]
+    merged = [" or ".join(sorted(set(names))) for names in zip(*varying, strict=False)]
+    aligned: list[Mapping[str, Mapping[str, Any]]] = []
+    for result, names in zip(results, varying, strict=True):
+        renamed = {TEACHER + old: TEACHER + new for old, new in zip(names, merged, strict=False)}
+        aligned.append({renamed.get(name, name): row for name, row in result.references.items()})
+    return aligned
 
 
 def write_summary(config_folder: Path, summary: Summary) -> None:

@@ -45,8 +45,10 @@ def test_apart_they_answer_with_the_bytes_of_the_simulation(
         {"name": "topics"},
         {"name": "topics", "latent": 0.1, "align": "student", "cost": {"places": 1.0}},
     ]
-    topics = {"companions": ["lda"], "rounds": rounds}
-    scenario = scenario_for(tmp_path / "runs", data=data, method=methods, topics=topics)
+    topics = {"companions": ["lda"]}
+    scenario = scenario_for(
+        tmp_path / "runs", data=data, method=methods, topics=topics, rounds={"count": rounds}
+    )
     inline = run_scenario(scenario).seeds[0]
     folder = deployment_of(tmp_path, scenario, inline)
     for name in NAMES:
