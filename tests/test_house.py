@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.models.bow import Bow
 from fedkd.scenario.tables import Scenario
 from fedkd.validation import keys_at
 
@@ -183,14 +182,6 @@ def test_formatter_is_never_switched_off():
 )
 def test_scenarios_are_listed_and_checked_without_heavy_packages(command):
     assert not heavy_packages_of(command)
-
-
-def test_a_bag_of_words_labels_texts_without_heavy_packages(tmp_path):
-    model = Bow().build(2, seed=0, public_text=[], fit_text=["a text", "another"])
-    model.save(tmp_path, ("good", "bad"))
-    assert not heavy_packages_of(("predict", str(tmp_path), "this text"))
-    code = f"import fedkd; fedkd.load_student({str(tmp_path)!r}).predict(['this text'])"
-    assert not heavy_packages_after(code)
 
 
 def heavy_packages_of(command: tuple[str, ...]) -> list[str]:

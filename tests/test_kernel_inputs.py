@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from fedkd.models.compiled import hash_ngrams
 
 from fedkd.errors import DataError
-from fedkd.models.compiled import hash_ngrams
 from fedkd.models.table import EmbeddingTable
 from fedkd.topics.metrics.windows import count_windows
 from fedkd.transport.compiled import pad_marginals, total_compiled

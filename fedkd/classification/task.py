@@ -18,8 +18,9 @@ from fedkd.errors import DeployError, ScenarioError, expected
 from fedkd.methods import parse_methods
 from fedkd.methods.secure_sum import plan_secure_sum
 from fedkd.methods.support import check_support
-from fedkd.models import check_tables, classifier, is_finished, own_settings, parse_model
-from fedkd.models.base import Predictor
+from fedkd.models import check_tables, classifier, is_finished, own_settings, parse_model, training
+from fedkd.models.base import Classifier
+from fedkd.models.determinism import single_thread
 from fedkd.models.finished import PLACES
 from fedkd.models.received import check_travels
 from fedkd.report.formatting import printable
@@ -132,7 +133,7 @@ class ClassificationTask:
 
     def load_student(self, folder: Path) -> SavedClassifier:
         """Load a classifier and its label names."""
-        return SavedClassifier(classifier.load_predictor(folder), classifier.label_names(folder))
+        return SavedClassifier(classifier.load(folder), classifier.label_names(folder))
 
     def prediction_lines(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Return ``label  probability  text`` for each text."""
@@ -160,9 +161,10 @@ class ClassificationTask:
 class SavedClassifier:
     """A distilled classifier that labels texts."""
 
-    predictor: Predictor
+    model: Classifier
     labels: tuple[str, ...]
 
     def predict(self, texts: Sequence[str]) -> Prediction:
-        """Return the probabilities of the labels, the same in any company."""
-        return Prediction(self.labels, self.predictor(check_texts(texts)))
+        """Return the class probabilities of each text."""
+        with single_thread():
+            return Prediction(self.labels, training.predict(self.model, check_texts(texts)))

@@ -77,7 +77,7 @@ from typing import (
 
 from pydantic import Field, model_validator
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd.arrays import Int64Array
 from fedkd.errors import expected
 from fedkd.scenario.base import Count, Fraction, Frozen
 
@@ -91,8 +91,6 @@ LearningRate = Annotated[float, Field(gt=0, description="AdamW step size")]
 BatchSize = Annotated[int, Field(ge=1, description="rows of one step")]
 Patience = Annotated[int, Field(ge=1, description="epochs without gain before stopping")]
 Precision = Literal["float32", "bfloat16"]
-Predictor = Callable[[Sequence[str]], Float64Array]
-"""Texts → probabilities (texts, outputs)."""
 
 
 class Classifier(Protocol):
@@ -245,14 +243,6 @@ class Model(ModelKind):
     @abstractmethod
     def load(cls, folder: Path, cache: Path | None = None) -> Classifier:
         """Return the classifier that :meth:`Classifier.save` wrote, in evaluation mode."""
-
-    @classmethod
-    def predictor(cls, folder: Path) -> Predictor | None:
-        """Return the saved classifier as a function that needs no torch; None where it does.
-
-        Torch takes a second to import, which is most of what it takes to label a text.
-        """
-        return None
 
 
 @dataclass(frozen=True)

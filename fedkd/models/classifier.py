@@ -1,16 +1,12 @@
-"""Saved classifiers, as models, as functions and by the names of their labels."""
+"""Loading of saved classifiers and their class names."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
-from fedkd.arrays import Float64Array
 from fedkd.errors import ModelError, expected
-from fedkd.models import MODELS, is_finished, training
-from fedkd.models.base import Classifier, Model, Predictor
-from fedkd.models.determinism import single_thread
+from fedkd.models import MODELS, is_finished
+from fedkd.models.base import Classifier, Model
 from fedkd.models.model_card import CARD, read_metadata
 from fedkd.models.subclass_head import MarginalisedClassifier, read_layout
 
@@ -34,29 +30,10 @@ def load(folder: Path, cache: Path | None = None) -> Classifier:
     return MarginalisedClassifier(len(names), classifier, layout)
 
 
-def load_predictor(folder: Path) -> Predictor:
-    """Return a saved classifier as a function from texts to probabilities (texts, labels).
-
-    Raises what :func:`load` does.
-    """
-    kind = _kind(folder)
-    owners = [next(c for c in kind.__mro__ if name in vars(c)) for name in ("predictor", "load")]
-    if issubclass(*owners) and read_layout(folder) is None:  # else it knows no model of this kind
-        light = kind.predictor(folder)
-        if light is not None:
-            return light
-    return partial(_answer, load(folder))
-
-
 def label_names(folder: Path) -> tuple[str, ...]:
     """Return the label names of a saved classifier, in the order of its probabilities."""
     metadata, subclasses = read_metadata(folder), read_layout(folder)
     return metadata.labels if subclasses is None else subclasses[0]
-
-
-def _answer(classifier: Classifier, texts: Sequence[str]) -> Float64Array:
-    with single_thread():
-        return training.predict(classifier, texts)
 
 
 def _kind(folder: Path) -> type[Model]:

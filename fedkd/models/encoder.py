@@ -13,10 +13,10 @@ from fedkd.models.base import Model, Precision
 from fedkd.scenario.base import Count
 
 if TYPE_CHECKING:
-    from fedkd.models import pooling
+    from fedkd.models import sentence_encoder
     from fedkd.models.networks import encoder as networks
 else:
-    pooling = LazyModule("fedkd.models.pooling")
+    sentence_encoder = LazyModule("fedkd.models.sentence_encoder")
     networks = LazyModule("fedkd.models.networks.encoder")
 
 
@@ -46,7 +46,7 @@ class Encoder(Model):
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` where the encoder's files cannot be used."""
-        pooling.check_encoder_files(self.name)
+        sentence_encoder.check_encoder_files(self.name)
 
     def build(
         self,

@@ -15,7 +15,7 @@ from huggingface_hub.hf_api import RepoFile
 from huggingface_hub.utils.tqdm import tqdm
 
 from fedkd.errors import ModelError, expected
-from fedkd.models.pretrained import POOLING, STATIC, WEIGHTS, local_copy, read_modules
+from fedkd.models.pretrained import WEIGHTS, local_copy
 from fedkd.progress import BAR_AFTER, announce
 
 LARGE_DOWNLOAD = 10_000_000  # bytes from which on it is announced
@@ -47,8 +47,7 @@ def _fetch_needed(name: str) -> Path:
         folder = _fetch(name, allow=[*_SMALL_FILES, weights], ignore=["*/*"])
         if any((folder / file).is_file() for file in WEIGHTS):
             break
-    places = {POOLING, STATIC, *(module.folder.name for module in read_modules(folder))}
-    _fetch(name, allow=[f"{place}/*" for place in sorted(places)])
+    _fetch(name, allow=["[0-9]*_*/*"])  # sentence-transformers modules, such as 1_Pooling
     return folder
 
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError
 
-from fedkd.arrays import AnyArray
 from fedkd.errors import ModelError, expected
 from fedkd.files import read_json_or_none
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
@@ -20,7 +19,6 @@ from fedkd.lazy import LazyModule
 if TYPE_CHECKING:
     from torch import Tensor
 
-array_files: Any = LazyModule("safetensors.numpy")
 tensor_files: Any = LazyModule("safetensors.torch")
 CARD = "fedkd.json"
 WEIGHTS = "model.safetensors"
@@ -200,21 +198,10 @@ def write_weights(folder: Path, tensors: Mapping[str, Tensor]) -> None:
 
 def read_weights(folder: Path) -> dict[str, Tensor]:
     """Read ``model.safetensors``, or raise :class:`ModelError`."""
-    tensors: dict[str, Tensor] = _read_weights(folder, tensor_files)
-    return tensors
-
-
-def read_weights_as_arrays(folder: Path) -> dict[str, AnyArray]:
-    """Return what :func:`read_weights` does, without torch, which takes a second to import."""
-    arrays: dict[str, AnyArray] = _read_weights(folder, array_files)
-    return arrays
-
-
-def _read_weights(folder: Path, files: Any) -> Any:
     file = folder / WEIGHTS
     try:
-        return files.load_file(file)
-    except (OSError, SafetensorError, TypeError) as error:  # numpy has no bfloat16
+        return dict(tensor_files.load_file(file))
+    except (OSError, SafetensorError) as error:
         raise ModelError(
             expected("weights", str(file), f"be a safetensors file ({error})", "saving it anew")
         ) from error

@@ -5,19 +5,15 @@ from __future__ import annotations
 import math
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from fedkd.models.table import EmbeddingTable
 
 TABLE_RATE = 100.0
-BETAS, EPSILON = (0.9, 0.999), 1e-8
 
 
 class Optimizer:
     """Moves the weights of a module against their gradients.
-
-    AdamW (Loshchilov and Hutter, ICLR 2019) is that of ``torch.optim``, bit for bit: the same
-    kernel, without the class around it, which imports a compiler for more than a second.
 
     Args:
         module: what is trained, but for its frozen parameters.
@@ -32,13 +28,14 @@ class Optimizer:
         for table in self._tables:
             table.restart()
         self._parameters = [p for p in module.parameters() if p.requires_grad]
-        # First moment, second moment and number of steps of each parameter.
-        self._moments: dict[Tensor, tuple[Tensor, Tensor, Tensor]] = {}
+        # A parameter group may be empty, as it is for a linear bag of words; a plain list may not.
+        self._adamw = torch.optim.AdamW(
+            [{"params": self._parameters}], learning_rate, weight_decay=weight_decay, fused=True
+        )
 
     def zero_grad(self) -> None:
         """Forget the gradients of the last batch."""
-        for parameter in self._parameters:
-            parameter.grad = None
+        self._adamw.zero_grad()
 
     @torch.no_grad()
     def step(self) -> None:
@@ -46,9 +43,9 @@ class Optimizer:
         for table in self._tables:
             rate = TABLE_RATE * self._learning_rate * math.sqrt(table.weight.shape[1])
             table.descend(rate, self._learning_rate * self._weight_decay)
-        present = [(p, p.grad) for p in self._parameters if p.grad is not None]
-        if present:
-            self._step_adamw(*map(list, zip(*present, strict=True)))
+        if self._parameters:
+            self._adamw.param_groups[0]["lr"] = self._learning_rate
+            self._adamw.step()
 
     def anneal(self, step: int, steps: int) -> None:
         """Lower the step size after ``step`` of ``steps``: half a cosine, which ends at 0."""
@@ -62,27 +59,3 @@ class Optimizer:
     def clip(self, norm: float) -> None:
         """Shorten the gradient to this Euclidean norm where it is longer; tables have none here."""
         nn.utils.clip_grad_norm_(self._parameters, norm)
-
-    def _step_adamw(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
-        for parameter in parameters:
-            if parameter not in self._moments:
-                first, second = torch.zeros_like(parameter), torch.zeros_like(parameter)
-                steps = torch.zeros((), device=parameter.device)
-                self._moments[parameter] = (first, second, steps)
-        firsts, seconds, counts = zip(*(self._moments[p] for p in parameters), strict=True)
-        torch._foreach_add_(counts, 1)
-        torch._fused_adamw_(
-            parameters,
-            gradients,
-            firsts,
-            seconds,
-            [],
-            counts,
-            lr=self._learning_rate,
-            beta1=BETAS[0],
-            beta2=BETAS[1],
-            weight_decay=self._weight_decay,
-            eps=EPSILON,
-            amsgrad=False,
-            maximize=False,
-        )

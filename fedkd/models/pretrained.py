@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -30,8 +29,7 @@ TOKENIZER = (
 SAFETENSORS = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS, "pytorch_model.bin", "pytorch_model.bin.index.json")
 GGUF = ".gguf"
-MODULES, POOLING = "modules.json", "1_Pooling"  # of sentence-transformers
-STATIC = "0_StaticEmbedding"  # its folder for a model that is a table of token vectors
+STATIC = "0_StaticEmbedding"  # the sentence-transformers subfolder of static embeddings
 
 
 def transformers() -> Any:
@@ -69,25 +67,6 @@ def is_static(folder: Path) -> bool:
     )
 
 
-@dataclass(frozen=True)
-class SentenceModule:
-    """What sentence-transformers put after a transformer: a kind, and a folder of its files."""
-
-    kind: str
-    folder: Path
-
-
-def read_modules(folder: Path) -> list[SentenceModule]:
-    """Return what makes a text's vector after the model in ``folder``, in its order."""
-    root = folder.parent if folder.name == STATIC else folder
-    modules = read_json_or_none(root / MODULES)
-    if isinstance(modules, list):
-        kinds = [(str(module["type"]).rpartition(".")[2], module["path"]) for module in modules[1:]]
-        return [SentenceModule(kind, root / path) for kind, path in kinds]
-    pooling = root / POOLING
-    return [SentenceModule("Pooling", pooling)] if (pooling / CONFIG[0]).is_file() else []
-
-
 def load_tokenizer(folder: Path, name: str) -> Any:
     """Return the tokenizer in ``folder``; one without a padding token pads with its end token."""
     with quiet(), explained(name, TOKENIZER[0]):
@@ -112,7 +91,7 @@ def load_model(auto_class: str, folder: Path, name: str, config: Any) -> Any:
         name: what messages call it.
         config: from :func:`load_config`.
     """
-    _check_memory(folder, name)
+    check_memory(folder, name)
     reader = getattr(transformers(), auto_class)
     with quiet(), explained(name, SAFETENSORS[0]):
         return reader.from_pretrained(
@@ -120,7 +99,7 @@ def load_model(auto_class: str, folder: Path, name: str, config: Any) -> Any:
         ).eval()
 
 
-def _check_memory(folder: Path, name: str) -> None:
+def check_memory(folder: Path, name: str) -> None:
     """Raise :class:`ModelError` for weights that no memory of this machine can hold as float32."""
     files = [folder] if folder.suffix == GGUF else list(folder.glob("*.safetensors"))
     with explained(name, SAFETENSORS[0]):

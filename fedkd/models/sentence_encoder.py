@@ -11,21 +11,26 @@ from typing import Any
 
 import numpy as np
 import torch
+from sentence_transformers import SentenceTransformer
+from sentence_transformers.sentence_transformer.modules import Normalize, Pooling
+from torch import nn
 
 from fedkd.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.models.base import Precision
 from fedkd.models.determinism import best_device, forked_generator
 from fedkd.models.inputs import reading_batches
-from fedkd.models.pooling import Pooler, load_pooler
 from fedkd.models.pretrained import (
+    STATIC,
+    check_memory,
+    explained,
     is_static,
     load_config,
-    load_model,
     load_tokenizer,
     local_folder,
+    quiet,
     token_limit,
 )
-from fedkd.models.static_table import load_static_body, load_static_tokenizer
+from fedkd.models.static_table import StaticBody, load_static_body, load_static_tokenizer
 from fedkd.models.tokens import TokenRows, tokenise
 from fedkd.models.vector_cache import recall
 from fedkd.progress import track
@@ -47,7 +52,8 @@ class SentenceEncoder:
         body: the transformer, on the GPU where there is one.
         max_tokens: where texts are cut.
         identity: hash of everything that embeddings depend on.
-        pooler: makes the vector of the states.
+        network: The sentence-transformers modules, starting with the one that holds ``body``.
+        width: Embedding dimension.
         precision: numbers that it computes with; None is float32.
     """
 
@@ -56,7 +62,8 @@ class SentenceEncoder:
     body: torch.nn.Module
     max_tokens: int
     identity: str
-    pooler: Pooler
+    network: nn.Sequential
+    width: int
     precision: Precision | None = None
 
     def in_precision(self, precision: Precision | None) -> SentenceEncoder:
@@ -95,11 +102,6 @@ class SentenceEncoder:
         return self._read(tokens, [(rows, int(lengths[rows[0]])) for rows in batches])
 
     @property
-    def width(self) -> int:
-        """Width of the embeddings."""
-        return self.pooler.width
-
-    @property
     def _device(self) -> torch.device:
         return next(self.body.parameters()).device
 
@@ -113,9 +115,7 @@ class SentenceEncoder:
             for rows, length in track(batches, "Embedding texts"):
                 inputs = tokens.batch(rows, length)
                 batch = {name: value.to(self._device) for name, value in inputs.items()}
-                states = self.body(**batch).last_hidden_state
-                pooled = self.pooler(states, batch["attention_mask"])
-                vectors[rows] = pooled.float().cpu().numpy()
+                vectors[rows] = self.network(batch)["sentence_embedding"].float().cpu().numpy()
         return vectors
 
 
@@ -147,21 +147,47 @@ def load_sentence_encoder(name: str, max_tokens: int) -> SentenceEncoder:
 
     Raises :class:`ModelError` naming the missing file.
     """
+    tokenizer, body, network, width = _load(name)
+    limit = token_limit(tokenizer, body.config, max_tokens)
+    identity = _identity(tokenizer, body, limit, network)
+    network.to("cpu" if isinstance(body, StaticBody) else best_device())
+    return SentenceEncoder(name, tokenizer, body, limit, identity, network, width)
+
+
+def check_encoder_files(name: str) -> None:
+    """Raise :class:`ModelError` if a sentence encoder cannot be loaded."""
+    _load(name)
+
+
+def _load(name: str) -> tuple[Any, Any, nn.Sequential, int]:
+    """Return an encoder's tokenizer, backbone, frozen modules and embedding dimension."""
     folder = local_folder(name)
-    static = is_static(folder)
-    if static:
+    if is_static(folder):
+        # The library's StaticEmbedding does not take padded batches, which ONNX export needs.
         tokenizer = load_static_tokenizer(folder, name)
         body: Any = load_static_body(folder, name, tokenizer)
+        modules = [body, Pooling(body.config.hidden_size)]
+        if folder.name == STATIC:
+            modules += _load_modules(folder.parent, name)[1:]
     else:
-        config, tokenizer = load_config(folder, name), load_tokenizer(folder, name)
-        with forked_generator(0):
-            reader = "AutoModelForTextEncoding" if config.is_encoder_decoder else "AutoModel"
-            body = load_model(reader, folder, name, config).requires_grad_(False)
-    pooler = load_pooler(folder, name, body.config.hidden_size)
-    limit = token_limit(tokenizer, body.config, max_tokens)
-    identity = _identity(tokenizer, body, limit, pooler)
-    device = "cpu" if static else best_device()
-    return SentenceEncoder(name, tokenizer, body.to(device), limit, identity, pooler.to(device))
+        load_config(folder, name)  # reports a corrupt config before the tokenizer fails on it
+        tokenizer, modules = load_tokenizer(folder, name), _load_modules(folder, name)
+        body = modules[0].auto_model
+    while isinstance(modules[-1], Normalize):  # callers apply their own normalization
+        modules.pop()
+    network = nn.Sequential(*modules).eval().requires_grad_(False)
+    with explained(name, "sentence encoder"):
+        features = network(tokenise(tokenizer, ["a"], 8).batch(np.arange(1)))
+        return tokenizer, body, network, features["sentence_embedding"].shape[1]
+
+
+def _load_modules(folder: Path, name: str) -> list[Any]:
+    check_memory(folder, name)
+    with quiet(), forked_generator(0), explained(name, "sentence encoder"):
+        model = SentenceTransformer(
+            str(folder), device="cpu", local_files_only=True, model_kwargs={"dtype": torch.float32}
+        )
+    return list(model)
 
 
 def embed_texts(name: str, texts: Sequence[str], cache: Path | None = None) -> Float64Array:
@@ -169,17 +195,16 @@ def embed_texts(name: str, texts: Sequence[str], cache: Path | None = None) -> F
     return load_sentence_encoder(name, LABEL_TOKENS).encode(texts, cache).astype(np.float64)
 
 
-def _identity(tokenizer: Any, body: torch.nn.Module, max_tokens: int, pooler: Pooler) -> str:
-    digest = hashlib.sha256(f"{'+'.join(pooler.pooling)}/{max_tokens}/".encode())
+def _identity(
+    tokenizer: Any, body: torch.nn.Module, max_tokens: int, network: nn.Sequential
+) -> str:
+    digest = hashlib.sha256(f"{network[1:]}/{max_tokens}/".encode())
     config: Any = body.config
     digest.update(config.to_json_string().encode())
     backend = getattr(tokenizer, "backend_tokenizer", None)
     vocabulary = str(sorted(tokenizer.get_vocab().items())) if backend is None else backend.to_str()
     digest.update(vocabulary.encode())
-    for module in (body, pooler):
-        for name, tensor in sorted(module.state_dict().items()):
-            digest.update(name.encode())
-            digest.update(tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-    if len(pooler.layers):
-        digest.update(str(pooler.layers).encode())
+    for name, tensor in sorted(network.state_dict().items()):
+        digest.update(name.encode())
+        digest.update(tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
     return digest.hexdigest()

@@ -17,10 +17,10 @@ from fedkd.models.base import Epochs, LearningRate, Model, Patience
 from fedkd.scenario.base import Count
 
 if TYPE_CHECKING:
-    from fedkd.models import pooling
+    from fedkd.models import sentence_encoder
     from fedkd.models.networks import static as networks
 else:
-    pooling = LazyModule("fedkd.models.pooling")
+    sentence_encoder = LazyModule("fedkd.models.sentence_encoder")
     networks = LazyModule("fedkd.models.networks.static")
 
 
@@ -53,7 +53,7 @@ class Static(Model):
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` where the embeddings' files cannot be used."""
-        pooling.check_encoder_files(self.name)
+        sentence_encoder.check_encoder_files(self.name)
 
     def build(
         self,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -38,9 +37,9 @@ class StaticBody(nn.Module):
         """Return the table, as transformers do."""
         return self.embedding
 
-    def forward(self, input_ids: Tensor, attention_mask: Tensor) -> SimpleNamespace:
-        """Return the tokens' vectors (batch, tokens, D) as ``last_hidden_state``."""
-        return SimpleNamespace(last_hidden_state=self.embedding(input_ids))
+    def forward(self, features: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Add ``token_embeddings`` (batch, tokens, D), as a sentence-transformers module does."""
+        return features | {"token_embeddings": self.embedding(features["input_ids"])}
 
 
 def load_static_body(folder: Path, name: str, tokenizer: Any) -> StaticBody:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -22,12 +21,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd.arrays import Float32Array, Int32Array, check_indices, check_shape
-from fedkd.lazy import LazyModule
-
-if TYPE_CHECKING:
-    from fedkd.models import compiled
-else:
-    compiled = LazyModule("fedkd.models.compiled")
+from fedkd.machine_code import compile_function
 
 CONSTANT = 0.1
 
@@ -83,24 +77,6 @@ class EmbeddingTable(nn.Module):
             self._descent.sums = sums.requires_grad_()
         return sums
 
-    def learn_labels(self, bags: tuple[Tensor, Tensor, Tensor], label: Tensor) -> None:
-        """Take the gradient of softmax(sums)'s mean cross-entropy, to rounding that of autograd.
-
-        Most of a small step is what torch needs to record and to follow it; this has none of that.
-
-        Args:
-            bags: columns, values and begins, as of :meth:`sums`.
-            label: of each bag, (bags,) int64.
-        """
-        check_shape("label", label.shape, (len(bags[2]),))
-        check_indices("label", label.numpy(), len(self.bias))
-        gradient = compiled.label_gradient(
-            self.weight.numpy(), self.bias.numpy(), self._validate(bags), label.numpy()
-        )
-        sums = torch.empty(gradient.shape)
-        sums.grad = torch.from_numpy(gradient)
-        self._descent.bags, self._descent.sums = bags, sums
-
     def descend(self, rate: float, decay: float) -> None:
         """Move the rows that the last sums were made of against the gradient of these.
 
@@ -121,7 +97,7 @@ class EmbeddingTable(nn.Module):
             bags = self._validate(so_far.bags)
             check_shape("gradient", gradient.shape, (len(bags[2]), len(self.bias)))
             step = np.float32(scale)
-            compiled.subtract_product(self.weight.numpy(), bags, gradient.numpy(), step)
+            _subtract_product(self.weight.numpy(), bags, gradient.numpy(), step)
             self.bias.sub_(gradient.sum(dim=0), alpha=CONSTANT**2 * scale)
         so_far.bags = so_far.sums = None
 
@@ -135,3 +111,20 @@ class EmbeddingTable(nn.Module):
         check_indices("columns", columns, len(self.weight))
         check_indices("begins", begins, len(columns) + 1)
         return columns, values, begins
+
+
+@compile_function
+def _subtract_product(
+    weight: Float32Array,
+    bags: tuple[Int32Array, Float32Array, Int32Array],
+    gradient: Float32Array,
+    scale: np.float32,
+) -> None:
+    """Subtract ``scale`` · Xᵀ G from the weights in place; X are the bags."""
+    columns, values, begins = bags
+    for bag in range(len(begins)):
+        end = begins[bag + 1] if bag + 1 < len(begins) else len(columns)
+        for entry in range(begins[bag], end):
+            row, share = weight[columns[entry]], scale * values[entry]
+            for k in range(len(row)):
+                row[k] -= share * gradient[bag, k]

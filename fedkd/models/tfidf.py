@@ -11,9 +11,9 @@ import numpy as np
 
 from fedkd.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd.errors import ModelError, expected
-from fedkd.lazy import sparse, torch
+from fedkd.lazy import torch
 from fedkd.models.inputs import Ragged
-from fedkd.models.ngrams import count_ngrams
+from fedkd.models.ngrams import count_ngrams, word_buckets
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -49,11 +49,6 @@ class SparseRows:
             "begins": torch.from_numpy(begins.astype(np.int32)),
         }
 
-    def matrix(self, columns: int) -> sparse.csr_matrix:
-        """Return all rows as a matrix (rows, columns)."""
-        shape = (len(self), columns)
-        return sparse.csr_matrix((self.values, self.columns, self.ragged.start), shape)
-
 
 @dataclass(frozen=True)
 class TfIdf:
@@ -77,6 +72,9 @@ class TfIdf:
 
         The other arguments are the attributes.
         """
+        if buckets.ndim != 1 or idf.shape != buckets.shape:
+            relation = "hold one features.idf value per bucket"
+            raise ModelError(expected("weights", str(folder), relation, "saving it anew"))
         is_sorted = (buckets[1:] > buckets[:-1]).all()  # their differences may overflow
         if not len(buckets) or buckets[0] < 0 or buckets[-1] >= features or not is_sorted:
             relation = f"be sorted numbers below {features}"
@@ -90,10 +88,9 @@ class TfIdf:
         Bigrams weigh half of that: there are more of them, and they would have most of a text's
         norm. Rare words weigh more than usual, since descent learns them last.
         """
-        counts = count_ngrams(texts, features)
-        frequency = np.bincount(counts.table.indices, minlength=features)
+        frequency = np.bincount(count_ngrams(texts, features).indices, minlength=features)
         is_word = np.zeros(features, bool)
-        is_word[counts.words] = True
+        is_word[word_buckets(texts, features)] = True
         buckets = np.flatnonzero(frequency)
         buckets = buckets[is_word[buckets] | (frequency[buckets] >= 2)]
         if not len(buckets):
@@ -104,7 +101,7 @@ class TfIdf:
 
     def rows(self, texts: Sequence[str]) -> SparseRows:
         """Return the texts as unit rows; a text without a known word is an empty row."""
-        counts = count_ngrams(texts, self.features).table
+        counts = count_ngrams(texts, self.features)
         column = np.full(self.features, -1, np.int32)
         column[self.buckets] = np.arange(len(self.buckets), dtype=np.int32)
         columns = column[counts.indices]

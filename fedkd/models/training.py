@@ -39,17 +39,6 @@ WHOLE = Stepping()
 
 
 @dataclass(frozen=True)
-class HardLabels:
-    """The mean cross-entropy to labels (rows,) int64 of the whole set, as a loss function."""
-
-    truth: Tensor
-
-    def __call__(self, logits: Tensor, rows: Tensor) -> Tensor:
-        """Return the loss of a batch."""
-        return functional.cross_entropy(logits, self.truth[rows].to(logits.device))
-
-
-@dataclass(frozen=True)
 class History:
     """How a training went.
 
@@ -246,7 +235,8 @@ def hard_labels(label: Int64Array) -> LossFunction:
                 "rows without a label", unknown, "equal 0 to train on them", "leaving them out"
             )
         )
-    return HardLabels(torch.from_numpy(label.astype(np.int64)))
+    truth = torch.from_numpy(label.astype(np.int64))
+    return lambda logits, rows: functional.cross_entropy(logits, truth[rows].to(logits.device))
 
 
 def as_inputs(classifier: Classifier, texts: Inputs | Sequence[str]) -> Inputs:
@@ -325,27 +315,18 @@ def take_step(
     timer = timer or StepTimer()
     timer.start()
     optimizer.zero_grad()
-    if not (isinstance(loss, HardLabels) and _learn_labels(classifier, inputs, loss, rows)):
-        for part in np.array_split(rows, min(stepping.parts, len(rows))):
-            with _precision(classifier):
-                logits = classifier.logits(inputs, part)
-            timer.lap("forward")
-            share = loss(logits.float(), torch.from_numpy(part)) * (len(part) / len(rows))
-            timer.lap("loss")
-            share.backward()  # type: ignore[no-untyped-call]  # torch's
-            timer.lap("backward")
+    for part in np.array_split(rows, min(stepping.parts, len(rows))):
+        with _precision(classifier):
+            logits = classifier.logits(inputs, part)
+        timer.lap("forward")
+        share = loss(logits.float(), torch.from_numpy(part)) * (len(part) / len(rows))
+        timer.lap("loss")
+        share.backward()  # type: ignore[no-untyped-call]  # torch's
+        timer.lap("backward")
     if stepping.clip is not None:
         optimizer.clip(stepping.clip)
     optimizer.step()
     timer.lap("step")
-
-
-def _learn_labels(
-    classifier: Classifier, inputs: Inputs, loss: HardLabels, rows: Int64Array
-) -> bool:
-    """Let a classifier with a shorter way than autograd take the gradient; tell whether it did."""
-    learn = getattr(classifier, "learn_labels", None)
-    return learn is not None and learn(inputs, rows, loss.truth[torch.from_numpy(rows)])
 
 
 def _precision(classifier: Classifier) -> AbstractContextManager[object]:

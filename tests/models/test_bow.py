@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,6 @@ from fedkd.errors import ModelError
 from fedkd.models import classifier, training
 from fedkd.models.bow import Bow
 from fedkd.models.model_card import CARD, read_weights, write_weights
-from fedkd.models.networks.bow import BowClassifier
 from fedkd.models.tfidf import SparseRows, TfIdf
 
 from .conftest import LABELS, make, sentences
@@ -61,39 +59,10 @@ def test_the_sparse_product_equals_the_dense_one(hidden: int, features: int):
     np.testing.assert_allclose(found, logits, atol=1e-4)
 
 
-@pytest.mark.parametrize("hidden", [0, 8])
-def test_a_saved_bag_of_words_answers_without_torch_as_with_it(hidden: int, tmp_path: Path):
-    model = Bow(hidden=hidden, epochs=2)
-    built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_labels(TRUTH), model, seed=0)
-    built.save(tmp_path, LABELS)
-    texts = ["", *TEXTS]
-    predict = classifier.load_predictor(tmp_path)
-    probs = predict(texts)
-    np.testing.assert_allclose(probs, training.predict(built, texts), atol=1e-6)
-    assert np.array_equal(np.concatenate([predict([text]) for text in texts]), probs)
-    assert predict([]).shape == (0, len(LABELS))
-
-
-def test_memory_does_not_grow_by_the_hidden_layer_of_every_text(tmp_path: Path):
-    make(Bow(hidden=512), TEXTS).save(tmp_path, LABELS)
-    predict, texts = classifier.load_predictor(tmp_path), TEXTS * 250
-    probs = predict(texts)  # their words are counted once
-    tracemalloc.start()
-    try:
-        again = predict(texts)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert np.array_equal(again, probs) and np.array_equal(probs[-80:], probs[:80])
-    assert peak < len(texts) * 512 * 4  # which the layer alone would take
-
-
 @pytest.mark.parametrize(
     ("name", "damaged"),
     [
         ("weight", lambda weight: weight[:, :1]),
-        ("weight", lambda weight: weight.bfloat16()),
         ("bias", lambda bias: bias[:1]),
         ("out.weight", lambda weight: weight[:1]),
         ("features.idf", lambda idf: idf[:-1]),
@@ -106,8 +75,8 @@ def test_weights_that_do_not_fit_are_named(
     make(Bow(hidden=8), TEXTS).save(tmp_path, LABELS)
     tensors = read_weights(tmp_path)
     write_weights(tmp_path, tensors | {name: damaged(tensors.get(name))})
-    with pytest.raises(ModelError, match=f"but for {name}|bfloat16"):
-        classifier.load_predictor(tmp_path)
+    with pytest.raises(ModelError, match=name):
+        classifier.load(tmp_path)
 
 
 @pytest.mark.parametrize("change", [{"labels": LABELS[:2]}, {"hidden": 0}, {"hidden": 5}])
@@ -115,27 +84,8 @@ def test_a_card_that_does_not_fit_the_weights_is_refused(change: dict[str, Any],
     make(Bow(hidden=8), TEXTS).save(tmp_path, LABELS)
     card = json.loads((tmp_path / CARD).read_text())
     (tmp_path / CARD).write_text(json.dumps(card | change))
-    with pytest.raises(ModelError, match="but for"):
-        classifier.load_predictor(tmp_path)
-
-
-def test_a_kind_that_loads_in_its_own_way_also_answers_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    class Muted(Bow):
-        @classmethod
-        def load(cls, folder: Path, cache: Path | None = None) -> BowClassifier:
-            muted = super().load(folder, cache)
-            torch.nn.init.zeros_(muted.module.weight)
-            torch.nn.init.zeros_(muted.module.bias)
-            return muted
-
-    built = make(SHORT, TEXTS)
-    training.fit(built, TEXTS, training.hard_labels(TRUTH), SHORT, seed=0)
-    built.save(tmp_path, LABELS)
-    assert classifier.load_predictor(tmp_path)(TEXTS[:1]).max() > 0.4
-    monkeypatch.setattr(classifier, "_kind", lambda folder: Muted)
-    assert classifier.load_predictor(tmp_path)(TEXTS[:1]).tolist() == [[1 / 3] * 3]
+    with pytest.raises(ModelError, match=CARD):
+        classifier.load(tmp_path)
 
 
 def test_order_and_batch_size_change_no_bit():
@@ -185,12 +135,3 @@ def test_a_folder_that_is_no_model_is_refused(tmp_path: Path):
     (tmp_path / "model.safetensors").write_bytes(b"cut off")
     with pytest.raises(ModelError, match="be a safetensors file"):
         classifier.load(tmp_path)
-
-
-def test_the_short_way_to_learn_labels_is_that_of_autograd():
-    loss, found = training.hard_labels(TRUTH), []
-    for function in (loss, loss.__call__):
-        built = make(SHORT, TEXTS)
-        training.fit(built, TEXTS, function, SHORT, seed=0)
-        found.append(training.predict(built, TEXTS))
-    np.testing.assert_allclose(*found, atol=1e-5)

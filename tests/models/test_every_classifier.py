@@ -80,8 +80,10 @@ def test_saved_models_answer_alike_in_this_process_and_in_others(model: Model, t
     assert loaded.labels == len(LABELS)
     assert saved.label_names(tmp_path / "model") == LABELS
     assert np.array_equal(training.predict(built, TEXTS), training.predict(loaded, TEXTS))
-    sent = pickle.loads(pickle.dumps(saved.load_predictor(tmp_path / "model")))
-    np.testing.assert_allclose(sent(TEXTS), training.predict(built, TEXTS), atol=1e-6)
+    sent = pickle.loads(pickle.dumps(loaded))
+    np.testing.assert_allclose(
+        training.predict(sent, TEXTS), training.predict(built, TEXTS), atol=1e-6
+    )
     kinds = {file.suffix for file in (tmp_path / "model").rglob("*") if file.is_file()}
     assert kinds <= {".json", ".safetensors", ".md", ".txt"}
 
@@ -138,7 +140,7 @@ def test_calibration_changes_how_sure_a_model_is_and_nothing_else(model: Model, 
     np.testing.assert_allclose(after, softmax(np.log(probs) / temperature), atol=1e-4)
     assert negative_log_likelihood(after, TRUTH) < negative_log_likelihood(probs, TRUTH)
     calibrated.save(tmp_path, LABELS)
-    np.testing.assert_allclose(saved.load_predictor(tmp_path)(TEXTS), after, atol=1e-6)
+    np.testing.assert_allclose(training.predict(saved.load(tmp_path), TEXTS), after, atol=1e-6)
 
 
 def test_training_never_ends_above_the_untrained_loss(model: Model):

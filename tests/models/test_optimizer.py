@@ -11,7 +11,7 @@ from fedkd.models.optimizer import Optimizer
 from fedkd.models.table import EmbeddingTable
 
 
-def test_adamw_is_that_of_torch_bit_for_bit():
+def test_annealing_matches_torch_cosine_schedule():
     networks = []
     for _ in range(2):
         torch.manual_seed(0)

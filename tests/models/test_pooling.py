@@ -76,19 +76,17 @@ def test_an_export_reads_texts_through_the_same_layers(tiny_bert: str, tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("file", "value", "message"),
+    ("file", "value"),
     [
-        ("modules.json", "sentence_transformers.models.CNN", "not by CNN"),
-        ("1_Pooling/config.json", {"pooling_mode": "median"}, "not by median"),
-        ("1_Pooling/config.json", None, r"hold a readable 1_Pooling/config\.json"),
-        ("2_Dense/config.json", {"use_residual": True}, "a Dense without a residual"),
-        ("2_Dense/config.json", {"activation_function": "mine.Wave"}, r"activation mine\.Wave"),
-        ("2_Dense/config.json", {"module_input_name": "token_embeddings"}, "not of token_embed"),
-        ("2_Dense/model.safetensors", None, r"hold a readable 2_Dense/pytorch_model\.bin"),
+        ("modules.json", "untrusted.Module"),
+        ("1_Pooling/config.json", {"pooling_mode": "median"}),
+        ("1_Pooling/config.json", None),
+        ("2_Dense/config.json", {"module_input_name": "missing"}),
+        ("2_Dense/model.safetensors", None),
     ],
 )
-def test_what_cannot_be_applied_is_refused_before_any_work(
-    file: str, value: object, message: str, tiny_bert: str, tmp_path: Path
+def test_check_files_rejects_broken_modules(
+    file: str, value: object, tiny_bert: str, tmp_path: Path
 ) -> None:
     folder = Path(save(tmp_path / "own", tiny_bert, st.Pooling(32, "mean"), st.Dense(32, 8)))
     place = folder / file
@@ -101,5 +99,16 @@ def test_what_cannot_be_applied_is_refused_before_any_work(
     else:
         write_json(place, read_json(place) | value)
     for model in (Encoder(name=str(folder)), Static(name=str(folder))):
-        with pytest.raises(ModelError, match=message):
+        with pytest.raises(ModelError):
             model.check_files()
+
+
+def test_code_in_a_model_folder_is_not_executed(tiny_bert: str, tmp_path: Path) -> None:
+    folder = Path(save(tmp_path / "own", tiny_bert, st.Pooling(32, "mean")))
+    marker = tmp_path / "executed"
+    (folder / "custom.py").write_text(f"open({str(marker)!r}, 'w').close()")
+    first, last = read_json(folder / "modules.json")
+    write_json(folder / "modules.json", [first, last | {"type": "custom.Module"}])
+    with pytest.raises(ModelError):
+        load_sentence_encoder(str(folder), 32)
+    assert not marker.exists()

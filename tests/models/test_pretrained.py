@@ -17,7 +17,6 @@ from fedkd.errors import ModelError
 from fedkd.files import write_json, write_text
 from fedkd.models import classifier, hub, training
 from fedkd.models.encoder import Encoder
-from fedkd.models.pooling import load_pooler
 from fedkd.models.pretrained import local_folder, token_limit
 from fedkd.models.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
 from fedkd.models.tokens import tokenise, train_tokenizer
@@ -208,7 +207,7 @@ def test_a_model_of_the_hub_comes_once_with_what_is_needed(
         assert f"Downloading somebody/bert from the hub: {size:.0f} MB" in capfd.readouterr().err
         with pytest.raises(ModelError, match="which does not have it, or not for everybody"):
             local_folder("somebody/else")
-    assert load_pooler(first, "bert", 32).pooling == ("first",)
+    assert (first / "1_Pooling" / "config.json").is_file()
     hub.fetch_model.cache_clear()
     assert local_folder("somebody/bert") == first  # the hub is gone
     assert not capfd.readouterr().err
@@ -243,7 +242,12 @@ def test_an_older_encoder_is_read_as_it_was_trained_to_be(
     settings: dict[str, object], token: int | None, tiny_bert: str, tmp_path: Path
 ) -> None:
     folder = Path(copy_without(tiny_bert, tmp_path / "own"))
-    write_json(folder / "1_Pooling" / "config.json", settings)
+    write_json(folder / "1_Pooling" / "config.json", settings | {"word_embedding_dimension": 32})
+    modules = [
+        {"name": kind, "path": path, "type": f"sentence_transformers.models.{kind}"}
+        for kind, path in (("Transformer", ""), ("Pooling", "1_Pooling"))
+    ]
+    write_json(folder / "modules.json", modules)
     own = load_sentence_encoder(str(folder), 32)
     (vector,) = own.encode(TEXTS[:1])
     with torch.inference_mode():

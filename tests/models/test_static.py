@@ -56,7 +56,7 @@ def static_folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
         write_json(root / "config.json", {"model_type": "model2vec", "normalize": True})
     else:
         kind = "sentence_transformers.models.StaticEmbedding"
-        write_json(root / "modules.json", [{"idx": 0, "path": place.name, "type": kind}])
+        write_json(root / "modules.json", [{"name": "0", "path": place.name, "type": kind}])
     return str(root)
 
 

@@ -12,10 +12,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd.arrays import Int64Array
+from fedkd.errors import ModelError, expected
 from fedkd.models.base import LOWER_CASE, DenseNetwork, TensorNetwork
 from fedkd.models.determinism import forked_generator
 from fedkd.models.inputs import Inputs, as_rows, to_tensor
 from fedkd.models.model_card import (
+    CARD,
     ModelMetadata,
     check_names,
     read_metadata,
@@ -53,11 +55,15 @@ def load_bow(folder: Path) -> BowClassifier:
     """Return the bag of words that :meth:`BowClassifier.save` wrote."""
     metadata, tensors = read_metadata(folder), read_weights(folder)
     labels = len(metadata.labels)
-    buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
-    features = TfIdf.saved(folder, metadata.count("features"), buckets, idf)
-    with forked_generator(0):
-        module = BowNetwork(len(features.buckets), metadata.count("hidden"), labels)
-    module.load_state_dict(tensors)
+    try:
+        buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
+        features = TfIdf.saved(folder, metadata.count("features"), buckets, idf)
+        with forked_generator(0):
+            module = BowNetwork(len(features.buckets), metadata.count("hidden"), labels)
+        module.load_state_dict(tensors)
+    except (KeyError, TypeError, RuntimeError) as error:
+        relation = f"match {CARD} ({' '.join(str(error).split())})"
+        raise ModelError(expected("weights", str(folder), relation, "saving it anew")) from error
     module.eval()
     return BowClassifier(labels, features, module)
 
@@ -100,18 +106,6 @@ class BowClassifier:
         """Return logits (batch, labels) float32 of the given row numbers."""
         logits: Tensor = self.module(**inputs.batch(as_rows(rows)))
         return logits
-
-    def learn_labels(self, inputs: Inputs, rows: Int64Array, label: Tensor) -> bool:
-        """Take the gradient of the cross-entropy to the labels of ``rows`` where that is short.
-
-        Returns:
-            False with a hidden layer, which autograd has to go through.
-        """
-        if self.module.out is not None:
-            return False
-        batch = inputs.batch(rows)
-        self.module.learn_labels((batch["columns"], batch["values"], batch["begins"]), label)
-        return True
 
     def knowing(self, texts: Sequence[str]) -> BowClassifier:
         """Return the same classifier with the words of further texts, which weigh nothing yet."""

@@ -22,7 +22,6 @@ from fedkd.models.model_card import (
     write_metadata,
     write_weights,
 )
-from fedkd.models.pooling import Pooler
 from fedkd.models.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.models.tokens import token_network
 from fedkd.seeds import seed_for
@@ -142,7 +141,7 @@ class EncoderClassifier:
     def network(self) -> TensorNetwork:
         """Return encoder and head as one, which reads token ids and their mask."""
         encoder = self.encoder
-        module = EncodedClassifier(encoder.body, encoder.pooler, self.module)
+        module = EncodedClassifier(encoder.network, self.module)
         return token_network(module, encoder.tokenizer, encoder.max_tokens)
 
     def save(self, folder: Path, label_names: Sequence[str]) -> None:
@@ -163,12 +162,12 @@ class EncoderClassifier:
 class EncodedClassifier(nn.Module):
     """A sentence encoder and the head on it as one network on tokens."""
 
-    def __init__(self, body: nn.Module, pooler: Pooler, head: EncoderHead) -> None:
+    def __init__(self, encoder: nn.Module, head: EncoderHead) -> None:
         super().__init__()
-        self.body, self.pooler, self.head = body, pooler, head
+        self.encoder, self.head = encoder, head
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
         """Return logits (rows, labels)."""
-        states = self.body(input_ids=input_ids, attention_mask=attention_mask).last_hidden_state
-        logits: Tensor = self.head(self.pooler(states, attention_mask))
+        features = self.encoder({"input_ids": input_ids, "attention_mask": attention_mask})
+        logits: Tensor = self.head(features["sentence_embedding"])
         return logits

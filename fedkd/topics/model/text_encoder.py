@@ -141,7 +141,7 @@ def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
     """Raise :class:`ModelError` where :func:`embed_documents` would, without embedding anything."""
     width = lsa_width(encoder)
     if width is None:
-        from fedkd.models.pooling import check_encoder_files  # noqa: PLC0415  # transformers
+        from fedkd.models.sentence_encoder import check_encoder_files  # noqa: PLC0415
 
         with key_called("model.name", "topics.encoder"):
             check_encoder_files(encoder)
