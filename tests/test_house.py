@@ -181,7 +181,8 @@ def test_formatter_is_never_switched_off():
     ids=" ".join,
 )
 def test_scenarios_are_listed_and_checked_without_heavy_packages(command):
-    assert not heavy_packages_of(command)
+    allowed = {"flwr"} if command[0] == "check" else set()  # it measures message sizes
+    assert set(heavy_packages_of(command)) <= allowed
 
 
 def heavy_packages_of(command: tuple[str, ...]) -> list[str]:

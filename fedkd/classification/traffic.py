@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -9,7 +10,7 @@ import numpy as np
 
 from fedkd.methods import Method
 from fedkd.protocol.encoding import encode
-from fedkd.protocol.message_size import release_size
+from fedkd.protocol.messages import release_content
 from fedkd.protocol.release import WIDEST_EMBEDDING, Release
 from fedkd.scenario.tables import ReleaseSettings
 
@@ -26,12 +27,14 @@ def answer_bytes(
         block_rows: most rows of one reply.
         masked: whether they are parts of a secure sum.
     """
-    sizes = [min(block_rows, rows - start) for start in range(0, rows, block_rows)]
-    if masked:
-        blocks = (np.zeros((size, labels + 1), np.uint32) for size in sizes)
-        return sum(release_bytes({"masked": block}) for block in blocks)
-    form = release.encoding, release.top
-    return sum(release_bytes(encode(np.zeros((size, labels)), *form)) for size in sizes)
+    total = 0
+    for size, count in _block_sizes(rows, block_rows).items():
+        if masked:
+            total += count * release_bytes({"masked": np.zeros((size, labels + 1), np.uint32)})
+        else:
+            arrays = encode(np.zeros((size, labels)), release.encoding, release.top)
+            total += count * release_bytes(arrays)
+    return total
 
 
 def follow_up_bytes(
@@ -58,18 +61,21 @@ def follow_up_bytes(
     total = 0
     queries = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
     for kind, split, _ in queries:
-        for start in range(0, rows, block_rows):
-            size = min(block_rows, rows - start)
-            if kind == "embeddings":
-                total += release_bytes({"embeddings": np.zeros((size, width + labels), dtype)})
-            else:
-                block = np.zeros((size, labels, split.subclasses), dtype)
-                total += release_bytes({kind: block})
+        shape = (width + labels,) if kind == "embeddings" else (labels, split.subclasses)
+        for size, count in _block_sizes(rows, block_rows).items():
+            total += count * release_bytes({kind: np.zeros((size, *shape), dtype)})
     return total
 
 
 def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
     """Return the bytes of one reply with these arrays."""
+    from fedkd._flower.serde import content_bytes  # noqa: PLC0415
+
     rows = max(len(array) for array in arrays.values())
     release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, rows))
-    return release_size(release, "answer/transfer/party/0-0")
+    return content_bytes(release_content(release, "answer/transfer/party/0-0"))
+
+
+def _block_sizes(rows: int, block_rows: int) -> Counter[int]:
+    """Count the blocks of each size, so that each size is serialized only once."""
+    return Counter(min(block_rows, rows - start) for start in range(0, rows, block_rows))
