@@ -198,7 +198,7 @@ class RunFolder:
     def check_format(self) -> None:
         """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""
         if self.scenario.is_file():
-            hint = "running the scenario again with --fresh, or the fedkd that wrote it"
+            hint = "moving it away and running the scenario again, or the fedkd that wrote it"
             check_version(read_marker(self.root), self.root, DataError, hint)
 
     def party(self, index: int) -> Path:
