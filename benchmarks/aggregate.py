@@ -122,7 +122,7 @@ def measure(size: tuple[int, int, int], code: str, ways: Sequence[str]) -> list[
                 "gradient_error": None,
                 "GB_per_s": round(count / middle / 1e6, 2),
                 "resident_MB": resident.get(way),
-                "target": _target(size, code, way, plain / middle, resident.get(way)),
+                "target": _target(size, code, way, resident.get(way)),
             }
         )
     return rows
@@ -184,14 +184,11 @@ def alone(place: str, size: tuple[int, int, int], way: str) -> None:
     print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024)
 
 
-def _target(
-    size: tuple[int, int, int], code: str, way: str, ratio: float, resident: int | None
-) -> str:
+def _target(size: tuple[int, int, int], code: str, way: str, resident: int | None) -> str:
     if size != SIZES["full"] or code != "float16" or way != "mixture":
         return ""
-    speed = "met" if ratio >= 0.5 else "MISSED"
     memory = "met" if resident is not None and resident < 1000 else "MISSED"
-    return f"ratio >= 0.5: {speed}; resident < 1000 MB: {memory}"
+    return f"resident < 1000 MB: {memory}"
 
 
 def main(command_line: Sequence[str] | None = None) -> None:

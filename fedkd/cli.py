@@ -158,10 +158,6 @@ def check(
 
         source = SweepFile(file, tuple(overrides or ()))
         typer.echo(f"sweep        {check_sweep(source, scenario, scenario.sweep, 2000).size}")
-    if "targets" in scenario.model_fields_set:
-        from fedkd.methods.support import support_lines
-
-        typer.echo("\n".join(("", *support_lines())))
 
 
 @app.command()

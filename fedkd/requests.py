@@ -29,9 +29,7 @@ RequestKind = Literal[
     "masked",
     "unmask",
 ]
-FaultStage = Literal[
-    "describe", "train", "answer", "bias", "evaluate", "agree", "further", "domain"
-]
+FaultStage = Literal["describe", "train", "answer", "bias", "evaluate", "agree", "further"]
 Protection = Literal["private teacher", "noisy answers", "noisy labels", "heuristic"]
 
 
@@ -113,7 +111,7 @@ REQUESTS: Mapping[RequestKind, RequestRules] = {
         ("query.domain",),
         public_set="transfer",
         asks_one_party=True,
-        fault_stages=("bias", "domain"),
+        fault_stages=("bias",),
         uncovered_by=("noisy answers", "noisy labels"),
     ),
     # Follow-up questions read the teacher's last weights, which only a private teacher affords.

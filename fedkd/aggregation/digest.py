@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
 from fedkd.aggregation.blocks import read_teachers
@@ -56,12 +58,4 @@ def mix_answers(intake: Intake, weights: Float64Array) -> Float32Array:
 
     A teacher that did not answer a row drops out there.
     """
-    rows = slice(0, intake.rows)
-    factors = weights[:, None] * intake.answered(rows)
-    factors /= np.maximum(factors.sum(axis=0), 1e-12)
-    total = np.zeros((intake.rows, intake.labels))
-    for factor, probs in zip(factors, read_teachers(intake, rows), strict=True):
-        total += factor[:, None] * probs
-    unknown = total.sum(axis=1) < 0.5  # nobody with a weight has answered
-    total[unknown] = 1 / intake.labels
-    return total.astype(np.float32)
+    return mixture(replace(intake, sizes=weights), "size")

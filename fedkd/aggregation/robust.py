@@ -56,9 +56,10 @@ def robust_centre(rule: Centre, weights: FloatArray, probs: FloatArray) -> Float
 def _trimmed_mean(shares: Float64Array, probs: FloatArray, trim: float) -> Float64Array:
     """Return the mean, label by label, without a share ``trim`` of the weight at either end."""
     values = np.ascontiguousarray(probs.transpose(1, 2, 0), np.float32)
-    order = values.argsort(axis=2)
-    cumulative = np.take_along_axis(shares.T[:, None], order, axis=2).cumsum(axis=2)
-    kept = np.diff(cumulative.clip(trim, 1 - trim), axis=2, prepend=trim)
+    ranked = np.ascontiguousarray(shares.T)[:, None]
+    if (shares != shares[0]).any():  # equal weights need no argsort, which dominates the cost
+        ranked = np.take_along_axis(ranked, values.argsort(axis=2), axis=2)
+    kept = np.diff(ranked.cumsum(axis=2).clip(trim, 1 - trim), axis=2, prepend=trim)
     means = (kept * np.sort(values, axis=2)).sum(axis=2)
     return np.asarray(means / means.sum(axis=1, keepdims=True), np.float64)
 

@@ -29,7 +29,7 @@ class SoftenedMethod(ConsensusMethod):
 
     def targets(self, intake: Intake, space: LabelSpace) -> SoftTargets:
         """Return the consensus, and the same softened."""
-        return SoftTargets.of(self.consensus(intake, space), self.temperature)
+        return SoftTargets.of(self.consensus(intake), self.temperature)
 
 
 class Dkd(SoftenedMethod):

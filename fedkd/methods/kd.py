@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-import numpy as np
 from pydantic import Field
 
 from fedkd.aggregation.means import geometric_mean, mixture
@@ -14,7 +13,6 @@ from fedkd.arrays import Float32Array, FloatArray
 from fedkd.lazy import torch
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.methods.baselines import AveragingMethod
-from fedkd.methods.knot import Knot
 from fedkd.protocol.intake import Intake
 from fedkd.scenario.base import Positive
 from fedkd.transport.ground_cost import LabelSpace
@@ -45,12 +43,11 @@ class SoftTargets(Targets):
 class ConsensusMethod(AveragingMethod):
     """A method against one distribution p̄ that all teachers make together.
 
-    ``class_targets``: ``logits`` p̄ = softmax(Σ_k w_k log p_k), ``mean`` Σ_k w_k p_k, or ``knot``
-    the Wasserstein barycentre under the scenario's ground cost.
+    ``class_targets``: ``logits`` p̄ = softmax(Σ_k w_k log p_k) or ``mean`` Σ_k w_k p_k.
     """
 
     weights: Scheme = Field("uniform", description="how much each teacher counts on a row")
-    class_targets: Literal["logits", "mean", "knot"] = Field(
+    class_targets: Literal["logits", "mean"] = Field(
         "logits", description="how the teachers' label probabilities become one"
     )
 
@@ -63,14 +60,10 @@ class ConsensusMethod(AveragingMethod):
 
     def ensemble(self, intake: Intake, space: LabelSpace) -> Float32Array:
         """Return p̄, which needs no follow-up question."""
-        return self.consensus(intake, space)
+        return self.consensus(intake)
 
-    def consensus(self, intake: Intake, space: LabelSpace) -> Float32Array:
+    def consensus(self, intake: Intake) -> Float32Array:
         """Return p̄ (rows, labels), strictly positive."""
-        if self.class_targets == "knot":
-            knot = Knot(objective="barycentre", weights=self.weights)
-            probs = knot.targets(intake, space).probs.numpy() + np.finfo(np.float32).tiny
-            return np.asarray(probs / probs.sum(axis=1, keepdims=True))
         mean = mixture if self.class_targets == "mean" else geometric_mean
         return mean(intake, self.weights)
 
@@ -102,7 +95,7 @@ class Kd(ConsensusMethod):
 
     def targets(self, intake: Intake, space: LabelSpace) -> SoftTargets:
         """Return the consensus, and the same softened."""
-        return SoftTargets.of(self.consensus(intake, space), self.temperature or 1.0)
+        return SoftTargets.of(self.consensus(intake), self.temperature or 1.0)
 
     def loss(self, logits: Tensor, targets: Targets, rows: Tensor) -> Tensor:
         """Return the batch mean of the cross-entropy at temperature τ, times τ²."""

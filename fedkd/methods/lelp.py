@@ -167,12 +167,12 @@ class Lelp(ConsensusMethod):
         """Return the follow-up request, which carries the consensus on the labels."""
         if not self.planned_follow_ups:
             return ()
-        membership = self.consensus(intake, space).astype(np.float16)
+        membership = self.consensus(intake).astype(np.float16)
         return tuple(Question(kind, split, membership) for kind, split in self.planned_follow_ups)
 
     def targets(self, intake: Intake, space: LabelSpace) -> SubclassTargets:
         """Return the consensus on the labels, and its division among subclasses."""
-        consensus = self.consensus(intake, space).astype(np.float64)
+        consensus = self.consensus(intake).astype(np.float64)
         conditional, notes = self._conditionals(intake, space, consensus)
         flat = conditional.reshape(*conditional.shape[:2], -1)
         present: BoolArray = np.logical_and.reduce(np.isfinite(flat), axis=2)

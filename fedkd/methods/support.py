@@ -1,10 +1,9 @@
-"""What each key of ``[targets]`` goes together with: refusals and their overview in one table."""
+"""Reject ``[targets]`` options that conflict with the privacy settings, method or task."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from string import ascii_lowercase
 from typing import Any, Literal
 
 from fedkd.errors import ScenarioError, expected
@@ -14,13 +13,13 @@ from fedkd.scenario.privacy import Privacy
 from fedkd.scenario.targets import Combination
 
 Setting = Literal["secure sum", "noisy answers", "noisy labels", "each teacher", "topics"]
-# Both lines of a column's head, and how an error goes on after "be absent with".
-_SETTINGS: Mapping[Setting, tuple[str, str, str]] = {
-    "secure sum": ("secure", "sum", "secure_sum"),
-    "noisy answers": ("noisy", "probs.", "noise on every answer"),
-    "noisy labels": ("noisy", "labels", "a mechanism that releases labels alone"),
-    "each teacher": ("OT to", "each", "a method that learns from each teacher"),
-    "topics": ("topic", "models", "[topics]"),
+# How each setting is described in error messages.
+_SETTINGS: Mapping[Setting, str] = {
+    "secure sum": "secure_sum",
+    "noisy answers": "noise on every answer",
+    "noisy labels": "a mechanism that releases labels alone",
+    "each teacher": "a method that learns from each teacher",
+    "topics": "[topics]",
 }
 
 
@@ -38,11 +37,6 @@ class Feature:
     key: str
     values: tuple[str, ...]
     obstacles: Mapping[Setting, str]
-
-    @property
-    def name(self) -> str:
-        """Key and first value."""
-        return " ".join((self.key, *self.values[:1]))
 
 
 _ONE_SUM = "the server sees one sum"
@@ -113,21 +107,6 @@ def check_support(
         _refuse({key: asked[key] for key in rest}, settings, "targets", f"method.{number}.targets")
 
 
-def support_lines() -> Iterator[str]:
-    """Yield the table in at most 80 columns, and below it why a cell says no."""
-    reasons = dict.fromkeys(text for f in FEATURES for text in f.obstacles.values())
-    letters = dict(zip(reasons, ascii_lowercase, strict=False))
-    width = max(len(feature.name) for feature in FEATURES)
-    heads = [[head[line] for head in _SETTINGS.values()] for line in (0, 1)]
-    rows = [("[targets]", heads[0]), ("", heads[1])]
-    for feature in FEATURES:
-        cells = (feature.obstacles.get(setting) for setting in _SETTINGS)
-        rows.append((feature.name, ["yes" if c is None else f"no {letters[c]}" for c in cells]))
-    for name, row in rows:
-        yield "  ".join((f"{name:<{width}}", *(f"{cell:<6}" for cell in row))).rstrip()
-    yield from (f"{letter}  {reason}" for reason, letter in letters.items())
-
-
 def _asked(table: Combination) -> dict[str, Any]:
     """Return what a table asks for by key, without keys that ask for nothing."""
     values = table.model_dump(exclude_unset=True)
@@ -144,7 +123,7 @@ def _refuse(
             continue
         for setting in sorted(settings & set(feature.obstacles)):
             key = feature.key if feature.key == "adversary" else f"{table}.{feature.key}"
-            relation = f"be absent with {_SETTINGS[setting][2]}: {feature.obstacles[setting]}"
+            relation = f"be absent with {_SETTINGS[setting]}: {feature.obstacles[setting]}"
             remedy = f"{exempted}.{feature.key} = 'none'" if exempted else f"removing {feature.key}"
             raise ScenarioError(expected(key, value, relation, remedy))
 

@@ -13,7 +13,7 @@ FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
 ]
 # Follow-up questions are left out unless they are named: most methods ask none. "bias" includes
-# the density ratios, which "domain" selects alone.
+# the density ratios.
 _USUAL: tuple[FaultStage, ...] = ("describe", "train", "answer", "bias", "evaluate")
 
 

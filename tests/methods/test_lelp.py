@@ -191,11 +191,11 @@ def test_targets_have_one_head_per_teacher_and_tolerate_missing_samples(answered
         assert torch.isfinite(loss)
 
 
-def test_the_label_targets_may_be_a_barycentre(make_intake, space):
+def test_class_targets_average_logits_or_probabilities(make_intake, space):
     intake = make_intake(np.random.default_rng(0).dirichlet(np.ones(LABELS), (3, ROWS)))
     found = [
         Kd(class_targets=kind, temperature=1).targets(intake, space).probs
-        for kind in ("logits", "mean", "knot")
+        for kind in ("logits", "mean")
     ]
     for probs in found:
         assert torch.allclose(probs.sum(dim=1), torch.ones(ROWS), atol=1e-6)

@@ -8,7 +8,7 @@ import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
-from fedkd.methods.support import FEATURES, Feature, Setting, support_lines
+from fedkd.methods.support import FEATURES, Feature, Setting
 from fedkd.scenario.tables import MethodSpec
 from fedkd.scenario.targets import Combination
 from fedkd.task import task_of
@@ -38,7 +38,7 @@ def asking_for(feature: Feature) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("setting", SCENARIOS)
-@pytest.mark.parametrize("feature", FEATURES, ids=lambda feature: feature.name)
+@pytest.mark.parametrize("feature", FEATURES, ids=lambda feature: feature.key)
 def test_check_refuses_what_the_table_says(setting, feature, tmp_path):
     scenario = small(tmp_path, **{"method": PLAIN} | SCENARIOS[setting] | asking_for(feature))
     obstacle = feature.obstacles.get(setting)
@@ -76,7 +76,6 @@ def test_remedy_for_the_method_that_cannot_be_robust_works(tmp_path):
         task_of(scenario).check(scenario)
 
 
-def test_table_is_complete_and_fits_the_terminal():
+def test_table_is_complete():
     assert tuple(SCENARIOS) == get_args(Setting)
     assert {feature.key for feature in FEATURES} - {"adversary"} == set(Combination.model_fields)
-    assert max(map(len, support_lines())) <= 80
