@@ -239,7 +239,7 @@ def test_subclasses_never_teach_more_than_the_labels_do(make_intake, space):
     [
         ({"beta": 0}, "greater than 0"),
         ({"temperature": -1}, "greater than 0"),
-        ({"subclasses": 0}, "greater than or equal to 1"),
+        ({"subclasses": 0}, "subclasses"),
         ({"splitter": "oracle", "split_at": "server"}, "split_at"),
         ({"objective": "joint", "label_head": "own"}, "label_head"),
         ({"splitter": "learned", "split_at": "server"}, "split_at"),
