@@ -62,9 +62,9 @@ def add_references(scenario: Scenario, seed: int, folder: RunFolder) -> None:
         name: read_json(folder.bounds / f"{name}.json") for name in topics.companions
     }
     measured = read_json(folder.root / "topics.json")
-    for name, model in references.items():
-        measured["topics"][name] = model["topics"]
-        measured["npmi"][name] = model["npmi_by_topic"]
+    for key, model in references.items():
+        measured["topics"][key] = model["topics"]
+        measured["npmi"][key] = model["npmi_by_topic"]
     write_json(folder.root / "topics.json", measured)
     result = read_result(folder)
     replace(result, references={**result.references, **references}).write()

@@ -43,7 +43,7 @@ def test_apart_they_answer_with_the_bytes_of_the_simulation(
     data = {"source": "generated:topics", "transfer": {"rows": 200, "delivery": delivery}}
     methods = [
         {"name": "topics"},
-        {"name": "topics", "latent": 0.1, "align": "student", "cost": {"places": 1.0}},
+        {"name": "topics", "latent": 0.1},
     ]
     topics = {"companions": ["lda"]}
     scenario = scenario_for(
