@@ -69,7 +69,7 @@ class SuperLinkControl:
     def failure_details(self, run: int) -> str:
         """Return the error that the executor reported for a run, or an empty string."""
         reply = self.client.ListRuns(messages.ListRunsRequest(run_id=run))
-        return reply.run_dict[run].status.details
+        return str(reply.run_dict[run].status.details)
 
     def stop(self, run: int) -> None:
         """Stop a run."""
