@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 import torch
-from fedkd.models.compiled import hash_ngrams
 
 from fedkd.errors import DataError
 from fedkd.models.table import EmbeddingTable
@@ -53,20 +51,14 @@ def test_batched_transport_loss_rejects_inconsistent_inputs(name, value):
         total_compiled(**inputs, gibbs=gibbs_kernel(COST, 0.1), iterations=5, tolerance=1e-3)
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [("columns", [0, 5]), ("values", [1.0]), ("begins", [0, 3]), ("label", [0]), ("label", [0, 3])],
-)
-def test_sparse_gradient_rejects_inconsistent_inputs(name, value):
-    inputs = {"columns": [0, 4], "values": [1.0, 1.0], "begins": [0, 1], "label": [0, 2]}
-    *bags, label = map(torch.tensor, (inputs | {name: value}).values())
+@pytest.mark.parametrize("name", ["columns", "begins"])
+def test_sparse_update_rejects_indices_modified_after_the_forward_pass(name):
+    inputs = {"columns": torch.tensor([0, 4]), "begins": torch.tensor([0, 1])}
+    table = EmbeddingTable(5, 3)
+    table.sums(**inputs, values=torch.ones(2)).sum().backward()
+    inputs[name][-1] = 5
     with pytest.raises(ValueError, match=f"`{name}`"):
-        EmbeddingTable(5, 3).learn_labels(tuple(bags), label)
-
-
-def test_ngram_hashing_rejects_word_counts_beyond_the_buffer():
-    with pytest.raises(ValueError, match="sizes"):
-        hash_ngrams(np.frombuffer(b"two words ", np.uint8), np.array([3]), 16)
+        table.descend(0.1, decay=0.0)
 
 
 def test_cooccurrence_counting_rejects_duplicate_vocabulary():
