@@ -21,6 +21,7 @@ from fedkd.privacy.guarantee import NOBODY, weakest_unit
 from fedkd.privacy.keystream import Stream
 from fedkd.privacy.ledger import LedgerEntry, figures_entry, release_entry
 from fedkd.privacy.mechanisms import Mechanism, mechanism_of
+from fedkd.privacy.near_duplicates import check_near_duplicates
 from fedkd.privacy.policy import check_policy, open_policy, read_policy, require_own_texts
 from fedkd.protocol.encoding import answered_rows, describe_encoding, encode
 from fedkd.protocol.messages import (
@@ -294,8 +295,6 @@ class Gate:
         party = self.party
         require_own_texts(policy, delivered=party.config.public == DELIVERED)
         # It imports scikit-learn.
-        from fedkd.privacy.near_duplicates import check_near_duplicates  # noqa: PLC0415
-
         check_near_duplicates(policy, party.folder, party.public_texts("transfer"))
 
     def _limit_figures(self, kind: RequestKind, content: RecordDict) -> RecordDict:

@@ -5,8 +5,11 @@ Importing it is cheap; what a name needs is imported when the name is first used
 
 from __future__ import annotations
 
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+import logging
+import os
+from typing import TYPE_CHECKING
+
+import lazy_loader
 
 if TYPE_CHECKING:
     from fedkd.api import load_student, plan, run
@@ -33,26 +36,22 @@ __all__ = [
     "plan",
     "run",
 ]
-_HOMES = {
-    "load_scenario": "fedkd.scenario.load",
-    "Scenario": "fedkd.scenario.tables",
-    "RunResults": "fedkd.experiment.runner",
-    "Method": "fedkd.methods.base",
-    "Mechanism": "fedkd.privacy.mechanisms.base",
-    "Plan": "fedkd.report.plan_table",
-    "Student": "fedkd.student",
-    "Prediction": "fedkd.student",
-}
+# `attach_stub` would avoid repeating the names, but Flower's app bundle omits .pyi files.
+__getattr__, __dir__, _ = lazy_loader.attach(
+    __name__,
+    submod_attrs={
+        "api": ["load_student", "plan", "run"],
+        "experiment.runner": ["RunResults"],
+        "methods.base": ["Method"],
+        "privacy.mechanisms.base": ["Mechanism"],
+        "report.plan_table": ["Plan"],
+        "scenario.load": ["load_scenario"],
+        "scenario.tables": ["Scenario"],
+        "student": ["Prediction", "Student"],
+    },
+)
 
-
-def __getattr__(name: str) -> Any:
-    """Import a public name when it is first asked for."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(_HOMES.get(name, "fedkd.api")), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+logging.getLogger(__name__).addHandler(logging.NullHandler())
+# Flower reads these when it is first imported.
+os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
+os.environ.setdefault("FLWR_DISABLE_UPDATE_CHECK", "1")

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fedkd.errors import ScenarioError, expected
+from fedkd.experiment import runner
 from fedkd.experiment.results import student_folder
-from fedkd.lazy import LazyModule
+from fedkd.experiment.runner import RunResults
 from fedkd.registry import use_plugins
 from fedkd.report.plan_table import Plan
 from fedkd.scenario.tables import Scenario
 from fedkd.student import Student
 from fedkd.task import make_plan, task_of_student
-
-if TYPE_CHECKING:
-    from fedkd.experiment import runner
-    from fedkd.experiment.runner import RunResults
-else:
-    runner = LazyModule("fedkd.experiment.runner")  # imports Flower, of no use to saved students
 
 
 def plan(scenario: Scenario) -> Plan:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -41,6 +42,15 @@ def honest(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     from tests.system.small import run, small  # only where it is asked for: torch takes seconds
 
     return run(small(tmp_path_factory.mktemp("honest")))
+
+
+@pytest.fixture(autouse=True)
+def reset_logging() -> Iterator[None]:
+    """Undo the logging setup of in-process CLI commands, whose stream closes with the test."""
+    yield
+    for logger in map(logging.getLogger, ("fedkd", "clients", "server")):
+        logger.handlers, logger.propagate = [], True
+        logger.setLevel(logging.NOTSET)
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ PACKAGES = ("fedkd", "clients", "server")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 FLOWER_API = ("flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.simulation")
-DYNAMIC_IMPORTS = ("import_module", "optional_package", "LazyModule", "lazy_import", "lazy.load")
+DYNAMIC_IMPORTS = ("import_module", "optional_package")
 
 
 def imported_names(file: Path) -> Iterator[str]:

@@ -12,6 +12,7 @@ from fedkd.registry import parse_table
 from fedkd.scenario.load import parse_scenario
 from fedkd.validation import suggest
 from tests.errors import raises, run_cli
+from tests.test_cli import fedkd
 
 
 def test_message_rendering_snapshot():
@@ -80,3 +81,10 @@ def test_synonyms_are_suggested_only_where_they_are_valid():
 def test_check_suggests_synonyms_of_keys_and_values(key, value, suggestion):
     with raises(ScenarioError, key=key, value=value, suggestion=suggestion):
         run_cli("check", "quickstart", "--set", f"{key}={value}")
+
+
+@pytest.mark.parametrize("options", [(), ("--verbose",)])
+def test_cli_logs_the_traceback_only_when_verbose(options, tmp_path):
+    done = fedkd(*options, "check", "missing.toml", cwd=tmp_path)
+    assert done.returncode == 2
+    assert ("Traceback" in done.stderr) == bool(options)

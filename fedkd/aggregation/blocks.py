@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 import numpy as np
+import torch
 
 from fedkd.aggregation.weights import Scheme, teacher_weights
 from fedkd.arrays import AnyArray, Float32Array
-from fedkd.lazy import torch
 from fedkd.protocol.encoding import decode
 from fedkd.protocol.intake import FLOOR, Intake, read_bias
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import numpy as np
+import torch
 
 from fedkd.aggregation.blocks import (
     read_blocks,
@@ -20,7 +21,6 @@ from fedkd.aggregation.blocks import (
 from fedkd.aggregation.robust import robust_centre
 from fedkd.aggregation.weights import Scheme
 from fedkd.arrays import Float32Array
-from fedkd.lazy import torch
 from fedkd.protocol.intake import Intake
 
 

@@ -10,6 +10,7 @@ from fedkd.arrays import Float64Array
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.errors import key_called
 from fedkd.methods.base import Method
+from fedkd.models.sentence_encoder import embed_texts
 from fedkd.run_folder import Manifest
 from fedkd.scenario.tables import Labels
 from fedkd.transport.ground_cost import LabelSpace, label_space
@@ -40,8 +41,6 @@ def label_spaces(
             keys.setdefault(method.label_geometry, f"method.{number}.geometry")
 
     def embed(texts: Sequence[str]) -> Float64Array:
-        from fedkd.models.sentence_encoder import embed_texts  # noqa: PLC0415
-
         with key_called("model.name", "labels.encoder"):
             return embed_texts(str(settings.encoder), texts, cache)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fedkd._flower.serde import content_bytes
 from fedkd.methods import Method
 from fedkd.protocol.encoding import encode
 from fedkd.protocol.messages import release_content
@@ -69,8 +70,6 @@ def follow_up_bytes(
 
 def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
     """Return the bytes of one reply with these arrays."""
-    from fedkd._flower.serde import content_bytes  # noqa: PLC0415
-
     rows = max(len(array) for array in arrays.values())
     release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, rows))
     return content_bytes(release_content(release, "answer/transfer/party/0-0"))

@@ -9,10 +9,11 @@ import sys
 import threading
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from flwr.app import Message
 
+from fedkd._flower import executor
 from fedkd._flower.node import PartyConnection, RunConfig, connect_party
 from fedkd.deploy.settings import (
     STATE,
@@ -24,13 +25,7 @@ from fedkd.deploy.settings import (
 )
 from fedkd.deploy.worker import Worker, fork_from, serve_run
 from fedkd.errors import DeployError
-from fedkd.lazy import LazyModule
 from fedkd.protocol.messages import Failure, refusal_content
-
-if TYPE_CHECKING:
-    from fedkd._flower import executor
-else:
-    executor = LazyModule("fedkd._flower.executor")  # imports much that no party needs
 
 logger = logging.getLogger(__name__)
 

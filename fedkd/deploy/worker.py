@@ -16,25 +16,19 @@ from multiprocessing.connection import Connection
 from multiprocessing.forkserver import ensure_running
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import psutil
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
+from fedkd._flower import executor
+from fedkd._flower.node import RunConfig
 from fedkd.deploy.settings import WORK, check_code
 from fedkd.engines.apps import app_name, client_app, server_app
 from fedkd.errors import DeployError, expected
-from fedkd.lazy import LazyModule
 from fedkd.logs import configure_logging
 from fedkd.protocol.messages import reply_limit
 from fedkd.run_folder import RunFolder
-
-if TYPE_CHECKING:
-    from fedkd._flower import executor
-    from fedkd._flower.node import RunConfig
-else:
-    executor = LazyModule("fedkd._flower.executor")  # no party's process needs it
 
 logger = logging.getLogger(__name__)
 

@@ -7,8 +7,10 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+import joblib  # type: ignore[import-untyped]
+import torch
+
 from fedkd.errors import ScenarioError, expected
-from fedkd.lazy import torch
 from fedkd.scenario.tables import Backend, Resources
 
 _GB = 1e9
@@ -35,8 +37,6 @@ class Placement:
 
 def this_machine() -> Machine:
     """Return what this process may use, container limits of cores included."""
-    import joblib  # type: ignore[import-untyped]  # noqa: PLC0415  # scikit-learn brings it
-
     count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
     return Machine(
         cores=joblib.cpu_count(),

@@ -44,16 +44,18 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import numpy as np
+import torch
 from pydantic import Field
+from torch import Tensor, nn
+from torch.nn import functional
 
 from fedkd.aggregation.blocks import read_blocks
 from fedkd.aggregation.weights import Scheme
 from fedkd.arrays import Float32Array, FloatArray
 from fedkd.errors import expected
-from fedkd.lazy import functional, torch
 from fedkd.models.base import Classifier
 from fedkd.models.subclass_head import PLAIN, OutputLayout
 from fedkd.protocol.intake import Intake
@@ -64,9 +66,6 @@ from fedkd.scenario.targets import Combination
 from fedkd.subclass.assignment import Split
 from fedkd.subclass.question import FollowUpKind, Question
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
 
 
 @dataclass(frozen=True)

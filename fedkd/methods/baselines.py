@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Self
+from typing import Literal, Self
 
 import numpy as np
+import torch
 from pydantic import Field, model_validator
+from torch import Tensor
 
 from fedkd.aggregation.blocks import weighted_sum
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.errors import expected
-from fedkd.lazy import torch
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy, stack
 from fedkd.protocol.intake import Intake
 from fedkd.scenario.base import Positive
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 
 class CrossEntropy(Method):

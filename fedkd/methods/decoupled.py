@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from fedkd.lazy import torch
+import torch
+from torch import Tensor
+
 from fedkd.methods.kd import SoftTargets, soft_cross_entropy
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)

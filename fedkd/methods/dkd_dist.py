@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
+import torch
 from pydantic import Field
+from torch import Tensor
 
-from fedkd.lazy import torch
 from fedkd.methods.base import Targets, check_logits
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.protocol.intake import Intake
 from fedkd.scenario.base import Positive
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 LossWeight = Annotated[float, Field(ge=0)]
 SMALL = 1e-8

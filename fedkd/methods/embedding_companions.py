@@ -10,13 +10,15 @@ can be solved for.
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
+import torch
 from pydantic import Field
+from torch import Tensor, nn
 
 from fedkd.arrays import GenericArray
-from fedkd.lazy import LazyModule, torch
+from fedkd.methods import embedding_terms as modules
 from fedkd.methods.base import Targets, check_logits
 from fedkd.methods.dkd_dist import LossWeight, SoftenedMethod
 from fedkd.methods.kd import soft_cross_entropy
@@ -26,13 +28,6 @@ from fedkd.protocol.release import ReleaseKind
 from fedkd.subclass.assignment import Split
 from fedkd.subclass.question import FollowUpKind, Question
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
-
-    from fedkd.methods import embedding_terms as modules
-else:
-    modules = LazyModule("fedkd.methods.embedding_terms")
 
 WHOLE_EMBEDDINGS = Split(1, 1.0, "pca", null_projection=False, rotation="none")
 

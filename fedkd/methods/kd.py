@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
+import torch
 from pydantic import Field
+from torch import Tensor
 
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.weights import Scheme
 from fedkd.arrays import Float32Array, FloatArray
-from fedkd.lazy import torch
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.protocol.intake import Intake
 from fedkd.scenario.base import Positive
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 TEMPERATURES = (1.0, 2.0, 4.0, 8.0)
 

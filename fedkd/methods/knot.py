@@ -6,29 +6,23 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from typing import Annotated, Literal, Self
 
 import numpy as np
+import torch
 from pydantic import Field, model_validator
+from torch import Tensor
 
+from fedkd.aggregation import barycentre
 from fedkd.aggregation.means import mixture
 from fedkd.arrays import Float32Array
 from fedkd.errors import expected
-from fedkd.lazy import LazyModule, torch
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.protocol.intake import Intake
 from fedkd.scenario.base import Count, Positive
 from fedkd.scenario.tables import Geometry, Solver
+from fedkd.transport import solver as transports
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from fedkd.aggregation import barycentre
-    from fedkd.transport import solver as transports
-else:
-    barycentre = LazyModule("fedkd.aggregation.barycentre")
-    transports = LazyModule("fedkd.transport.solver")
 
 MOST_HELD = 2**26  # float32 numbers, 256 MiB: more of the teachers' answers than that stay on disk
 

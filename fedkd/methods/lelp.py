@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
+import torch
 from pydantic import Field, model_validator
+from torch import Tensor
 
 from fedkd.arrays import BoolArray, Float64Array
 from fedkd.errors import expected
-from fedkd.lazy import torch
 from fedkd.methods.base import Method, Targets, check_logits, stack
 from fedkd.methods.decoupled import (
     SubclassTargets,
@@ -33,9 +34,6 @@ from fedkd.subclass.assignment import Split, Splitter
 from fedkd.subclass.basis import Rotation
 from fedkd.subclass.question import FollowUpKind, Question
 from fedkd.transport.ground_cost import LabelSpace
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 SHARES = (1.0, 0.3, 0.1, 0.0)
 

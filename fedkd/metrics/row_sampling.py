@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+from scipy import sparse
 
 from fedkd.arrays import Float64Array, FloatArray, Int64Array
-from fedkd.lazy import sparse
 from fedkd.metrics.calibration import BINS, FLOOR
 from fedkd.metrics.intervals import LEVEL, NORMAL_QUANTILE
 from fedkd.metrics.scores import baseline_of

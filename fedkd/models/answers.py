@@ -6,24 +6,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.csv as pc
+import pyarrow.parquet as pq
 from pydantic import Field
 
 from fedkd.arrays import Float64Array
 from fedkd.errors import ModelError, expected
 from fedkd.files import read_arrays
-from fedkd.lazy import LazyModule
 from fedkd.models.finished import TOLERANCE, NamedTeacher, TeacherContext, require_answers
 from fedkd.protocol.release import fingerprint
-
-if TYPE_CHECKING:
-    import pyarrow as pa
-    import pyarrow.csv as pc
-    import pyarrow.parquet as pq
-else:
-    pa, pc, pq = map(LazyModule, ("pyarrow", "pyarrow.csv", "pyarrow.parquet"))
 
 LOWEST = -1e300  # a score that no sum feels, so that rows without any stay finite
 ValueScale = Literal["probabilities", "log-probabilities", "scores"]

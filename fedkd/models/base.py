@@ -65,7 +65,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import (
-    TYPE_CHECKING,
     Annotated,
     Any,
     ClassVar,
@@ -76,15 +75,12 @@ from typing import (
 )
 
 from pydantic import Field, model_validator
+from torch import Tensor, nn
 
 from fedkd.arrays import Int64Array
 from fedkd.errors import expected
+from fedkd.models.inputs import Inputs
 from fedkd.scenario.base import Count, Fraction, Frozen
-
-if TYPE_CHECKING:
-    from torch import Tensor, nn
-
-    from fedkd.models.inputs import Inputs
 
 Epochs = Annotated[int, Field(ge=1, description="most passes over the training rows")]
 LearningRate = Annotated[float, Field(gt=0, description="AdamW step size")]

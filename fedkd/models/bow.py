@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from fedkd.lazy import LazyModule
 from fedkd.models.base import Epochs, LearningRate, Model, Patience
+from fedkd.models.networks import bow as networks
 from fedkd.scenario.base import Count, Fraction
-
-if TYPE_CHECKING:
-    from fedkd.models.networks import bow as networks
-else:
-    networks = LazyModule("fedkd.models.networks.bow")
 
 
 class Bow(Model):

@@ -7,9 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
+import torch
 from threadpoolctl import ThreadpoolController
-
-from fedkd.lazy import torch
 
 
 @contextmanager

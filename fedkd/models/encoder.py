@@ -4,20 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fedkd.lazy import LazyModule
+from fedkd.models import sentence_encoder
 from fedkd.models.base import Model, Precision
+from fedkd.models.networks import encoder as networks
 from fedkd.scenario.base import Count
-
-if TYPE_CHECKING:
-    from fedkd.models import sentence_encoder
-    from fedkd.models.networks import encoder as networks
-else:
-    sentence_encoder = LazyModule("fedkd.models.sentence_encoder")
-    networks = LazyModule("fedkd.models.networks.encoder")
 
 
 class Encoder(Model):

@@ -7,23 +7,18 @@ import os
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
+import httpx
 import numpy as np
 from pydantic import Field
 
 from fedkd.arrays import Float64Array
 from fedkd.errors import ModelError, expected
 from fedkd.files import append_json, read_json_lines
-from fedkd.lazy import LazyModule
 from fedkd.models.finished import TeacherContext
 from fedkd.models.prompted import PromptedTeacher
 from fedkd.scenario.base import Count, Positive
-
-if TYPE_CHECKING:
-    import httpx
-else:
-    httpx = LazyModule("httpx")
 
 PASSING = {408, 409, 425, 429}  # statuses after which it is worth asking again, beside 5xx
 HOPELESS = {401, 403, 404, 405}  # that hold for every text

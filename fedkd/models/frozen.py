@@ -6,19 +6,20 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
 from pydantic import Field
 
 from fedkd.arrays import Float64Array, softmax
 from fedkd.errors import ModelError, expected
-from fedkd.lazy import LazyModule
 from fedkd.models import classifier, training
+from fedkd.models import tokens as tokenizers
 from fedkd.models.base import LABEL_NAMES, LONGEST, LOWER_CASE, PROBABILITIES, READS_NOTHING
 from fedkd.models.determinism import best_device
 from fedkd.models.finished import NamedTeacher, as_table, optional_package
 from fedkd.models.model_card import CARD
+from fedkd.models.networks import mlp, transformer
 from fedkd.models.pretrained import (
     load_config,
     load_model,
@@ -27,15 +28,6 @@ from fedkd.models.pretrained import (
     token_limit,
 )
 from fedkd.scenario.base import Count
-
-if TYPE_CHECKING:
-    from fedkd.models import tokens as tokenizers
-    from fedkd.models.networks import mlp, transformer
-else:
-    tokenizers = LazyModule("fedkd.models.tokens")
-    mlp, transformer = map(
-        LazyModule, ("fedkd.models.networks.mlp", "fedkd.models.networks.transformer")
-    )
 
 NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
 Ask = Callable[[Sequence[str]], NamedProbs]

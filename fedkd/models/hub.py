@@ -15,9 +15,19 @@ from huggingface_hub.hf_api import RepoFile
 from huggingface_hub.utils.tqdm import tqdm
 
 from fedkd.errors import ModelError, expected
-from fedkd.models.pretrained import WEIGHTS, local_copy
 from fedkd.progress import BAR_AFTER, announce
 
+CONFIG = ("config.json",)
+TOKENIZER = (
+    "tokenizer.json",
+    "vocab.txt",
+    "vocab.json",
+    "spiece.model",
+    "tokenizer.model",
+    "sentencepiece.bpe.model",
+)
+SAFETENSORS = ("model.safetensors", "model.safetensors.index.json")
+WEIGHTS = (*SAFETENSORS, "pytorch_model.bin", "pytorch_model.bin.index.json")
 LARGE_DOWNLOAD = 10_000_000  # bytes from which on it is announced
 _SMALL_FILES = ["*.json", "*.txt", "*.model"]
 
@@ -39,6 +49,16 @@ def fetch_model(name: str) -> Path:
         detail = " ".join(str(error).split())[:160]
         relation = f"be a local folder or a model of the hub, which {reason} ({detail})"
         raise ModelError(expected("model.name", name, relation, local_copy(name))) from error
+
+
+def local_copy(name: str) -> str:
+    """Return the remedy for a model that cannot be had: a folder, and how it is made."""
+    folder = Path(name).name or "model"
+    return (
+        f"name = './{folder}', a folder with {CONFIG[0]}, {TOKENIZER[0]} and {SAFETENSORS[0]}, as "
+        f"`hf download {name if name.count('/') <= 1 else folder} --local-dir {folder}` makes it "
+        "where the hub can be reached"
+    )
 
 
 def _fetch_needed(name: str) -> Path:

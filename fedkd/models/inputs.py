@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from fedkd.arrays import Float32Array, GenericArray, Int64Array, IntegerArray
-from fedkd.lazy import torch
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 POOL_BATCHES = 32
 

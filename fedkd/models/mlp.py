@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from pydantic import Field
 
-from fedkd.lazy import LazyModule
 from fedkd.models.base import Epochs, LearningRate, Model, Patience
+from fedkd.models.networks import mlp as networks
 from fedkd.scenario.base import Count
-
-if TYPE_CHECKING:
-    from fedkd.models.networks import mlp as networks
-else:
-    networks = LazyModule("fedkd.models.networks.mlp")
 
 
 class Mlp(Model):

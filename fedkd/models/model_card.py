@@ -7,19 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
+from torch import Tensor
 
 from fedkd.errors import ModelError, expected
 from fedkd.files import read_json_or_none
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
-from fedkd.lazy import LazyModule
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-tensor_files: Any = LazyModule("safetensors.torch")
 CARD = "fedkd.json"
 WEIGHTS = "model.safetensors"
 # Figures of the run that made a student. Its card sums them up, and nobody needs them to use it.
@@ -193,14 +190,14 @@ def check_names(label_names: Sequence[str], labels: int) -> tuple[str, ...]:
 def write_weights(folder: Path, tensors: Mapping[str, Tensor]) -> None:
     """Write tensors to ``model.safetensors``."""
     plain = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
-    tensor_files.save_file(plain, folder / WEIGHTS)
+    save_file(plain, folder / WEIGHTS)
 
 
 def read_weights(folder: Path) -> dict[str, Tensor]:
     """Read ``model.safetensors``, or raise :class:`ModelError`."""
     file = folder / WEIGHTS
     try:
-        return dict(tensor_files.load_file(file))
+        return dict(load_file(file))
     except (OSError, SafetensorError) as error:
         raise ModelError(
             expected("weights", str(file), f"be a safetensors file ({error})", "saving it anew")

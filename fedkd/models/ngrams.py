@@ -7,9 +7,10 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 import numpy as np
+from scipy import sparse
+from sklearn.feature_extraction.text import HashingVectorizer
 
 from fedkd.arrays import Int32Array
-from fedkd.lazy import sparse
 
 WORD = re.compile(r"\b\w\w+\b")
 KEPT_SETS, MOST_KEPT_TEXTS = 4, 100_000
@@ -31,8 +32,6 @@ def word_buckets(texts: Sequence[str], buckets: int) -> Int32Array:
 
 
 def _count(texts: Sequence[str], buckets: int, max_n: int = 2) -> sparse.csr_matrix:
-    from sklearn.feature_extraction.text import HashingVectorizer  # noqa: PLC0415
-
     if not texts:
         return sparse.csr_matrix((0, buckets))
     vectorizer = HashingVectorizer(

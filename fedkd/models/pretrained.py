@@ -10,24 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import torch
 from safetensors import safe_open
 
 from fedkd.errors import ModelError, expected
 from fedkd.files import read_json_or_none
-from fedkd.lazy import LazyModule, torch
+from fedkd.models.hub import CONFIG, SAFETENSORS, TOKENIZER, WEIGHTS, fetch_model, local_copy
 
-hub: Any = LazyModule("fedkd.models.hub")
-CONFIG = ("config.json",)
-TOKENIZER = (
-    "tokenizer.json",
-    "vocab.txt",
-    "vocab.json",
-    "spiece.model",
-    "tokenizer.model",
-    "sentencepiece.bpe.model",
-)
-SAFETENSORS = ("model.safetensors", "model.safetensors.index.json")
-WEIGHTS = (*SAFETENSORS, "pytorch_model.bin", "pytorch_model.bin.index.json")
 GGUF = ".gguf"
 STATIC = "0_StaticEmbedding"  # the sentence-transformers subfolder of static embeddings
 
@@ -49,7 +38,7 @@ def local_folder(name: str) -> Path:
     elif path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
         raise ModelError(expected("model.name", name, "be a folder that exists", local_copy(name)))
     else:
-        folder = hub.fetch_model(name)
+        folder = fetch_model(name)
     if (folder / STATIC).is_dir():
         folder /= STATIC
     for files in (TOKENIZER, WEIGHTS) if folder.name == STATIC else (CONFIG, TOKENIZER, WEIGHTS):
@@ -169,13 +158,3 @@ def explained(name: str, file: str) -> Iterator[None]:
         raise ModelError(
             expected("model.name", name, f"hold a readable {file} ({reason})", local_copy(name))
         ) from error
-
-
-def local_copy(name: str) -> str:
-    """Return the remedy for a model that cannot be had: a folder, and how it is made."""
-    folder = Path(name).name or "model"
-    return (
-        f"name = './{folder}', a folder with {CONFIG[0]}, {TOKENIZER[0]} and {SAFETENSORS[0]}, as "
-        f"`hf download {name if name.count('/') <= 1 else folder} --local-dir {folder}` makes it "
-        "where the hub can be reached"
-    )

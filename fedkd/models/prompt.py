@@ -8,25 +8,21 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
+import torch
 from pydantic import Field
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.errors import ModelError, expected
-from fedkd.lazy import LazyModule, torch
+from fedkd.models import tokens as tokenizers
 from fedkd.models.determinism import best_device
 from fedkd.models.finished import TeacherContext, optional_package
 from fedkd.models.inputs import reading_batches
 from fedkd.models.pretrained import GGUF, load_config, load_model, load_tokenizer, local_folder
 from fedkd.models.prompted import PromptedTeacher
 from fedkd.scenario.base import Count
-
-if TYPE_CHECKING:
-    from fedkd.models import tokens as tokenizers
-else:
-    tokenizers = LazyModule("fedkd.models.tokens")
 
 _GENERATIVE = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 

@@ -10,18 +10,16 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+import safetensors.torch
 from safetensors import SafetensorError
+from torch import Tensor
 
 from fedkd.errors import ModelError, ScenarioError, expected, rejected
 from fedkd.files import read_json_or_none
 from fedkd.models import MODELS, classifier
 from fedkd.models.base import Model
-from fedkd.models.model_card import read_metadata, read_weights, tensor_files, write_weights
-
-if TYPE_CHECKING:
-    from torch import Tensor
+from fedkd.models.model_card import read_metadata, read_weights, write_weights
 
 _FAULTS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PLACE = "encoder"  # where each machine has its own copy; what lies there is told by a digest
@@ -59,7 +57,7 @@ def take_weights(folder: Path, data: bytes, word_weights: Sequence[str]) -> None
         ReleaseError: the data are no weights of such a classifier.
     """
     try:
-        weights: dict[str, Tensor] = tensor_files.load(data)
+        weights: dict[str, Tensor] = safetensors.torch.load(data)
     except _FAULTS as error:
         raise rejected("weights", type(error).__name__, "be a safetensors file") from error
     _check_weights(weights, read_weights(folder), word_weights)

@@ -11,8 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from sentence_transformers import SentenceTransformer
-from sentence_transformers.sentence_transformer.modules import Normalize, Pooling
 from torch import nn
 
 from fedkd.arrays import Float32Array, Float64Array, Int64Array
@@ -161,6 +159,9 @@ def check_encoder_files(name: str) -> None:
 
 def _load(name: str) -> tuple[Any, Any, nn.Sequential, int]:
     """Return an encoder's tokenizer, backbone, frozen modules and embedding dimension."""
+    # Imported here because it takes seconds, and validating a scenario imports this module.
+    from sentence_transformers.sentence_transformer.modules import Normalize, Pooling  # noqa: PLC0415
+
     folder = local_folder(name)
     if is_static(folder):
         # The library's StaticEmbedding does not take padded batches, which ONNX export needs.
@@ -182,6 +183,8 @@ def _load(name: str) -> tuple[Any, Any, nn.Sequential, int]:
 
 
 def _load_modules(folder: Path, name: str) -> list[Any]:
+    from sentence_transformers import SentenceTransformer  # noqa: PLC0415
+
     check_memory(folder, name)
     with quiet(), forked_generator(0), explained(name, "sentence encoder"):
         model = SentenceTransformer(

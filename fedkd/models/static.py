@@ -8,20 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fedkd.lazy import LazyModule
+from fedkd.models import sentence_encoder
 from fedkd.models.base import Epochs, LearningRate, Model, Patience
+from fedkd.models.networks import static as networks
 from fedkd.scenario.base import Count
-
-if TYPE_CHECKING:
-    from fedkd.models import sentence_encoder
-    from fedkd.models.networks import static as networks
-else:
-    sentence_encoder = LazyModule("fedkd.models.sentence_encoder")
-    networks = LazyModule("fedkd.models.networks.static")
 
 
 class Static(Model):

@@ -13,7 +13,8 @@ from tokenizers import Tokenizer
 from torch import Tensor, nn
 
 from fedkd.arrays import Float32Array
-from fedkd.models.pretrained import SAFETENSORS, TOKENIZER, explained, transformers
+from fedkd.models.hub import SAFETENSORS, TOKENIZER
+from fedkd.models.pretrained import explained, transformers
 
 MODEL2VEC, TABLE = "model2vec", "embeddings"
 _TABLE_NAMES = (TABLE, "embedding.weight")  # of sentence-transformers

@@ -6,16 +6,15 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import torch
+from torch import Tensor
 
 from fedkd.arrays import Int64Array
 from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier
 from fedkd.models.model_card import complete_readme, read_metadata, write_classifier_readme
-
-if TYPE_CHECKING:
-    import torch
-    from torch import Tensor
 
 FILE = "subclasses.json"
 _README = """This student was trained on {count} subclasses of each label ({heads} sets of them).

@@ -5,18 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from fedkd.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd.errors import ModelError, expected
-from fedkd.lazy import torch
 from fedkd.models.inputs import Ragged
 from fedkd.models.ngrams import count_ngrams, word_buckets
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 IDF_POWER, BIGRAM_WEIGHT = 1.5, 0.5
 

@@ -9,25 +9,20 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.errors import ModelError, expected
-from fedkd.lazy import LazyModule, functional, torch
+from fedkd.models import optimizer as optimizers
 from fedkd.models.base import Classifier, Model, Precision, Stepping
 from fedkd.models.determinism import forked_generator
 from fedkd.models.inputs import Inputs, reading_batches, training_batches
 from fedkd.progress import Progress
 from fedkd.seeds import numpy_generator, seed_for
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from fedkd.models import optimizer as optimizers
-else:
-    optimizers = LazyModule("fedkd.models.optimizer")
 
 LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 """(logits (batch, labels) float32, rows (batch,) int64 on the CPU, numbered in the whole set)

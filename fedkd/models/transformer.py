@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
 from fedkd.errors import expected
-from fedkd.lazy import LazyModule
 from fedkd.models.base import (
     BatchSize,
     Epochs,
@@ -19,14 +18,10 @@ from fedkd.models.base import (
     Precision,
     Stepping,
 )
+from fedkd.models.networks import transformer as networks
 from fedkd.models.pretrained import local_folder
 from fedkd.scenario.base import Count, Positive
 from fedkd.seeds import seed_for
-
-if TYPE_CHECKING:
-    from fedkd.models.networks import transformer as networks
-else:
-    networks = LazyModule("fedkd.models.networks.transformer")
 
 
 class Transformer(Model):

@@ -11,11 +11,11 @@ from pathlib import Path
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
+from scipy import special
 
 from fedkd.arrays import Float64Array, UInt64Array
 from fedkd.errors import PolicyError, expected
 from fedkd.files import write_secret
-from fedkd.lazy import special
 
 KEY_FILE = "noise.key"
 _KEY_BYTES = 32

@@ -21,9 +21,11 @@ from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
+from scipy import sparse
+from sklearn.feature_extraction.text import TfidfVectorizer
+from sklearn.linear_model import LogisticRegression
 
 from fedkd.arrays import Float64Array
-from fedkd.lazy import sparse
 from fedkd.models.ngrams import WORD
 from fedkd.privacy.accountant import Event, calibrate
 from fedkd.privacy.keystream import Stream
@@ -73,9 +75,6 @@ def density_ratios(
     if not any(map(WORD.search, public)):  # nothing to go by, for any party
         return np.ones(len(public) + len(test))
     # Both take seconds to import.
-    from sklearn.feature_extraction.text import TfidfVectorizer  # noqa: PLC0415
-    from sklearn.linear_model import LogisticRegression  # noqa: PLC0415
-
     words = TfidfVectorizer(sublinear_tf=True).fit(public)  # rows of norm 1, or 0
     own, known, other = map(words.transform, (private, public, test))
     penalty = 1.0 if noise is None else noise / LOG_RATIO_NOISE

@@ -11,20 +11,13 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING
 
 import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
 from fedkd.errors import FedkdError, rejected
-from fedkd.lazy import LazyModule
 from fedkd.protocol.release import Account, Release, ReleaseKind
-
-if TYPE_CHECKING:
-    from flwr import app as flower
-    from flwr.app import ConfigRecord, RecordDict
-else:
-    flower = LazyModule("flwr.app")
 
 Scalar = int | float | str
 Fields = Mapping[str, Scalar]
@@ -51,7 +44,7 @@ _NPY_HEADER = re.compile(
 
 def request_content(fields: Fields) -> RecordDict:
     """Return a request: plain scalars by name."""
-    return flower.RecordDict({REQUEST: flower.ConfigRecord(dict(fields))})
+    return RecordDict({REQUEST: ConfigRecord(dict(fields))})
 
 
 def request_fields(content: RecordDict) -> dict[str, Scalar]:
@@ -90,7 +83,7 @@ class Failure:
 def refusal_content(failure: Failure) -> RecordDict:
     """Build the reply with which a client refuses a request."""
     fields = {name: text for name, text in asdict(failure).items() if text is not None}
-    return flower.RecordDict({REFUSAL: flower.ConfigRecord(fields)})
+    return RecordDict({REFUSAL: ConfigRecord(fields)})
 
 
 def read_refusal(content: RecordDict) -> Failure | None:
@@ -116,9 +109,9 @@ def check_reply(content: RecordDict) -> None:
     :class:`~fedkd.errors.ReleaseError` naming the first thing that is otherwise.
     """
     forms: tuple[dict[str, type], ...] = (
-        {METRICS: flower.MetricRecord},
-        {DESCRIPTION: flower.ConfigRecord},
-        {ARRAYS: flower.ArrayRecord, FACTS: flower.ConfigRecord},
+        {METRICS: MetricRecord},
+        {DESCRIPTION: ConfigRecord},
+        {ARRAYS: ArrayRecord, FACTS: ConfigRecord},
     )
     if {name: type(record) for name, record in content.items()} not in forms:
         raise rejected("records", sorted(content)[:5], "be figures, a description or a release")
@@ -126,7 +119,7 @@ def check_reply(content: RecordDict) -> None:
         for name, value in record.items():
             if not _FIELD.fullmatch(name):
                 raise rejected("name", name[:100], "be a plain word")
-            if isinstance(value, flower.Array):
+            if isinstance(value, Array):
                 _check_array(name, value)
             elif isinstance(value, bool) or not isinstance(value, int | float | str):
                 raise rejected(name, type(value).__name__, "be a number or a text")
@@ -136,7 +129,7 @@ def check_reply(content: RecordDict) -> None:
                 raise rejected(name, value, "be finite")
 
 
-def _check_array(name: str, array: flower.Array) -> None:
+def _check_array(name: str, array: Array) -> None:
     """Raise unless the bytes of an array are those that its header and its record announce."""
     header = _NPY_HEADER.match(array.data)
     if header is None or header.end() != 10 + int.from_bytes(header["length"], "little"):
@@ -169,10 +162,8 @@ def release_facts(release: Release, request_id: str) -> dict[str, Scalar]:
 def release_content(release: Release, request_id: str) -> RecordDict:
     """Return a release as Flower records."""
     facts = release_facts(release, request_id)
-    arrays = {name: flower.Array(array) for name, array in release.arrays.items()}
-    return flower.RecordDict(
-        {ARRAYS: flower.ArrayRecord(arrays), FACTS: flower.ConfigRecord(dict(facts))}
-    )
+    arrays = {name: Array(array) for name, array in release.arrays.items()}
+    return RecordDict({ARRAYS: ArrayRecord(arrays), FACTS: ConfigRecord(dict(facts))})
 
 
 def content_release(content: RecordDict, request_id: str) -> Release:
@@ -229,7 +220,7 @@ def _account(text: str) -> Account:
 
 def description_content(facts: Fields) -> RecordDict:
     """Return a reply in which a party describes itself."""
-    return flower.RecordDict({DESCRIPTION: flower.ConfigRecord(dict(facts))})
+    return RecordDict({DESCRIPTION: ConfigRecord(dict(facts))})
 
 
 def description_facts(content: RecordDict) -> dict[str, Scalar]:
@@ -241,7 +232,7 @@ def description_facts(content: RecordDict) -> dict[str, Scalar]:
 
 def metrics_content(figures: Figures) -> RecordDict:
     """Return a reply of figures about the whole party."""
-    return flower.RecordDict({METRICS: flower.MetricRecord(dict(figures))})
+    return RecordDict({METRICS: MetricRecord(dict(figures))})
 
 
 def metrics_figures(content: RecordDict) -> Figures:

@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
+from sklearn.cluster import KMeans
 
 from fedkd.arrays import Float64Array, FloatArray, softmax
 from fedkd.errors import ReleaseError, ScenarioError, expected
@@ -182,8 +183,6 @@ def cluster_scores(
     Returns:
         −d²/2 to each centre, (n, count), in units of the mean square distance to the nearest.
     """
-    from sklearn.cluster import KMeans  # noqa: PLC0415  # a second to import, seldom needed
-
     seed = int(generator.integers(2**31))
     clusters = KMeans(count, n_init=K_MEANS_STARTS, random_state=seed)
     clusters.fit(rows, sample_weight=weights)

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
+from scipy import linalg
+from sklearn.utils.extmath import randomized_svd
 
 from fedkd.arrays import Float64Array, FloatArray
 from fedkd.errors import ModelError, expected
-from fedkd.lazy import linalg
 from fedkd.subclass.statistics import Moments
 
 Rotation = Literal["random", "none"]
@@ -98,8 +99,6 @@ def low_rank_basis(embeddings: FloatArray, weights: FloatArray, count: int, seed
         count: number of axes.
         seed: what the first directions are drawn from.
     """
-    from sklearn.utils.extmath import randomized_svd  # noqa: PLC0415  # slow to import
-
     normalized = np.asarray(weights, np.float64) / (float(weights.sum()) or 1.0)
     mean = normalized @ embeddings
     centered = (embeddings - mean) * np.sqrt(normalized)[:, None]

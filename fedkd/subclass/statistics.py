@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
+from scipy import linalg
 
 from fedkd.arrays import Float64Array, FloatArray
-from fedkd.lazy import linalg
 
 BLOCK_ROWS = 8192
 

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fedkd.data.federation import Federation
 from fedkd.errors import DeployError, ModelError, ScenarioError, expected
-from fedkd.lazy import LazyModule
 from fedkd.methods.support import check_support
 from fedkd.models import check_tables
 from fedkd.report.measures import Measure
@@ -21,20 +19,13 @@ from fedkd.scenario.privacy import Privacy
 from fedkd.scenario.tables import Scenario
 from fedkd.scenario.topics import TopicFields, Topics
 from fedkd.student import Prediction, check_texts
+from fedkd.topics import deployment, references, selection
 from fedkd.topics.method import parse_topic_methods
+from fedkd.topics.model import predict
 from fedkd.topics.plan import plan
 from fedkd.topics.prepare import input_digests, prepare
 from fedkd.topics.report.summary import headline, print_topic_table, summarise_topics
 from fedkd.topics.rounds import check_rounds
-
-if TYPE_CHECKING:
-    from fedkd.topics import deployment, references, selection
-    from fedkd.topics.model import predict
-else:  # whoever only checks a scenario needs no network
-    deployment, references, selection, predict = (
-        LazyModule(f"fedkd.topics.{name}")
-        for name in ("deployment", "references", "selection", "model.predict")
-    )
 
 
 class TopicTask:

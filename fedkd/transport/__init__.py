@@ -12,18 +12,12 @@ domains: ``compiled`` (with ``products``, ``elimination`` and ``vectors``) on th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+import lazy_loader
 
 if TYPE_CHECKING:
     from fedkd.transport.solver import sinkhorn_loss
 
 __all__ = ["sinkhorn_loss"]
-
-
-def __getattr__(name: str) -> Any:
-    """Import PyTorch when the loss is first asked for; a ground cost does without."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from fedkd.transport import solver  # noqa: PLC0415
-
-    return getattr(solver, name)
+__getattr__, __dir__, _ = lazy_loader.attach(__name__, submod_attrs={"solver": __all__})

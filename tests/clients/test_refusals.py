@@ -6,9 +6,10 @@ import json
 
 from clients import refusals
 from clients.classification.party import ClassifierParty
+from fedkd._flower.serde import encode_content
 from fedkd.errors import DataError
 from fedkd.files import read_json, read_rows, write_json
-from fedkd.protocol.messages import encode_content, refusal_reason
+from fedkd.protocol.messages import refusal_reason
 from fedkd.protocol.party_config import DELIVERED
 from fedkd.protocol.release import fingerprint
 

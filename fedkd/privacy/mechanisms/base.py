@@ -46,6 +46,7 @@ from pydantic import Field
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.errors import PolicyError, expected
+from fedkd.models import parse_model, training
 from fedkd.privacy.accountant import Event, calibrate
 from fedkd.privacy.keystream import NoiseKey, Stream
 from fedkd.requests import Protection
@@ -207,8 +208,6 @@ class Mechanism(Frozen):
 
     def unseen_rows(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
         """Return the private rows that only decided when training stopped, by number."""
-        from fedkd.models import parse_model, training  # noqa: PLC0415  # imports torch
-
         return training.unseen_rows(len(texts), parse_model(setup.model, "teacher"), setup.seed)
 
     def answer(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array | None:

@@ -15,7 +15,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import numpy as np
 from pydantic import Field
@@ -23,12 +23,11 @@ from pydantic import Field
 from fedkd.arrays import Int64Array
 from fedkd.errors import PolicyError, expected
 from fedkd.files import folder_digest, read_json, write_json
+from fedkd.models import Classifier, classifier, parse_model
+from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import Event, calibrate
 from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup
 from fedkd.scenario.base import Count, Fraction, Positive
-
-if TYPE_CHECKING:
-    from fedkd.models import Classifier
 
 PRICE = "privacy.json"
 
@@ -89,8 +88,6 @@ class DpSgd(Mechanism):
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
     ) -> bool:
         """Train the teacher with noise; its features are fitted on public texts alone."""
-        from fedkd.models import classifier, parse_model  # noqa: PLC0415  # imports torch
-        from fedkd.models.determinism import single_thread  # noqa: PLC0415
         from fedkd.privacy.dp_sgd_training import fit_privately  # noqa: PLC0415  # imports Opacus
 
         event = self.training_event(setup)

@@ -22,11 +22,13 @@ from typing import Annotated, Literal
 
 import numpy as np
 from pydantic import Field
+from scipy import special
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.errors import PolicyError, expected
 from fedkd.files import write_text
-from fedkd.lazy import special
+from fedkd.models import classifier, parse_model, training
+from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import Event
 from fedkd.privacy.keystream import Stream
 from fedkd.privacy.mechanisms.base import NoisyAnswers, TeacherSetup
@@ -69,9 +71,6 @@ class Pate(NoisyAnswers):
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
     ) -> bool:
         """Train every sub-teacher on its own shard; one without rows stays as it was built."""
-        from fedkd.models import parse_model, training  # noqa: PLC0415  # imports torch
-        from fedkd.models.determinism import single_thread  # noqa: PLC0415
-
         model = parse_model(setup.model, "teacher")
         owner = shards(texts, self.teachers, setup.seed)
         for number in range(self.teachers):
@@ -93,8 +92,6 @@ class Pate(NoisyAnswers):
 
     def unseen_rows(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
         """Return the rows that each sub-teacher held out of its own."""
-        from fedkd.models import parse_model, training  # noqa: PLC0415  # imports torch
-
         model, owner = parse_model(setup.model, "teacher"), shards(texts, self.teachers, setup.seed)
         rows = [np.flatnonzero(owner == number) for number in range(self.teachers)]
         return np.concatenate(
@@ -107,8 +104,6 @@ class Pate(NoisyAnswers):
         Raises:
             PolicyError: the teachers at hand are not as many as the policy says.
         """
-        from fedkd.models import classifier, training  # noqa: PLC0415  # imports torch
-
         folders = sorted((setup.folder / "teacher").glob("[0-9]*"))
         if len(folders) != self.teachers:
             raise PolicyError(

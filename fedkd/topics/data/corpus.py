@@ -11,6 +11,7 @@ from unicodedata import combining, normalize
 
 import numpy as np
 from numpy.typing import NDArray
+from sklearn.feature_extraction.text import CountVectorizer
 
 from fedkd.arrays import Float64Array, Int64Array
 from fedkd.data.catalogue import catalogue
@@ -70,8 +71,6 @@ def _plain(text: str) -> str:
 
 def vectoriser(settings: Preprocessing) -> Any:
     """Return scikit-learn's CountVectorizer with these settings, not fitted."""
-    from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # takes seconds
-
     return CountVectorizer(
         preprocessor=_plain,
         token_pattern=WORD.pattern.replace("+", f"{{{settings.min_letters},}}"),

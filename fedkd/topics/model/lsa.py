@@ -9,6 +9,8 @@ from pathlib import Path
 import numpy as np
 import safetensors
 from safetensors.numpy import load_file, save_file
+from sklearn.decomposition import TruncatedSVD
+from sklearn.feature_extraction.text import TfidfVectorizer
 
 from fedkd.arrays import Float64Array, FloatArray
 from fedkd.errors import ModelError, expected
@@ -65,9 +67,6 @@ def fit_lsa(texts: Sequence[str], width: int) -> Lsa:
 
     Raises :class:`ModelError` for texts without words, or fewer words or texts than ``width``.
     """
-    from sklearn.decomposition import TruncatedSVD  # noqa: PLC0415  # takes seconds
-    from sklearn.feature_extraction.text import TfidfVectorizer  # noqa: PLC0415
-
     # Texts are words parted by blanks, so every run of other characters is a word.
     vectoriser = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True)
     try:

@@ -11,18 +11,20 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from fedkd.arrays import Float16Array, FloatArray
 from fedkd.errors import ModelError, expected, key_called
 from fedkd.files import write_array
+from fedkd.models.sentence_encoder import (
+    SentenceEncoder,
+    check_encoder_files,
+    load_sentence_encoder,
+)
 from fedkd.protocol.release import fingerprint
-
-if TYPE_CHECKING:
-    from fedkd.models.sentence_encoder import SentenceEncoder
-    from fedkd.topics.model.lsa import Lsa
+from fedkd.topics.model.lsa import Lsa, check_width, fit_lsa, load_lsa
 
 MAX_TOKENS = 256
 IDENTITY = "encoder_identity"
@@ -92,8 +94,6 @@ def load_text_encoder(folder: Path, metadata: Mapping[str, Any]) -> TextEncoder:
     """
     name = str(metadata["encoder"])
     if lsa_width(name) is not None:
-        from fedkd.topics.model.lsa import load_lsa  # noqa: PLC0415  # scikit-learn
-
         return TextEncoder(name, load_lsa(folder))
     copy = folder / "encoder"
     return TextEncoder(str(copy) if copy.is_dir() else name, identity=metadata.get(IDENTITY))
@@ -141,13 +141,9 @@ def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
     """Raise :class:`ModelError` where :func:`embed_documents` would, without embedding anything."""
     width = lsa_width(encoder)
     if width is None:
-        from fedkd.models.sentence_encoder import check_encoder_files  # noqa: PLC0415
-
         with key_called("model.name", "topics.encoder"):
             check_encoder_files(encoder)
     else:
-        from fedkd.topics.model.lsa import check_width  # noqa: PLC0415  # scikit-learn
-
         words = {word for text in fit_texts for word in text.split()}
         check_width(width, min(len(fit_texts), len(words)))
 
@@ -176,14 +172,10 @@ def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
 
 
 def _sentence_encoder(name: str) -> SentenceEncoder:
-    from fedkd.models.sentence_encoder import load_sentence_encoder  # noqa: PLC0415  # transformers
-
     return load_sentence_encoder(name, MAX_TOKENS)
 
 
 def _fit_lsa(texts: Sequence[str], width: int) -> Lsa:
-    from fedkd.topics.model.lsa import fit_lsa  # noqa: PLC0415  # scikit-learn
-
     return fit_lsa(texts, width)
 
 
