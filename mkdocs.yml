@@ -31,8 +31,8 @@ nav:
       - Teachers that exist already: teachers.md
       - Rounds: rounds.md
       - Methods, models, teachers of your own: extending.md
-      - What leaves a party: privacy.md
-      - Audit and secure sums: audit.md
+      - What leaves a client: privacy.md
+      - Audit and secure aggregation: audit.md
   - On their own:
       - A transport loss: transport.md
       - Merging topic models: merging-topics.md

@@ -1,9 +1,9 @@
-"""Students of parties that tell more of themselves than their teachers' answers.
+"""Students of clients that tell more of themselves than their teachers' answers.
 
     FEDKD_DATA=… python -m benchmarks.abstention measure benchmarks/results/abstention.json
     python -m benchmarks.abstention page benchmarks/results/abstention.json
 
-The parties hold unlike data. Their teachers are trained once a seed; students of the same answers
+The clients hold unlike data. Their teachers are trained once a seed; students of the same answers
 differ in what ``[targets]`` makes of these. A case that the file holds already is not measured
 again.
 """
@@ -29,38 +29,39 @@ from benchmarks.evidence import (
     write_intake,
     write_results,
 )
-from clients.classification.party import ClassifierParty
-from clients.party import open_party
-from fedkd.aggregation.priors import combine_as
-from fedkd.arrays import Float64Array
-from fedkd.experiment.layout import prepare_run
-from fedkd.files import read_json, read_rows
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_json, read_rows
+from fedkd.aggregation.priors import apply_aggregation_config
+from fedkd.experiment.prepare import prepare_run
 from fedkd.methods.baselines import CrossEntropy
-from fedkd.models import parse_model, training
+from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.release import fingerprint
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.config import LabelsConfig
 from fedkd.scenario.load import parse_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.tables import Labels
-from fedkd.scenario.targets import Combination
-from fedkd.transport.ground_cost import label_space
-from server.classification.distil import StudentTrainer
+from fedkd.training import trainer as training
+from fedkd.transport.ground_cost import build_label_space
+from server.classification.distill import StudentTrainer
 
-PARTIES = 5
-SHARDS = {"count": PARTIES, "partition": {"by": "shards", "shards": 2}}
-DOMAINS = {"count": PARTIES, "partition": {"by": "domain"}}
+CLIENTS = 5
+SHARDS = {"count": CLIENTS, "partition": {"by": "shards", "shards": 2}}
+DOMAINS = {"count": CLIENTS, "partition": {"by": "domain"}}
 CASES: dict[str, dict[str, Any]] = {
-    "snips": {"data": {"source": "snips"}, "parties": SHARDS},
-    "ag_news": {"data": {"source": "ag_news"}, "parties": SHARDS},
-    "banking77": {"data": {"source": "banking77"}, "parties": SHARDS},
-    "clinc150": {"data": {"source": "clinc150", "domain": "domain"}, "parties": DOMAINS},
-    "m10": {"data": {"source": "m10"}, "parties": SHARDS},
-    "20newsgroups": {"data": {"source": "20newsgroups"}, "parties": SHARDS},
-    "goemotions": {"data": {"source": "goemotions"}, "parties": SHARDS},
+    "snips": {"data": {"source": "snips"}, "clients": SHARDS},
+    "ag_news": {"data": {"source": "ag_news"}, "clients": SHARDS},
+    "banking77": {"data": {"source": "banking77"}, "clients": SHARDS},
+    "clinc150": {"data": {"source": "clinc150", "domain": "domain"}, "clients": DOMAINS},
+    "m10": {"data": {"source": "m10"}, "clients": SHARDS},
+    "20newsgroups": {"data": {"source": "20newsgroups"}, "clients": SHARDS},
+    "goemotions": {"data": {"source": "goemotions"}, "clients": SHARDS},
     "amazon_domains": {
         "data": {"source": "amazon_domains", "domain": "domain"},
-        "parties": DOMAINS,
+        "clients": DOMAINS,
     },
 }
 ROWS, TRANSFER_ROWS = 6000, 1500
@@ -83,7 +84,7 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
             "name": name,
             "seeds": [seed],
             "data": case["data"] | {"rows": ROWS, "transfer": {"rows": TRANSFER_ROWS}},
-            "parties": case["parties"],
+            "clients": case["clients"],
             "targets": RATIOS,
             "method": [{"name": "cross-entropy"}],
             "run": {"out": str(folder)},
@@ -92,32 +93,37 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
     run = prepare_run(scenario, seed)
     texts = {part: read_rows(run.public / f"{part}.jsonl")["text"] for part in ("transfer", "test")}
     transfer_id, test_id = map(fingerprint, texts.values())
-    parties = [ClassifierParty(open_party(run.party(k))) for k in range(PARTIES)]
+    clients = [ClassifierClient(load_client(run.client(k))) for k in range(CLIENTS)]
 
     def ratios() -> Float64Array:
-        told = [party.density_ratios(transfer_id, test_id).arrays["ratios"] for party in parties]
+        told = [
+            client.release_density_ratios(transfer_id, test_id).arrays["ratios"]
+            for client in clients
+        ]
         return np.stack(told)[:, :TRANSFER_ROWS].astype(np.float64)
 
-    answers = [training.predict(party.teacher(), texts["transfer"]) for party in parties]
+    answers = [training.predict_proba(client.teacher(), texts["transfer"]) for client in clients]
     intake = replace(
-        write_intake(folder / "plain", answers, [party.party.rows for party in parties], "float16"),
-        domain=ratios(),
+        write_intake(
+            folder / "plain", answers, [client.client.num_samples for client in clients], "float16"
+        ),
+        density_ratios=ratios(),
     )
-    for party in parties:
+    for client in clients:
         policy = PrivacyPolicy(epsilon=EPSILON, mechanism={"name": "dp-sgd"})
-        write_policy(party.party.folder, policy)
+        write_policy(client.client.folder, policy)
     intakes = dict.fromkeys(STUDENTS, intake) | {
-        f"abstention, ε = {EPSILON:g}": replace(intake, domain=ratios()),
+        f"abstention, ε = {EPSILON:g}": replace(intake, density_ratios=ratios()),
     }
     labels = tuple(read_json(run.root / "federation.json")["labels"])
     model, method = parse_model(scenario.student, "student"), CrossEntropy()
-    space = label_space(Labels(), labels)
+    space = build_label_space(LabelsConfig(), labels)
     trainer = StudentTrainer(run, model, labels, seed, texts["transfer"], texts["test"])
-    truth, reached = np.load(run.truth)["test"], {}
+    truth, reached = np.load(run.test_labels)["test"], {}
     for student, settings in STUDENTS.items():
-        view = combine_as(intakes[student], Combination(**settings))
-        trained, _ = trainer.train_student(method, method.targets(view, space), view, space)
-        reached[student] = scores(training.predict(trained, texts["test"]), truth)
+        view = apply_aggregation_config(intakes[student], AggregationConfig(**settings))
+        trained, _ = trainer.train_student(method, method.build_targets(view, space), view, space)
+        reached[student] = scores(training.predict_proba(trained, texts["test"]), truth)
     return {"data": name, "seed": seed, "students": reached}
 
 
@@ -143,9 +149,9 @@ def _cells(students: Mapping[str, Sequence[float]]) -> Iterator[str]:
 
 
 _INTRODUCTION = """
-# Parties that know unlike labels: what was measured
+# Clients that know unlike labels: what was measured
 
-Five parties. In `clinc150` and `amazon_domains` each has some domains; those of `clinc150` have
+Five clients. In `clinc150` and `amazon_domains` each has some domains; those of `clinc150` have
 labels of their own, those of `amazon_domains` share theirs. Elsewhere each has two pieces of the
 rows sorted by label. Bag-of-words teachers and students, cross-entropy on 1,500 transfer rows, five
 seeds. The students of a seed learn from the same answers; the tables show what each has more than
@@ -154,11 +160,11 @@ bold where that excludes zero.
 
 - **as they came**: `prior = "none"`
 - **abstention**: `abstain = "density-ratio"`, with the default prior correction or with none; with
-  ε = 3 the ratios carry the noise of a party that trains with `dp-sgd` under that budget (its
+  ε = 3 the ratios carry the noise of a client that trains with `dp-sgd` under that budget (its
   teacher does not, here)
 
-Abstention raises accuracy on all seven data sets whose parties know unlike labels, on six of them
-beyond chance, and changes nothing where parties share their labels. The noise of ε = 3 takes nearly
+Abstention raises accuracy on all seven data sets whose clients know unlike labels, on six of them
+beyond chance, and changes nothing where clients share their labels. The noise of ε = 3 takes nearly
 all of that away.
 
 The constants of the ratios were chosen on the first four data sets. To make this page again:

@@ -1,9 +1,9 @@
-"""Students of ten parties of which three attack, under each rule of `[targets] robust`.
+"""Students of ten clients of which three attack, under each rule of `[targets] robust`.
 
     FEDKD_DATA=… python -m benchmarks.adversaries measure benchmarks/results/adversaries.json
     python -m benchmarks.adversaries page benchmarks/results/adversaries.json
 
-The parties' teachers are trained once a seed. For each attack three of them answer as adversaries
+The clients' teachers are trained once a seed. For each attack three of them answer as adversaries
 do, and for each rule a student learns from the same answers. A case that the file holds already is
 not measured again.
 """
@@ -21,35 +21,36 @@ os.environ["OMP_NUM_THREADS"] = "1"
 import numpy as np
 
 from benchmarks.evidence import command_line, read_results, write_intake, write_results
-from clients.adversary import spoil_probabilities
-from clients.classification.party import ClassifierParty
-from clients.party import open_party
-from fedkd.aggregation.priors import combine_as, mean_answers
-from fedkd.aggregation.robust import measure_conformity
+from clients.adversary import poison_probabilities
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
+from fedkd._utils.files import read_rows
+from fedkd.aggregation.priors import apply_aggregation_config, mean_predictions
+from fedkd.aggregation.robust import compute_agreement_scores
 from fedkd.data.federation import split_federation
-from fedkd.experiment.layout import prepare_run, with_attack
-from fedkd.files import read_rows
+from fedkd.experiment.prepare import prepare_run, with_attack
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.metrics.intervals import paired_difference
-from fedkd.models import parse_model, training
+from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.protocol.intake import Intake
-from fedkd.scenario.adversaries import Attack
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.scenario.adversaries import AttackConfig
+from fedkd.scenario.aggregation import AggregationConfig, RobustRule
+from fedkd.scenario.config import LabelsConfig
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.tables import Labels
-from fedkd.scenario.targets import Combination, RobustRule
-from fedkd.transport.ground_cost import label_space
-from server.classification.distil import StudentTrainer
+from fedkd.training import trainer as training
+from fedkd.transport.ground_cost import build_label_space
+from server.classification.distill import StudentTrainer
 
-PARTIES, ADVERSARIES = 10, 3
+CLIENTS, ADVERSARIES = 10, 3
 RULES: tuple[RobustRule, ...] = get_args(RobustRule)
-ATTACKS: dict[str, Attack | None] = {
+ATTACKS: dict[str, AttackConfig | None] = {
     "no attack": None,
-    "constant": Attack(kind="constant"),
-    "flip": Attack(kind="flip"),
-    "farthest": Attack(kind="farthest"),
-    "collude": Attack(kind="collude"),
-    "collude on 30 %": Attack(kind="collude", share=0.3),
+    "constant": AttackConfig(kind="constant"),
+    "flip": AttackConfig(kind="flip"),
+    "farthest": AttackConfig(kind="farthest"),
+    "collude": AttackConfig(kind="collude"),
+    "collude on 30 %": AttackConfig(kind="collude", fraction=0.3),
 }
 RECOMMENDED: RobustRule = "agreement"
 DATA: dict[str, dict[str, Any]] = {
@@ -76,7 +77,7 @@ def measure(name: str, dealt: str, seed: int, folder: Path) -> Iterator[dict[str
         {
             "name": f"{name}-{dealt}",
             "seeds": [seed],
-            "parties": {"count": PARTIES, "partition": partition},
+            "clients": {"count": CLIENTS, "partition": partition},
             "method": [{"name": "cross-entropy"}],
             "run": {"out": str(folder)},
             **DATA[name],
@@ -84,24 +85,24 @@ def measure(name: str, dealt: str, seed: int, folder: Path) -> Iterator[dict[str
     )
     run = prepare_run(scenario, seed)
     texts = {part: read_rows(run.public / f"{part}.jsonl")["text"] for part in ("transfer", "test")}
-    parties = [ClassifierParty(open_party(run.party(k))) for k in range(PARTIES)]
-    honest = [party.predict(texts["transfer"]) for party in parties]
-    federation = split_federation(scenario.data, scenario.labels, scenario.parties, seed)
+    clients = [ClassifierClient(load_client(run.client(k))) for k in range(CLIENTS)]
+    honest = [client.predict(texts["transfer"]) for client in clients]
+    federation = split_federation(scenario.data, scenario.labels, scenario.clients, seed)
     student = parse_model(scenario.student, "student")
-    trainer = StudentTrainer(run, student, federation.labels, seed, *texts.values())
-    truth = np.load(run.truth)["test"]
+    trainer = StudentTrainer(run, student, federation.class_names, seed, *texts.values())
+    truth = np.load(run.test_labels)["test"]
     for attack in attacks:
         answers = []
-        for k, party in enumerate(parties):
+        for k, client in enumerate(clients):
             made = ATTACKS[attack] if k < ADVERSARIES else None
-            config = with_attack(party.party.config, made, scenario.labels, federation)
-            answers.append(spoil_probabilities(honest[k], config, "transfer"))
-        sizes = [party.party.rows for party in parties]
+            config = with_attack(client.client.config, made, scenario.labels, federation)
+            answers.append(poison_probabilities(honest[k], config, "transfer"))
+        sizes = [client.client.num_samples for client in clients]
         intake = write_intake(folder / name / dealt / str(seed) / attack, answers, sizes, "float16")
-        outsiders = measure_conformity(intake, mean_answers(intake)).outsiders
+        outsiders = compute_agreement_scores(intake, mean_predictions(intake)).outliers
         yield {
             "data": name,
-            "parties": dealt,
+            "clients": dealt,
             "seed": seed,
             "attack": attack,
             "named": [int(outsiders[:ADVERSARIES].sum()), int(outsiders[ADVERSARIES:].sum())],
@@ -109,18 +110,20 @@ def measure(name: str, dealt: str, seed: int, folder: Path) -> Iterator[dict[str
         }
 
 
-def _accuracies(trainer: StudentTrainer, intake: Intake, truth: Any) -> dict[str, float]:
+def _accuracies(
+    trainer: StudentTrainer, intake: TeacherPredictions, truth: Any
+) -> dict[str, float]:
     """Return the student's accuracy under each rule; equal targets make one student."""
-    method, space = CrossEntropy(), label_space(Labels(), trainer.labels)
+    method, space = CrossEntropy(), build_label_space(LabelsConfig(), trainer.class_names)
     accuracies: dict[str, float] = {}
     known: dict[bytes, float] = {}
     for rule in RULES:
-        view = combine_as(intake, Combination(robust=rule))
-        targets = method.targets(view, space)
+        view = apply_aggregation_config(intake, AggregationConfig(robust=rule))
+        targets = method.build_targets(view, space)
         key = targets.probs.numpy().tobytes()
         if key not in known:
             student, _ = trainer.train_student(method, targets, view, space)
-            favourites = training.predict(student, trainer.test).argmax(axis=1)
+            favourites = training.predict_proba(student, trainer.test).argmax(axis=1)
             known[key] = round(float((favourites == truth).mean()), 4)
         accuracies[rule] = known[key]
     return accuracies
@@ -130,12 +133,12 @@ def page(results: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield the lines of ``docs/evidence/adversaries.md``."""
     seeds = len({run["seed"] for run in results})
     yield _INTRODUCTION.format(seeds=seeds).strip()
-    for dealt, title in (("alike", "Parties alike"), ("skewed", "Parties with unlike labels")):
+    for dealt, title in (("alike", "Clients alike"), ("skewed", "Clients with unlike labels")):
         yield f"\n## {title}\n{_READING[dealt]}"
         yield f"| data, attack | {' | '.join(RULES)} | recovered | named |"
         yield f"|---|{'---|' * (len(RULES) + 2)}"
         for name in DATA:
-            runs = [run for run in results if (run["data"], run["parties"]) == (name, dealt)]
+            runs = [run for run in results if (run["data"], run["clients"]) == (name, dealt)]
             yield from _rows(name, runs)
 
 
@@ -164,20 +167,20 @@ def _rows(name: str, results: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 _INTRODUCTION = """
-# Bad parties: what was measured
+# Bad clients: what was measured
 
-Ten parties, of which three answer wrongly on purpose (`[[adversary]]` in
+Ten clients, of which three answer wrongly on purpose (`[[adversary]]` in
 `scenarios/adversaries.toml`), and the accuracy of a bag-of-words student after cross-entropy on
 the answers of all ten, under each rule of `[targets] robust`: means over {seeds} seeds,
 `[targets]` otherwise as it is by default.
 
 - **recovered**: what `agreement` gains over no rule, paired by seed with a 95 % Student-t
-  interval, and its share of what the attack costs. The rest is mostly what the three parties' own
+  interval, and its share of what the attack costs. The rest is mostly what the three clients' own
   rows were worth.
-- **named**: how many parties the report names, on average: adversaries; honest ones.
+- **named**: how many clients the report names, on average: adversaries; honest ones.
 
 The constants of `agreement` and `expguard` were chosen in pilots on eight other data sets, skewed
-parties among them. That was done twice: a first form of `agreement` had named more honest ones
+clients among them. That was done twice: a first form of `agreement` had named more honest ones
 in the second table below.
 
 ```
@@ -187,13 +190,13 @@ python -m benchmarks.adversaries page benchmarks/results/adversaries.json
 """
 _READING = {
     "alike": """
-Every party holds a random tenth of the rows. `agreement` and `expguard` take back nearly all that
+Every client holds a random tenth of the rows. `agreement` and `expguard` take back nearly all that
 can be had; medians less. The trimmed mean drops a fifth of the weight at either end, which is too
 little for three of ten. With two labels (sst2) `farthest` and `collude` are the same attack.
 """,
     "skewed": """
 Label shares are drawn from a Dirichlet distribution with concentration .5. Here every rule may take
-honest parties that know other labels for bad ones, which costs accuracy where nobody attacks;
+honest clients that know other labels for bad ones, which costs accuracy where nobody attacks;
 `agreement` does so least. It does not always find the bad ones either.
 """,
 }
@@ -205,7 +208,7 @@ def main() -> None:
     if arguments.command == "page":
         print(*page(results), sep="\n")
         return
-    done = {(run["data"], run["parties"], run["seed"]) for run in results}
+    done = {(run["data"], run["clients"], run["seed"]) for run in results}
     for seed in range(arguments.seeds):
         for dealt in DEALT:
             for name in DATA:

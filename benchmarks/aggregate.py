@@ -29,12 +29,12 @@ import torch  # noqa: E402
 
 from benchmarks.problems import arguments, machine, report, timed  # noqa: E402
 from fedkd.aggregation.means import geometric_mean, mixture  # noqa: E402
-from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKl  # noqa: E402
-from fedkd.methods.knot import Knot  # noqa: E402
-from fedkd.protocol.encoding import encode_roots, encode_top  # noqa: E402
-from fedkd.protocol.intake import Intake  # noqa: E402
-from fedkd.scenario.tables import Labels  # noqa: E402
-from fedkd.transport.ground_cost import label_space  # noqa: E402
+from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL  # noqa: E402
+from fedkd.methods.knot import KNOT  # noqa: E402
+from fedkd.protocol.encoding import encode_top_k, quantize_sqrt  # noqa: E402
+from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
+from fedkd.scenario.config import LabelsConfig  # noqa: E402
+from fedkd.transport.ground_cost import build_label_space  # noqa: E402
 
 SIZES = {
     "full": (200_000, 77, 100),
@@ -46,9 +46,9 @@ METHODS = (
     CrossEntropy(weights="confidence"),
     CrossEntropy(weights="entropy"),
     LogitAverage(),
-    SymmetricKl(),
-    Knot(objective="mixture"),
-    Knot(objective="sum"),
+    SymmetricKL(),
+    KNOT(objective="mixture"),
+    KNOT(objective="sum"),
 )
 WAYS = {
     "mixture": mixture,
@@ -57,7 +57,7 @@ WAYS = {
 TURNS = 3
 
 
-def make_intake(folder: Path, size: tuple[int, int, int], code: str) -> Intake:
+def make_intake(folder: Path, size: tuple[int, int, int], code: str) -> TeacherPredictions:
     """Write peaky softmaxes, a few blocks of them over and over, and return the intake."""
     rows, labels, teachers = size
     draw = np.random.default_rng(0)
@@ -65,10 +65,10 @@ def make_intake(folder: Path, size: tuple[int, int, int], code: str) -> Intake:
     probs = np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True)
     block: Any = probs.astype(np.float16)
     if code == "uint8 roots":
-        block = encode_roots(probs)
+        block = quantize_sqrt(probs)
     elif code == "top 8":
-        block = encode_top(probs, 8)
-    names = tuple(f"party-{k:03d}" for k in range(teachers))
+        block = encode_top_k(probs, 8)
+    names = tuple(f"client-{k:03d}" for k in range(teachers))
     for k, name in enumerate(names):
         (folder / name).mkdir(parents=True, exist_ok=True)
         shape = (rows, *block.shape[1:])
@@ -80,14 +80,14 @@ def make_intake(folder: Path, size: tuple[int, int, int], code: str) -> Intake:
             file[start : start + len(part)] = part
         file.flush()
     sizes = draw.integers(100, 1000, teachers).astype(np.float64)
-    return Intake(folder, names, rows, labels, sizes)
+    return TeacherPredictions(folder, names, rows, labels, sizes)
 
 
-def read(intake: Intake) -> None:
+def read(intake: TeacherPredictions) -> None:
     """Read every byte of the releases into one buffer of a mebibyte."""
     space = bytearray(2**20)
-    for party in intake.parties:
-        with intake.path(party).open("rb", buffering=0) as file:
+    for client in intake.clients:
+        with intake.path(client).open("rb", buffering=0) as file:
             while file.readinto(space):
                 pass
 
@@ -95,7 +95,7 @@ def read(intake: Intake) -> None:
 def measure(size: tuple[int, int, int], code: str, ways: Sequence[str]) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as place:
         intake = make_intake(Path(place), size, code)
-        count = sum(intake.path(party).stat().st_size for party in intake.parties)
+        count = sum(intake.path(client).stat().st_size for client in intake.clients)
         read(intake)
         turns: dict[str, list[float]] = {"plain read": []} | {way: [] for way in ways}
         for way in ways:
@@ -131,8 +131,8 @@ def measure(size: tuple[int, int, int], code: str, ways: Sequence[str]) -> list[
 def measure_methods() -> list[dict[str, Any]]:
     """Time what methods do before a student trains, and a hundred batches of KNOT's loss."""
     rows, labels, teachers = size = SIZES["methods"]
-    scale = Labels(geometry="ordinal", values=tuple(range(labels)))
-    space = label_space(scale, [str(label) for label in range(labels)])
+    scale = LabelsConfig(geometry="ordinal", values=tuple(range(labels)))
+    space = build_label_space(scale, [str(label) for label in range(labels)])
     with tempfile.TemporaryDirectory() as place:
         intake = make_intake(Path(place), size, "float16")
         turns: dict[str, list[float]] = {}
@@ -141,11 +141,11 @@ def measure_methods() -> list[dict[str, Any]]:
             for method in METHODS:
                 spent = timed(lambda method=method: method.targets(intake, space))
                 turns.setdefault(f"targets of {method.key}", []).append(spent)
-            held = Knot(objective="sum").targets(intake, space)
+            held = KNOT(objective="sum").build_targets(intake, space)
             batches = torch.randint(rows, (100, 64))
             spent = timed(
                 lambda held=held, batches=batches: [
-                    Knot(objective="sum").loss(torch.randn(64, labels), held, b) for b in batches
+                    KNOT(objective="sum").loss(torch.randn(64, labels), held, b) for b in batches
                 ]
             )
             turns.setdefault("100 batches of knot/sum/size", []).append(spent)
@@ -161,7 +161,9 @@ def measure_methods() -> list[dict[str, Any]]:
     ]
 
 
-def resident_megabytes(place: str, size: tuple[int, int, int], intake: Intake, way: str) -> int:
+def resident_megabytes(
+    place: str, size: tuple[int, int, int], intake: TeacherPredictions, way: str
+) -> int:
     """Return the peak memory of a fresh process that does this and nothing else."""
     code = (
         "import sys; from benchmarks import aggregate; "
@@ -179,8 +181,8 @@ def resident_megabytes(place: str, size: tuple[int, int, int], intake: Intake, w
 
 def alone(place: str, size: tuple[int, int, int], way: str) -> None:
     rows, labels, teachers = size
-    names = tuple(f"party-{k:03d}" for k in range(teachers))
-    WAYS[way](Intake(Path(place), names, rows, labels, np.ones(teachers)))
+    names = tuple(f"client-{k:03d}" for k in range(teachers))
+    WAYS[way](TeacherPredictions(Path(place), names, rows, labels, np.ones(teachers)))
     print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024)
 
 

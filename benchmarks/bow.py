@@ -35,16 +35,16 @@ from sklearn.feature_extraction.text import HashingVectorizer, TfidfTransformer 
 from sklearn.linear_model import SGDClassifier  # noqa: E402
 from sklearn.pipeline import make_pipeline  # noqa: E402
 
-from benchmarks.problems import arguments, machine, report, warm_up  # noqa: E402
-from fedkd.arrays import Float64Array, Int64Array  # noqa: E402
-from fedkd.data.generated import moods  # noqa: E402
-from fedkd.data.tables import ColumnNames  # noqa: E402
-from fedkd.models import training  # noqa: E402
-from fedkd.models.bow import Bow  # noqa: E402
+from benchmarks.problems import arguments, machine, report, warmup_ratio  # noqa: E402
+from fedkd._utils.arrays import Float64Array, Int64Array  # noqa: E402
+from fedkd.data.generated import generate_moods  # noqa: E402
+from fedkd.data.readers.tables import ColumnNames  # noqa: E402
+from fedkd.models.bow.config import BagOfWords  # noqa: E402
+from fedkd.training import trainer as training  # noqa: E402
 
 SETS = ("moods", "amazon_stars", "banking77", "sst2", "sst5")
 ROWS, SEEDS, TEACHERS = 4000, 5, 5
-LEAST_WEIGHT = 0.05
+MIN_WEIGHT = 0.05
 
 Fit = Callable[[Sequence[str], Float64Array, int], Callable[[Sequence[str]], Float64Array]]
 """Trains on texts and targets (rows, labels) with a seed; returns what answers texts."""
@@ -64,7 +64,7 @@ class Rows:
 def read(name: str, seed: int) -> tuple[Rows, Rows]:
     """Return the rows to train on, in the seed's order, and the test set."""
     if name == "moods":
-        tables = moods(ColumnNames("text", "label", "domain"), seed)[0]
+        tables = generate_moods(ColumnNames("text", "label", "domain"), seed)[0]
         parts = [(tables[split].text, tables[split].label) for split in ("train", "test")]
     else:
         folder = Path(os.environ["FEDKD_DATA"]) / name
@@ -82,16 +82,16 @@ def read(name: str, seed: int) -> tuple[Rows, Rows]:
 def fit_ours(text: Sequence[str], target: Float64Array, seed: int) -> Any:
     """Train fedkd's bag of words on labels, or on the cross-entropy to soft targets."""
     text = [f"{line} " for line in text]  # so that none was counted before
-    model, soft = Bow(), torch.from_numpy(target.astype(np.float32))
-    classifier = model.build(target.shape[1], seed=seed, public_text=text, fit_text=text)
+    model, soft = BagOfWords(), torch.from_numpy(target.astype(np.float32))
+    classifier = model.build(target.shape[1], seed=seed, public_texts=text, fit_texts=text)
 
     def soft_loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
         return torch.nn.functional.cross_entropy(logits, soft[rows])
 
     labels_known = bool((target.max(axis=1) == 1).all())
-    loss = training.hard_labels(target.argmax(axis=1)) if labels_known else soft_loss
+    loss = training.hard_label_loss(target.argmax(axis=1)) if labels_known else soft_loss
     training.fit(classifier, text, loss, model, seed=seed)
-    return lambda texts: training.predict(classifier, texts)
+    return lambda texts: training.predict_proba(classifier, texts)
 
 
 def fit_sgd(bigrams: bool, weighted: bool = False) -> Fit:
@@ -105,7 +105,7 @@ def fit_sgd(bigrams: bool, weighted: bool = False) -> Fit:
         vectors = features.fit_transform(text)
         sgd = SGDClassifier(loss="log_loss", random_state=seed)
         if weighted:
-            row, label = np.nonzero(target > LEAST_WEIGHT)
+            row, label = np.nonzero(target > MIN_WEIGHT)
             sgd.fit(vectors[row], label, sample_weight=target[row, label])
         else:
             sgd.fit(vectors, target.argmax(axis=1))
@@ -158,7 +158,9 @@ def measure(name: str, seeds: int) -> list[dict[str, Any]]:
         }
         for role, (text, target) in tasks.items():
             if seed == 0:  # drop one sample so that the timed call misses the n-gram cache
-                warm_up({k: partial(fit, text[1:], target[1:], 0) for k, fit in FITS[role].items()})
+                warmup_ratio(
+                    {k: partial(fit, text[1:], target[1:], 0) for k, fit in FITS[role].items()}
+                )
             for key, fit in FITS[role].items():
                 begin = time.process_time()
                 answer = fit(text, target, seed)

@@ -23,7 +23,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
 
 for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
@@ -32,12 +32,12 @@ import numpy as np  # noqa: E402
 from gensim.corpora import Dictionary  # noqa: E402
 from gensim.models import CoherenceModel  # noqa: E402
 
-from benchmarks.problems import machine, report, timed, warm_up  # noqa: E402
+from benchmarks.problems import machine, report, timed, warmup_ratio  # noqa: E402
 from fedkd.topics.data.corpus import load_corpus  # noqa: E402
 from fedkd.topics.data.vocabulary import Vocabulary  # noqa: E402
 from fedkd.topics.metrics.coherence import c_v, npmi  # noqa: E402
 from fedkd.topics.metrics.diversity import top_words  # noqa: E402
-from fedkd.topics.metrics.windows import count_windows  # noqa: E402
+from fedkd.topics.metrics.windows import count_cooccurrences  # noqa: E402
 from fedkd.topics.model.lda import fit_lda  # noqa: E402
 
 MEASURES: dict[str, tuple[Any, int]] = {"c_npmi": (npmi, 10), "c_v": (c_v, 110)}
@@ -48,7 +48,9 @@ def first_call(source: str, measure: str, topics: Int64Array) -> float:
     """Return the CPU milliseconds of the first call in this process, cutting the texts included."""
     corpus = load_corpus(source)
     coherence, window = MEASURES[measure]
-    return timed(lambda: coherence(count_windows(corpus.texts, corpus.vocabulary, window), topics))
+    return timed(
+        lambda: coherence(count_cooccurrences(corpus.texts, corpus.vocabulary, window), topics)
+    )
 
 
 def alone(function: Callable[..., float], *values: Any, cache: str | None = None) -> float:
@@ -76,10 +78,10 @@ def row(source: str, measure: str, topics: Int64Array, repeats: int) -> dict[str
             topics=words, texts=tokens, dictionary=dictionary, coherence=measure, processes=1
         )
 
-    windows = count_windows(corpus.texts, corpus.vocabulary, window)
+    windows = count_cooccurrences(corpus.texts, corpus.vocabulary, window)
     turned = [np.random.default_rng(turn).permutation(topics) for turn in range(repeats)]
     first, second, gensim, repeated, error = [], [], [], [], 0.0
-    warm_up(
+    warmup_ratio(
         {"fedkd": lambda: coherence(windows, topics), "gensim": fresh().get_coherence_per_topic}
     )
     for turn in range(repeats):
@@ -117,7 +119,7 @@ def main() -> None:
     arguments = parser.parse_args()
     begin = time.process_time()
     corpus = load_corpus(arguments.source)
-    bags = Vocabulary(corpus.vocabulary).bags(corpus.texts)
+    bags = Vocabulary(corpus.vocabulary).to_bow(corpus.texts)
     model = fit_lda(bags, arguments.topics, seed=0, iterations=100)
     print(f"LDA: {time.process_time() - begin:.0f} CPU seconds\n")
     topics = top_words(model.topics)

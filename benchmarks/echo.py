@@ -1,4 +1,4 @@
-"""A Flower app that answers with what it was asked: the least that a party can do."""
+"""A Flower app that answers with what it was asked: the least that a client can do."""
 
 from __future__ import annotations
 

@@ -21,13 +21,13 @@ import numpy as np
 from sklearn.linear_model import LogisticRegression
 from sklearn.preprocessing import normalize
 
+from fedkd._utils.files import read_json, write_json
 from fedkd.data.corpus import load_corpus
-from fedkd.files import read_json, write_json
-from fedkd.metrics.intervals import interval
+from fedkd.metrics.intervals import confidence_interval
 from fedkd.models.determinism import single_thread
-from fedkd.models.sentence_encoder import load_sentence_encoder
-from fedkd.report.formatting import interval_text
-from fedkd.scenario.tables import Data, Labels
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.report.formatting import format_interval
+from fedkd.scenario.config import DataConfig, LabelsConfig
 
 SOURCES = ("sst2", "banking77")
 ENCODERS = {
@@ -36,19 +36,21 @@ ENCODERS = {
     "e5-small-v2": ("intfloat/e5-small-v2", ""),
     "e5-small-v2, after `query: `": ("intfloat/e5-small-v2", "query: "),
 }
-ROWS, LEARNT, DRAWS = 1800, 1200, 5
+ROWS, LEARNED, DRAWS = 1800, 1200, 5
 
 
 def measure(source: str, name: str, prefix: str) -> list[float]:
     """Return the accuracy of each draw."""
-    rows = load_corpus(Data(source=source, rows=ROWS), Labels(), 0).splits["train"]
+    rows = load_corpus(DataConfig(source=source, max_samples=ROWS), LabelsConfig(), 0).splits[
+        "train"
+    ]
     encoder = load_sentence_encoder(name, 128)
     vectors = normalize(encoder.encode([prefix + text for text in rows.text]))
     accuracies = []
     for seed in range(DRAWS):
         order = np.random.default_rng(seed).permutation(len(rows))
-        learnt, tested = order[:LEARNT], order[LEARNT:]
-        head = LogisticRegression(C=30, max_iter=500).fit(vectors[learnt], rows.label[learnt])
+        learned, tested = order[:LEARNED], order[LEARNED:]
+        head = LogisticRegression(C=30, max_iter=500).fit(vectors[learned], rows.label[learned])
         accuracies.append(head.score(vectors[tested], rows.label[tested]))
     return accuracies
 
@@ -59,7 +61,7 @@ def table(results: dict[str, list[float]]) -> Iterator[str]:
     yield "|---|" + "---|" * len(SOURCES)
     for name in ENCODERS:
         accuracies = (results[f"{name}/{source}"] for source in SOURCES)
-        yield f"| {name} | {' | '.join(interval_text(interval(each)) for each in accuracies)} |"
+        yield f"| {name} | {' | '.join(format_interval(confidence_interval(each)) for each in accuracies)} |"
 
 
 def main() -> None:

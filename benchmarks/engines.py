@@ -1,6 +1,6 @@
-"""Engines: start-up, cost of a light party and message beside plain Flower, and 1,000 parties.
+"""Engines: start-up, cost of a light client and message beside plain Flower, and 1,000 clients.
 
-python benchmarks/engines.py [--part start|messages|parties] [--json FILE]
+python benchmarks/engines.py [--part start|messages|clients] [--json FILE]
 
 Every figure is taken in a process of its own. The echo app is Flower and nothing else, so what
 remains between the two is ours. With no --part all three are measured (about ten minutes).
@@ -26,17 +26,17 @@ ROOT = Path(__file__).resolve().parents[1]
 CHILD = ROOT / "benchmarks" / "engine_figures.py"
 STARTS = 5
 SIZES = (125, 250, 500, 1000)
-PARTIES = 100
+CLIENTS = 100
 Figures = dict[str, Any]
 
 
-def measured(name: str, parties: int = PARTIES) -> Figures:
+def measured(name: str, clients: int = CLIENTS) -> Figures:
     """Take a figure in a fresh process and a fresh folder, away from this directory."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     environment |= {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
     with tempfile.TemporaryDirectory() as out:
         answer = Path(out) / "answer.json"
-        command = [sys.executable, str(CHILD), name, str(parties), out, str(answer)]
+        command = [sys.executable, str(CHILD), name, str(clients), out, str(answer)]
         subprocess.run(
             command,
             check=True,
@@ -72,8 +72,8 @@ def part_messages() -> tuple[Figures, str]:
     plain = figures["echo_plain"]["round"]
 
     def row(title: str, seconds: float, ratio: bool) -> tuple[str, ...]:
-        per_party = f"{seconds / PARTIES * 1000:.2f}"
-        return (title, f"{seconds:.3f}", per_party, f"{seconds / plain:.2f}" if ratio else "")
+        per_client = f"{seconds / CLIENTS * 1000:.2f}"
+        return (title, f"{seconds:.3f}", per_client, f"{seconds / plain:.2f}" if ratio else "")
 
     rows = [
         row("plain Flower on Ray, echo", plain, True),
@@ -82,26 +82,26 @@ def part_messages() -> tuple[Figures, str]:
         row("inline, echo", figures["inline"]["echo"], False),
         row("inline, describe", figures["inline"]["round"], False),
     ]
-    heads = (f"one message to each of {PARTIES}", "s a round", "ms a party", "to plain (≤ 1.2)")
+    heads = (f"one message to each of {CLIENTS}", "s a round", "ms a client", "to plain (≤ 1.2)")
     return figures, table(heads, rows)
 
 
-def part_parties() -> tuple[Figures, str]:
+def part_clients() -> tuple[Figures, str]:
     runs = [measured("many_inline", size) for size in SIZES]
     # Seconds of the processor: other work on the machine does not count into them.
     exponent = float(np.polyfit(np.log(SIZES), np.log([run["cpu"] for run in runs]), 1)[0])
     rows = [
         (
-            str(run["parties"]),
+            str(run["clients"]),
             f"{run['seconds']:.1f}",
             f"{run['cpu']:.1f}",
-            f"{run['cpu'] / run['parties'] * 1000:.0f}",
+            f"{run['cpu'] / run['clients'] * 1000:.0f}",
             f"{run['memory']:.2f}",
         )
         for run in runs
     ]
-    heads = ("light parties, inline", "s in all", "s of processor", "ms each", "GB at most (≤ 4)")
-    text = table(heads, rows) + f"\nprocessor seconds grow with parties^{exponent:.2f}\n"
+    heads = ("light clients, inline", "s in all", "s of processor", "ms each", "GB at most (≤ 4)")
+    text = table(heads, rows) + f"\nprocessor seconds grow with clients^{exponent:.2f}\n"
     return {"runs": runs, "exponent": exponent}, text
 
 
@@ -122,7 +122,7 @@ def environment() -> Figures:
     }
 
 
-PARTS = {"start": part_start, "messages": part_messages, "parties": part_parties}
+PARTS = {"start": part_start, "messages": part_messages, "clients": part_clients}
 
 
 def main() -> None:

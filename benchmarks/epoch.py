@@ -12,7 +12,7 @@ import os
 import sys
 from pathlib import Path
 
-from fedkd.arrays import FloatArray, Int64Array
+from fedkd._utils.arrays import FloatArray, Int64Array
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
@@ -30,12 +30,12 @@ from sklearn.feature_extraction.text import TfidfVectorizer  # noqa: E402
 from benchmarks.problems import arguments, machine, report, timed  # noqa: E402
 from fedkd.methods.base import Method  # noqa: E402
 from fedkd.methods.baselines import CrossEntropy  # noqa: E402
-from fedkd.methods.knot import Knot  # noqa: E402
-from fedkd.models import training  # noqa: E402
-from fedkd.models.bow import Bow  # noqa: E402
-from fedkd.protocol.intake import Intake  # noqa: E402
-from fedkd.scenario.tables import Labels  # noqa: E402
-from fedkd.transport.ground_cost import LabelSpace, label_space  # noqa: E402
+from fedkd.methods.knot import KNOT  # noqa: E402
+from fedkd.models.bow.config import BagOfWords  # noqa: E402
+from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
+from fedkd.scenario.config import LabelsConfig  # noqa: E402
+from fedkd.training import trainer as training  # noqa: E402
+from fedkd.transport.ground_cost import LabelSpace, build_label_space  # noqa: E402
 
 ROWS, TEACHERS, EPOCHS, TURNS = 4000, 10, 3, 5
 NOISE, PEAK, MOST = 1.5, 4.0, 1.5
@@ -59,27 +59,29 @@ def embed(names: Sequence[str]) -> FloatArray:
     return cast(FloatArray, np.asarray(grams.todense()))
 
 
-def make_intake(folder: Path, label: Int64Array, labels: int) -> Intake:
+def make_intake(folder: Path, label: Int64Array, labels: int) -> TeacherPredictions:
     draw = np.random.default_rng(1)
-    names = tuple(f"party-{k}" for k in range(TEACHERS))
+    names = tuple(f"client-{k}" for k in range(TEACHERS))
     for name in names:
         logits = NOISE * draw.normal(size=(len(label), labels))
         logits[np.arange(len(label)), label] += PEAK
         (folder / name).mkdir()
         probs = torch.softmax(torch.as_tensor(logits), 1).numpy().astype(np.float16)
         np.save(folder / name / "probs.npy", probs)
-    return Intake(folder, names, len(label), labels, draw.integers(100, 900, TEACHERS) * 1.0)
+    return TeacherPredictions(
+        folder, names, len(label), labels, draw.integers(100, 900, TEACHERS) * 1.0
+    )
 
 
 def measure(name: str, spaces: Sequence[LabelSpace]) -> list[dict[str, Any]]:
     texts, label, names = read_texts(name)
-    model = Bow(epochs=EPOCHS, patience=EPOCHS)
-    student = model.build(len(names), seed=0, public_text=texts, fit_text=texts)
-    inputs = student.inputs(texts)
+    model = BagOfWords(epochs=EPOCHS, patience=EPOCHS)
+    student = model.build(len(names), seed=0, public_texts=texts, fit_texts=texts)
+    inputs = student.featurize(texts)
     first = {key: value.clone() for key, value in student.module.state_dict().items()}
 
-    def epochs(method: Method, intake: Intake, space: LabelSpace) -> Callable[[], Any]:
-        targets = method.targets(intake, space)
+    def epochs(method: Method, intake: TeacherPredictions, space: LabelSpace) -> Callable[[], Any]:
+        targets = method.build_targets(intake, space)
 
         def run() -> None:
             student.module.load_state_dict(first)
@@ -94,7 +96,7 @@ def measure(name: str, spaces: Sequence[LabelSpace]) -> list[dict[str, Any]]:
         runs = {"cross-entropy": epochs(CrossEntropy(), intake, spaces[0])}
         for space in spaces:
             for objective in ("sum", "mixture"):
-                run = epochs(Knot(objective=objective), intake, space)
+                run = epochs(KNOT(objective=objective), intake, space)
                 runs[f"knot/{objective}, {space.geometry}"] = run
         spent: dict[str, list[float]] = {key: [] for key in runs}
         for turn in range(TURNS + 1):
@@ -130,12 +132,12 @@ def main(command_line: Sequence[str] | None = None) -> None:
     rows = measure(
         "amazon_stars",
         [
-            label_space(Labels(geometry="ordinal", values=line), stars),
-            label_space(Labels(geometry="hybrid", values=line), stars),
+            build_label_space(LabelsConfig(geometry="ordinal", values=line), stars),
+            build_label_space(LabelsConfig(geometry="hybrid", values=line), stars),
         ],
     )
     intents = read_texts("banking77")[2]
-    named = label_space(Labels(geometry="embedding"), intents, embed=embed)
+    named = build_label_space(LabelsConfig(geometry="embedding"), intents, embed=embed)
     rows += measure("banking77", [named])
     report(rows, about, options.json)
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.metrics.intervals import paired_difference
 from fedkd.metrics.scores import accuracy, macro_f1
-from fedkd.protocol.intake import Intake
+from fedkd.protocol.predictions import TeacherPredictions
 
 
 def write_intake(
@@ -21,7 +21,7 @@ def write_intake(
     answers: Sequence[Float64Array],
     sizes: Sequence[float] | Float64Array,
     dtype: str = "float32",
-) -> Intake:
+) -> TeacherPredictions:
     """Return teachers' answers, each (rows, labels), as an intake in a new folder.
 
     Args:
@@ -30,11 +30,11 @@ def write_intake(
         sizes: rows that each was trained on.
         dtype: in which the answers cross.
     """
-    names = tuple(f"party-{number}" for number in range(len(answers)))
+    names = tuple(f"client-{number}" for number in range(len(answers)))
     for name, probs in zip(names, answers, strict=True):
         (folder / name).mkdir(parents=True)
         np.save(folder / name / "probs.npy", probs.astype(dtype))
-    return Intake(folder, names, *answers[0].shape, np.array(sizes, np.float64))
+    return TeacherPredictions(folder, names, *answers[0].shape, np.array(sizes, np.float64))
 
 
 def scores(probs: AnyArray, truth: Int64Array) -> list[float]:

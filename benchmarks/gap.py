@@ -29,32 +29,36 @@ import numpy as np
 import torch
 
 from benchmarks.evidence import write_intake
-from fedkd.aggregation.priors import combine_alike, combine_as
-from fedkd.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.files import read_json, write_json
+from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import partition
-from fedkd.data.rows import Rows, hash_order
-from fedkd.data.transfer import choose_transfer
-from fedkd.files import read_json, write_json
+from fedkd.data.samples import TextDataset, hash_order
+from fedkd.data.transfer import split_transfer_set
 from fedkd.methods.base import Method, Targets
 from fedkd.methods.baselines import CrossEntropy
-from fedkd.metrics.intervals import interval
+from fedkd.metrics.intervals import confidence_interval
 from fedkd.metrics.scores import accuracy, macro_f1
-from fedkd.models import Model, training
-from fedkd.models.bow import Bow
-from fedkd.models.encoder import Encoder
+from fedkd.models import TrainableModel
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.inputs import Inputs, VectorInputs
-from fedkd.models.sentence_encoder import load_sentence_encoder
-from fedkd.models.training import LossFunction
-from fedkd.report.formatting import interval_text
-from fedkd.scenario.tables import Data, Labels, Parties
-from fedkd.scenario.targets import Combination
-from fedkd.transport.ground_cost import label_space
+from fedkd.report.formatting import format_interval
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from fedkd.training import trainer as training
+from fedkd.training.trainer import LossFunction
+from fedkd.transport.ground_cost import build_label_space
 
 SIZES = (500, 2000, 8000)
 COMPARED = 2000  # rows with which other targets are tried
-MOST_TEST_ROWS = 2500
-TARGETS = {"as they came": Combination(prior="none"), "default": Combination()}
+MAX_TEST_ROWS = 2500
+TARGETS = {
+    "as they came": AggregationConfig(prior_correction="none"),
+    "default": AggregationConfig(),
+}
 KINDS = ("bow", "minilm")
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 EMOTIONS = ("anger", "happiness", "neutral", "sadness", "surprise")
@@ -66,7 +70,7 @@ class Case:
 
     data: dict[str, Any]
     public: int
-    parties: dict[str, Any]
+    clients: dict[str, Any]
     labels: dict[str, Any] = field(default_factory=dict)
 
 
@@ -93,57 +97,57 @@ CASES = {
 
 @dataclass(frozen=True)
 class PublicRows:
-    """The transfer rows that seeds draw from, the test rows, and the rows that parties share."""
+    """The transfer rows that seeds draw from, the test rows, and the rows that clients share."""
 
     labels: tuple[str, ...]
-    transfer: Rows
-    test: Rows
-    private: Rows
+    transfer: TextDataset
+    test: TextDataset
+    private: TextDataset
 
 
 @dataclass(frozen=True)
 class Student:
     """A kind of student, and both public sets as it reads them; texts where that depends on fit."""
 
-    model: Model
+    model: TrainableModel
     transfer: VectorInputs | None = None
     test: VectorInputs | None = None
 
 
 def public_rows(case: Case) -> PublicRows:
     """Return the rows of a data set, the same for every seed."""
-    data = Data(**case.data, transfer={"from": "train", "rows": case.public})
-    corpus = load_corpus(data, Labels(**case.labels), 0)
-    choice = choose_transfer(corpus, data, 0)
+    data = DataConfig(**case.data, transfer={"from": "train", "rows": case.public})
+    corpus = load_corpus(data, LabelsConfig(**case.labels), 0)
+    choice = split_transfer_set(corpus, data, 0)
     test = corpus.splits["test"]
-    test = test.take(np.sort(hash_order(test, 0, "benchmark")[:MOST_TEST_ROWS]))
-    return PublicRows(corpus.labels, choice.transfer, test, choice.private)
+    test = test.select(np.sort(hash_order(test, 0, "benchmark")[:MAX_TEST_ROWS]))
+    return PublicRows(corpus.class_names, choice.transfer, test, choice.private)
 
 
 def students(rows: PublicRows, cache: Path) -> dict[str, Student]:
     """Return the kinds of student; a frozen encoder has embedded the public rows."""
-    model = Encoder(name=MINILM, hidden=256)
-    encoder = load_sentence_encoder(model.name, model.max_tokens)
+    model = EncoderModel(name=MINILM, hidden_size=256)
+    encoder = load_sentence_encoder(model.name, model.max_length)
     transfer, test = (
         VectorInputs(encoder.encode(part.text, cache)) for part in (rows.transfer, rows.test)
     )
-    return dict(zip(KINDS, (Student(Bow()), Student(model, transfer, test)), strict=True))
+    return dict(zip(KINDS, (Student(BagOfWords()), Student(model, transfer, test)), strict=True))
 
 
 def train_teachers(
     rows: PublicRows, case: Case, seed: int
 ) -> tuple[list[Float64Array], list[Float64Array], Float64Array]:
-    """Return what each party's teacher says of the transfer and of the test rows, and its rows."""
+    """Return what each client's teacher says of the transfer and of the test rows, and its rows."""
     transfer, test, sizes = [], [], []
-    for share in partition(rows.private, rows.test, Parties(**case.parties), seed):
-        own = rows.private.take(share.train)
-        model = Bow()
+    for share in partition(rows.private, rows.test, ClientsConfig(**case.clients), seed):
+        own = rows.private.select(share.train)
+        model = BagOfWords()
         teacher = model.build(
-            len(rows.labels), seed=seed, public_text=rows.transfer.text, fit_text=own.text
+            len(rows.labels), seed=seed, public_texts=rows.transfer.text, fit_texts=own.text
         )
-        training.fit(teacher, own.text, training.hard_labels(own.label), model, seed=seed)
-        transfer.append(training.predict(teacher, rows.transfer.text))
-        test.append(training.predict(teacher, rows.test.text))
+        training.fit(teacher, own.text, training.hard_label_loss(own.label), model, seed=seed)
+        transfer.append(training.predict_proba(teacher, rows.transfer.text))
+        test.append(training.predict_proba(teacher, rows.test.text))
         sizes.append(len(own))
     return transfer, test, np.array(sizes, np.float64)
 
@@ -163,15 +167,17 @@ def train_student(
     student: Student, rows: PublicRows, chosen: Int64Array, loss: LossFunction, seed: int
 ) -> dict[str, float]:
     """Return the scores of a student of the chosen transfer rows."""
-    texts = rows.transfer.take(chosen).text
-    classifier = student.model.build(len(rows.labels), seed=seed, public_text=texts, fit_text=texts)
+    texts = rows.transfer.select(chosen).text
+    classifier = student.model.build(
+        len(rows.labels), seed=seed, public_texts=texts, fit_texts=texts
+    )
     inputs: Inputs = (
-        classifier.inputs(texts)
+        classifier.featurize(texts)
         if student.transfer is None
         else VectorInputs(student.transfer.values[chosen])
     )
     training.fit(classifier, inputs, loss, student.model, seed=seed)
-    probs = training.predict(classifier, student.test or rows.test.text)
+    probs = training.predict_proba(classifier, student.test or rows.test.text)
     return scores(probs, rows.test.label)
 
 
@@ -180,7 +186,7 @@ def run_seed(
 ) -> Iterator[dict[str, Any]]:
     """Yield a record for each number of transfer rows, kind of targets and kind of student."""
     transfer, test, sizes = train_teachers(rows, case, seed)
-    space, method = label_space(Labels(), rows.labels), CrossEntropy()
+    space, method = build_label_space(LabelsConfig(), rows.labels), CrossEntropy()
     order = np.random.default_rng(seed).permutation(len(rows.transfer))
     for size in (size for size in SIZES if size <= len(order)):
         chosen = order[:size]
@@ -190,14 +196,16 @@ def run_seed(
             asked = write_intake(Path(name) / "transfer", answers, sizes)
             measured = write_intake(Path(name) / "test", test, sizes)
             for kind, combination in TARGETS.items():
-                intake = combine_as(asked, combination)
-                alike = combine_alike(measured, intake)
+                intake = apply_aggregation_config(asked, combination)
+                alike = apply_same_aggregation(measured, intake)
                 assert alike is not None
                 ensemble = method.ensemble(alike, space)
                 assert ensemble is not None
-                loss: LossFunction = partial(loss_against, method, method.targets(intake, space))
+                loss: LossFunction = partial(
+                    loss_against, method, method.build_targets(intake, space)
+                )
                 losses[kind] = loss, scores(ensemble, rows.test.label)
-        losses["true labels"] = training.hard_labels(rows.transfer.label[chosen]), None
+        losses["true labels"] = training.hard_label_loss(rows.transfer.label[chosen]), None
         for kind, (loss, taught) in losses.items():
             if kind != "default" and size != COMPARED:
                 continue
@@ -256,7 +264,7 @@ def records_of(
 def mean_gap(seeds: dict[str, Any], measure: str, student: str, rows: int) -> str:
     records = records_of(seeds, student, rows, "default")
     gaps = [r["ensemble"][measure] - r["reached"][measure] for r in records]
-    return interval_text(interval(gaps)) if gaps else "–"
+    return format_interval(confidence_interval(gaps)) if gaps else "–"
 
 
 def mean_scores(seeds: dict[str, Any], side: str, student: str, targets: str) -> str:

@@ -1,4 +1,4 @@
-"""A GPU: passes, a student for every method, and whole runs with 1, 2, 4 and 8 parties on it.
+"""A GPU: passes, a student for every method, and whole runs with 1, 2, 4 and 8 clients on it.
 
 python -m benchmarks.gpu [--json FILE] [--small]
 
@@ -19,18 +19,18 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedkd._utils.files import read_json
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
 from fedkd.methods import METHODS
-from fedkd.models import training
 from fedkd.models.base import Classifier
-from fedkd.models.transformer import Transformer
+from fedkd.models.hf.transformer import Transformer
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.tables import Scenario
+from fedkd.training import trainer as training
 
 STEPS = 3
 SHARES = (1, 2, 4, 8)
-PARTIES = 8
+CLIENTS = 8
 LARGE = {"model": "transformer", "layers": 6, "width": 384, "heads": 6, "max_tokens": 64}
 SMALL = {"model": "transformer", "layers": 1, "width": 16, "heads": 2, "max_tokens": 16}
 Figures = dict[str, Any]
@@ -65,15 +65,15 @@ def passes(transformer: Figures, rows: int) -> Figures:
     label = np.arange(rows) % 4
     figures = {}
     for precision in ("float32", "bfloat16"):
-        model = Transformer(**transformer, epochs=1, precision=precision)
+        model = Transformer(**transformer, epochs=1, dtype=precision)
 
         def fresh(model: Transformer = model) -> Classifier:
-            return model.build(4, seed=0, public_text=public, fit_text=public)
+            return model.build(4, seed=0, public_texts=public, fit_texts=public)
 
         teacher, student = fresh(), fresh()
         inputs = training.as_inputs(teacher, public)
-        loss = training.hard_labels(label)
-        answer = seconds_of(lambda: training.predict(teacher, inputs))  # noqa: B023
+        loss = training.hard_label_loss(label)
+        answer = seconds_of(lambda: training.predict_proba(teacher, inputs))  # noqa: B023
         epoch = seconds_of(lambda: training.fit(student, inputs, loss, model, seed=0))  # noqa: B023
         figures[f"teacher_rows_per_second_{precision}"] = rows / answer
         figures[f"student_rows_per_second_{precision}"] = rows / epoch
@@ -89,14 +89,14 @@ def every_method(out: str, transformer: Figures, rows: int) -> list[Figures]:
     result = read_json(finished.seeds[0].result)
     seconds = result["seconds"]
     return [
-        {"method": key, "seconds": seconds[f"distil {key}"], "accuracy": figures["accuracy"]}
+        {"method": key, "seconds": seconds[f"distill {key}"], "accuracy": figures["accuracy"]}
         for key, figures in result["methods"].items()
-        if f"distil {key}" in seconds
+        if f"distill {key}" in seconds
     ]
 
 
 def whole(out: str, transformer: Figures, rows: int, share: int) -> Figures:
-    """A whole run on Ray with ``share`` parties on the GPU at once."""
+    """A whole run on Ray with ``share`` clients on the GPU at once."""
     begin = time.perf_counter()
     gpus = 1 / share if torch.cuda.is_available() else 0
     run = {"backend": "ray", "resources": {"cpus": 1, "gpus": gpus}}
@@ -115,7 +115,7 @@ def scenario(
             "name": name,
             "data": {"source": "generated:moods", "rows": 4 * rows, "transfer": {"rows": rows}},
             "labels": {"geometry": "coordinates"},
-            "parties": {"count": PARTIES, "partition": {"by": "iid"}},
+            "clients": {"count": CLIENTS, "partition": {"by": "iid"}},
             "teacher": {**transformer, "epochs": 2},
             "student": {**transformer, "epochs": 2},
             "method": methods,
@@ -144,13 +144,13 @@ def main() -> None:
         result["methods"] = every_method(out, transformer, rows)
     for row in result["methods"]:
         print(f"| {row['method']} | {row['seconds']:.1f} | {row['accuracy']:.3f} |")
-    print("\n| parties on the GPU at once | seconds of parties | seconds in all |")
+    print("\n| clients on the GPU at once | seconds of clients | seconds in all |")
     print("| ---: | ---: | ---: |")
     for share in SHARES[:1] if arguments.small else SHARES:
         with tempfile.TemporaryDirectory() as out:
             run = whole(out, transformer, rows, share)
         result["runs"].append(run)
-        print(f"| {share} | {run['stages']['parties']:.1f} | {run['seconds']:.1f} |", flush=True)
+        print(f"| {share} | {run['stages']['clients']:.1f} | {run['seconds']:.1f} |", flush=True)
     if arguments.json:
         arguments.json.write_text(json.dumps(result, indent=1) + "\n")
 

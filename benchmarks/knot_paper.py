@@ -4,7 +4,7 @@
     python -m benchmarks.run_tables docs/evidence/knot.md
 
 It runs the scenarios ``knot-paper-*`` in four cells: students start from the global model or from
-scratch, and that model teaches beside the parties or does not. Each run has every method with each
+scratch, and that model teaches beside the clients or does not. Each run has every method with each
 of its weights. Finished seeds are kept, so that a stopped run goes on.
 """
 
@@ -16,8 +16,8 @@ from itertools import product
 from pathlib import Path
 
 from fedkd.experiment.runner import run_scenario
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
-from fedkd.scenario.tables import Scenario
 
 TASKS = ("sentiment", "emotion", "nli")
 
@@ -30,9 +30,9 @@ def cells(task: str, folder: Path, seeds: int) -> Iterator[Scenario]:
             (
                 f"name=knot-paper-{task}-{start}{'-taught' if teacher else ''}",
                 f"server.start={start}",
-                f"server.teacher={str(teacher).lower()}",
+                f"server.use_as_teacher={str(teacher).lower()}",
                 f"seeds={list(range(seeds))}",
-                f"run.out={folder}",
+                f"run.output_dir={folder}",
             ),
         )
 
@@ -45,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     for task in options.task:
         for scenario in cells(task, options.folder, options.seeds):
-            run_scenario(scenario, note=print)
+            run_scenario(scenario, log=print)
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from fedkd.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array
 
 for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
@@ -56,15 +56,15 @@ def write_embeddings(folder: Path, rows: int) -> None:
 
 
 def fit_ours(folder: Path) -> tuple[float, int, list[Float64Array]]:
-    from fedkd.subclass.basis import principal_basis
+    from fedkd.subclass.basis import pca_basis
     from fedkd.subclass.statistics import class_moments
 
     rows, label = np.load(folder / "h.npy", mmap_mode="r"), np.load(folder / "y.npy")
     member = np.eye(CLASSES, dtype=np.float32)[label]
     for moments in class_moments(rows[:100], member[:100]):  # warm-up
-        principal_basis(moments, SUBCLASSES)
+        pca_basis(moments, SUBCLASSES)
     before, start = peak(), time.perf_counter()
-    directions = [principal_basis(m, SUBCLASSES).directions for m in class_moments(rows, member)]
+    directions = [pca_basis(m, SUBCLASSES).directions for m in class_moments(rows, member)]
     return time.perf_counter() - start, peak() - before, directions
 
 
@@ -126,14 +126,14 @@ def alone(fit: Any, folder: Path) -> tuple[float, int, int, list[Float64Array]]:
 
 def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
     """Return CPU milliseconds a step of KD, LELP and LELP with five heads, by student."""
-    from fedkd.data.generated import moods
-    from fedkd.data.tables import ColumnNames
+    from fedkd.data.generated import generate_moods
+    from fedkd.data.readers.tables import ColumnNames
     from fedkd.models import parse_model
-    from fedkd.scenario.tables import ModelSpec
+    from fedkd.scenario.config import ModelSpec
 
     draw = np.random.default_rng(0)
     vectors = [" ".join(f"{v:.3f}" for v in row) for row in draw.normal(size=(4000, WIDTH))]
-    sentences = moods(ColumnNames("text", "label", None))[0]["train"].text
+    sentences = generate_moods(ColumnNames("text", "label", None))[0]["train"].text
     small = {"layers": 2, "width": 128, "heads": 2, "max_tokens": 32}
     students: list[tuple[str, dict[str, Any], Any]] = [
         ("mlp 384-256", {"model": "mlp", "widths": [256]}, vectors),
@@ -154,36 +154,36 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     """Return the least CPU milliseconds a step over five turns, the methods taking turns."""
     import torch
 
-    from fedkd.methods.kd import Kd
-    from fedkd.methods.lelp import Lelp
-    from fedkd.models import training
-    from fedkd.protocol.intake import Intake
-    from fedkd.scenario.tables import Labels
-    from fedkd.transport.ground_cost import label_space
+    from fedkd.methods.kd import KD
+    from fedkd.methods.lelp import LELP
+    from fedkd.protocol.predictions import TeacherPredictions
+    from fedkd.scenario.config import LabelsConfig
+    from fedkd.training import trainer as training
+    from fedkd.transport.ground_cost import build_label_space
 
     torch.set_num_threads(1)
     draw, rows = np.random.default_rng(0), len(texts)
-    space = label_space(Labels(), ("no", "yes"))
+    space = build_label_space(LabelsConfig(), ("no", "yes"))
     runs: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
         for key, count, method in (
-            ("kd", 1, Kd(temperature=4)),
-            ("lelp", 1, Lelp()),
-            ("lelp, 5 heads", 5, Lelp()),
+            ("kd", 1, KD(temperature=4)),
+            ("lelp", 1, LELP()),
+            ("lelp, 5 heads", 5, LELP()),
         ):
             folder = Path(name) / key
             names = tuple(f"p{k}" for k in range(count))
-            for party in names:
-                (folder / party).mkdir(parents=True)
-                np.save(folder / party / "probs.npy", draw.dirichlet([1, 1], rows))
-            intake = Intake(folder, names, rows, 2, np.ones(count))
-            for question in method.follow_ups(intake, space):
-                for party in names:
+            for client in names:
+                (folder / client).mkdir(parents=True)
+                np.save(folder / client / "probs.npy", draw.dirichlet([1, 1], rows))
+            intake = TeacherPredictions(folder, names, rows, 2, np.ones(count))
+            for question in method.follow_up_queries(intake, space):
+                for client in names:
                     values = draw.dirichlet(np.ones(5), (rows, 2)).astype(np.float32)
-                    np.save(folder / party / f"{question.name}.npy", values)
-            targets = method.targets(intake, space)
-            outputs = targets.layout.outputs(2)
-            student = model.build(outputs, seed=0, public_text=texts, fit_text=texts)
+                    np.save(folder / client / f"{question.name}.npy", values)
+            targets = method.build_targets(intake, space)
+            outputs = targets.layout.num_outputs(2)
+            student = model.build(outputs, seed=0, public_texts=texts, fit_texts=texts)
             optimizer = training.make_optimizer(student.module, model)
             runs[key] = (method, targets, student, student.inputs(texts), optimizer)
     found: dict[str, list[float]] = {key: [] for key in runs}
@@ -192,7 +192,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
         for key, (method, targets, student, inputs, optimizer) in runs.items():
             start = time.process_time()
             for batch in order:
-                training.take_step(
+                training.training_step(
                     student,
                     inputs,
                     lambda logits, index, m=method, t=targets: m.loss(logits, t, index),

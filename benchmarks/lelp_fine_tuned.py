@@ -18,17 +18,18 @@ import numpy as np
 import torch
 
 from benchmarks.lelp_gain import METHODS, STUDENT, keep_results, options_parser, write_vectors
-from fedkd.arrays import AnyArray, Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.methods import parse_methods
-from fedkd.models import parse_model, training
+from fedkd.models import parse_model
 from fedkd.models.embeddings import embed, head_weights
-from fedkd.models.transformer import Transformer
-from fedkd.protocol.intake import Intake
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Labels, MethodSpec, ModelSpec
-from fedkd.subclass.assignment import conditionals
-from fedkd.transport.ground_cost import label_space
-from server.classification.distil import StudentTrainer
+from fedkd.models.hf.transformer import Transformer
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import LabelsConfig, MethodSpec, ModelSpec
+from fedkd.subclass.assignment import subclass_conditionals
+from fedkd.training import trainer as training
+from fedkd.transport.ground_cost import build_label_space
+from server.classification.distill import StudentTrainer
 
 TEACHERS, ROWS, POOL, TRANSFER, SEEDS = 2, 1500, 1500, 500, 5
 LABELS = ("negative", "positive")
@@ -36,13 +37,13 @@ LABELS = ("negative", "positive")
 
 def teacher_answers(number: int, encoder: str, train: dict[str, AnyArray], file: Path) -> None:
     """Fine-tune a teacher, and write its probabilities, embeddings and head weights on the pool."""
-    model = Transformer(name=encoder, epochs=2, batch_size=16, learning_rate=1e-4, max_tokens=32)
+    model = Transformer(name=encoder, epochs=2, batch_size=16, learning_rate=1e-4, max_length=32)
     own = slice(POOL + number * ROWS, POOL + (number + 1) * ROWS)
     texts, label = train["text"][own].tolist(), (train["y"][own] == LABELS[1]).astype(np.int64)
-    teacher = model.build(len(LABELS), seed=number, public_text=[], fit_text=texts)
-    training.fit(teacher, texts, training.hard_labels(label), model, seed=number)
-    pool = teacher.inputs(train["text"][:POOL].tolist())
-    answers = {"probs": training.predict(teacher, pool), "embeddings": embed(teacher, pool)}
+    teacher = model.build(len(LABELS), seed=number, public_texts=[], fit_texts=texts)
+    training.fit(teacher, texts, training.hard_label_loss(label), model, seed=number)
+    pool = teacher.featurize(train["text"][:POOL].tolist())
+    answers = {"probs": training.predict_proba(teacher, pool), "embeddings": embed(teacher, pool)}
     np.savez(file, head=head_weights(teacher), **answers)
 
 
@@ -61,28 +62,28 @@ def student_accuracies(
         truth: labels of the test set, (rows,).
     """
     chosen = np.random.default_rng(seed).permutation(POOL)[:TRANSFER]
-    names = tuple(f"party-{number}" for number in range(len(teachers)))
+    names = tuple(f"client-{number}" for number in range(len(teachers)))
     public = vectors[0][chosen], vectors[1]
     transfer, test = ([" ".join(map(repr, row)) for row in rows.tolist()] for rows in public)
-    space = label_space(Labels(), LABELS)
+    space = build_label_space(LabelsConfig(), LABELS)
     found = {}
     with tempfile.TemporaryDirectory() as folder:
-        intake = Intake(Path(folder), names, TRANSFER, len(LABELS), np.ones(len(names)))
+        intake = TeacherPredictions(Path(folder), names, TRANSFER, len(LABELS), np.ones(len(names)))
         for name, teacher in zip(names, teachers, strict=True):
             (intake.folder / name).mkdir()
             np.save(intake.folder / name / "probs.npy", teacher["probs"][chosen].astype(np.float32))
         student = parse_model(ModelSpec(**STUDENT), "student")
-        trainer = StudentTrainer(RunFolder(Path(folder)), student, LABELS, seed, transfer, test)
+        trainer = StudentTrainer(RunDirectory(Path(folder)), student, LABELS, seed, transfer, test)
         for method in parse_methods([MethodSpec(**m) for m in METHODS if m["label"] != "oracle"]):
-            for question in method.follow_ups(intake, space):
+            for question in method.follow_up_queries(intake, space):
                 member: Float64Array = question.membership.astype(np.float64)
                 for name, teacher in zip(names, teachers, strict=True):
                     split = replace(question.split, seed=seed)
                     rows = teacher["embeddings"][chosen]
-                    values = conditionals(rows, teacher["head"], member, split, name)
+                    values = subclass_conditionals(rows, teacher["head"], member, split, name)
                     file = intake.folder / name / f"{question.name}.npy"
                     np.save(file, values.astype(np.float32))
-            answers = trainer.distil(method, intake, space)
+            answers = trainer.distill(method, intake, space)
             found[method.key] = float((answers.argmax(axis=1) == truth).mean())
     return found
 

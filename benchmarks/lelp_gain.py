@@ -25,13 +25,14 @@ import tomli_w
 import torch
 
 import fedkd
-from fedkd.files import read_json
+from fedkd._utils.files import read_json
 from fedkd.metrics.intervals import paired_difference
-from fedkd.models import classifier, training
+from fedkd.models import classifier
 from fedkd.models.subclass_head import MarginalisedClassifier
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
+from fedkd.training import trainer as training
 
-MOST_ROWS = {"train": 14_000, "test": 2500}
+MAX_ROWS = {"train": 14_000, "test": 2500}
 LEISURE = ("travel", "kitchen_and_dining", "home", "small_talk", "auto_and_commute")
 POSITIVE = (
     "admiration amusement approval caring desire excitement gratitude joy love optimism pride"
@@ -59,13 +60,13 @@ class Setting:
     source: str
     transfer: int
     seeds: int = 5
-    parties: int = 3
+    clients: int = 3
 
 
 SETTINGS = {
-    "clusters": Setting("generated:clusters", 300, seeds=8, parties=1),
-    "clusters-100": Setting("generated:clusters", 100, seeds=8, parties=1),
-    "digits": Setting("generated:digits", 150, seeds=8, parties=1),
+    "clusters": Setting("generated:clusters", 300, seeds=8, clients=1),
+    "clusters-100": Setting("generated:clusters", 100, seeds=8, clients=1),
+    "digits": Setting("generated:digits", 150, seeds=8, clients=1),
     "sst2": Setting("sst2", 500),
     "sst2-2000": Setting("sst2", 2000),
     "clinc150": Setting("clinc150", 300),
@@ -92,8 +93,8 @@ def write_vectors(name: str, data: Path, encoder: str, vectors: Path) -> Path:
         return folder
     names = json.loads((data / name / "labels.json").read_text(encoding="utf-8"))
     draw = np.random.default_rng(0)
-    for split, most in MOST_ROWS.items():
-        from fedkd.models.sentence_encoder import load_sentence_encoder  # noqa: PLC0415
+    for split, most in MAX_ROWS.items():
+        from fedkd.models.hf.sentence_encoder import load_sentence_encoder  # noqa: PLC0415
 
         with (data / name / f"{split}.csv").open(encoding="utf-8", newline="") as file:
             rows = list(csv.DictReader(file))
@@ -132,7 +133,7 @@ def scenario_values(
         "name": name,
         "seeds": list(range(setting.seeds)),
         "data": data,
-        "parties": {"count": setting.parties},
+        "clients": {"count": setting.clients},
         "teacher": teacher,
         "student": STUDENT,
         "release": {"encoding": "float32"},
@@ -142,18 +143,18 @@ def scenario_values(
     }
 
 
-def accuracies(folder: RunFolder) -> dict[str, float]:
+def accuracies(folder: RunDirectory) -> dict[str, float]:
     """Return the accuracy of every student, of the joint one as it was answered before too."""
     result = read_json(folder.result)
     found = {name: figures["accuracy"] for name, figures in result["methods"].items()}
     if "ensemble" in result["references"]:
         found["teachers together"] = result["references"]["ensemble"]["accuracy"]
-    student = classifier.load(folder.student("joint"), folder.root / "cache")
+    student = classifier.load_classifier(folder.student("joint"), folder.root / "cache")
     assert isinstance(student, MarginalisedClassifier)
     untempered = replace(student, layout=replace(student.layout, temperature=1.0))
     lines = (folder.public / "test.jsonl").read_text(encoding="utf-8").splitlines()
-    answers = training.predict(untempered, [json.loads(line)["text"] for line in lines])
-    with np.load(folder.truth) as truth:
+    answers = training.predict_proba(untempered, [json.loads(line)["text"] for line in lines])
+    with np.load(folder.test_labels) as truth:
         found["joint, answered at 1"] = float((answers.argmax(axis=1) == truth["test"]).mean())
     return found
 
@@ -169,7 +170,7 @@ def summary(seeds: list[dict[str, float]]) -> dict[str, Any]:
         table[name] = {
             "accuracy": round(float(np.mean(values)), 2),
             "minus kd": f"{difference.interval.mean:+.2f} ± {half:.2f}",
-            "won": f"{difference.higher}/{len(seeds)}",
+            "won": f"{difference.num_higher}/{len(seeds)}",
             "by seed": [round(value, 2) for value in values],
         }
     return table

@@ -2,7 +2,7 @@
 
 python -m benchmarks.messages [--json FILE]
 
-A server and four parties on loopback, over TLS, each known by its key. A question goes to all four
+A server and four clients on loopback, over TLS, each known by its key. A question goes to all four
 at once; the time is that until the last reply is there. Flower's nodes carry out the same handler,
 from the code in the run's bundle, in a new process for each message.
 """
@@ -29,13 +29,13 @@ from flwr.serverapp import Grid
 from flwr.superlink.grid import HttpGrid
 
 from benchmarks.engines import environment
-from fedkd._flower.control import control_of
-from fedkd._flower.executor import QuickGrid, RunQueue, carry_out
+from fedkd._flower.control import connect_control
+from fedkd._flower.executor import LongPollingGrid, RunQueue, execute_run
+from fedkd._utils.processes import terminate_tree
 from fedkd.deploy import lifecycle
 from fedkd.deploy.daemon import script_environment
-from fedkd.deploy.settings import installed_code
-from fedkd.processes import end_tree
-from fedkd.protocol.messages import refusal_reason, reply_limit, request_content
+from fedkd.deploy.settings import installed_code_version
+from fedkd.protocol.messages import max_reply_bytes, refusal_reason, request_content
 from tests.system.deployment import Deployment, deployed, free_ports
 from tests.system.small import run as run_inline
 from tests.system.small import small
@@ -83,19 +83,21 @@ def time_messages(here: Deployment, count: int, ask: Ask) -> list[float]:
             assert len(replies) == len(here.names), f"{len(replies)} replies to message {turn}"
             assert not any(refusal_reason(reply.content) for reply in replies)
 
-    with control_of(here.address, here.ca, here.token) as control:
-        run = control.submit(bundle(), {"run-folder": folder.as_posix(), "code": installed_code()})
+    with connect_control(here.address, here.ca, here.token) as control:
+        run = control.submit(
+            bundle(), {"run-folder": folder.as_posix(), "code": installed_code_version()}
+        )
         queue = RunQueue(here.address, ca, secret)
-        while (token := queue.take()) is None:
+        while (token := queue.acquire()) is None:
             time.sleep(0.1)
-        carry_out(here.address, ca, token, main, reply_limit)
+        execute_run(here.address, ca, token, main, max_reply_bytes)
         assert control.status(run) == "finished:completed"
     return seconds
 
 
 def start_flower(here: Deployment, name: str, port: int) -> list[subprocess.Popen[bytes]]:
-    """Start Flower's node and executor for a party, as fedkd did until 0.1."""
-    folder = here.party(name)
+    """Start Flower's node and executor for a client, as fedkd did until 0.1."""
+    folder = here.client(name)
     secret = folder / "work" / "executor.secret"
     secret.write_text(secrets.token_hex(32))
     quiet = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
@@ -123,14 +125,14 @@ def measure(base: Path) -> dict[str, Any]:
     scenario = small(base / "runs")
     figures: dict[str, Any] = {"environment": environment()}
     with deployed(base, scenario, private=run_inline(scenario)) as here:
-        for process in psutil.Process(lifecycle.daemon_of(here.server).process().pid).children():
-            end_tree(process)  # this process carries out the runs
+        for process in psutil.Process(lifecycle.get_daemon(here.server).process().pid).children():
+            terminate_tree(process)  # this process carries out the runs
         quick = time_messages(
-            here, WARM, lambda g, m: QuickGrid.send_and_receive(g, m, timeout=PATIENCE)
+            here, WARM, lambda g, m: LongPollingGrid.send_and_receive(g, m, timeout=PATIENCE)
         )
         figures["fedkd"] = quick
         for name in here.names:
-            lifecycle.down(here.party(name), lambda line: None)
+            lifecycle.down(here.client(name), lambda line: None)
         started = [
             process
             for name, port in zip(here.names, free_ports(len(here.names)), strict=True)
@@ -142,7 +144,7 @@ def measure(base: Path) -> dict[str, Any]:
             )
         finally:
             for process in started:
-                end_tree(psutil.Process(process.pid))
+                terminate_tree(psutil.Process(process.pid))
         figures["flower"] = slow
     return figures
 
@@ -155,7 +157,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         figures = measure(Path(folder))
     sys.stdout = sys.__stdout__
-    print("| a message to four parties | first, s | median of the others, s | slowest, s |")
+    print("| a message to four clients | first, s | median of the others, s | slowest, s |")
     print("|---|---:|---:|---:|")
     for name in ("fedkd", "flower"):
         first, *others = figures[name]

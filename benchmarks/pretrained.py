@@ -27,13 +27,13 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 
-from fedkd.data.catalogue import DATA_VARIABLE
-from fedkd.data.rows import digests
+from fedkd.data.catalog import DATA_ENV_VAR
+from fedkd.data.samples import hash_texts
 from fedkd.experiment.runner import run_scenario
-from fedkd.models import training
 from fedkd.models.determinism import single_thread
-from fedkd.models.encoder import Encoder
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.scenario.load import load_scenario
+from fedkd.training import trainer as training
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 LABELS = ("negative", "positive")
@@ -64,7 +64,7 @@ def inline(table: Mapping[str, str]) -> str:
 
 
 def dealt(count: int, by: str) -> str:
-    return f"parties={{ count = {count}, partition = {{ {by} }} }}"
+    return f"clients={{ count = {count}, partition = {{ {by} }} }}"
 
 
 EMOTIONS = ("anger", "happiness", "neutral", "sadness", "surprise")
@@ -139,20 +139,20 @@ def sample(source: Path, target: Path, test_rows: int) -> None:
         with file.open(encoding="utf-8", newline="") as lines:
             header, *rows = csv.reader(lines)
         most = test_rows if file.stem == "test" else 3000
-        keys = digests([row[0] for row in rows], 0, "rows")
+        keys = hash_texts([row[0] for row in rows], 0, "rows")
         order = sorted(range(len(rows)), key=keys.__getitem__)[: most // share]
         with copy.open("w", encoding="utf-8", newline="") as lines:
             csv.writer(lines).writerows([header, *(rows[i] for i in sorted(order))])
 
 
 def make_teachers(folder: Path) -> None:
-    """Write two teachers that have learnt from rows of sst2 which no seed of a scenario deals."""
-    source = Path(os.environ[DATA_VARIABLE]) / "sst2"
+    """Write two teachers that have learned from rows of sst2 which no seed of a scenario deals."""
+    source = Path(os.environ[DATA_ENV_VAR]) / "sst2"
     text, label = read_split(source / "validation.csv")
-    model = Encoder(name=MINILM)
+    model = EncoderModel(name=MINILM)
     with single_thread():
-        classifier = model.build(len(LABELS), seed=0, public_text=text, fit_text=text)
-        training.fit(classifier, text, training.hard_labels(label), model, seed=0)
+        classifier = model.build(len(LABELS), seed=0, public_texts=text, fit_texts=text)
+        training.fit(classifier, text, training.hard_label_loss(label), model, seed=0)
     classifier.save(folder / "classifier", LABELS)
     words = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(text, label)
     asked = sorted(
@@ -174,17 +174,17 @@ def read_split(file: Path) -> tuple[list[str], np.ndarray[tuple[int], np.dtype[n
 
 def run(folder: Path, names: Sequence[str], seeds: int) -> None:
     """Run the cases one after the other."""
-    whole = Path(os.environ[DATA_VARIABLE])
+    whole = Path(os.environ[DATA_ENV_VAR])
     for name in names:
         case = CASES[name]
         rows = folder / f"data-{case.test_rows}"
         if not rows.is_dir():
             sample(whole, rows, case.test_rows)
-        os.environ[DATA_VARIABLE] = str(rows)
-        here = [f"name={name}", f"run.out={folder}", f"seeds={list(range(seeds))}"]
+        os.environ[DATA_ENV_VAR] = str(rows)
+        here = [f"name={name}", f"run.output_dir={folder}", f"seeds={list(range(seeds))}"]
         changes = [*case.changes, *own_teachers(folder, name), *here]
         scenario = load_scenario(case.scenario, changes)
-        run_scenario(scenario, note=partial(print, name, flush=True))
+        run_scenario(scenario, log=partial(print, name, flush=True))
 
 
 def main() -> None:

@@ -64,8 +64,8 @@ def make_problem(cell: Cell, seed: int = 0) -> Problem:
     """Labels in √K clusters, cost the distance between them; peaky softmaxes share a true label."""
     draw = np.random.default_rng(seed)
     clusters = max(1, round(cell.labels**0.5))
-    centres = draw.normal(size=(clusters, EMBEDDING))
-    points = centres[np.arange(cell.labels) % clusters]
+    centers = draw.normal(size=(clusters, EMBEDDING))
+    points = centers[np.arange(cell.labels) % clusters]
     points = points + SPREAD * draw.normal(size=(cell.labels, EMBEDDING))
     if cell.steep:
         points[0] += 10 * np.abs(points).max()
@@ -119,7 +119,7 @@ def gradient_errors(gradient: Tensor, right: Tensor) -> tuple[float, float]:
     return float(error.quantile(0.5)), float(error.quantile(0.99))
 
 
-def warm_up(runs: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
+def warmup_ratio(runs: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
     """Call every implementation once before timing, and return the outputs by name.
 
     This keeps JIT compilation and lazy imports out of the measurements, for fedkd and peers alike.

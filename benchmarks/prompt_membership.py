@@ -17,16 +17,16 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 import numpy as np
 
-from benchmarks.finished_teachers import read_phrases
-from fedkd.arrays import Float64Array, Int64Array
+from benchmarks.pretrained_teachers import read_phrases
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import write_json
 from fedkd.audit.attacks.membership import confidence_scores, lira_scores
 from fedkd.audit.attacks.scoring import evaluate_attack
-from fedkd.files import write_json
 from fedkd.models.determinism import single_thread
-from fedkd.models.finished import TeacherContext, ask_teacher, draw_examples
-from fedkd.models.prompt import PromptTeacher
+from fedkd.teachers.base import TeacherContext, query_teacher, sample_few_shot
+from fedkd.teachers.prompt import CausalLMTeacher
 from tests.hub import SMOLLM2
-from tests.system.finished_teachers import LABELS
+from tests.system.pretrained_teachers import LABELS
 
 POOL, DRAWS, SHOWN = 60, 12, 4
 
@@ -35,19 +35,19 @@ def main() -> None:
     """Ask under each draw, attack the answers, and write what came out."""
     texts, values = read_phrases(POOL)
     label = np.array(values, np.int64)
-    teacher = PromptTeacher(
+    teacher = CausalLMTeacher(
         name=SMOLLM2,
-        examples=SHOWN,
+        shots_per_class=SHOWN,
         instruction="",
         template="Review: {text}\nSentiment:",
-        words={"neg": "negative", "pos": "positive"},
+        verbalizer={"neg": "negative", "pos": "positive"},
     )
     answers, shown = np.zeros((DRAWS, POOL, len(LABELS))), np.zeros((DRAWS, POOL), bool)
     for draw in range(DRAWS):
-        rows = draw_examples(SHOWN, label, len(LABELS), draw)
+        rows = sample_few_shot(SHOWN, label, len(LABELS), draw)
         home = TeacherContext(LABELS, tuple((texts[row], values[row]) for row in rows))
         with single_thread():
-            answers[draw] = ask_teacher(teacher, texts, home)[0]
+            answers[draw] = query_teacher(teacher, texts, home)[0]
         shown[draw, rows] = True
         figures = {"draws": draw + 1, "pool": POOL, "examples": SHOWN * len(LABELS)}
         right = answers[: draw + 1].argmax(axis=2) == label
@@ -81,7 +81,7 @@ def attack(
     return {
         name: evaluate_attack(
             np.array(found)[shown], np.array(found)[~shown], delta=1e-5, seed=0
-        ).as_json()
+        ).to_dict()
         for name, found in scores.items()
     }
 

@@ -1,10 +1,10 @@
-"""What rounds give to parties and to the student, and what few participants cost.
+"""What rounds give to clients and to the student, and what few participants cost.
 
     FEDKD_DATA=… python -m benchmarks.rounds measure benchmarks/results/rounds.json
     python -m benchmarks.rounds page benchmarks/results/rounds.json > docs/evidence/rounds.md
 
 The page's picture goes to ``docs/assets/rounds.svg``.
-Ten parties with unlike labels go through the rounds of a scenario. Their models are measured on
+Ten clients with unlike labels go through the rounds of a scenario. Their models are measured on
 test rows of their own in each, and the student on all. A case that the file holds already is not
 measured again.
 """
@@ -25,11 +25,11 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.evidence import command_line, difference_text, read_results, write_results
+from fedkd._utils.files import read_json
 from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.files import read_json
 from fedkd.scenario.load import parse_scenario
 
-PARTIES = 10
+CLIENTS = 10
 DATA: dict[str, dict[str, Any]] = {
     "ag_news": {"source": "ag_news", "rows": 12000, "transfer": {"rows": 2000}},
     "clinc150": {"source": "clinc150", "transfer": {"rows": 3000}},
@@ -37,12 +37,12 @@ DATA: dict[str, dict[str, Any]] = {
 }
 ARMS: dict[str, dict[str, Any]] = {
     "consensus": {"count": 3},
-    "learnt": {"count": 3, "digest": "learnt"},
+    "learned": {"count": 3, "digest": "learned"},
     "100 %": {"count": 8},
     "50 %": {"count": 8, "participate": 0.5},
     "20 %": {"count": 8, "participate": 0.2},
-    "50 %, answers kept": {"count": 8, "participate": 0.5, "keep_answers": True},
-    "20 %, answers kept": {"count": 8, "participate": 0.2, "keep_answers": True},
+    "50 %, answers kept": {"count": 8, "participate": 0.5, "reuse_stale_predictions": True},
+    "20 %, answers kept": {"count": 8, "participate": 0.2, "reuse_stale_predictions": True},
 }
 PICTURE = Path(__file__).parents[1] / "docs" / "assets" / "rounds.svg"
 SHARES = tuple(arm for arm in ARMS if "%" in arm)
@@ -56,7 +56,7 @@ def measure(name: str, arm: str, seed: int, folder: Path) -> dict[str, Any]:
             "name": "rounds",
             "seeds": [seed],
             "data": DATA[name],
-            "parties": {"count": PARTIES, "partition": {"by": "dirichlet", "alpha": 0.5}},
+            "clients": {"count": CLIENTS, "partition": {"by": "dirichlet", "alpha": 0.5}},
             "method": [{"name": "cross-entropy"}],
             "rounds": ARMS[arm],
             "run": {"out": str(folder)},
@@ -70,10 +70,10 @@ def measure(name: str, arm: str, seed: int, folder: Path) -> dict[str, Any]:
         "arm": arm,
         "seed": seed,
         "student": [round(r["students"]["cross-entropy"]["accuracy"], 4) for r in rounds],
-        "parties": [
+        "clients": [
             {
-                party: round(f.get("personal_accuracy", f["accuracy"]), 4)
-                for party, f in r["parties"].items()
+                client: round(f.get("personal_accuracy", f["accuracy"]), 4)
+                for client, f in r["clients"].items()
                 if f["rows"]
             }
             for r in rounds
@@ -85,8 +85,8 @@ def measure(name: str, arm: str, seed: int, folder: Path) -> dict[str, Any]:
 def page(results: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield the lines of ``docs/evidence/rounds.md``."""
     seeds = len({run["seed"] for run in results})
-    yield _INTRODUCTION.format(seeds=seeds, parties=PARTIES).strip()
-    yield "\n| data, digest | parties alone | after 3 rounds | gain | lose | student: gain |"
+    yield _INTRODUCTION.format(seeds=seeds, clients=CLIENTS).strip()
+    yield "\n| data, digest | clients alone | after 3 rounds | gain | lose | student: gain |"
     yield "|---|---|---|---|---|---|"
     for name in DATA:
         for arm in (arm for arm in ARMS if arm not in SHARES):
@@ -96,7 +96,7 @@ def page(results: Sequence[dict[str, Any]]) -> Iterator[str]:
     if not any(run["arm"] in SHARES for run in results):
         return
     yield _PARTICIPATION
-    yield "| parties of a round | " + " | ".join(f"round {n}" for n in range(1, 9)) + " | MB |"
+    yield "| clients of a round | " + " | ".join(f"round {n}" for n in range(1, 9)) + " | MB |"
     yield "|---" * 10 + "|"
     for arm in SHARES:
         runs = [run for run in results if run["arm"] == arm]
@@ -108,7 +108,7 @@ def page(results: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 
 def draw_participation(results: Sequence[dict[str, Any]], file: Path) -> None:
-    """Draw the student's accuracy against rounds, and against what all parties had sent."""
+    """Draw the student's accuracy against rounds, and against what all clients had sent."""
     style = {"svg.fonttype": "none", "svg.hashsalt": "fedkd", "font.size": 9}
     with mpl.rc_context(style):  # type: ignore[arg-type]  # the stubs want literal keys
         figure = Figure(figsize=(7.2, 2.8), layout="constrained")
@@ -124,7 +124,7 @@ def draw_participation(results: Sequence[dict[str, Any]], file: Path) -> None:
                 panel.fill_between(places, *ends, alpha=0.12, linewidth=0)
         by_round.set(xlabel="round", ylabel="accuracy of the student")
         by_size.set(xlabel="megabytes of all messages so far")
-        by_size.legend(title="parties a round", loc="lower right", frameon=False)
+        by_size.legend(title="clients a round", loc="lower right", frameon=False)
         for panel in (by_round, by_size):
             panel.spines[["top", "right"]].set_visible(False)
             panel.grid(color="0.88", linewidth=0.6)
@@ -133,13 +133,13 @@ def draw_participation(results: Sequence[dict[str, Any]], file: Path) -> None:
 
 def _row(title: str, runs: Sequence[dict[str, Any]]) -> str:
     """Return a line that compares the last round with the first, over seeds."""
-    alone, after = ([_mean(run["parties"][n]) for run in runs] for n in (0, -1))
+    alone, after = ([_mean(run["clients"][n]) for run in runs] for n in (0, -1))
     first, last = ([run["student"][n] for run in runs] for n in (0, -1))
     pairs = [
-        (run["parties"][0][party], figure)
+        (run["clients"][0][client], figure)
         for run in runs
-        for party, figure in run["parties"][-1].items()
-        if party in run["parties"][0]
+        for client, figure in run["clients"][-1].items()
+        if client in run["clients"][0]
     ]
     losses = [before - after for before, after in pairs if after < before]
     lost = f", by {max(losses):.3f} at most" if losses else ""
@@ -178,18 +178,18 @@ def main() -> None:
 _INTRODUCTION = """
 # Rounds
 
-{parties} parties with unlike labels (Dirichlet, α = 0.5), {seeds} seeds, bags of words. Accuracy of
-the parties' own models on test rows of their own, mean over the parties; of the student on all test
+{clients} clients with unlike labels (Dirichlet, α = 0.5), {seeds} seeds, bags of words. Accuracy of
+the clients' own models on test rows of their own, mean over the clients; of the student on all test
 rows. Intervals are of paired differences over the seeds; bold ones exclude zero. *Lose* counts the
-parties whose model was better alone. Made by `python -m benchmarks.rounds`.
+clients whose model was better alone. Made by `python -m benchmarks.rounds`.
 """
 _PARTICIPATION = """
-## Few parties a round
+## Few clients a round
 
-Accuracy of the student after each of eight rounds on ag_news, where all, half or two of ten parties
+Accuracy of the student after each of eight rounds on ag_news, where all, half or two of ten clients
 take part in each. The picture shows means and the range of the seeds; a run's bytes are spread
-evenly over its rounds. *Answers kept* (`rounds.keep_answers`) lets absent parties count with what
-they answered last, which costs nothing: half of the parties a round then give as good a student as
+evenly over its rounds. *Answers kept* (`rounds.reuse_stale_predictions`) lets absent clients count with what
+they answered last, which costs nothing: half of the clients a round then give as good a student as
 all of them, for half the bytes. Without it the student follows whoever was there last.
 
 ![Accuracy of the student against rounds and against megabytes sent](../assets/rounds.svg)

@@ -20,22 +20,22 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fedkd.experiment.results import configuration_folder
-from fedkd.files import read_json, read_json_or_none, write_text
+from fedkd._utils.files import read_json, read_json_or_none, write_text
+from fedkd.experiment.results import find_config_dir
 from fedkd.metrics.intervals import PairedDifference
-from fedkd.metrics.sharpness import CONTROL
-from fedkd.report.audit import membership_rows
-from fedkd.report.formatting import DASH, interval_text
-from fedkd.report.measures import compare, over_seeds
+from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.report.formatting import DASH, format_interval
+from fedkd.report.metrics import aggregate_seeds, compare_to_baseline
 from fedkd.report.results import load_results
-from fedkd.report.summary import TEACHER, TITLES, Row, Summary, summarise
+from fedkd.report.sections.audit import membership_rows
+from fedkd.report.summary import METRIC_SPECS, TEACHER_PREFIX, Summary, SummaryRow, summarize
 from fedkd.sweep.privacy import METRIC_TITLES, privacy_utility
 from fedkd.topics.report.summary import (
     BEST_TEACHERS,
     MEAN_TEACHERS,
-    MEASURES,
+    TOPIC_METRIC_SPECS,
     markdown_table,
-    summarise_topics,
+    summarize_topics,
 )
 
 SCORES = ("accuracy", "macro_f1", "semantic_distance", "w1", "nll", "accuracy_gap")
@@ -71,7 +71,7 @@ def update_page(text: str, runs: Path) -> str:
         folders = [runs / name for name in match[3].split()]
         if not all(folder.is_dir() for folder in folders):
             return match[0]
-        lines = TABLES[match[2]](*map(configuration_folder, folders))
+        lines = TABLES[match[2]](*map(find_config_dir, folders))
         return "\n".join((match[1], *lines, "\n"))
 
     return TABLE.sub(table, text).rstrip() + "\n"
@@ -79,18 +79,21 @@ def update_page(text: str, runs: Path) -> str:
 
 def scores(run: Path) -> Iterator[str]:
     """Yield what the ensemble and the students of classifiers reach, means over seeds."""
-    summary = summarise(load_results(run))
+    summary = summarize(load_results(run))
     ensemble = summary.row("ensemble") or summary.row("teachers-mean")
     students = [row for row in summary.methods if not row.is_control]
-    yield from _header(f"{len(summary.seeds)} seeds", [TITLES[name].title for name in SCORES])
+    yield from _header(f"{len(summary.seeds)} seeds", [METRIC_SPECS[name].title for name in SCORES])
     for row in (*([ensemble] if ensemble else []), *students):
-        yield _line(row.name, [interval_text(row.measures[m].interval, rows=True) for m in SCORES])
+        yield _line(
+            row.name,
+            [format_interval(row.metrics[m].interval, with_bootstrap=True) for m in SCORES],
+        )
 
 
 def gains(run: Path) -> Iterator[str]:
     """Yield what KNOT changes: differences paired by seed, and on how many it is lower."""
-    summary = summarise(load_results(run))
-    yield from _header("paired by seed", [TITLES[name].title for name in COMPARED])
+    summary = summarize(load_results(run))
+    yield from _header("paired by seed", [METRIC_SPECS[name].title for name in COMPARED])
     for row in summary.methods:
         for name, other in _compared_with(row, summary):
             if other is not None:
@@ -98,7 +101,7 @@ def gains(run: Path) -> Iterator[str]:
                 yield _line(f"{row.name} − {name}", [_difference(pair) for pair in pairs])
 
 
-def _compared_with(row: Row, summary: Summary) -> Iterator[tuple[str, Row | None]]:
+def _compared_with(row: SummaryRow, summary: Summary) -> Iterator[tuple[str, SummaryRow | None]]:
     """Yield names and rows: cross-entropy on the same answers, as sharp, and on other answers."""
     if row.is_control:
         return
@@ -111,7 +114,7 @@ def _compared_with(row: Row, summary: Summary) -> Iterator[tuple[str, Row | None
             and corrected != other.name.endswith(UNCORRECTED)
         )
         yield plain.name, plain
-        yield "its control", summary.row(CONTROL + row.name)
+        yield "its control", summary.row(CONTROL_PREFIX + row.name)
     yield "as they came", summary.row(row.name + UNCORRECTED)
 
 
@@ -121,7 +124,7 @@ def gains_by_run(*columns: Column) -> Callable[..., Iterator[str]]:
     def table(*runs: Path) -> Iterator[str]:
         yield from _header("paired by seed", [column.title for column in columns])
         for run in runs:
-            summary = summarise(load_results(run))
+            summary = summarize(load_results(run))
             cells = (_gain(summary, column) for column in columns)
             yield _line(f"{summary.scenario}, {len(summary.seeds)} seeds", list(cells))
 
@@ -133,7 +136,7 @@ def _gain(summary: Summary, column: Column) -> str:
     if row is None:
         return DASH
     if other is None:
-        return interval_text(row.measures[column.measure].interval)
+        return format_interval(row.metrics[column.measure].interval)
     return _difference(_paired(row, other, column.measure, summary))
 
 
@@ -143,12 +146,12 @@ def server_gains(*runs: Path) -> Iterator[str]:
     Differences are from the same loss there, with weights by size; the last column is from the
     cross-entropy student of the same run that is as sure.
     """
-    titles = [TITLES[name].title for name in SERVER_MEASURES]
+    titles = [METRIC_SPECS[name].title for name in SERVER_MEASURES]
     changes = [f"{title}: change" for title in titles]
-    bare = summarise(load_results(runs[0]))
+    bare = summarize(load_results(runs[0]))
     yield from _header(
         f"{len(bare.seeds)} seeds: start, weights",
-        [*titles, *changes, f"{TITLES[SEMANTIC].title}: − its control"],
+        [*titles, *changes, f"{METRIC_SPECS[SEMANTIC].title}: − its control"],
     )
     for run in runs:
         results = load_results(run)
@@ -156,42 +159,47 @@ def server_gains(*runs: Path) -> Iterator[str]:
             "server"
         ]
         cell = server["start"] + (", global model teaches" if server["teacher"] else "")
-        summary = summarise(results)
+        summary = summarize(results)
         for row in summary.methods:
             other = bare.row(PLAIN if row.name.startswith(PLAIN) else KNOT)
             if row.is_control or other is None:
                 continue
-            own = [interval_text(row.measures[name].interval) for name in SERVER_MEASURES]
-            pairs = [compare(row.measures[m], other.measures[m]) for m in SERVER_MEASURES]
-            control = summary.row(CONTROL + row.name)
-            beyond = control and compare(row.measures[SEMANTIC], control.measures[SEMANTIC])
+            own = [format_interval(row.metrics[name].interval) for name in SERVER_MEASURES]
+            pairs = [compare_to_baseline(row.metrics[m], other.metrics[m]) for m in SERVER_MEASURES]
+            control = summary.row(CONTROL_PREFIX + row.name)
+            beyond = control and compare_to_baseline(
+                row.metrics[SEMANTIC], control.metrics[SEMANTIC]
+            )
             yield _line(f"{cell}: {row.name}", [*own, *map(_difference, [*pairs, beyond])])
 
 
 def changes(run: Path, other: Path) -> Iterator[str]:
     """Yield the accuracies of two runs with the same seeds, and how far the first is above."""
-    first, second = (summarise(load_results(folder)) for folder in (run, other))
+    first, second = (summarize(load_results(folder)) for folder in (run, other))
     titles = [first.scenario, second.scenario, "difference, paired by seed"]
     yield from _header(f"accuracy, {len(first.seeds)} seeds", titles)
-    for row in (*first.references, *first.methods):
+    for row in (*first.baselines, *first.methods):
         if not row.is_control and (same := second.row(row.name)) is not None:
-            pair = [r.measures["accuracy"] for r in (row, same)]
-            texts = [interval_text(measured.interval) for measured in pair]
-            yield _line(row.name, [*texts, _difference(compare(*pair))])
+            pair = [r.metrics["accuracy"] for r in (row, same)]
+            texts = [format_interval(measured.interval) for measured in pair]
+            yield _line(row.name, [*texts, _difference(compare_to_baseline(*pair))])
 
 
 def standings(run: Path) -> Iterator[str]:
     """Yield accuracies of teachers, references and students, and how far the first is above."""
-    summary = summarise(load_results(run))
+    summary = summarize(load_results(run))
     first = summary.row(summary.baseline)
     assert first is not None, "the baseline is one of the methods"
     yield from _header(f"{len(summary.seeds)} seeds", ["accuracy", f"{first.name} − it, paired"])
-    for row in (*summary.references, *summary.methods):
+    for row in (*summary.baselines, *summary.methods):
         if not row.is_control:
             pair = None if row is first else _paired(first, row, "accuracy", summary)
             yield _line(
                 row.name,
-                [interval_text(row.measures["accuracy"].interval, rows=True), _difference(pair)],
+                [
+                    format_interval(row.metrics["accuracy"].interval, with_bootstrap=True),
+                    _difference(pair),
+                ],
             )
 
 
@@ -205,26 +213,28 @@ def privacy(run: Path) -> Iterator[str]:
         summary = privacy_utility(load_results(run.parent / point["configuration"]))
         yield _line("-".join(str(part) for part in parts if part), summary.cells())
     audits = _audits(run.parent / sweep["points"][0]["configuration"])
-    uniform = over_seeds([_mean_leak(audit["label_inference"], ["uniform_tv"]) for audit in audits])
-    measured = {"label_tv": interval_text(uniform.interval)}
+    uniform = aggregate_seeds(
+        [_mean_leak(audit["label_inference"], ["uniform_tv"]) for audit in audits]
+    )
+    measured = {"label_tv": format_interval(uniform.interval)}
     yield _line("a uniform guess", [DASH, *(measured.get(name, DASH) for name in METRIC_TITLES)])
 
 
 def attacks(run: Path) -> Iterator[str]:
-    """Yield how far membership attacks on the rows of all parties together come, first seed."""
+    """Yield how far membership attacks on the rows of all clients together come, first seed."""
     yield from _header("attack", ["AUC", "TPR at 1 % FPR", "epsilon at least"])
-    for party, attack, auc, rate, _, _, epsilon, _ in membership_rows(_audits(run)[0]):
-        if party == "all parties":
+    for client, attack, auc, rate, _, _, epsilon, _ in membership_rows(_audits(run)[0]):
+        if client == "all clients":
             yield _line(attack, [auc, rate, epsilon])
 
 
 def leaks(*runs: Path) -> Iterator[str]:
-    """Yield what an audit finds in each run, means over parties and seeds."""
-    yield from _header("mean over parties", [load_results(run)[0].scenario for run in runs])
+    """Yield what an audit finds in each run, means over clients and seeds."""
+    yield from _header("mean over clients", [load_results(run)[0].scenario for run in runs])
     audits = [_audits(run) for run in runs]
     for title, group, *keys in LEAKS:
         found = ([_mean_leak(audit[group], keys) for audit in seeds] for seeds in audits)
-        yield _line(title, [interval_text(over_seeds(values).interval) for values in found])
+        yield _line(title, [format_interval(aggregate_seeds(values).interval) for values in found])
 
 
 def _audits(run: Path) -> list[dict[str, Any]]:
@@ -234,37 +244,39 @@ def _audits(run: Path) -> list[dict[str, Any]]:
 
 
 def _mean_leak(group: dict[str, Any], keys: Sequence[str]) -> float | None:
-    """Return the mean over parties of the figure that the keys lead to; None without any."""
+    """Return the mean over clients of the figure that the keys lead to; None without any."""
     values = [
-        reduce(lambda table, key: table.get(key, {}), keys, party) for party in group.values()
+        reduce(lambda table, key: table.get(key, {}), keys, client) for client in group.values()
     ]
     return fmean(values) if values and all(isinstance(value, float) for value in values) else None
 
 
 def topics(run: Path) -> Iterator[str]:
     """Yield the measures of topic models, medians over seeds, without each single teacher."""
-    summary = _without_single_teachers(summarise_topics(load_results(run)))
+    summary = _without_single_teachers(summarize_topics(load_results(run)))
     yield from (line for line in markdown_table(summary).splitlines() if line.startswith("|"))
 
 
 def _without_single_teachers(summary: Summary) -> Summary:
     """Return the summary with the best and the mean teacher alone, with one of them where alike."""
-    rows = {row.name: row for row in summary.references if not row.name.startswith(TEACHER)}
-    if rows[BEST_TEACHERS].measures == rows[MEAN_TEACHERS].measures:
+    rows = {row.name: row for row in summary.baselines if not row.name.startswith(TEACHER_PREFIX)}
+    if rows[BEST_TEACHERS].metrics == rows[MEAN_TEACHERS].metrics:
         del rows[MEAN_TEACHERS]
-    return replace(summary, references=tuple(rows.values()))
+    return replace(summary, baselines=tuple(rows.values()))
 
 
 def topic_gains(run: Path) -> Iterator[str]:
     """Yield how far the first student is above each other model, and on how many seeds lower."""
-    summary = _without_single_teachers(summarise_topics(load_results(run)))
-    first = summary.methods[0].measures
-    titles = [MEASURES[name].title for name in TOPIC_MEASURES]
+    summary = _without_single_teachers(summarize_topics(load_results(run)))
+    first = summary.methods[0].metrics
+    titles = [TOPIC_METRIC_SPECS[name].title for name in TOPIC_MEASURES]
     yield from _header(f"{summary.baseline} − model, paired by seed", titles)
     for row in summary.models:
         if row.name != summary.baseline:
-            pairs = {m: compare(first[m], row.measures[m]) for m in TOPIC_MEASURES}
-            yield _line(row.name, [_difference(d, MEASURES[m].decimals) for m, d in pairs.items()])
+            pairs = {m: compare_to_baseline(first[m], row.metrics[m]) for m in TOPIC_MEASURES}
+            yield _line(
+                row.name, [_difference(d, TOPIC_METRIC_SPECS[m].decimals) for m, d in pairs.items()]
+            )
 
 
 KNOT, PLAIN = "knot/sum/size", "cross-entropy"
@@ -281,7 +293,7 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
     "server-gains": server_gains,
     "knot-gains": gains_by_run(
         Column("SD: KNOT − cross-entropy", "semantic_distance", KNOT, PLAIN),
-        Column("SD: KNOT − its control", "semantic_distance", KNOT, CONTROL + KNOT),
+        Column("SD: KNOT − its control", "semantic_distance", KNOT, CONTROL_PREFIX + KNOT),
         Column("accuracy: KNOT − cross-entropy", "accuracy", KNOT, PLAIN),
         Column(
             "SD, answers as they came: KNOT − cross-entropy",
@@ -292,7 +304,7 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
     ),
     "prior-gains": gains_by_run(
         *(
-            Column(f"{name}: {TITLES[measure].title}", measure, row, row + UNCORRECTED)
+            Column(f"{name}: {METRIC_SPECS[measure].title}", measure, row, row + UNCORRECTED)
             for name, row in (("cross-entropy", PLAIN), ("KNOT", KNOT))
             for measure in ("accuracy", "macro_f1", "semantic_distance")
         )
@@ -308,11 +320,13 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
 }
 
 
-def _paired(row: Row, other: Row, measure: str, summary: Summary) -> PairedDifference | None:
+def _paired(
+    row: SummaryRow, other: SummaryRow, measure: str, summary: Summary
+) -> PairedDifference | None:
     """Return the difference of two rows; from the baseline its interval for test rows is known."""
     if other.name == summary.baseline:
         return row.paired.get(measure)
-    return compare(row.measures[measure], other.measures[measure])
+    return compare_to_baseline(row.metrics[measure], other.metrics[measure])
 
 
 def _difference(difference: PairedDifference | None, decimals: int = 3) -> str:
@@ -320,8 +334,8 @@ def _difference(difference: PairedDifference | None, decimals: int = 3) -> str:
     if difference is None:
         return DASH
     mark = "**" if difference.excludes_zero else ""
-    text = interval_text(difference.interval, decimals, signed=True, rows=True)
-    return f"{mark}{text}{mark}, {difference.lower}/{difference.interval.seeds}"
+    text = format_interval(difference.interval, decimals, signed=True, with_bootstrap=True)
+    return f"{mark}{text}{mark}, {difference.num_lower}/{difference.interval.num_seeds}"
 
 
 def _header(first: str, titles: Sequence[str]) -> Iterator[str]:

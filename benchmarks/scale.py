@@ -1,10 +1,10 @@
-"""How processor time, memory and disk grow with parties, transfer rows and labels.
+"""How processor time, memory and disk grow with clients, transfer rows and labels.
 
-    python -m benchmarks.scale [--only parties rows labels] [--repeats N] [--json FILE]
-    python -m benchmarks.scale --one PARTIES ROWS TRANSFER LABELS [--workers N]
+    python -m benchmarks.scale [--only clients rows labels] [--repeats N] [--json FILE]
+    python -m benchmarks.scale --one CLIENTS ROWS TRANSFER LABELS [--workers N]
 
 Every run is a whole scenario with a process of its own: bags of words as teachers and student,
-cross-entropy, no references. A party holds ROWS private rows, and all answer TRANSFER public ones.
+cross-entropy, no references. A client holds ROWS private rows, and all answer TRANSFER public ones.
 Figures are seconds of the processor, which other work on the machine hardly moves, the median of
 some repeats; the exponent is the slope of a line through their logarithms. SCALE_FOLDER names where
 files go: one in memory, such as /dev/shm, leaves the disk out of the time on the wall.
@@ -29,14 +29,14 @@ from typing import Any
 import numpy as np
 
 from benchmarks.engines import environment, table
+from fedkd._utils.files import read_json
+from fedkd._utils.progress import disable_progress
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
-from fedkd.progress import silent
 from fedkd.scenario.load import parse_scenario
 
 ROOT = Path(__file__).resolve().parents[1]
 TEST_ROWS, WORDS = 200, 12
-HEADS = ("parties × rows", "transfer × labels", "processor s", "GB memory", "GB disk", "files")
+HEADS = ("clients × rows", "transfer × labels", "processor s", "GB memory", "GB disk", "files")
 Figures = dict[str, Any]
 
 
@@ -44,14 +44,14 @@ Figures = dict[str, Any]
 class Size:
     """What a run has to do."""
 
-    parties: int
+    clients: int
     rows: int
     transfer: int
     labels: int
 
 
 SERIES = {
-    "parties": [Size(parties, 200, 1000, 5) for parties in (100, 316, 1000, 3162, 10_000)],
+    "clients": [Size(clients, 200, 1000, 5) for clients in (100, 316, 1000, 3162, 10_000)],
     "rows": [Size(20, 200, rows, 20) for rows in (10_000, 31_623, 100_000, 316_228, 1_000_000)],
     "labels": [Size(20, 200, 10_000, labels) for labels in (5, 15, 50, 150)],
 }
@@ -61,7 +61,7 @@ def write_corpus(folder: Path, size: Size) -> dict[str, str]:
     """Write rows of twelve words, three of which tell the label; returns the files by split."""
     draw = np.random.default_rng(0)
     files = {}
-    splits = {"train": size.parties * size.rows + size.transfer, "test": TEST_ROWS}
+    splits = {"train": size.clients * size.rows + size.transfer, "test": TEST_ROWS}
     for split, rows in splits.items():
         file = folder / f"{split}.jsonl"
         with file.open("w", encoding="utf-8") as target:
@@ -87,7 +87,7 @@ def scenario(folder: Path, size: Size, workers: int) -> Figures:
         "name": "scale",
         "seeds": [0],
         "data": {"source": write_corpus(folder, size), "transfer": {"rows": size.transfer}},
-        "parties": {"count": size.parties},
+        "clients": {"count": size.clients},
         "teacher": {"model": "bow"},
         "student": {"model": "bow"},
         "method": [{"name": "cross-entropy"}],
@@ -100,7 +100,7 @@ def run_one(size: Size, workers: int) -> Figures:
     with tempfile.TemporaryDirectory(dir=os.environ.get("SCALE_FOLDER")) as place:
         parsed = parse_scenario(scenario(Path(place), size, workers))
         start, begun = processor_seconds(), time.perf_counter()
-        with silent():
+        with disable_progress():
             finished = run_scenario(parsed)
         used, seconds = processor_seconds() - start, time.perf_counter() - begun
         result = read_json(finished.seeds[0].result)
@@ -148,7 +148,7 @@ def exponent(runs: Sequence[Figures], key: str) -> float:
 def lines(runs: Sequence[Figures]) -> Iterator[tuple[str, ...]]:
     for run in runs:
         yield (
-            f"{run['parties']:,} × {run['rows']:,}",
+            f"{run['clients']:,} × {run['rows']:,}",
             f"{run['transfer']:,} × {run['labels']}",
             f"{run['cpu']:.1f}",
             f"{run['memory']:.2f}",

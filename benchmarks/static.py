@@ -25,15 +25,15 @@ import torch
 
 from benchmarks import gap
 from benchmarks.evidence import write_intake
-from fedkd.aggregation.priors import combine_alike, combine_as
-from fedkd.files import read_json, write_json
+from fedkd._utils.files import read_json, write_json
+from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
-from fedkd.metrics.intervals import interval
-from fedkd.models.static import Static
-from fedkd.report.formatting import interval_text
-from fedkd.scenario.tables import Labels
-from fedkd.scenario.targets import Combination
-from fedkd.transport.ground_cost import label_space
+from fedkd.metrics.intervals import confidence_interval
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.report.formatting import format_interval
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.ground_cost import build_label_space
 
 ROWS = 2000
 CASES = {
@@ -48,14 +48,16 @@ def run_seed(
 ) -> dict[str, Any]:
     """Return the accuracy of the ensemble and of each kind of student, and seconds of training."""
     transfer, test, sizes = gap.train_teachers(rows, case, seed)
-    space, method = label_space(Labels(), rows.labels), CrossEntropy()
+    space, method = build_label_space(LabelsConfig(), rows.labels), CrossEntropy()
     with tempfile.TemporaryDirectory() as name:
-        intake = combine_as(write_intake(Path(name) / "transfer", transfer, sizes), Combination())
-        alike = combine_alike(write_intake(Path(name) / "test", test, sizes), intake)
+        intake = apply_aggregation_config(
+            write_intake(Path(name) / "transfer", transfer, sizes), AggregationConfig()
+        )
+        alike = apply_same_aggregation(write_intake(Path(name) / "test", test, sizes), intake)
         assert alike is not None
         ensemble = method.ensemble(alike, space)
         assert ensemble is not None
-        loss = partial(gap.loss_against, method, method.targets(intake, space))
+        loss = partial(gap.loss_against, method, method.build_targets(intake, space))
         record: dict[str, Any] = {"ensemble": gap.scores(ensemble, rows.test.label)["accuracy"]}
         for key, student in kinds.items():
             begin = time.process_time()
@@ -70,9 +72,9 @@ def run(file: Path, seeds: int, cache: Path) -> None:
     torch.set_num_threads(1)
     for name, case in CASES.items():
         rows = gap.public_rows(case)
-        rows = replace(rows, test=rows.test.take(np.arange(0, len(rows.test), 2)))
+        rows = replace(rows, test=rows.test.select(np.arange(0, len(rows.test), 2)))
         kinds = gap.students(rows, cache)
-        kinds["static"] = gap.Student(Static(name=gap.MINILM))
+        kinds["static"] = gap.Student(StaticEmbeddingModel(name=gap.MINILM))
         for seed in range(len(results.setdefault(name, [])), seeds):
             results[name].append(run_seed(case, rows, kinds, seed))
             write_json(file, results)
@@ -85,7 +87,7 @@ def table(results: dict[str, list[dict[str, float]]]) -> Iterator[str]:
     yield "|---|---|" + "---|" * len(KINDS)
     for name, records in results.items():
         columns = ([record[key] for record in records] for key in ("ensemble", *KINDS))
-        yield f"| {name} | {' | '.join(interval_text(interval(column)) for column in columns)} |"
+        yield f"| {name} | {' | '.join(format_interval(confidence_interval(column)) for column in columns)} |"
     seconds = (
         np.mean([record[f"{key} seconds"] for records in results.values() for record in records])
         for key in KINDS

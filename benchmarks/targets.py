@@ -5,7 +5,7 @@
         --encoder FOLDER --cache FOLDER
     python -m benchmarks.targets tables benchmarks/results/targets.json
 
-Four parties train teachers of the same kind as the student. Their answers on 2,000 transfer rows
+Four clients train teachers of the same kind as the student. Their answers on 2,000 transfer rows
 make both students' targets, a mixture by size; nothing else differs between the two. A third one
 learns from the transfer set's true labels. All are measured on the same test rows. A case that the
 file holds already is not measured again.
@@ -34,46 +34,47 @@ from benchmarks.evidence import (
     write_intake,
     write_results,
 )
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import (
-    combine_alike,
-    combine_as,
-    mean_answers,
-    prior_gains,
-    tune_strength,
+    apply_aggregation_config,
+    apply_same_aggregation,
+    mean_predictions,
+    prior_correction_factors,
+    tune_prior_strength,
 )
-from fedkd.arrays import Float64Array, Int64Array
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import partition
-from fedkd.data.rows import Rows
-from fedkd.data.transfer import choose_transfer
+from fedkd.data.samples import TextDataset
+from fedkd.data.transfer import split_transfer_set
 from fedkd.methods.baselines import CrossEntropy
-from fedkd.models import Model, parse_model, training
+from fedkd.models import TrainableModel, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Inputs, Subset
-from fedkd.protocol.intake import Intake
-from fedkd.scenario.tables import Data, Labels, ModelSpec, Parties
-from fedkd.scenario.targets import Combination
-from fedkd.seeds import seed_for
-from fedkd.transport.ground_cost import label_space
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig, ModelSpec
+from fedkd.training import trainer as training
+from fedkd.transport.ground_cost import build_label_space
 
-PARTIES, TRANSFER_ROWS = 4, 2000
+CLIENTS, TRANSFER_ROWS = 4, 2000
 ROWS = {"train": 8000, "test": 2500}  # at most
 STRENGTHS = np.linspace(0, 1, 21)
-UNCORRECTED = Combination(prior="none")
-DEFAULT = Combination()
+UNCORRECTED = AggregationConfig(prior_correction="none")
+DEFAULT = AggregationConfig()
 
 
 @dataclass(frozen=True)
 class Case:
-    """A data set, its labels and how it is dealt to the parties, as a scenario's tables."""
+    """A data set, its labels and how it is dealt to the clients, as a scenario's tables."""
 
     data: dict[str, Any]
     labels: dict[str, Any] = field(default_factory=dict)
 
     @property
     def dealt(self) -> dict[str, Any]:
-        """A party for each domain, or for a few, where there are any; else skewed label shares."""
+        """A client for each domain, or for a few, where there are any; else skewed label shares."""
         return {"by": "domain"} if "domain" in self.data else {"by": "dirichlet", "alpha": 0.5}
 
 
@@ -123,13 +124,13 @@ class Trial:
         model: kind and settings of them all.
         labels: names of the labels.
         texts: of all rows.
-        inputs: these texts featurised, where that does not depend on what a model is trained on.
+        inputs: these texts featurized, where that does not depend on what a model is trained on.
         transfer: numbers and true labels of the transfer rows.
         test: numbers and true labels of the test rows.
         seed: of the run.
     """
 
-    model: Model
+    model: TrainableModel
     labels: tuple[str, ...]
     texts: Sequence[str]
     inputs: Inputs | None
@@ -142,28 +143,28 @@ class Trial:
     ) -> tuple[Float64Array, Float64Array]:
         """Train a model on some rows; return its answers on the transfer and the test rows."""
         texts = [self.texts[row] for row in rows]
-        built = self.model.build(len(self.labels), seed=seed, public_text=texts, fit_text=texts)
-        training.fit(built, self._featurised(rows), loss, self.model, seed=seed)
+        built = self.model.build(len(self.labels), seed=seed, public_texts=texts, fit_texts=texts)
+        training.fit(built, self._featurized(rows), loss, self.model, seed=seed)
         transfer, test = (
-            training.predict(built, self._featurised(asked))
+            training.predict_proba(built, self._featurized(asked))
             for asked in (self.transfer[0], self.test[0])
         )
         return transfer, test
 
-    def student(self, targets: Intake | Int64Array) -> list[float]:
+    def student(self, targets: TeacherPredictions | Int64Array) -> list[float]:
         """Return the test scores of a student of the teachers' answers or of true labels."""
-        if isinstance(targets, Intake):
+        if isinstance(targets, TeacherPredictions):
             method = CrossEntropy()
-            made = method.targets(targets, label_space(Labels(), self.labels))
+            made = method.build_targets(targets, build_label_space(LabelsConfig(), self.labels))
 
             def loss(logits: Tensor, rows: Tensor) -> Tensor:
                 return method.loss(logits, made, rows)
         else:
-            loss = training.hard_labels(targets)
-        seed = seed_for(self.seed, "server", 0, "student")
+            loss = training.hard_label_loss(targets)
+        seed = derive_seed(self.seed, "server", 0, "student")
         return scores(self.answers(self.transfer[0], loss, seed)[1], self.test[1])
 
-    def _featurised(self, rows: Int64Array) -> Inputs | list[str]:
+    def _featurized(self, rows: Int64Array) -> Inputs | list[str]:
         if self.inputs is None:
             return [self.texts[row] for row in rows]
         return Subset(self.inputs, rows)
@@ -171,34 +172,41 @@ class Trial:
 
 def measure(name: str, spec: ModelSpec, seed: int, cache: Path | None) -> dict[str, Any]:
     """Return the figures of one data set, kind of model and seed."""
-    trial, parties = _deal(CASES[name], parse_model(spec, "student"), seed, cache)
+    trial, clients = _deal(CASES[name], parse_model(spec, "student"), seed, cache)
     answers = [
-        trial.answers(rows, training.hard_labels(label), seed_for(seed, str(number), 0, "teacher"))
-        for number, (rows, label) in enumerate(parties)
+        trial.answers(
+            rows, training.hard_label_loss(label), derive_seed(seed, str(number), 0, "teacher")
+        )
+        for number, (rows, label) in enumerate(clients)
     ]
-    sizes = np.array([len(rows) for rows, _ in parties], np.float64)
+    sizes = np.array([len(rows) for rows, _ in clients], np.float64)
     with tempfile.TemporaryDirectory() as folder:
         transfer, test = (
             write_intake(Path(folder) / str(index), probs, sizes)
             for index, probs in enumerate(zip(*answers, strict=True))
         )
-        corrected = combine_as(transfer, DEFAULT)
-        test_corrected = combine_alike(test, corrected)
+        corrected = apply_aggregation_config(transfer, DEFAULT)
+        test_corrected = apply_same_aggregation(test, corrected)
         assert test_corrected is not None
-        priors, truth = mean_answers(transfer), trial.transfer[1]
-        gains = [prior_gains(priors, strength, transfer.rows) for strength in STRENGTHS]
+        priors, truth = mean_predictions(transfer), trial.transfer[1]
+        gains = [
+            prior_correction_factors(priors, strength, transfer.num_samples)
+            for strength in STRENGTHS
+        ]
         return {
             "data": name,
             "model": spec.model,
             "seed": seed,
-            "strength": tune_strength(transfer, priors),
-            "curve": [scores(mixture(replace(transfer, gains=gain)), truth) for gain in gains],
+            "strength": tune_prior_strength(transfer, priors),
+            "curve": [
+                scores(mixture(replace(transfer, prior_factors=gain)), truth) for gain in gains
+            ],
             "ensemble": {
                 "uncorrected": scores(mixture(test), trial.test[1]),
                 "default": scores(mixture(test_corrected), trial.test[1]),
             },
             "student": {
-                "uncorrected": trial.student(combine_as(transfer, UNCORRECTED)),
+                "uncorrected": trial.student(apply_aggregation_config(transfer, UNCORRECTED)),
                 "default": trial.student(corrected),
                 "true labels": trial.student(truth),
             },
@@ -206,30 +214,32 @@ def measure(name: str, spec: ModelSpec, seed: int, cache: Path | None) -> dict[s
 
 
 def _deal(
-    case: Case, model: Model, seed: int, cache: Path | None
+    case: Case, model: TrainableModel, seed: int, cache: Path | None
 ) -> tuple[Trial, list[tuple[Int64Array, Int64Array]]]:
-    """Return the trial, and the numbers and labels of each party's rows."""
-    data = Data(**case.data, transfer={"rows": TRANSFER_ROWS})
-    corpus = load_corpus(data, Labels(**case.labels), 0)
+    """Return the trial, and the numbers and labels of each client's rows."""
+    data = DataConfig(**case.data, transfer={"rows": TRANSFER_ROWS})
+    corpus = load_corpus(data, LabelsConfig(**case.labels), 0)
     # The same rows for every seed, so that texts are embedded once.
     train, test = (_some_rows(corpus.splits[split], most) for split, most in ROWS.items())
-    choice = choose_transfer(replace(corpus, splits={"train": train, "test": test}), data, seed)
-    shares = partition(choice.private, test, Parties(count=PARTIES, partition=case.dealt), seed)
+    choice = split_transfer_set(replace(corpus, splits={"train": train, "test": test}), data, seed)
+    shares = partition(
+        choice.private, test, ClientsConfig(count=CLIENTS, partition=case.dealt), seed
+    )
     texts = train.text + test.text
     place = {text: row for row, text in enumerate(texts)}
     inputs = None
     if model.model == "encoder":
-        head = model.build(1, seed=0, public_text=(), fit_text=(), cache=cache)
-        inputs = head.inputs(texts)
-    transfer, tested, *parties = (
+        head = model.build(1, seed=0, public_texts=(), fit_texts=(), cache_dir=cache)
+        inputs = head.featurize(texts)
+    transfer, tested, *clients = (
         (np.array([place[text] for text in rows.text]), rows.label)
-        for rows in (choice.transfer, test, *(choice.private.take(s.train) for s in shares))
+        for rows in (choice.transfer, test, *(choice.private.select(s.train) for s in shares))
     )
-    return Trial(model, corpus.labels, texts, inputs, transfer, tested, seed), parties
+    return Trial(model, corpus.class_names, texts, inputs, transfer, tested, seed), clients
 
 
-def _some_rows(rows: Rows, most: int) -> Rows:
-    return rows.take(np.sort(np.random.default_rng(0).permutation(len(rows))[:most]))
+def _some_rows(rows: TextDataset, most: int) -> TextDataset:
+    return rows.select(np.sort(np.random.default_rng(0).permutation(len(rows))[:most]))
 
 
 def student_table(results: list[dict[str, Any]]) -> list[str]:

@@ -27,13 +27,13 @@ import torch  # noqa: E402
 from contextualized_topic_models.datasets.dataset import CTMDataset  # noqa: E402
 from scipy.sparse import csr_array, csr_matrix  # noqa: E402
 
-from benchmarks.problems import machine, report, warm_up  # noqa: E402
-from fedkd.progress import silent  # noqa: E402
+from benchmarks.problems import machine, report, warmup_ratio  # noqa: E402
+from fedkd._utils.progress import disable_progress  # noqa: E402
 from fedkd.topics.data.corpus import TopicCorpus, load_corpus  # noqa: E402
 from fedkd.topics.data.vocabulary import Vocabulary  # noqa: E402
 from fedkd.topics.model.inputs import DocumentInputs  # noqa: E402
 from fedkd.topics.model.network import build_network  # noqa: E402
-from fedkd.topics.model.settings import TopicShape, TrainingSettings  # noqa: E402
+from fedkd.topics.model.settings import TopicArchitecture, TrainingSettings  # noqa: E402
 from fedkd.topics.model.training import train_network  # noqa: E402
 
 WIDTH, TOPICS, HIDDEN, BATCH = 384, 20, (100, 100), 64
@@ -50,13 +50,13 @@ class _Silence:
 
 
 def bags(corpus: TopicCorpus) -> csr_array:
-    return Vocabulary(corpus.vocabulary).bags(corpus.texts)
+    return Vocabulary(corpus.vocabulary).to_bow(corpus.texts)
 
 
 def our_rate(corpus: TopicCorpus, vectors: np.ndarray[Any, Any], kind: str, epochs: int) -> float:
     """Return documents per CPU-second."""
     inputs = "zero-shot" if kind == "ZeroShotTM" else "combined"
-    shape = TopicShape(
+    shape = TopicArchitecture(
         inputs, len(corpus.vocabulary), TOPICS, WIDTH, HIDDEN, adapt=kind == "CombinedTM"
     )
     network, documents = build_network(shape, 0), DocumentInputs(bags(corpus), vectors)
@@ -90,7 +90,7 @@ def peer_rate(
 def row(corpus: TopicCorpus, kind: str, repeats: int) -> dict[str, Any]:
     vectors = np.random.default_rng(0).standard_normal((len(corpus), WIDTH))
     vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float16)
-    warm_up(
+    warmup_ratio(
         {
             "fedkd": lambda: our_rate(corpus, vectors, kind, 1),
             "sparse": lambda: peer_rate(corpus, vectors, kind, dense=False),
@@ -124,7 +124,7 @@ def main() -> None:
     torch.set_num_threads(1)
     peer.tqdm = _Silence
     corpus = load_corpus(arguments.source)
-    with silent():
+    with disable_progress():
         kinds = ("CombinedTM", "collapsed", "ZeroShotTM")
         rows = [row(corpus, kind, arguments.repeats) for kind in kinds]
     report(rows, machine(PACKAGES), arguments.json)

@@ -42,11 +42,11 @@ from benchmarks.problems import (  # noqa: E402
     reference,
     report,
     timed_in_a_row,
-    warm_up,
+    warmup_ratio,
 )
 from fedkd.transport.kernel import gibbs_kernel  # noqa: E402
 from fedkd.transport.sinkhorn import sinkhorn, solve  # noqa: E402
-from fedkd.transport.solver import Entropic  # noqa: E402
+from fedkd.transport.solver import EntropicTransport  # noqa: E402
 
 QUICK = [
     Cell(32, 77, 0.1),
@@ -91,13 +91,13 @@ GATE = (5e-5, 3e-3)
 
 
 def ours(problem: Problem) -> Run:
-    transport = Entropic(gibbs_kernel(problem.cost, problem.epsilon), STEPS, TOLERANCE)
+    transport = EntropicTransport(gibbs_kernel(problem.cost, problem.epsilon), STEPS, TOLERANCE)
     shares, rows = torch.ones(problem.targets.shape[:2]), torch.arange(len(problem.targets))
     prepared = transport.prepare(problem.targets)
 
     def run() -> tuple[Tensor, Tensor]:
         leaf = problem.logits.clone().requires_grad_()
-        value = transport.total(torch.softmax(leaf, 1), prepared, shares, rows)
+        value = transport.total_cost(torch.softmax(leaf, 1), prepared, shares, rows)
         value.backward()
         assert leaf.grad is not None
         return value.detach(), leaf.grad
@@ -130,7 +130,7 @@ def rows_of(cell: Cell, repeats: int) -> list[dict[str, Any]]:
         share[name] = cell.batch / count
         notes[name] = "" if count == cell.batch else f"{count} rows, scaled"
     right = reference(problem) if cell.teachers == 1 else None
-    answers, times = warm_up(runs), {}
+    answers, times = warmup_ratio(runs), {}
     for name, run in runs.items():
         times[name] = [timed_in_a_row(run)]
         print(cell, name, f"{times[name][0]:.2f} ms", file=sys.stderr, flush=True)
@@ -155,7 +155,7 @@ def floor_rows(
     if cell.labels == 2 or cell.teachers > 1:
         return []
     gibbs = gibbs_kernel(problem.cost, problem.epsilon)
-    if gibbs.single is None:
+    if gibbs.kernel32 is None:
         return []  # its steps are no products with one kernel
     student = torch.softmax(problem.logits, 1)
     solution = solve(student, problem.targets[:, 0], gibbs, iterations=STEPS, tolerance=TOLERANCE)

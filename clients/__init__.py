@@ -1,1 +1,1 @@
-"""The party's side of the protocol."""
+"""The client's side of the protocol."""

@@ -1,30 +1,30 @@
 """What an adversary answers in place of its teacher: attacks on the student, to test defences with.
 
-The party spoils its answers before its own gate, so mechanism, ledger, fingerprints and row ranges
+The client spoils its answers before its own gate, so mechanism, ledger, fingerprints and row ranges
 stay valid and the server accepts them. Answers to the test set and to meaningless inputs are spoilt
-alike, as the party cannot know what they are for.
+alike, as the client cannot know what they are for.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
-from fedkd.protocol.party_config import PartyConfig
-from fedkd.scenario.adversaries import Attack
-from fedkd.seeds import numpy_generator
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.seeds import make_rng
+from fedkd.protocol.client_config import ClientConfig
+from fedkd.scenario.adversaries import AttackConfig
 
 
-def spoil_probabilities(probs: Float64Array, config: PartyConfig, set_name: str) -> Float64Array:
-    """Return what a party answers on a public set, (rows, labels); honest parties change nothing.
+def poison_probabilities(probs: Float64Array, config: ClientConfig, set_name: str) -> Float64Array:
+    """Return what a client answers on a public set, (rows, labels); honest clients change nothing.
 
     ``least-likely`` and ``farthest`` are the attacks LMA and CPA of Roux, Zimmer and Pokutta (ICLR
-    2025), as a party can make them that sees no answer but its own; ``flip`` is that of Fang et al.
+    2025), as a client can make them that sees no answer but its own; ``flip`` is that of Fang et al.
     (USENIX Security 2020).
 
     Args:
         probs: the teacher's probabilities.
-        config: names the party, the run's seed and the attack.
+        config: names the client, the run's seed and the attack.
         set_name: of the public set; other sets get other draws.
     """
     attack = config.adversary
@@ -34,7 +34,7 @@ def spoil_probabilities(probs: Float64Array, config: PartyConfig, set_name: str)
     return np.where(_spoilt_rows(len(probs), attack, config, set_name)[:, None], spoilt, probs)
 
 
-def exchange_rows(values: Float64Array, config: PartyConfig, question: str) -> Float64Array:
+def poison_follow_up(values: Float64Array, config: ClientConfig, question: str) -> Float64Array:
     """Return an adversary's answers to a follow-up question, (rows, ...).
 
     The rows that it spoils get each other's answers, which are valid and say nothing of their row.
@@ -48,7 +48,7 @@ def exchange_rows(values: Float64Array, config: PartyConfig, question: str) -> F
 
 
 def _attack_answers(
-    probs: Float64Array, attack: Attack, config: PartyConfig, set_name: str
+    probs: Float64Array, attack: AttackConfig, config: ClientConfig, set_name: str
 ) -> Float64Array:
     rows, labels = probs.shape
     generator, favourite = _generator(attack, config, set_name), probs.argmax(axis=1)
@@ -71,18 +71,22 @@ def _attack_answers(
 
 
 def _agreed_labels(
-    favourite: Int64Array, labels: int, generator: np.random.Generator
+    favourite: Int64Array, num_classes: int, generator: np.random.Generator
 ) -> Int64Array:
-    """Return the first label of each row's common order that the party does not itself favour."""
-    order = generator.random((len(favourite), labels)).argsort(axis=1)
-    return np.where(order[:, 0] == favourite, order[:, min(1, labels - 1)], order[:, 0])
+    """Return the first label of each row's common order that the client does not itself favour."""
+    order = generator.random((len(favourite), num_classes)).argsort(axis=1)
+    return np.where(order[:, 0] == favourite, order[:, min(1, num_classes - 1)], order[:, 0])
 
 
-def _spoilt_rows(rows: int, attack: Attack, config: PartyConfig, set_name: str) -> np.ndarray:
-    return _generator(attack, config, f"{set_name}: spoilt rows").random(rows) < attack.share
+def _spoilt_rows(
+    num_samples: int, attack: AttackConfig, config: ClientConfig, set_name: str
+) -> np.ndarray:
+    return (
+        _generator(attack, config, f"{set_name}: spoilt rows").random(num_samples) < attack.fraction
+    )
 
 
-def _generator(attack: Attack, config: PartyConfig, purpose: str) -> np.random.Generator:
+def _generator(attack: AttackConfig, config: ClientConfig, purpose: str) -> np.random.Generator:
     """Return the source of an adversary's draws, which those that collude have in common."""
-    party = "" if attack.kind == "collude" else config.name
-    return numpy_generator(config.seed, party, 0, f"adversary {purpose}")
+    client = "" if attack.kind == "collude" else config.name
+    return make_rng(config.seed, client, 0, f"adversary {purpose}")

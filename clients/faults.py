@@ -9,55 +9,55 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedkd._flower.serde import decode_content, encode_content
-from fedkd.protocol.messages import ARRAYS, FACTS, Fields
-from fedkd.protocol.party_config import PartyConfig
+from fedkd._utils.seeds import make_rng
+from fedkd.protocol.client_config import ClientConfig
+from fedkd.protocol.messages import ARRAYS, METADATA, Fields
 from fedkd.requests import FaultStage
 from fedkd.scenario.faults import FaultKind
-from fedkd.seeds import numpy_generator
 
-from .party import Party
+from .client import Client
 
 OVERSIZE_BYTES = 1_000_000
 
 
-class PartyCrashError(RuntimeError):
-    """A simulated crash of the party's process, before or after its work."""
+class ClientCrashError(RuntimeError):
+    """A simulated crash of the client's process, before or after its work."""
 
 
-def draw_fault(
-    config: PartyConfig, stages: Sequence[FaultStage], fields: Fields
+def sample_fault(
+    config: ClientConfig, stages: Sequence[FaultStage], fields: Fields
 ) -> FaultKind | None:
     """Return the fault that hits this reply, or None; ``stages`` are the names of its request.
 
-    The draw belongs to seed, party, request and attempt alone, so it is the same on every engine
+    The draw belongs to seed, client, request and attempt alone, so it is the same on every engine
     and a repeated attempt draws anew.
     """
     faults = config.faults
-    spared = faults.parties is not None and config.name not in faults.parties
+    spared = faults.clients is not None and config.name not in faults.clients
     if not faults.rate or spared or not set(stages) & set(faults.stages):
         return None
     purpose = f"fault {faults.seed} in {fields.get('request_id')}"
-    generator = numpy_generator(config.seed, config.name, int(fields.get("attempt", 0)), purpose)
+    generator = make_rng(config.seed, config.name, int(fields.get("attempt", 0)), purpose)
     if generator.random() >= faults.rate:
         return None
     return faults.kinds[int(generator.integers(len(faults.kinds)))]
 
 
-def commit_fault(party: Party, fault: FaultKind, content: RecordDict) -> RecordDict:
-    """Return the reply as this fault leaves it; raise :class:`PartyCrashError` where none gets out.
+def inject_fault(client: Client, fault: FaultKind, content: RecordDict) -> RecordDict:
+    """Return the reply as this fault leaves it; raise :class:`ClientCrashError` where none gets out.
 
-    The party keeps its last honest reply, for replaying it.
+    The client keeps its last honest reply, for replaying it.
     """
-    honest, last = encode_content(content), party.folder / "last-reply.bin"
+    honest, last = encode_content(content), client.folder / "last-reply.bin"
     match fault:
         case "drop" | "crash-after":
-            raise PartyCrashError(fault)
+            raise ClientCrashError(fault)
         case "delay":
-            time.sleep(party.config.faults.delay)
+            time.sleep(client.config.faults.delay)
         case "replay" if last.is_file():
             content = decode_content(last.read_bytes())
-        case "replay" if FACTS in content.config_records:
-            content.config_records[FACTS]["request_id"] = "an older request"
+        case "replay" if METADATA in content.config_records:
+            content.config_records[METADATA]["request_id"] = "an older request"
         case "replay":
             pass  # figures bear no request
         case "oversize":

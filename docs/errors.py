@@ -11,19 +11,19 @@ from pathlib import Path
 
 import numpy as np
 
-from clients.gate import account_of_words
+from clients.gate import word_release_cost
 from fedkd import errors
 from fedkd.audit.claimed_epsilon import EpsilonBounds
-from fedkd.audit.run import AuditResult, require_kept_promises
-from fedkd.data.sources import read_rows
-from fedkd.data.tables import ColumnNames
-from fedkd.deploy.settings import read_party
-from fedkd.models.model_card import read_metadata
+from fedkd.audit.run import AuditResult, check_no_violations
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import ColumnNames
+from fedkd.deploy.settings import read_client_settings
+from fedkd.models.serialization import read_metadata
 from fedkd.privacy.laplace_threshold import event
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.policy import merge_policies
-from fedkd.protocol.release import Account, Release, check_release
-from fedkd.run_folder import working_alone
+from fedkd.protocol.release import PrivacyCost, Release, check_release
+from fedkd.run_directory import lock_run_directory
 from fedkd.scenario.load import parse_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from server.requests import require_quorum
@@ -82,28 +82,28 @@ def _message(family: Family) -> str:
 
 def _misspell_a_key() -> None:
     table: dict[str, object] = {"name": "mine", "data": {"source": "reviews.csv"}}
-    table |= {"parties": {"count": 4}, "method": [{"name": "knot"}]}
+    table |= {"clients": {"count": 4}, "method": [{"name": "knot"}]}
     parse_scenario(table | {"run": {"backnd": "ray"}})
 
 
 def _name_a_missing_column() -> None:
     Path("reviews.csv").write_text("review,stars\nfine,4\n", encoding="utf-8")
-    read_rows(Path("reviews.csv"), "reviews.csv", ColumnNames("text", "stars", None))
+    read_table(Path("reviews.csv"), "reviews.csv", ColumnNames("text", "stars", None))
 
 
 def _change_a_ledger() -> None:
-    Path("ledger.jsonl").write_text('{"number": 0, "party": "food"}\n', encoding="utf-8")
+    Path("ledger.jsonl").write_text('{"number": 0, "client": "food"}\n', encoding="utf-8")
     read_ledger(Path("ledger.jsonl"))
 
 
 def _run_twice() -> None:
-    with working_alone(Path("0")), working_alone(Path("0")):
+    with lock_run_directory(Path("0")), lock_run_directory(Path("0")):
         pass
 
 
 def _spend_too_much() -> None:
-    words = Account("laplace-threshold", event=event(2.0, 1e-6).values())
-    account_of_words(words, (), PrivacyPolicy(words_epsilon=1.0), repeated=False)
+    words = PrivacyCost("laplace-threshold", event=event(2.0, 1e-6).to_dict())
+    word_release_cost(words, (), PrivacyPolicy(vocabulary_epsilon=1.0), repeated=False)
 
 
 def _answer_with_no_distribution() -> None:
@@ -116,7 +116,7 @@ def _answer_with_no_distribution() -> None:
 
 def _break_a_promise() -> None:
     bounds = {"food": EpsilonBounds(lower=4.1, upper=3.0)}
-    require_kept_promises([AuditResult(0, False, {}, {}, {}, {}, {}, bounds, ())])
+    check_no_violations([AuditResult(0, False, {}, {}, {}, {}, {}, bounds, ())])
 
 
 FAMILIES = (
@@ -143,31 +143,31 @@ FAMILIES = (
     Family(
         errors.PolicyError,
         lambda: merge_policies(
-            PrivacyPolicy(accepts=("none", "dp-sgd")),
+            PrivacyPolicy(allowed_mechanisms=("none", "dp-sgd")),
             PrivacyPolicy.model_validate({"mechanism": {"name": "laplace"}}),
         ),
-        "A scenario asks a party for more than its `policy.toml` lets out.",
-        "Ask for less, or talk to the party's operator, who alone can change "
-        "[the policy](privacy.md#the-partys-policy).",
+        "A scenario asks a client for more than its `policy.toml` lets out.",
+        "Ask for less, or talk to the client's operator, who alone can change "
+        "[the policy](privacy.md#the-clients-policy).",
     ),
     Family(
         errors.BudgetError,
         _spend_too_much,
-        "The next release would cost more than the party's cap, over all that it has let out.",
-        "The run goes on without this party if a quorum is left. Plan with `fedkd check`, which "
+        "The next release would cost more than the client's cap, over all that it has let out.",
+        "The run goes on without this client if a quorum is left. Plan with `fedkd check`, which "
         "forecasts the price: fewer transfer rows, a cheaper mechanism, or a larger `epsilon`.",
     ),
     Family(
         errors.LedgerError,
         _change_a_ledger,
-        "A line of a ledger was changed, cut off or exchanged, or server and party disagree.",
+        "A line of a ledger was changed, cut off or exchanged, or server and client disagree.",
         "Put back the ledger from a backup. Lost for good: `fedkd deploy new-budget`, "
-        "[with a reason](privacy.md#one-budget-a-party).",
+        "[with a reason](privacy.md#one-budget-a-client).",
     ),
     Family(
         errors.QuorumError,
         lambda: require_quorum("train", 2, 3),
-        "Parties were away, refused, or sent answers that were rejected.",
+        "Clients were away, refused, or sent answers that were rejected.",
         "`events.jsonl` in the folder of the results says what each of them did. The same command "
         "asks again those that are missing, and goes on.",
     ),
@@ -176,7 +176,7 @@ FAMILIES = (
         _answer_with_no_distribution,
         "The other side sent something else than it was asked for. It is a line in "
         "`events.jsonl`, and ends no run while there is a quorum.",
-        "Nothing on this side. The party's operator checks that it has the same fedkd and data.",
+        "Nothing on this side. The client's operator checks that it has the same fedkd and data.",
     ),
     Family(
         errors.EngineError,
@@ -186,7 +186,7 @@ FAMILIES = (
     ),
     Family(
         errors.DeployError,
-        lambda: read_party(Path("made/parties/food")),
+        lambda: read_client_settings(Path("made/clients/food")),
         "A file of a deployment is missing, a certificate has ended, a port is taken.",
         "Look the message up in [this table](deploy.md#when-something-goes-wrong).",
     ),

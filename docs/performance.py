@@ -86,10 +86,10 @@ def _growth() -> str:
     """Return how runs of many sizes went, and by which powers they grow."""
     result = _read("scale")
     parts = []
-    for name in ("parties", "rows", "labels"):
+    for name in ("clients", "rows", "labels"):
         rows = [
             {
-                "parties": f"{run['parties']:,}",
+                "clients": f"{run['clients']:,}",
                 "transfer rows": f"{run['transfer']:,}",
                 "labels": run["labels"],
                 "processor s": f"{run['cpu']:.0f}",
@@ -109,7 +109,7 @@ _ERRORS = ("gradient_error", "gradient_error_p99", "value_error")
 PARTS: dict[str, Callable[[], str]] = {
     "machine": _machine,
     "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
-    "barycentre": lambda: table(_rows("barycentre"), (*_TIMES, "value_error", "target")),
+    "barycenter": lambda: table(_rows("barycenter"), (*_TIMES, "value_error", "target")),
     "epoch": lambda: table(_rows("epoch"), (*_TIMES, "target")),
     "methods": _methods,
     "means": lambda: table(_means(), (*_TIMES, "GB_per_s", "resident_MB", "target")),

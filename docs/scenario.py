@@ -11,12 +11,12 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from fedkd.methods import METHODS
-from fedkd.models import MODELS, is_finished
+from fedkd.models import MODELS, is_pretrained
 from fedkd.privacy.mechanisms import MECHANISMS
-from fedkd.scenario.schema import default_text, is_list, type_name
-from fedkd.scenario.tables import Scenario
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.schema import format_default, is_list, type_name
 from fedkd.topics.method import TopicMethod
-from fedkd.validation import table_in
+from fedkd.validation import nested_config_type
 
 PAGE = Path(__file__).with_name("scenario.md")
 HEAD = """# Every key of a scenario
@@ -39,8 +39,8 @@ Rows = dict[str, str]  # a line of a table by its key
 def render() -> str:
     """Return the whole page."""
     models = MODELS.built_in()
-    trained = {name: kind for name, kind in models.items() if not is_finished(name)}
-    finished = {name: kind for name, kind in models.items() if is_finished(name)}
+    trained = {name: kind for name, kind in models.items() if not is_pretrained(name)}
+    finished = {name: kind for name, kind in models.items() if is_pretrained(name)}
     lines = [HEAD, "## The file itself", *_table(_rows(Scenario)), *_tables(Scenario)]
     lines += [*_kinds("Methods", "[[method]]", METHODS.built_in(), "name"), METHOD_KEYS]
     lines += _kinds("Methods for topic models", "[[method]]", {"topics": TopicMethod}, "name")
@@ -77,7 +77,7 @@ def _walk(
 ) -> Iterator[tuple[str, type[BaseModel], FieldInfo]]:
     """Yield path, type and field of every table below one, each before those in it."""
     for name, field in model.model_fields.items():
-        table = table_in(field.annotation)
+        table = nested_config_type(field.annotation)
         if table is not None:
             path = f"{prefix}{field.alias or name}"
             yield path, table, field
@@ -127,7 +127,7 @@ def _rows(
     """Return the keys of a table, with those of tables in it where ``nested``."""
     rows: Rows = {}
     for name, field in model.model_fields.items():
-        key, table = field.alias or name, table_in(field.annotation)
+        key, table = field.alias or name, nested_config_type(field.annotation)
         if key in without:
             continue
         if table is None:
@@ -138,7 +138,7 @@ def _rows(
 
 
 def _row(key: str, field: FieldInfo) -> str:
-    default = "required" if field.is_required() else f"`{default_text(field)}`"
+    default = "required" if field.is_required() else f"`{format_default(field)}`"
     kinds = type_name(field.annotation).replace(" | ", ", ")
     meaning = f"*{kinds}*: {field.description or key}".replace("|", "\\|")
     return f"| `{key}` | {default.replace('`(absent)`', '–')} | {meaning} |"

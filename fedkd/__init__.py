@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from fedkd.experiment.runner import RunResults
     from fedkd.methods.base import Method
     from fedkd.privacy.mechanisms.base import Mechanism
-    from fedkd.report.plan_table import Plan
+    from fedkd.report.terminal.plan import Plan
+    from fedkd.scenario.config import Scenario
     from fedkd.scenario.load import load_scenario
-    from fedkd.scenario.tables import Scenario
     from fedkd.student import Prediction, Student
 
 __version__ = "0.1.0"
@@ -44,9 +44,9 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "experiment.runner": ["RunResults"],
         "methods.base": ["Method"],
         "privacy.mechanisms.base": ["Mechanism"],
-        "report.plan_table": ["Plan"],
+        "report.terminal.plan": ["Plan"],
         "scenario.load": ["load_scenario"],
-        "scenario.tables": ["Scenario"],
+        "scenario.config": ["Scenario"],
         "student": ["Prediction", "Student"],
     },
 )

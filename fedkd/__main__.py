@@ -1,5 +1,5 @@
 """``python -m fedkd``: the command line."""
 
-from fedkd.cli import main
+from fedkd.cli.app import main
 
 main()

@@ -7,19 +7,19 @@ from pathlib import Path
 
 from fedkd.errors import ScenarioError, expected
 from fedkd.experiment import runner
-from fedkd.experiment.results import student_folder
+from fedkd.experiment.results import find_student_dir
 from fedkd.experiment.runner import RunResults
-from fedkd.registry import use_plugins
-from fedkd.report.plan_table import Plan
-from fedkd.scenario.tables import Scenario
+from fedkd.registry import load_plugins
+from fedkd.report.terminal.plan import Plan
+from fedkd.scenario.config import Scenario
 from fedkd.student import Student
-from fedkd.task import make_plan, task_of_student
+from fedkd.task import make_plan, task_from_student
 
 
 def plan(scenario: Scenario) -> Plan:
     """Say what a scenario would do, without running it.
 
-    ``print(fedkd.plan(scenario))`` shows every party's rows, what it will send and what is
+    ``print(fedkd.plan(scenario))`` shows every client's rows, what it will send and what is
     guaranteed to it, as ``fedkd check`` does.
 
     Raises:
@@ -60,6 +60,6 @@ def load_student(
     Raises:
         ModelError: there is no such student, or its folder is incomplete.
     """
-    use_plugins(plugins)
-    student = student_folder(Path(folder), method)
-    return task_of_student(student).load_student(student)
+    load_plugins(plugins)
+    student = find_student_dir(Path(folder), method)
+    return task_from_student(student).load_student(student)

@@ -133,11 +133,11 @@ class ReleaseError(FedkdError):
 
 
 class PolicyError(FedkdError):
-    """A party's own policy forbids what was asked; asking again changes nothing."""
+    """A client's own policy forbids what was asked; asking again changes nothing."""
 
 
 class BudgetError(PolicyError):
-    """The party's privacy budget does not allow another release."""
+    """The client's privacy budget does not allow another release."""
 
 
 class LedgerError(FedkdError):
@@ -145,7 +145,7 @@ class LedgerError(FedkdError):
 
 
 class QuorumError(FedkdError):
-    """Too few parties gave a usable reply for the round to go on."""
+    """Too few clients gave a usable reply for the round to go on."""
 
 
 class EngineError(FedkdError):
@@ -220,11 +220,11 @@ class _LegacyMessage(str):
     fields: tuple[str, str, object, str | None]
 
 
-def expected(name: str, value: object, relation: str, remedy: str) -> str:
+def expected(name: str, value: object, relation: str, hint: str) -> str:
     """Return ``Expected name=value to relation. Try remedy.`` with its fields attached."""
-    template, hint = f"Expected $legacy_key=$value to {relation}.", f"Try {remedy.rstrip('.')}."
-    message = _LegacyMessage(StructuredError(template, key=name, value=value, hint=hint))
-    message.fields = (template, name, value, hint)
+    template, hint_ = f"Expected $legacy_key=$value to {relation}.", f"Try {hint.rstrip('.')}."
+    message = _LegacyMessage(StructuredError(template, key=name, value=value, hint=hint_))
+    message.fields = (template, name, value, hint_)
     return message
 
 

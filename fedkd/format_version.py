@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import FedkdError, expected
-from fedkd.files import read_json_or_none, write_json
 
 FORMAT_VERSION = 1
 VERSION_KEY = "format_version"

@@ -1,7 +1,7 @@
 """Lookup of methods, privacy mechanisms and model types by the names used in scenarios.
 
 A :class:`Registry` searches its table of built-in classes, then the scenario's plugin files
-(:func:`use_plugins`), then the entry points of installed packages. Classes are imported on demand,
+(:func:`load_plugins`), then the entry points of installed packages. Classes are imported on demand,
 so a broken third-party class only affects scenarios that use it.
 """
 
@@ -25,7 +25,7 @@ from pydantic import BaseModel, ValidationError
 from fedkd.errors import ScenarioError, expected
 from fedkd.validation import suggest, translate_errors
 
-Kind = TypeVar("Kind", bound=BaseModel)
+ConfigT = TypeVar("ConfigT", bound=BaseModel)
 
 
 @dataclass(frozen=True)
@@ -33,14 +33,14 @@ class Plugin:
     """A file of a user's own that was imported, and the sha256 of what it held then."""
 
     module: ModuleType
-    digest: str
+    sha256: str
 
 
 _plugins: dict[Path, Plugin] = {}
 
 
 @dataclass(frozen=True)
-class Registry(Generic[Kind]):
+class Registry(Generic[ConfigT]):
     """The classes of one base by the names that a scenario calls them.
 
     Attributes:
@@ -51,22 +51,22 @@ class Registry(Generic[Kind]):
     """
 
     package: str
-    base: type[Kind]
+    base: type[ConfigT]
     builtin_paths: Mapping[str, str]
     key: str = "name"
 
-    def find(self, name: str) -> type[Kind] | None:
+    def find(self, name: str) -> type[ConfigT] | None:
         """Return the class of a name, or None where nobody has it.
 
         Raises:
             ScenarioError: the installed package that announces this name cannot be imported.
         """
         if name in self.builtin_paths:
-            builtin: type[Kind] = resolve_name(self.builtin_paths[name])
+            builtin: type[ConfigT] = resolve_name(self.builtin_paths[name])
             return builtin
         return self._plugged_in().get(name) or self._installed(name)
 
-    def parse(self, table: Mapping[str, Any], path: str) -> Kind:
+    def parse(self, table: Mapping[str, Any], path: str) -> ConfigT:
         """Return what a table of a scenario describes: an instance of the class that it names.
 
         Args:
@@ -77,7 +77,7 @@ class Registry(Generic[Kind]):
             ScenarioError: an unknown name, key or value, or values that do not fit together, each
                 with its whole path and a remedy.
         """
-        return parse_table(self._named(table, path), table, path)
+        return parse_config(self._named(table, path), table, path)
 
     def check(self, table: Mapping[str, Any], path: str) -> None:
         """Check a table that others complete: only what is there can be wrong.
@@ -93,7 +93,7 @@ class Registry(Generic[Kind]):
             if faults:
                 raise translate_errors(faults, kind, path) from error
 
-    def _named(self, table: Mapping[str, Any], path: str) -> type[Kind]:
+    def _named(self, table: Mapping[str, Any], path: str) -> type[ConfigT]:
         name = str(table[self.key])
         kind = self.find(name)
         if kind is None:
@@ -113,7 +113,7 @@ class Registry(Generic[Kind]):
         installed = (point.name for point in self._entry_points())
         return tuple(sorted({*self.builtin_paths, *self._plugged_in(), *installed}))
 
-    def classes(self) -> dict[str, type[Kind]]:
+    def classes(self) -> dict[str, type[ConfigT]]:
         """Return every class by name, but for those of installed packages that are broken."""
         classes = self._plugged_in() | self.built_in()
         for point in self._entry_points():
@@ -122,11 +122,11 @@ class Registry(Generic[Kind]):
                 classes |= {} if installed is None else {point.name: installed}
         return classes
 
-    def built_in(self) -> dict[str, type[Kind]]:
+    def built_in(self) -> dict[str, type[ConfigT]]:
         """Return the classes that come with fedkd, by name, in order."""
         return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
 
-    def _plugged_in(self) -> dict[str, type[Kind]]:
+    def _plugged_in(self) -> dict[str, type[ConfigT]]:
         return {
             str(name): value
             for plugin in _plugins.values()
@@ -135,7 +135,7 @@ class Registry(Generic[Kind]):
             for name in get_args(value.model_fields[self.key].annotation)
         }
 
-    def _installed(self, name: str) -> type[Kind] | None:
+    def _installed(self, name: str) -> type[ConfigT] | None:
         for point in self._entry_points():
             if point.name == name:
                 where = f"{point.value!r} of {point.dist.name if point.dist else 'a package'}"
@@ -156,7 +156,7 @@ class Registry(Generic[Kind]):
 
 
 @cache
-def registry_of(package: str) -> Registry[Any]:
+def get_registry(package: str) -> Registry[Any]:
     """Return the registry that a package such as ``"fedkd.privacy.mechanisms"`` holds.
 
     With it the tables of :mod:`fedkd.scenario`, which lie below all such packages, are validated by
@@ -166,7 +166,7 @@ def registry_of(package: str) -> Registry[Any]:
     return next(value for value in values if isinstance(value, Registry))
 
 
-def parse_table(kind: type[Kind], table: Mapping[str, Any], path: str) -> Kind:
+def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
     """Return what a table of a scenario describes, as an instance of one class.
 
     Args:
@@ -184,7 +184,7 @@ def parse_table(kind: type[Kind], table: Mapping[str, Any], path: str) -> Kind:
         raise translate_errors(error.errors(), kind, path) from error
 
 
-def use_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
+def load_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
     """Import the files of a user's own methods, mechanisms and model kinds, once a process.
 
     Returns:
@@ -200,10 +200,10 @@ def use_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
     return tuple(str(path) for path in paths)
 
 
-def plugin_digest(file: str | Path) -> str | None:
+def plugin_hash(file: str | Path) -> str | None:
     """Return the sha256 of a plugin as this process imported it, None where it did not."""
     plugin = _plugins.get(Path(file).resolve())
-    return None if plugin is None else plugin.digest
+    return None if plugin is None else plugin.sha256
 
 
 def _import_file(path: Path) -> Plugin:

@@ -1,6 +1,6 @@
-"""Every kind of request that a server may make of a party, and what follows from its kind.
+"""Every kind of request that a server may make of a client, and what follows from its kind.
 
-Policies, ledgers, fault studies, secure sums and the server's own bookkeeping all read this table.
+Policies, ledgers, fault studies, secure aggregation and the server's own bookkeeping all read this table.
 To add a kind: name it in :data:`RequestKind`, describe it in :data:`REQUESTS`, and write its two
 handlers, in ``clients/app.py`` and in ``server/``.
 """
@@ -34,127 +34,131 @@ Protection = Literal["private teacher", "noisy answers", "noisy labels", "heuris
 
 
 @dataclass(frozen=True)
-class RequestRules:
+class RequestSpec:
     """What holds for one kind of request.
 
     Attributes:
         message_types: the Flower messages that ask for it; each family of tasks may have its own.
-        reply: what a reply of figures tells, in the ledger's plain words. A release is described by
+        reply_description: what a reply of figures tells, in the ledger's plain words. A release is described by
             its own kind instead.
         public_set: the public set that the teacher is asked about. None where it answers nothing.
-        asks_one_party: whether the reply is one party's alone, so that a party which agreed only to
-            secure sums refuses.
+        is_individual: whether the reply is one client's alone, so that a client which agreed only to
+            secure aggregation refuses.
         follow_up: whether it comes after the label probabilities are in, for some methods alone.
         fault_stages: what ``faults.stages`` may call it. Without any no fault is ever drawn.
-        uncovered_by: protections whose guarantee or effect does not reach this reply; a policy that
+        not_covered_by: protections whose guarantee or effect does not reach this reply; a policy that
             names one of them refuses the request.
     """
 
     message_types: tuple[str, ...]
-    reply: str = ""
+    reply_description: str = ""
     public_set: Literal["transfer", "test"] | None = None
-    asks_one_party: bool = False
+    is_individual: bool = False
     follow_up: bool = False
     fault_stages: tuple[FaultStage, ...] = ()
-    uncovered_by: tuple[Protection, ...] = ()
+    not_covered_by: tuple[Protection, ...] = ()
 
     @property
     def spends_budget(self) -> bool:
-        """Whether each new reply may cost privacy and counts towards the rows a party gives out."""
+        """Whether each new reply may cost privacy and counts towards the rows a client gives out."""
         return self.public_set is not None
 
 
-REQUESTS: Mapping[RequestKind, RequestRules] = {
-    "describe": RequestRules(
+REQUESTS: Mapping[RequestKind, RequestSpec] = {
+    "describe": RequestSpec(
         ("query.describe",),
-        reply="the party's name, its number of private rows and its kind of teacher",
+        reply_description="the client's name, its number of private rows and its kind of teacher",
         fault_stages=("describe",),
     ),
-    "receive": RequestRules(
-        ("query.receive", "query.labelled"), reply="how many public rows have arrived"
+    "receive": RequestSpec(
+        ("query.receive", "query.labeled"), reply_description="how many public rows have arrived"
     ),
-    "train": RequestRules(
+    "train": RequestSpec(
         ("train.teacher", "train.topics"),
-        reply="figures of the training of the teacher",
+        reply_description="figures of the training of the teacher",
         fault_stages=("train",),
     ),
-    "digest": RequestRules(
+    "digest": RequestSpec(
         ("train.digest",),
-        reply="figures of what the teacher has learnt from the answers of all",
-        asks_one_party=True,
+        reply_description="figures of what the teacher has learned from the answers of all",
+        is_individual=True,
         fault_stages=("train",),
     ),
-    "answer": RequestRules(
+    "answer": RequestSpec(
         ("query.answer", "query.topics", "query.vocabulary"),
         public_set="transfer",
-        asks_one_party=True,
+        is_individual=True,
         fault_stages=("answer",),
     ),
     # References alone use these answers: noise on them would be paid for without a use.
-    "measure": RequestRules(
+    "measure": RequestSpec(
         ("query.answer", "query.masked"),
         public_set="test",
-        asks_one_party=True,
+        is_individual=True,
         fault_stages=("answer",),
-        uncovered_by=("noisy answers", "noisy labels"),
+        not_covered_by=("noisy answers", "noisy labels"),
     ),
-    # A vector of shares is no label that could be randomised or voted on.
-    "bias": RequestRules(
+    # A vector of shares is no label that could be randomized or voted on.
+    "bias": RequestSpec(
         ("query.bias",),
         public_set="transfer",
-        asks_one_party=True,
+        is_individual=True,
         fault_stages=("bias",),
-        uncovered_by=("noisy labels",),
+        not_covered_by=("noisy labels",),
     ),
     # Computed from private data directly, not from the teacher, so it is noised separately.
-    "domain": RequestRules(
+    "domain": RequestSpec(
         ("query.domain",),
         public_set="transfer",
-        asks_one_party=True,
+        is_individual=True,
         fault_stages=("bias",),
-        uncovered_by=("noisy answers", "noisy labels"),
+        not_covered_by=("noisy answers", "noisy labels"),
     ),
     # Follow-up questions read the teacher's last weights, which only a private teacher affords.
-    "agree": RequestRules(
+    "agree": RequestSpec(
         ("query.agree",),
-        reply="how many consensus rows have arrived",
-        asks_one_party=True,
+        reply_description="how many consensus rows have arrived",
+        is_individual=True,
         follow_up=True,
         fault_stages=("agree",),
-        uncovered_by=("noisy answers", "noisy labels", "heuristic"),
+        not_covered_by=("noisy answers", "noisy labels", "heuristic"),
     ),
-    "further": RequestRules(
+    "further": RequestSpec(
         ("query.further",),
         public_set="transfer",
-        asks_one_party=True,
+        is_individual=True,
         follow_up=True,
         fault_stages=("further",),
-        uncovered_by=("noisy answers", "noisy labels", "heuristic"),
+        not_covered_by=("noisy answers", "noisy labels", "heuristic"),
     ),
     # The reply is the same whatever the student says of private rows, so every guarantee holds.
-    "student": RequestRules(
-        ("query.student",), reply="how many bytes of the finished student have arrived"
+    "student": RequestSpec(
+        ("query.student",), reply_description="how many bytes of the finished student have arrived"
     ),
     # Exact averages over private rows: nothing covers them.
-    "evaluate": RequestRules(
+    "evaluate": RequestSpec(
         ("evaluate.teacher", "evaluate.topics", "evaluate.student"),
-        reply="averages over the party's own test rows",
-        asks_one_party=True,
+        reply_description="averages over the client's own test rows",
+        is_individual=True,
         fault_stages=("evaluate",),
-        uncovered_by=("private teacher", "noisy answers", "noisy labels"),
+        not_covered_by=("private teacher", "noisy answers", "noisy labels"),
     ),
-    # The four steps of a secure sum.
-    "keys": RequestRules(
-        ("query.keys",), reply="public keys of a secure sum", fault_stages=("answer",)
-    ),
-    "shares": RequestRules(
-        ("query.shares",),
-        reply="sealed shares of a mask's seed and key, which no private row touches",
+    # The four steps of a secure aggregation.
+    "keys": RequestSpec(
+        ("query.keys",),
+        reply_description="public keys of a secure aggregation",
         fault_stages=("answer",),
     ),
-    "masked": RequestRules(("query.masked",), public_set="transfer", fault_stages=("answer",)),
-    "unmask": RequestRules(
-        ("query.unmask",), reply="shares that open a secure sum", fault_stages=("answer",)
+    "shares": RequestSpec(
+        ("query.shares",),
+        reply_description="sealed shares of a mask's seed and key, which no private row touches",
+        fault_stages=("answer",),
+    ),
+    "masked": RequestSpec(("query.masked",), public_set="transfer", fault_stages=("answer",)),
+    "unmask": RequestSpec(
+        ("query.unmask",),
+        reply_description="shares that open a secure aggregation",
+        fault_stages=("answer",),
     ),
 }
 _KINDS: dict[tuple[str, bool], RequestKind] = {

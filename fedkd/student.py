@@ -8,7 +8,7 @@ from typing import Protocol
 
 import numpy as np
 
-from fedkd.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ModelError, expected
 
 

@@ -79,17 +79,17 @@ def _synonyms() -> dict[str, list[str]]:
     return tomllib.loads(file.read_text(encoding="utf-8"))
 
 
-def keys_at(model: type[BaseModel], location: Sequence[str]) -> list[str]:
+def valid_keys_at(model: type[BaseModel], location: Sequence[str]) -> list[str]:
     """Return the valid keys of the table at ``location``, or an empty list if it is not a table."""
-    table = table_in(_annotation_at(model, location))
+    table = nested_config_type(_annotation_at(model, location))
     return list(_annotations(table))
 
 
-def table_in(annotation: Any) -> type[BaseModel] | None:
+def nested_config_type(annotation: Any) -> type[BaseModel] | None:
     """Return the first pydantic model inside a type annotation, or None if there is none."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
-    return next(filter(None, map(table_in, get_args(annotation))), None)
+    return next(filter(None, map(nested_config_type, get_args(annotation))), None)
 
 
 def _annotations(table: type[BaseModel] | None) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def _annotation_at(model: type[BaseModel], location: Sequence[str]) -> Any:
     annotation: Any = model
     for part in location:
         if not part.isdecimal():
-            annotation = _annotations(table_in(annotation)).get(part)
+            annotation = _annotations(nested_config_type(annotation)).get(part)
     return annotation
 
 
@@ -122,7 +122,7 @@ def _translate(
     if detail["type"] == "missing":
         return ScenarioError("The required key $key is missing.", key=key, code="missing_key")
     if detail["type"] == "extra_forbidden":
-        return _unknown_key(key, detail["input"], keys_at(model, location[:-1]))
+        return _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
     cause = detail.get("ctx", {}).get("error")
     cause = upgrade_legacy_error(cause)
     if isinstance(cause, StructuredError):
@@ -157,7 +157,9 @@ def _invalid_value(group: Sequence[ErrorDetails], key: str, annotation: Any) -> 
     elif isinstance(value, dict):
         suggestion = _suggest_for_table(key, value, requirement)
     elif requirement in (_LIST, _TABLE):
-        suggestion = _wrap_scalar(value, table_in(annotation), as_list=requirement == _LIST)
+        suggestion = _wrap_scalar(
+            value, nested_config_type(annotation), as_list=requirement == _LIST
+        )
     else:
         suggestion = suggest(str(value), _literal_values(annotation))
     message = f"$key must be {requirement}, but it is $value."

@@ -8,14 +8,14 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fedkd.errors import QuorumError
-from fedkd.experiment.layout import prepare_run
-from fedkd.run_folder import RunFolder, working_alone
-from fedkd.scenario.load import configured_scenario, read_scenario
+from fedkd.experiment.prepare import prepare_run
+from fedkd.run_directory import RunDirectory, lock_run_directory
+from fedkd.scenario.load import read_scenario, scenario_from_run_config
 
 from .requests import failure_reasons
 from .run import run_seed
 
-STOPPING_SECONDS = 30.0
+STOP_TIMEOUT = 30.0
 
 app = ServerApp()
 
@@ -30,14 +30,14 @@ def main(grid: Grid, context: Context) -> None:
     config = context.run_config
     seed, root = int(str(config["seed"])), str(config.get("run-folder", ""))
     if root:
-        folder = RunFolder(Path(root))
+        folder = RunDirectory(Path(root))
         folder.check_format()
         scenario = read_scenario(folder.scenario)
     else:
-        scenario = configured_scenario(config)
+        scenario = scenario_from_run_config(config)
         folder = prepare_run(scenario, seed)
     # A run that was just stopped notices it with its next message.
-    with working_alone(folder.root, patience=STOPPING_SECONDS):
+    with lock_run_directory(folder.root, timeout=STOP_TIMEOUT):
         if folder.done:
             return
         before = sum(1 for _ in folder.records("events"))

@@ -9,39 +9,39 @@ from typing import TypeVar
 
 from flwr.app import RecordDict
 
+from fedkd._utils.files import read_json_or_none
 from fedkd.errors import Notice, rejected
-from fedkd.files import read_json_or_none
 from fedkd.protocol.messages import (
     REFUSED,
     REFUSED_CODE,
     REFUSED_KEY,
     Failure,
-    Figures,
+    Metrics,
     Scalar,
-    description_facts,
-    metrics_figures,
+    parse_description,
+    parse_metrics,
 )
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
 from .store import PublicSet, ReleaseStore
 
-MOST_ROWS = 10**12
+MAX_SAMPLES = 10**12
 _LONGEST_REASON = 300
 Parsed = TypeVar("Parsed")
 
 
-def describe_parties(
+def discover_clients(
     dispatcher: RequestDispatcher, names: Collection[str], quorum: int, label_id: str
 ) -> dict[str, int]:
-    """Learn which node is which party; return the rows that every party's teacher learnt from.
+    """Learn which node is which client; return the rows that every client's teacher learned from.
 
     A teacher that existed before may not know: it counts as the median of the others.
 
     Args:
-        dispatcher: learns the parties' names.
-        names: of the parties that take part.
-        quorum: parties that are enough.
+        dispatcher: learns the clients' names.
+        names: of the clients that take part.
+        quorum: clients that are enough.
         label_id: fingerprint of the label list that all must share.
     Raises:
         QuorumError: fewer than ``quorum`` nodes come, or describe themselves well.
@@ -51,50 +51,50 @@ def describe_parties(
     dispatcher.nodes.update(nodes)
 
     def accept(request: Request, content: RecordDict) -> None:
-        facts = description_facts(content)
+        facts = parse_description(content)
         _check_description(facts, label_id)
-        name = str(facts["party"])
+        name = str(facts["client"])
         if name not in names or name in rows:
-            raise rejected("party", name, f"be one of {sorted(set(names) - set(rows))}")
+            raise rejected("client", name, f"be one of {sorted(set(names) - set(rows))}")
         rows[name] = int(facts["rows"])
-        dispatcher.nodes[name] = nodes[request.party]
-        dispatcher.folder.log("wire", {"alias": request.party, "party": name})
+        dispatcher.nodes[name] = nodes[request.client]
+        dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 
     # Numbered, not named by Flower's random node, so that a request is the same on every engine.
     requests = [
         Request(node, "query.describe", f"describe/{number}") for number, node in enumerate(nodes)
     ]
-    dispatcher.ask(requests, accept)
+    dispatcher.send(requests, accept)
     require_quorum("describe", len(rows), quorum)
     known = [count for count in rows.values() if count]
     median = round(statistics.median(known)) if known else 1
     filled = {name: count or median for name, count in sorted(rows.items())}
-    return limit_rows(dispatcher.folder, filled)
+    return cap_sample_counts(dispatcher.folder, filled)
 
 
-def limit_rows(folder: RunFolder, rows: Mapping[str, int]) -> dict[str, int]:
-    """Return the private rows that parties claim, and no more than a deployment has agreed on.
+def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) -> dict[str, int]:
+    """Return the private rows that clients claim, and no more than a deployment has agreed on.
 
     Answers weigh by them, and nobody can count them but their owner.
     """
-    agreed = (read_json_or_none(folder.deployment) or {}).get("parties", {})
+    agreed = (read_json_or_none(folder.deployment) or {}).get("clients", {})
     limited = {}
-    for party, claimed in rows.items():
-        limited[party] = min(claimed, agreed.get(party, {}).get("rows", claimed))
-        if limited[party] < claimed:
+    for client, claimed in sample_counts.items():
+        limited[client] = min(claimed, agreed.get(client, {}).get("rows", claimed))
+        if limited[client] < claimed:
             folder.warn(
-                f"{party} claims {claimed:,} private rows and counts for the {limited[party]:,} "
+                f"{client} claims {claimed:,} private rows and counts for the {limited[client]:,} "
                 "that were agreed on"
             )
     return limited
 
 
-def deliver_texts(
-    dispatcher: RequestDispatcher, public: PublicSet, parties: Sequence[str]
+def send_public_texts(
+    dispatcher: RequestDispatcher, public: PublicSet, clients: Sequence[str]
 ) -> list[str]:
-    """Send the public texts in blocks; return the parties that took all of them."""
-    active = list(parties)
-    for start, stop in public.blocks:
+    """Send the public texts in blocks; return the clients that took all of them."""
+    active = list(clients)
+    for start, stop in public.chunks:
         fields: dict[str, Scalar] = {
             "set": public.name,
             "start": start,
@@ -103,11 +103,13 @@ def deliver_texts(
             "transfer_id": public.id,
         }
         requests = [
-            Request(party, "query.receive", f"receive/{public.name}/{party}/{start}-{stop}", fields)
-            for party in active
+            Request(
+                client, "query.receive", f"receive/{public.name}/{client}/{start}-{stop}", fields
+            )
+            for client in active
         ]
         title = f"sending {public.name} rows {start}–{stop}"
-        active = dispatcher.ask(requests, accept_figures, title)
+        active = dispatcher.send(requests, accept_metrics, title)
     return active
 
 
@@ -130,22 +132,22 @@ def collect_blocks(
         quorum: Minimum number of clients per chunk; fewer raise ``QuorumError``.
         skip: Clients that are not asked. Their stored chunks still count toward the quorum.
     """
-    for block in store.blocks:
+    for block in store.chunks:
         start, stop = block
         requests = [
             Request(
-                query.party,
+                query.client,
                 query.message_type,
-                f"{query.identifier}/{start}-{stop}",
+                f"{query.request_id}/{start}-{stop}",
                 query.fields | {"start": start, "stop": stop, "transfer_id": store.public.id},
-                store.reply_limit(query.party, block),
+                store.max_reply_bytes(query.client, block),
             )
             for query in queries
-            if query.party not in skip and block not in store.delivered_blocks(query.party)
+            if query.client not in skip and block not in store.received_chunks(query.client)
         ]
         stage = f"{title} {start}–{stop}"
-        dispatcher.ask_for_block(store, block, requests, stage)
-        delivered = sum(block in store.delivered_blocks(query.party) for query in queries)
+        dispatcher.request_chunk(store, block, requests, stage)
+        delivered = sum(block in store.received_chunks(query.client) for query in queries)
         require_quorum(stage, delivered, quorum)
 
 
@@ -159,48 +161,48 @@ def collect_replies(
     replies: dict[str, Parsed] = {}
 
     def accept(request: Request, content: RecordDict) -> None:
-        replies[request.party] = parse(content)
+        replies[request.client] = parse(content)
 
-    return {party: replies[party] for party in dispatcher.ask(requests, accept, title)}
+    return {client: replies[client] for client in dispatcher.send(requests, accept, title)}
 
 
 def offer_digest(
     dispatcher: RequestDispatcher,
     requests: Sequence[Request],
-    parse: Callable[[RecordDict], Figures],
+    parse: Callable[[RecordDict], Metrics],
     title: str,
-) -> tuple[dict[str, Figures], list[str]]:
+) -> tuple[dict[str, Metrics], list[str]]:
     """Ask clients to train on a consensus; return their metrics and the clients that declined."""
 
-    def metrics_or_reason(content: RecordDict) -> Figures | Failure:
-        facts = {name: str(v)[:_LONGEST_REASON] for name, v in description_facts(content).items()}
+    def metrics_or_reason(content: RecordDict) -> Metrics | Failure:
+        facts = {name: str(v)[:_LONGEST_REASON] for name, v in parse_description(content).items()}
         if REFUSED not in facts:
             return parse(content)
         return Failure(facts[REFUSED], key=facts.get(REFUSED_KEY), code=facts.get(REFUSED_CODE))
 
     metrics, declined = {}, []
-    for party, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
+    for client, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
         if isinstance(reply, Failure):
-            text = f"{party} learns from no digest: {reply.reason}"
+            text = f"{client} learns from no digest: {reply.reason}"
             dispatcher.folder.warn(
                 Notice(text, code="consensus_refused", key=reply.key, refusal_code=reply.code)
             )
-            declined.append(party)
+            declined.append(client)
         else:
-            metrics[party] = reply
+            metrics[client] = reply
     return metrics, declined
 
 
-def accept_figures(request: Request, content: RecordDict) -> None:
+def accept_metrics(request: Request, content: RecordDict) -> None:
     """Take a reply that holds figures and nothing else."""
-    metrics_figures(content)
+    parse_metrics(content)
 
 
 def _check_description(facts: dict[str, Scalar], label_id: str) -> None:
-    if not {"party", "rows", "label_id", "teacher"} <= set(facts):
-        raise rejected("description", sorted(facts), "hold party, rows, label_id and teacher")
+    if not {"client", "rows", "label_id", "teacher"} <= set(facts):
+        raise rejected("description", sorted(facts), "hold client, rows, label_id and teacher")
     rows = facts["rows"]
-    if not isinstance(rows, int) or not 0 <= rows <= MOST_ROWS:
-        raise rejected("rows", rows, f"be a whole number up to {MOST_ROWS:,}")
+    if not isinstance(rows, int) or not 0 <= rows <= MAX_SAMPLES:
+        raise rejected("rows", rows, f"be a whole number up to {MAX_SAMPLES:,}")
     if facts["label_id"] != label_id:
         raise rejected("label_id", facts["label_id"], f"equal {label_id!r}")

@@ -6,11 +6,11 @@ import hashlib
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd.files import slug
+from fedkd._utils.files import slugify
 from fedkd.report.results import SeedResult
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 
-from .requests import round_of
+from .requests import parse_round_index
 from .task import RunContext
 
 
@@ -21,44 +21,44 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     replace(
         result,
         scenario=context.scenario.name,
-        labels=manifest.labels,
-        transfer_rows=manifest.transfer_rows,
-        parties={
-            p: {**known, **result.parties.get(p, {})} for p, known in manifest.parties.items()
+        class_names=manifest.class_names,
+        num_transfer=manifest.num_transfer,
+        clients={
+            p: {**known, **result.clients.get(p, {})} for p, known in manifest.clients.items()
         },
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
-        bytes=wire_totals(folder),
+        bytes=traffic_totals(folder),
         seconds=stage_seconds(folder),
         epoch_seconds=epoch_seconds(folder),
         warnings=[*manifest.warnings, *result.warnings, *folder.warnings()],
     ).write()
 
 
-def bytes_by_round(folder: RunFolder, rounds: int) -> list[int]:
+def bytes_by_round(folder: RunDirectory, num_rounds: int) -> list[int]:
     """Return the bytes of all messages of each round."""
-    counts = [0] * rounds
+    counts = [0] * num_rounds
     for record in folder.records("wire"):
-        number = round_of(record.get("request", ""))
-        if number < rounds:
+        number = parse_round_index(record.get("request", ""))
+        if number < num_rounds:
             counts[number] += record.get("bytes", 0)
     return counts
 
 
-def wire_totals(folder: RunFolder) -> dict[str, dict[str, int]]:
-    """Return the bytes of message contents per party, ``up`` and ``down``, as counted."""
+def traffic_totals(folder: RunDirectory) -> dict[str, dict[str, int]]:
+    """Return the bytes of message contents per client, ``up`` and ``down``, as counted."""
     totals: dict[str, dict[str, int]] = {}
     for record in folder.records("wire"):
-        if "alias" in record:  # the name of a party that was counted as a node until now
+        if "alias" in record:  # the name of a client that was counted as a node until now
             counts = totals.pop(record["alias"], {})
         else:
             counts = {record["direction"]: record["bytes"]}
-        total = totals.setdefault(record["party"], {"up": 0, "down": 0})
+        total = totals.setdefault(record["client"], {"up": 0, "down": 0})
         for direction, count in counts.items():
             total[direction] += count
     return dict(sorted(totals.items()))
 
 
-def stage_seconds(folder: RunFolder) -> dict[str, float]:
+def stage_seconds(folder: RunDirectory) -> dict[str, float]:
     """Return the seconds of each stage, added up over resumed attempts."""
     seconds: dict[str, float] = {}
     for record in folder.records("events"):
@@ -67,7 +67,7 @@ def stage_seconds(folder: RunFolder) -> dict[str, float]:
     return {stage: round(value, 3) for stage, value in seconds.items()}
 
 
-def epoch_seconds(folder: RunFolder) -> dict[str, dict[str, float]]:
+def epoch_seconds(folder: RunDirectory) -> dict[str, dict[str, float]]:
     """Return by method what an epoch of its student took: forward, loss, backward and step."""
     return {
         record["student"]: record["seconds"]
@@ -76,7 +76,7 @@ def epoch_seconds(folder: RunFolder) -> dict[str, dict[str, float]]:
     }
 
 
-def student_digest(folder: RunFolder, key: str) -> str:
+def student_hash(folder: RunDirectory, key: str) -> str:
     """Return the sha256 over the files that make up a method's student, in name order."""
     home = folder.student(key)
     digest = hashlib.sha256()
@@ -87,8 +87,8 @@ def student_digest(folder: RunFolder, key: str) -> str:
     return digest.hexdigest()
 
 
-def link_main_student(folder: RunFolder, key: str) -> None:
+def link_main_student(folder: RunDirectory, key: str) -> None:
     """Let ``student`` in the run folder lead to this method's student."""
     link = folder.root / "student"
     if not link.is_symlink():
-        link.symlink_to(Path("students") / slug(key), target_is_directory=True)
+        link.symlink_to(Path("students") / slugify(key), target_is_directory=True)

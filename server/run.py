@@ -7,17 +7,17 @@ from typing import Any
 import numpy as np
 from flwr.serverapp import Grid
 
+from fedkd._utils.files import write_text
 from fedkd.errors import QuorumError
-from fedkd.files import write_text
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Scenario
-from fedkd.task import task_of
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
+from fedkd.task import get_task
 
 from .result import link_main_student, write_result
-from .task import Draw, Outcome, RunContext, ServerTask
+from .task import ClientSample, OutcomeT, RunContext, ServerTask
 
 
-def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunFolder) -> None:
+def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Run one seed in a prepared run folder, resuming if it was interrupted.
 
     Raises:
@@ -34,7 +34,7 @@ def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunFolder) -> No
 
 def _create_task(context: RunContext) -> ServerTask[Any]:
     """Create the scenario's task without importing the other task's models."""
-    if task_of(context.scenario).name == "topics":
+    if get_task(context.scenario).name == "topics":
         from .topics.run import TopicServer  # noqa: PLC0415
 
         return TopicServer(context)
@@ -43,29 +43,29 @@ def _create_task(context: RunContext) -> ServerTask[Any]:
     return ClassificationServer(context)
 
 
-def _run_rounds(task: ServerTask[Outcome], context: RunContext) -> list[Outcome]:
+def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[OutcomeT]:
     """Run all rounds, unless early stopping or exhausted privacy budgets end the run first."""
     rounds, dispatcher = context.rounds, context.dispatcher
-    history, scores = list[Outcome](), list[float]()
+    history, scores = list[OutcomeT](), list[float]()
     for number in range(rounds.count):
-        parties = rounds.draw(context.parties, context.seed, number)
-        quorum = min(context.quorum, len(parties))
+        clients = rounds.sample_clients(context.clients, context.seed, number)
+        quorum = min(context.quorum, len(clients))
         folder = context.folder.at_round(number) if rounds.count > 1 else context.folder
         dispatcher.folder = folder
         try:
-            history.append(task.run_round(Draw(number, parties, quorum, folder), history))
+            history.append(task.run_round(ClientSample(number, clients, quorum, folder), history))
         except QuorumError as error:
-            if not history or len(parties - dispatcher.out_of_budget) >= quorum:
+            if not history or len(clients - dispatcher.out_of_budget) >= quorum:
                 raise
             folder.warn(f"round {number + 1} and those after it were not paid for: {error}")
             break
-        if rounds.until is None:
+        if rounds.early_stopping is None:
             continue
         scores.append(task.score(history[-1]))
-        if number - int(np.argmax(scores)) >= rounds.until.patience:
+        if number - int(np.argmax(scores)) >= rounds.early_stopping.patience:
             folder.warn(
-                f"{len(history)} of {rounds.count} rounds: the last {rounds.until.patience} had "
-                f"gained nothing ({rounds.until.measure})"
+                f"{len(history)} of {rounds.count} rounds: the last {rounds.early_stopping.patience} had "
+                f"gained nothing ({rounds.early_stopping.metric})"
             )
             break
     return history

@@ -10,55 +10,55 @@ from flwr.serverapp import Grid
 
 from fedkd.protocol.release import fingerprint
 from fedkd.report.results import SeedResult
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.rounds import Rounds
-from fedkd.scenario.tables import Scenario
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.rounds import RoundsConfig
 
 from .requests import RequestDispatcher
 from .store import PublicSet
 
-Outcome = TypeVar("Outcome")
+OutcomeT = TypeVar("OutcomeT")
 
 
 class RunContext:
     """The settings, public datasets and client connection of one seed."""
 
-    def __init__(self, grid: Grid, scenario: Scenario, seed: int, folder: RunFolder) -> None:
+    def __init__(self, grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         run, rounds = scenario.run, scenario.rounds
         self.scenario, self.seed, self.folder = scenario, seed, folder
         self.manifest = folder.read_manifest()
-        self.parties = tuple(self.manifest.parties)
-        self.label_id = fingerprint(self.manifest.labels)
-        self.quorum = scenario.parties.quorum or scenario.parties.count
+        self.clients = tuple(self.manifest.clients)
+        self.label_id = fingerprint(self.manifest.class_names)
+        self.quorum = scenario.clients.quorum or scenario.clients.count
         # A single round always uses every client and the whole transfer set.
-        self.rounds = rounds if rounds and rounds.count > 1 else Rounds(count=1)
-        self.transfer = PublicSet("transfer", folder.public_texts("transfer"), run.block_rows)
-        self.test = PublicSet("test", folder.public_texts("test"), run.block_rows)
-        self.dispatcher = RequestDispatcher(grid, folder, run.retries, run.deadline, run.backoff)
+        self.rounds = rounds if rounds and rounds.count > 1 else RoundsConfig(count=1)
+        self.transfer = PublicSet("transfer", folder.public_texts("transfer"), run.chunk_size)
+        self.test = PublicSet("test", folder.public_texts("test"), run.chunk_size)
+        self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)
 
 
 @dataclass(frozen=True)
-class Draw:
+class ClientSample:
     """The clients sampled for one round, with its zero-based number, quorum and folder."""
 
-    number: int
-    parties: frozenset[str]
+    round_index: int
+    clients: frozenset[str]
     quorum: int
-    folder: RunFolder
+    folder: RunDirectory
 
 
-class ServerTask(Protocol[Outcome]):
+class ServerTask(Protocol[OutcomeT]):
     """The task-specific steps of a run. ``Outcome`` is the task's record of one round."""
 
-    def run_round(self, draw: Draw, history: Sequence[Outcome]) -> Outcome:
+    def run_round(self, draw: ClientSample, history: Sequence[OutcomeT]) -> OutcomeT:
         """Collect predictions and distill one student per method, reusing any work on disk.
 
         Raises:
             QuorumError: If too few clients reply.
         """
 
-    def score(self, outcome: Outcome) -> float:
+    def score(self, outcome: OutcomeT) -> float:
         """Return the early-stopping metric of a round; higher is better."""
 
-    def evaluate(self, history: Sequence[Outcome]) -> SeedResult:
+    def evaluate(self, history: Sequence[OutcomeT]) -> SeedResult:
         """Evaluate the last round's models. The driver adds the task-independent fields."""

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
-from fedkd.arrays import Float64Array
-from fedkd.protocol.intake import Intake
+from fedkd._utils.arrays import Float64Array
+from fedkd.protocol.predictions import TeacherPredictions
 
 if TYPE_CHECKING:
-    from fedkd.run_folder import RunFolder
+    from fedkd.run_directory import RunDirectory
 
-MakeIntake = Callable[..., Intake]
+MakeIntake = Callable[..., TeacherPredictions]
 
 SHARED = Path(__file__).resolve().parents[2] / "shared" / "data"
 if SHARED.is_dir():
@@ -34,7 +34,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def honest(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
+def honest(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """The finished run of the small scenario in which nothing goes wrong.
 
     Tests read it and leave it as it is; those that change it take a copy.
@@ -71,19 +71,19 @@ def make_intake(tmp_path: Path) -> MakeIntake:
         probs: Float64Array,
         sizes: Float64Array | None = None,
         bias: Float64Array | None = None,
-    ) -> Intake:
+    ) -> TeacherPredictions:
         teachers, rows, labels = probs.shape
         folder = tmp_path / f"intake-{next(numbers)}"
-        names = tuple(f"party-{k:03d}" for k in range(teachers))
+        names = tuple(f"client-{k:03d}" for k in range(teachers))
         for name, answers in zip(names, probs, strict=True):
             (folder / name).mkdir(parents=True)
             np.save(folder / name / "probs.npy", answers.astype(np.float32, order="C"))
-        return Intake(
+        return TeacherPredictions(
             folder=folder,
-            parties=names,
-            rows=rows,
-            labels=labels,
-            sizes=np.ones(teachers) if sizes is None else sizes,
+            clients=names,
+            num_samples=rows,
+            num_classes=labels,
+            client_sizes=np.ones(teachers) if sizes is None else sizes,
             bias=bias,
         )
 

@@ -42,7 +42,7 @@ def assert_error(error: Any, *, mentions: str | Iterable[str] = (), **fields: An
 
 def run_cli(*arguments: str | Path, cwd: Path = Path()) -> None:
     """Run a CLI command in this process and let its error propagate, for use with ``raises``."""
-    from fedkd.cli import app
+    from fedkd.cli.app import app
 
     with chdir(cwd):
         app([str(argument) for argument in arguments], standalone_mode=False)

@@ -10,7 +10,7 @@ from httpx import HTTPError
 from huggingface_hub import HfApi, hf_hub_download
 
 from fedkd.errors import ModelError
-from fedkd.models.pretrained import local_folder
+from fedkd.models.hf.loading import resolve_model_dir
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -35,7 +35,7 @@ def from_hub(name: str) -> str:
 def _fetch(name: str) -> str:
     """Return what hinders; "" where the model is there. Other tests never ask the hub."""
     try:
-        local_folder(name)
+        resolve_model_dir(name)
     except ModelError:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
@@ -44,7 +44,7 @@ def _fetch(name: str) -> str:
                 # One by one, as transformers does it: a mirror may not list what it has.
                 for file in FILES.intersection(file.rfilename for file in files):
                     hf_hub_download(name, file)
-                local_folder(name)
+                resolve_model_dir(name)
             except (OSError, HTTPError, ModelError) as error:
                 return " ".join(str(error).split())[:160]
     return ""

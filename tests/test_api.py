@@ -13,7 +13,7 @@ import pytest
 
 import fedkd
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from tests.system.small import small, write_scenario
 
 
@@ -35,11 +35,11 @@ def test_no_public_name_is_that_of_a_module():
 
 def test_plan_says_what_would_happen():
     plan = fedkd.plan(fedkd.load_scenario("quickstart"))
-    assert len(plan.parties) == 4
-    assert all(party.name in str(plan) for party in plan.parties)
+    assert len(plan.clients) == 4
+    assert all(client.name in str(plan) for client in plan.clients)
 
 
-def test_student_of_a_run_labels_texts(honest: RunFolder):
+def test_student_of_a_run_labels_texts(honest: RunDirectory):
     prediction = fedkd.load_student(honest.root).predict(["so glad", "so sad"])
     assert prediction.probabilities.shape == (2, len(prediction.classes))
     np.testing.assert_allclose(prediction.probabilities.sum(axis=1), 1)
@@ -49,12 +49,12 @@ def test_student_of_a_run_labels_texts(honest: RunFolder):
 
 
 @pytest.mark.parametrize("texts", ["so glad", [None], ["so glad", 1.0]])
-def test_students_read_lists_of_texts_alone(honest: RunFolder, texts):
+def test_students_read_lists_of_texts_alone(honest: RunDirectory, texts):
     with pytest.raises(ModelError, match=r"be a (list of texts|text)\."):
         fedkd.load_student(honest.root).predict(texts)
 
 
-def test_student_of_a_users_own_kind_needs_its_file(honest: RunFolder, tmp_path: Path):
+def test_student_of_a_users_own_kind_needs_its_file(honest: RunDirectory, tmp_path: Path):
     folder = Path(shutil.copytree(honest.root / "student", tmp_path / "student"))
     card = (folder / "fedkd.json").read_text()
     (folder / "fedkd.json").write_text(card.replace('"bow"', '"mine"'))
@@ -62,7 +62,7 @@ def test_student_of_a_users_own_kind_needs_its_file(honest: RunFolder, tmp_path:
         fedkd.load_student(folder)
     (tmp_path / "mine.py").write_text(
         "from typing import Literal\n"
-        "from fedkd.models.bow import Bow\n"
+        "from fedkd.models.bow.config import Bow\n"
         "class Mine(Bow):\n"
         "    model: Literal['mine'] = 'mine'\n"
     )

@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from fedkd import __version__ as fedkd_version
-from fedkd.cli import main
-from fedkd.commands.arguments import complete_scenario
+from fedkd.cli.app import main
+from fedkd.cli.arguments import complete_scenario
 
 SCENARIO = """
 name = "tiny"
@@ -32,7 +32,7 @@ rows = 500
 transfer = { rows = 100 }
 [labels]
 geometry = "coordinates"
-[parties]
+[clients]
 count = 4
 partition = { by = "domain" }
 [teacher]
@@ -96,13 +96,13 @@ def test_result_has_the_promised_keys(home):
         "references",
         "bytes",
         "seconds",
-        "parties",
+        "clients",
         "hashes",
     } <= set(result)
     measures = {"accuracy", "macro_f1", "semantic_distance", "w1", "nll", "ece"}
     for row in (*result["methods"].values(), *result["references"].values()):
         assert measures <= set(row)
-    names = {f"teacher/{party}" for party in result["parties"]}
+    names = {f"teacher/{client}" for client in result["clients"]}
     assert set(result["references"]) == names | {
         "teachers-mean",
         "teachers-geometric-mean",
@@ -139,10 +139,10 @@ def test_check_tells_the_plan_and_touches_nothing(tmp_path):
 @pytest.mark.parametrize(
     ("grid", "change", "told"),
     [
-        ("student.hidden=[0,8]", "sweep.method=1", "2 settings × 2 seeds = 4 runs"),
+        ("student.hidden=[0,8]", "sweep.method_index=1", "2 settings × 2 seeds = 4 runs"),
         ("student.hidden=[0,8]", "sweep.objective=test/acuracy", "Try 'test/accuracy'"),
-        ("student.hidden=[0,8]", "sweep.method=2", "sweep.method=2 to be below 2"),
-        ("parties.count=[4,900]", "sweep.method=1", "parties.count=900 to be at most"),
+        ("student.hidden=[0,8]", "sweep.method_index=2", "sweep.method_index=2 to be below 2"),
+        ("clients.count=[4,900]", "sweep.method_index=1", "clients.count=900 to be at most"),
     ],
 )
 def test_check_looks_at_a_sweep_as_the_sweep_will(home, grid, change, told):
@@ -153,7 +153,14 @@ def test_check_looks_at_a_sweep_as_the_sweep_will(home, grid, change, told):
 
 def test_a_sweep_tells_what_is_odd_about_its_best_setting(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
-    changes = ("--set", "seeds=[0]", "--set", "data.transfer.rows=5", "--set", "data.rows=100")
+    changes = (
+        "--set",
+        "seeds=[0]",
+        "--set",
+        "data.transfer.max_samples=5",
+        "--set",
+        "data.max_samples=100",
+    )
     done = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)
     assert "Best is epochs = 1" in done.stdout
     assert re.search(r"warning  .*its student is untrained", done.stderr)
@@ -260,7 +267,7 @@ def test_a_terminal_of_80_columns_shows_names_and_figures(home, command):
 
 
 def on_terminal(*arguments: str, cwd: Path, columns: int = 80) -> list[str]:
-    """Return what a command shows in a real terminal, without colours, but for lines of paths."""
+    """Return what a command shows in a real terminal, without colors, but for lines of paths."""
     child, terminal = pty.fork()
     if not child:  # a copy of this process, which knows fedkd's heavy imports already
         fcntl.ioctl(1, termios.TIOCSWINSZ, struct.pack("4H", 24, columns, 0, 0))
@@ -287,8 +294,8 @@ def test_results_need_a_folder(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     (tmp_path / "taken").write_text("")
     for command in ("check", "run"):
-        done = fedkd(command, "tiny.toml", "--set", "run.out=taken/here", cwd=tmp_path)
-        assert done.returncode == 2 and "run.out='taken/here'" in done.stderr
+        done = fedkd(command, "tiny.toml", "--set", "run.output_dir=taken/here", cwd=tmp_path)
+        assert done.returncode == 2 and "run.output_dir='taken/here'" in done.stderr
 
 
 def test_version_and_slips_of_the_pen(tmp_path):
@@ -307,7 +314,7 @@ def test_the_tab_key_offers_examples_folders_and_scenarios(tmp_path):
 
 def test_help_imports_nothing_heavy():
     code = (
-        "import sys, fedkd.cli\n"
+        "import sys, fedkd.cli.app\n"
         "heavy = {'torch', 'numpy', 'flwr', 'transformers', 'datasets', 'sklearn', 'matplotlib'}\n"
         "print(sorted(heavy & set(sys.modules)))"
     )

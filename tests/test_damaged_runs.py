@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
-from fedkd.report import audit, method_plots, party_plots, sharpness, subclasses
-from fedkd.run_folder import RunFolder
+from fedkd.report.charts import clients as client_plots
+from fedkd.report.charts import methods as method_plots
+from fedkd.report.sections import audit, sharpness, subclasses
+from fedkd.run_directory import RunDirectory
 from tests.test_cli import SCENARIO, Done, fedkd
 
 ODD: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, float("inf"))
@@ -19,7 +21,7 @@ ODD: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, float("inf"))
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a scenario of two light parties, run to its end."""
+    """A folder with a scenario of two light clients, run to its end."""
     folder = tmp_path_factory.mktemp("finished")
     light = (
         SCENARIO.replace("[0, 1]", "[0]").replace("500", "150").replace("count = 4", "count = 2")
@@ -80,7 +82,7 @@ def tell(finished: Path, work: Path, trials: range, *commands: tuple[str, ...]) 
 @pytest.fixture(autouse=True)
 def _draw_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out the drawings, which take most of the time."""
-    for module in (audit, method_plots, party_plots, sharpness, subclasses):
+    for module in (audit, method_plots, client_plots, sharpness, subclasses):
         monkeypatch.setattr(module, "draw_svg", lambda *_, **__: "", raising=False)
 
 
@@ -92,7 +94,7 @@ def reading(run: str) -> tuple[tuple[str, ...], ...]:
     )
 
 
-def test_damaged_results_are_told(honest: RunFolder, tmp_path: Path) -> None:
+def test_damaged_results_are_told(honest: RunDirectory, tmp_path: Path) -> None:
     done = tell(honest.root.parents[2], tmp_path, range(6), *reading("small"))
     assert {one.returncode for one in done} == {0, 2}
     assert all(

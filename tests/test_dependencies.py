@@ -1,4 +1,4 @@
-"""Third-party imports are declared and pinned, and Flower internals stay in the adapter."""
+"""Third-client imports are declared and pinned, and Flower internals stay in the adapter."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PACKAGES = ("fedkd", "clients", "server")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS = PROJECT["optional-dependencies"]
 FLOWER_API = ("flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.simulation")
-DYNAMIC_IMPORTS = ("import_module", "optional_package")
+DYNAMIC_IMPORTS = ("import_module", "import_optional")
 
 
 def imported_names(file: Path) -> Iterator[str]:

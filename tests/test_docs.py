@@ -18,8 +18,8 @@ import typer
 
 from benchmarks.run_tables import TABLE, TABLES, update_page
 from docs.__main__ import WRITTEN
-from fedkd.cli import app
-from fedkd.files import read_json
+from fedkd._utils.files import read_json
+from fedkd.cli.app import app
 from fedkd.scenario.load import example_scenarios, parse_scenario
 from tests.report.fake_run import write_fake_run
 from tests.test_cli import fedkd
@@ -34,7 +34,7 @@ WITH_EXAMPLES = [
 LEAST = {
     "name": "any",
     "data": {"source": "generated:moods"},
-    "parties": {"count": 2},
+    "clients": {"count": 2},
     "method": [{"name": "knot"}],
 }
 

@@ -8,7 +8,7 @@ import pytest
 from pydantic import BaseModel, model_validator
 
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, key_called
-from fedkd.registry import parse_table
+from fedkd.registry import parse_config
 from fedkd.scenario.load import parse_scenario
 from fedkd.validation import suggest
 from tests.errors import raises, run_cli
@@ -54,7 +54,7 @@ def test_validator_errors_keep_their_fields_and_get_the_full_key(error_type):
         inner: Inner
 
     with raises(ScenarioError, key="outer.inner.quorum", **fields):
-        parse_table(Outer, {"inner": {}}, "outer")
+        parse_config(Outer, {"inner": {}}, "outer")
 
 
 def test_unknown_keys_are_reported_before_missing_keys():
@@ -75,7 +75,7 @@ def test_synonyms_are_suggested_only_where_they_are_valid():
         ("student.lr", 0.1, "learning_rate"),
         ("student.model", "tfidf", "bow"),
         ("method.0.name", "ce", "cross-entropy"),
-        ("parties.partition.by", "non-iid", "dirichlet"),
+        ("clients.partition.by", "non-iid", "dirichlet"),
     ],
 )
 def test_check_suggests_synonyms_of_keys_and_values(key, value, suggestion):

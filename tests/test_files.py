@@ -10,17 +10,17 @@ import sys
 import numpy as np
 import pytest
 
-from fedkd.files import (
-    append_json,
+from fedkd._utils.files import (
+    append_jsonl,
     count_rows,
-    locked,
+    file_lock,
     read_arrays,
     read_json,
-    read_json_lines,
     read_json_or_none,
+    read_jsonl,
     read_rows,
-    similar_path,
-    slug,
+    slugify,
+    suggest_path,
     write_arrays,
     write_json,
     write_rows,
@@ -38,8 +38,8 @@ def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path):
 
 
 def test_file_names_are_short_and_told_apart():
-    assert slug("knot/sum/size") == "knot-sum-size"
-    names = {slug(key) for key in ("x" * 300, "x" * 301, "ż", "ó")}
+    assert slugify("knot/sum/size") == "knot-sum-size"
+    names = {slugify(key) for key in ("x" * 300, "x" * 301, "ż", "ó")}
     assert len(names) == 4 and all(0 < len(name) <= 100 for name in names)
 
 
@@ -60,12 +60,12 @@ def test_json_is_read_strictly_or_leniently(tmp_path):
 
 def test_a_line_cut_short_is_closed_and_skipped(tmp_path):
     file = tmp_path / "events.jsonl"
-    append_json(file, {"n": 1})
+    append_jsonl(file, {"n": 1})
     with file.open("a", encoding="utf-8") as log:
         log.write('{"n": 2')
-    append_json(file, {"n": 3})
-    assert list(read_json_lines(file)) == [{"n": 1}, {"n": 3}]
-    assert list(read_json_lines(tmp_path / "missing.jsonl")) == []
+    append_jsonl(file, {"n": 3})
+    assert list(read_jsonl(file)) == [{"n": 1}, {"n": 3}]
+    assert list(read_jsonl(tmp_path / "missing.jsonl")) == []
 
 
 def test_rows_come_back_as_columns(tmp_path):
@@ -76,13 +76,13 @@ def test_rows_come_back_as_columns(tmp_path):
 
 
 def test_a_label_becomes_a_file_name():
-    assert slug("knot/sum/size") == "knot-sum-size"
+    assert slugify("knot/sum/size") == "knot-sum-size"
 
 
 def test_a_lock_names_its_holder_and_is_gone_with_it(tmp_path):
     file = tmp_path / "new" / ".lock"
     holder = f"process {os.getpid()}: "
-    with locked(file), pytest.raises(BlockingIOError, match=holder), locked(file, wait=False):
+    with file_lock(file), pytest.raises(BlockingIOError, match=holder), file_lock(file, wait=False):
         pytest.fail("two hold one lock")
     assert not file.exists()
 
@@ -92,18 +92,18 @@ def test_a_dead_process_holds_no_lock(tmp_path):
     code = f"""
 import os
 from pathlib import Path
-from fedkd.files import locked
+from fedkd._utils.files import locked
 with locked(Path({str(file)!r})):
     os._exit(9)
 """
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 9
     assert "process" in file.read_text()
-    with locked(file, wait=False):
+    with file_lock(file, wait=False):
         assert f"process {os.getpid()}: " in file.read_text()
 
 
 def test_a_missing_path_names_the_one_most_like_it(tmp_path):
     (tmp_path / "results").mkdir()
-    assert similar_path(tmp_path / "reslts") == str(tmp_path / "results")
-    assert similar_path(tmp_path / "quite-another") is None
-    assert similar_path(tmp_path / "nowhere" / "results") is None
+    assert suggest_path(tmp_path / "reslts") == str(tmp_path / "results")
+    assert suggest_path(tmp_path / "quite-another") is None
+    assert suggest_path(tmp_path / "nowhere" / "results") is None

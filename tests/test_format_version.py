@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fedkd.cli import app
+from fedkd._utils.files import append_jsonl, write_json, write_text
+from fedkd.cli.app import app
 from fedkd.deploy import layout, lifecycle
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError
 from fedkd.experiment.listing import list_runs
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import append_json, write_json, write_text
 from fedkd.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
-from fedkd.models.classifier import load as load_classifier
-from fedkd.privacy.budget import begin_budget, open_budget
+from fedkd.models.classifier import load_classifier
+from fedkd.privacy.budget import open_budget, start_new_budget
 from fedkd.topics.model.files import load_topic_model
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
@@ -91,7 +91,7 @@ def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path
         with pytest.raises(DeployError, match=VERSION_KEY):
             command(tmp_path, print)
     with pytest.raises(DeployError, match=VERSION_KEY):
-        layout.begin_budget(tmp_path, "new data")
+        layout.start_new_budget(tmp_path, "new data")
     lifecycle.down(tmp_path, print)
 
 
@@ -99,10 +99,10 @@ def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path
 def test_incompatible_ledger_is_never_ignored_or_replaced(name, version, tmp_path):
     file = tmp_path / name
     file.parent.mkdir(parents=True, exist_ok=True)
-    append_json(file, {"hash": "0" * 64, **version})
+    append_jsonl(file, {"hash": "0" * 64, **version})
     before = file.read_bytes()
     with pytest.raises(LedgerError, match=VERSION_KEY):
         open_budget(tmp_path, "other/0")
     with pytest.raises(LedgerError, match=VERSION_KEY):
-        begin_budget(tmp_path, "a", "new data", ["a new text"])
+        start_new_budget(tmp_path, "a", "new data", ["a new text"])
     assert file.read_bytes() == before

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from fedkd.errors import DataError
-from fedkd.models.table import EmbeddingTable
-from fedkd.topics.metrics.windows import count_windows
-from fedkd.transport.compiled import pad_marginals, total_compiled
+from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd.topics.metrics.windows import count_cooccurrences
+from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import solve
 
@@ -48,19 +48,19 @@ def test_batched_transport_loss_rejects_inconsistent_inputs(name, value):
         "rows": torch.arange(2),
     } | {name: value}
     with pytest.raises(ValueError, match=f"`{name}`"):
-        total_compiled(**inputs, gibbs=gibbs_kernel(COST, 0.1), iterations=5, tolerance=1e-3)
+        total_cost_compiled(**inputs, gibbs=gibbs_kernel(COST, 0.1), iterations=5, tolerance=1e-3)
 
 
 @pytest.mark.parametrize("name", ["columns", "begins"])
 def test_sparse_update_rejects_indices_modified_after_the_forward_pass(name):
     inputs = {"columns": torch.tensor([0, 4]), "begins": torch.tensor([0, 1])}
-    table = EmbeddingTable(5, 3)
-    table.sums(**inputs, values=torch.ones(2)).sum().backward()
+    table = SparseEmbeddingBag(5, 3)
+    table.sum_bags(**inputs, values=torch.ones(2)).sum().backward()
     inputs[name][-1] = 5
     with pytest.raises(ValueError, match=f"`{name}`"):
-        table.descend(0.1, decay=0.0)
+        table.sgd_step(0.1, weight_decay=0.0)
 
 
 def test_cooccurrence_counting_rejects_duplicate_vocabulary():
     with pytest.raises(DataError):
-        count_windows(["a b"], ["a", "a", "b"], 2)
+        count_cooccurrences(["a b"], ["a", "a", "b"], 2)

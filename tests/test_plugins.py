@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedkd._utils.files import read_json
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
 from fedkd.methods import METHODS
-from fedkd.models.callable import FunctionTeacher
 from fedkd.scenario.load import load_scenario, read_scenario
+from fedkd.teachers.callable import CallableTeacher
 from tests.system.small import small, write_scenario
 
 GUIDE = Path(__file__).resolve().parents[1] / "docs" / "extending.md"
@@ -42,13 +42,13 @@ def test_examples_of_the_guide_run_beside_what_is_built_in(tmp_path: Path) -> No
 def test_function_of_the_guide_answers_as_a_teacher(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "my_teacher.py").write_text(EXAMPLES[-1], encoding="utf-8")
     monkeypatch.syspath_prepend(str(tmp_path))
-    labels, answers = FunctionTeacher(function="my_teacher:answer").ask(["I love it", "no"])
+    labels, answers = CallableTeacher(function="my_teacher:answer").predict_raw(["I love it", "no"])
     assert sorted(labels or ()) == ["bad", "good"]
     assert [sorted(row) for row in answers.tolist()] == [[0.1, 0.9], [0.3, 0.7]]
 
 
 @pytest.mark.slow
-def test_parties_on_ray_import_the_plugins_too(tmp_path: Path) -> None:
+def test_clients_on_ray_import_the_plugins_too(tmp_path: Path) -> None:
     changes = ['teacher={model="quick"}', 'privacy.mechanism={name="blend"}', "run.backend=ray"]
     finished = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), changes))
     assert finished.seeds[0].done
@@ -93,7 +93,7 @@ def test_installed_packages_bring_classes_too_and_a_broken_one_is_named(
 def test_real_machines_import_no_code_that_a_scenario_names(tmp_path: Path) -> None:
     trace = tmp_path / "imported"
     file = scenario_with(tmp_path, f"open({str(trace)!r}, 'w').close()")
-    with pytest.raises(ScenarioError, match=r"plugins.*real machines.*party\.toml"):
+    with pytest.raises(ScenarioError, match=r"plugins.*real machines.*client\.toml"):
         read_scenario(file)
     with pytest.raises(ScenarioError, match="real machines"):
         load_scenario(file, ["run.backend=remote"])

@@ -8,8 +8,15 @@ import sys
 
 import pytest
 
+from fedkd._utils.progress import (
+    Progress,
+    ProgressDisplay,
+    disable_progress,
+    log_stage,
+    spinner,
+    track,
+)
 from fedkd.deploy import serve
-from fedkd.progress import Display, Progress, keep_stage, silent, track, waiting
 
 
 class Terminal(io.StringIO):
@@ -34,7 +41,7 @@ def printed(label: str | None, seconds: float, stream: io.StringIO, steps: int =
     """Return what is shown of work whose every step takes so many seconds."""
     clock = Clock()
     items = []
-    for item in track(range(steps), label, display=Display(stream, clock)):
+    for item in track(range(steps), label, display=ProgressDisplay(stream, clock)):
         clock.now += seconds
         items.append(item)
     assert items == list(range(steps))
@@ -48,9 +55,9 @@ def test_quick_work_says_nothing():
 
 def test_work_goes_on_where_its_log_is_full(monkeypatch):
     assert printed("Slow", 1.0, FullDisk()) == ""
-    Display(FullDisk()).keep_line("a stage")
+    ProgressDisplay(FullDisk()).write_persistent("a stage")
     monkeypatch.setattr(sys, "stdout", FullDisk())
-    serve._say("a party that has answered")
+    serve._say("a client that has answered")
 
 
 def test_work_without_a_label_says_nothing():
@@ -65,11 +72,11 @@ def test_a_file_gets_a_line_every_ten_seconds_at_most():
 
 def test_pieces_of_work_one_after_another_share_the_ten_seconds():
     clock, stream = Clock(), io.StringIO()
-    display = Display(stream, clock)
+    display = ProgressDisplay(stream, clock)
     for _ in range(10):
         with Progress("Part", 1, display=display) as progress:
             clock.now += 3
-            progress.advance(note="still going")
+            progress.advance(postfix="still going")
     assert stream.getvalue().splitlines() == ["Part: 1/1, 3 s, still going"] * 3
 
 
@@ -78,9 +85,11 @@ def test_a_terminal_gets_a_bar():
 
 
 def test_silence_is_kept_and_ends(capsys, monkeypatch):
-    monkeypatch.setattr("fedkd.progress.BAR_AFTER", 0.0)
-    monkeypatch.setattr("fedkd.progress.LINE_EVERY", 0.0)  # another test may just have written
-    with silent():
+    monkeypatch.setattr("fedkd._utils.progress.BAR_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(
+        "fedkd._utils.progress.LOG_INTERVAL_SECONDS", 0.0
+    )  # another test may just have written
+    with disable_progress():
         list(track([1], "Slow"))
     assert capsys.readouterr().err == ""
     list(track([1], "Slow"))
@@ -88,61 +97,64 @@ def test_silence_is_kept_and_ends(capsys, monkeypatch):
 
 
 def test_a_bar_ends_with_an_error():
-    display = Display(Terminal(), clock := Clock())
+    display = ProgressDisplay(Terminal(), clock := Clock())
     with pytest.raises(RuntimeError), Progress("Doomed", 9, display=display) as progress:
         clock.now = 5
         progress.advance()
-        assert display.bars == 1
+        assert display.num_bars == 1
         raise RuntimeError
     assert display.bars == 0
 
 
 def test_work_inside_work_has_a_bar_of_its_own():
-    display = Display(Terminal(), clock := Clock())
+    display = ProgressDisplay(Terminal(), clock := Clock())
     with Progress("Outer", 2, display=display) as outer:
         clock.now = 5
         outer.advance()
         with Progress("Inner", 3, display=display) as inner:
             clock.now = 10
             inner.advance()
-            assert display.bars == 2
-        assert display.bars == 1
-    assert display.bars == 0
+            assert display.num_bars == 2
+        assert display.num_bars == 1
+    assert display.num_bars == 0
 
 
 def test_one_line_stays_of_a_stage_however_short():
     stream, clock = io.StringIO(), Clock()
-    display = Display(stream, clock)
-    for name, seconds in (("parties", 0.5), ("distil knot", 90.0)):
+    display = ProgressDisplay(stream, clock)
+    for name, seconds in (("clients", 0.5), ("distill knot", 90.0)):
         with Progress(name, 1, stage=True, display=display) as progress:
             clock.now += seconds
             progress.advance()
-    lines = ["     0.5 s  parties", "distil knot: 1/1, 90 s", "    90.0 s  distil knot"]
+    lines = ["     0.5 s  clients", "distill knot: 1/1, 90 s", "    90.0 s  distill knot"]
     assert stream.getvalue().splitlines() == lines
 
 
 def test_a_stage_that_failed_leaves_no_line():
     stream = io.StringIO()
-    with pytest.raises(RuntimeError), Progress("Doomed", stage=True, display=Display(stream)):
+    with (
+        pytest.raises(RuntimeError),
+        Progress("Doomed", stage=True, display=ProgressDisplay(stream)),
+    ):
         raise RuntimeError
     assert stream.getvalue() == ""
 
 
 def test_a_line_that_stays_is_written_above_the_bars_of_a_terminal():
-    display = Display(terminal := Terminal(), clock := Clock())
+    display = ProgressDisplay(terminal := Terminal(), clock := Clock())
     with Progress("Outer", 2, display=display) as outer:
         clock.now = 5
         outer.advance()
-        keep_stage("[inner]", 3.0, display=display)
-        assert display.bars == 1
+        log_stage("[inner]", 3.0, display=display)
+        assert display.num_bars == 1
     assert "     3.0 s  [inner]\n" in terminal.getvalue()
 
 
 def test_what_has_no_steps_is_told_on_a_terminal_alone_and_wiped_off(capsys, monkeypatch):
-    with waiting("reading"):
+    with spinner("reading"):
         pass
     assert capsys.readouterr().err == ""
     monkeypatch.setattr("sys.stderr", terminal := Terminal())
-    with waiting("reading"):
+    with spinner("reading"):
         assert terminal.getvalue() == "reading …"
     assert terminal.getvalue().endswith("\r\x1b[K")

@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from fedkd.requests import REQUESTS, FaultStage, RequestKind, request_kind
-from fedkd.scenario.faults import Faults
+from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.privacy import PrivacyPolicy
 
 
@@ -43,8 +43,8 @@ def test_naming_the_test_set_turns_no_other_question_into_a_measure(kind):
     ],
 )
 def test_a_policy_answers_what_its_mechanism_covers(mechanism, refused):
-    assert set(REQUESTS) - set(PrivacyPolicy(mechanism=mechanism).allowed_requests) == refused
+    assert set(REQUESTS) - set(PrivacyPolicy(mechanism=mechanism).effective_requests) == refused
 
 
 def test_faults_hit_every_stage_but_follow_up_questions():
-    assert Faults().stages == ("describe", "train", "answer", "bias", "evaluate")
+    assert FaultsConfig().stages == ("describe", "train", "answer", "bias", "evaluate")

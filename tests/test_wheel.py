@@ -12,8 +12,13 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-SMALL = ("data.rows=500", "data.transfer.rows=100", "teacher.epochs=2", "student.epochs=2")
-LEFT_RUNNING = "for folder in made/parties/* made/server; do fedkd deploy down $folder; done"
+SMALL = (
+    "data.max_samples=500",
+    "data.transfer.max_samples=100",
+    "teacher.epochs=2",
+    "student.epochs=2",
+)
+LEFT_RUNNING = "for folder in made/clients/* made/server; do fedkd deploy down $folder; done"
 
 
 @pytest.fixture(scope="module")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from transformers import BertConfig, BertModel
 
-from fedkd.models.determinism import forked_generator
-from fedkd.models.tokens import train_tokenizer
+from fedkd.models.determinism import fork_rng
+from fedkd.models.hf.tokenization import train_tokenizer
 
 
 def write_tiny_bert(folder: Path, texts: Sequence[str]) -> str:
@@ -23,7 +23,7 @@ def write_tiny_bert(folder: Path, texts: Sequence[str]) -> str:
         max_position_embeddings=64,
         pad_token_id=tokenizer.pad_token_id,
     )
-    with forked_generator(7):
+    with fork_rng(7):
         BertModel(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return str(folder)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from transformers import LlamaConfig, LlamaForCausalLM
 
-from fedkd.models.determinism import forked_generator
-from fedkd.models.tokens import train_tokenizer
+from fedkd.models.determinism import fork_rng
+from fedkd.models.hf.tokenization import train_tokenizer
 
 
 def write_tiny_llama(folder: Path, texts: Sequence[str], positions: int = 256) -> str:
@@ -22,7 +22,7 @@ def write_tiny_llama(folder: Path, texts: Sequence[str], positions: int = 256) -
         num_attention_heads=2,
         max_position_embeddings=positions,
     )
-    with forked_generator(5):
+    with fork_rng(5):
         LlamaForCausalLM(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return str(folder)

@@ -1,1 +1,1 @@
-"""A party with a classifier."""
+"""A client with a classifier."""

@@ -9,68 +9,73 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd.arrays import Float16Array, Float64Array
+from fedkd._utils.arrays import Float16Array, Float64Array
+from fedkd._utils.files import read_json_or_none
+from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, expected, rejected
-from fedkd.files import read_json_or_none
 from fedkd.models.base import Classifier
 from fedkd.models.embeddings import embed, head_weights
-from fedkd.models.subclass_distillation import learned_conditionals
+from fedkd.protocol.client_config import ClientConfig
 from fedkd.protocol.messages import Fields
-from fedkd.protocol.party_config import PartyConfig
-from fedkd.seeds import seed_for
-from fedkd.subclass.assignment import conditionals, project_embeddings
-from fedkd.subclass.question import AGREED, Question, decode_membership
+from fedkd.subclass.assignment import project_embeddings, subclass_conditionals
+from fedkd.subclass.query import ALLOWED_QUERIES_FILE, FollowUpQuery, decode_membership
+from fedkd.training.subclass_distillation import learned_conditionals
 
-from ..party import Party
-from ..public_sets import store_values
+from ..client import Client
+from ..public_sets import store_array_chunk
 
-MOST_CONSENSUSES = 3  # on each question, at a real party: a run that lost parties has another one
+MAX_CONSENSUS_VERSIONS = (
+    3  # on each question, at a real client: a run that lost clients has another one
+)
 
 
-def follow_up_values(
-    teacher: Classifier, texts: Sequence[str], question: Question, config: PartyConfig
+def compute_follow_up(
+    teacher: Classifier, texts: Sequence[str], query: FollowUpQuery, config: ClientConfig
 ) -> Float64Array:
     """Answer a follow-up question; the teacher's last weights are read and no part of the answer.
 
     Args:
-        teacher: the party's own.
+        teacher: the client's own.
         texts: the transfer set.
-        question: what is asked, and the consensus of all teachers on the texts' labels.
-        config: gives the name and the seed from which the party draws.
+        query: what is asked, and the consensus of all teachers on the texts' labels.
+        config: gives the name and the seed from which the client draws.
     Returns:
         Subclass probabilities (rows, labels, S) or embeddings (rows, D).
     """
-    split, membership = question.split, question.membership.astype(np.float64)
-    if question.kind == "subclasses" and split.splitter == "learned":
+    split, membership = query.split, query.membership.astype(np.float64)
+    if query.kind == "subclasses" and split.splitter == "learned":
         return learned_conditionals(teacher, texts, split.subclasses, split.beta)
     embeddings, head = embed(teacher, texts), head_weights(teacher)
-    if question.kind == "embeddings":
+    if query.kind == "embeddings":
         return project_embeddings(embeddings, head, split)
-    seeded = replace(split, seed=seed_for(config.seed, "", 0, "subclasses"))
-    return conditionals(embeddings, head, membership, seeded, config.name)
+    seeded = replace(split, seed=derive_seed(config.seed, "", 0, "subclasses"))
+    return subclass_conditionals(embeddings, head, membership, seeded, config.name)
 
 
-def store_consensus(party: Party, fields: Fields) -> int:
+def store_consensus(client: Client, fields: Fields) -> int:
     """Store a block of the consensus on the transfer rows; return its rows. Blocks may repeat.
 
     Args:
-        party: who is asked.
+        client: who is asked.
         fields: the question's ``name``, ``membership`` of the block and ``start``, its first row.
     Raises:
-        PolicyError: a real party has taken several for each question that its scenario asks.
+        PolicyError: a real client has taken several for each question that its scenario asks.
         ReleaseError: these are no rows of a consensus on the transfer set.
     """
-    folder = _consensus_folder(party.folder, str(fields["name"]))
-    if party.config.deployed:
+    folder = _consensus_folder(client.folder, str(fields["name"]))
+    if client.config.deployed:
         kind, _, _ = folder.name.partition("-")
-        agreed = [question["kind"] for question in read_json_or_none(party.folder / AGREED) or ()]
-        most = MOST_CONSENSUSES * agreed.count(kind)
+        agreed = [
+            question["kind"]
+            for question in read_json_or_none(client.folder / ALLOWED_QUERIES_FILE) or ()
+        ]
+        most = MAX_CONSENSUS_VERSIONS * agreed.count(kind)
         if len({folder, *folder.parent.glob(f"{kind}-*")}) > most:
             relation, remedy = f"be one of the first {most}", "another seed or configuration"
             raise PolicyError(expected("consensus", "another", relation, remedy))
-    block = decode_membership(str(fields["membership"]), len(party.config.labels))
-    rows = 0, len(party.public_texts("transfer"))
-    store_values(folder, block, int(fields["start"]), rows)
+    block = decode_membership(str(fields["membership"]), len(client.config.labels))
+    rows = 0, len(client.public_texts("transfer"))
+    store_array_chunk(folder, block, int(fields["start"]), rows)
     return len(block)
 
 

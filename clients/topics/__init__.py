@@ -1,1 +1,1 @@
-"""A party with a topic model."""
+"""A client with a topic model."""

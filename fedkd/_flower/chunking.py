@@ -36,77 +36,77 @@ from flwr.supercore.inflatable.inflatable_utils import (
 from fedkd._flower.runtime import set_message_id
 from fedkd._flower.serde import content_bytes
 
-LARGEST_WHOLE = 1_000_000  # bytes of content
+MAX_INLINE_BYTES = 1_000_000  # bytes of content
 FRAMING = 65_536  # bytes that Flower may add to it
 
 
 @dataclass(frozen=True)
-class Parcel:
+class OutgoingMessage:
     """A message as it is sent: whole, or a head without content whose pieces follow."""
 
-    head: ProtoMessage
+    header: ProtoMessage
     tree: ObjectTree
-    pieces: dict[str, InflatableObject]
+    chunks: dict[str, InflatableObject]
 
     @classmethod
-    def of(cls, message: Message) -> Parcel:
+    def from_message(cls, message: Message) -> OutgoingMessage:
         """Wrap up a message, which gets its number by this."""
         with no_object_id_recompute():
             number = message.object_id
             set_message_id(message, number)
-            if message.has_error() or 0 < content_bytes(message.content) <= LARGEST_WHOLE:
+            if message.has_error() or 0 < content_bytes(message.content) <= MAX_INLINE_BYTES:
                 return cls(message_to_proto(message), ObjectTree(object_id=number), {})
             head = message_to_proto(remove_content_from_message(message))
             return cls(head, get_object_tree(message), get_all_nested_objects(message))
 
-    def send_pieces(self, push: Callable[[str, bytes], None], wanted: Collection[str]) -> None:
+    def send_chunks(self, push: Callable[[str, bytes], None], wanted: Collection[str]) -> None:
         """Send the pieces that the server lacks."""
-        push_objects(self.pieces, push, object_ids_to_push=set(wanted))
+        push_objects(self.chunks, push, object_ids_to_push=set(wanted))
 
 
 @dataclass(frozen=True)
-class Arrival:
+class IncomingMessage:
     """A message that has come, or its head, while some of its pieces may still be under way."""
 
-    head: ProtoMessage
+    header: ProtoMessage
     tree: ObjectTree
-    limit: float = math.inf  # bytes that it may have
-    pieces: dict[str, bytes] = field(default_factory=dict)
+    max_bytes: float = math.inf  # bytes that it may have
+    chunks: dict[str, bytes] = field(default_factory=dict)
 
     @property
-    def is_whole(self) -> bool:
+    def is_inline(self) -> bool:
         """Whether there are no pieces to fetch."""
-        return self.head.HasField("error") or self.head.content.ByteSize() > 0
+        return self.header.HasField("error") or self.header.content.ByteSize() > 0
 
-    def receipt(self, node: Node) -> ConfirmMessageReceivedRequest:
+    def acknowledgment(self, node: Node) -> ConfirmMessageReceivedRequest:
         """Return what lets the server forget the pieces."""
         return ConfirmMessageReceivedRequest(
-            node=node, run_id=self.head.metadata.run_id, message_object_id=self.tree.object_id
+            node=node, run_id=self.header.metadata.run_id, message_object_id=self.tree.object_id
         )
 
     def read(self, pull: Callable[[str], bytes]) -> Message | None:
         """Fetch the pieces that have come since; return the message once all are there."""
-        if self.is_whole:
-            if self.head.ByteSize() > self.limit:
+        if self.is_inline:
+            if self.header.ByteSize() > self.max_bytes:
                 raise ValueError("larger than agreed")
-            return message_from_proto(self.head)
+            return message_from_proto(self.header)
         try:
             for piece in iterate_object_tree(self.tree):
-                if piece.object_id not in self.pieces:
-                    self.pieces[piece.object_id] = pull(piece.object_id)
-                    if sum(map(len, self.pieces.values())) > self.limit:
+                if piece.object_id not in self.chunks:
+                    self.chunks[piece.object_id] = pull(piece.object_id)
+                    if sum(map(len, self.chunks.values())) > self.max_bytes:
                         raise ValueError("larger than agreed")
         except ObjectUnavailableError:
             return None
-        if unfolded_size(self.tree.object_id, self.pieces) > self.limit:
+        if inflated_size(self.tree.object_id, self.chunks) > self.max_bytes:
             raise ValueError("larger than agreed once it is put together")
-        message = inflate_object_from_contents(self.tree.object_id, self.pieces)
+        message = inflate_object_from_contents(self.tree.object_id, self.chunks)
         assert isinstance(message, Message)
         set_message_id(message, self.tree.object_id)
         return message
 
 
-def unfolded_size(name: str, pieces: Mapping[str, bytes]) -> int:
+def inflated_size(name: str, objects: Mapping[str, bytes]) -> int:
     """Return the bytes of an object with all that it names, each as often as it does.
 
     An array can name one piece a million times, a record one array: few bytes that fill a memory.
@@ -114,13 +114,13 @@ def unfolded_size(name: str, pieces: Mapping[str, bytes]) -> int:
 
     @cache
     def size(name: str) -> int:
-        kind, children, _ = get_object_head_values_from_object_content(pieces[name])
+        kind, children, _ = get_object_head_values_from_object_content(objects[name])
         if kind == Array.__name__:
-            chunks = json.loads(get_object_body(pieces[name], Array))["arraychunk_ids"]
+            chunks = json.loads(get_object_body(objects[name], Array))["arraychunk_ids"]
             children = [children[chunk] for chunk in chunks]
         elif kind in (RecordDict.__name__, ArrayRecord.__name__):
             record = RecordDict if kind == RecordDict.__name__ else ArrayRecord
-            children = list(json.loads(get_object_body(pieces[name], record)).values())
-        return len(pieces[name]) + sum(size(child) for child in children)
+            children = list(json.loads(get_object_body(objects[name], record)).values())
+        return len(objects[name]) + sum(size(child) for child in children)
 
     return size(name)

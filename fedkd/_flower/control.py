@@ -26,9 +26,9 @@ from fedkd.errors import DeployError, expected
 
 @dataclass(frozen=True)
 class Node:
-    """A party's node as the SuperLink knows it; ``key`` is its public key as PEM."""
+    """A client's node as the SuperLink knows it; ``key`` is its public key as PEM."""
 
-    identifier: int
+    node_id: int
     status: str
     key: bytes
 
@@ -37,47 +37,47 @@ class Node:
 class SuperLinkControl:
     """The control interface of one SuperLink."""
 
-    client: ControlHttpClient
+    http: ControlHttpClient
 
     def nodes(self) -> list[Node]:
         """Return every node that is registered."""
-        reply = self.client.ListNodes(messages.ListNodesRequest())
+        reply = self.http.ListNodes(messages.ListNodesRequest())
         nodes = [Node(node.node_id, node.status, node.public_key) for node in reply.nodes_info]
         return [node for node in nodes if node.status != "unregistered"]
 
     def register(self, key: bytes) -> int:
         """Let in the node with this public key (PEM); return the node's number."""
-        return self.client.RegisterNode(messages.RegisterNodeRequest(public_key=key)).node_id
+        return self.http.RegisterNode(messages.RegisterNodeRequest(public_key=key)).node_id
 
     def unregister(self, node: int) -> None:
         """Refuse this node from now on."""
-        self.client.UnregisterNode(messages.UnregisterNodeRequest(node_id=node))
+        self.http.UnregisterNode(messages.UnregisterNodeRequest(node_id=node))
 
     def submit(self, app: bytes, config: Mapping[str, str | int]) -> int:
         """Send an app bundle with its run configuration; return the run's number."""
         fab = Fab(hash_str=hashlib.sha256(app).hexdigest(), content=app)
         values = user_config_to_proto(dict(config))
-        reply = self.client.StartRun(messages.StartRunRequest(fab=fab, override_config=values))
+        reply = self.http.StartRun(messages.StartRunRequest(fab=fab, override_config=values))
         return reply.run_id
 
     def status(self, run: int) -> str:
         """Return the status of a run, such as ``running`` or ``finished:completed``."""
-        reply = self.client.ListRuns(messages.ListRunsRequest(run_id=run))
+        reply = self.http.ListRuns(messages.ListRunsRequest(run_id=run))
         status = reply.run_dict[run].status
         return ":".join(filter(None, (status.status, status.sub_status)))
 
     def failure_details(self, run: int) -> str:
         """Return the error that the executor reported for a run, or an empty string."""
-        reply = self.client.ListRuns(messages.ListRunsRequest(run_id=run))
+        reply = self.http.ListRuns(messages.ListRunsRequest(run_id=run))
         return str(reply.run_dict[run].status.details)
 
     def stop(self, run: int) -> None:
         """Stop a run."""
-        self.client.StopRun(messages.StopRunRequest(run_id=run))
+        self.http.StopRun(messages.StopRunRequest(run_id=run))
 
-    def log(self, run: int) -> Iterator[str]:
+    def stream_logs(self, run: int) -> Iterator[str]:
         """Yield what a run prints, in pieces of whole lines, until it ends."""
-        for piece in self.client.StreamLogs(messages.StreamLogsRequest(run_id=run)):
+        for piece in self.http.StreamLogs(messages.StreamLogsRequest(run_id=run)):
             yield piece.log_output
 
 
@@ -93,7 +93,7 @@ class _Bearer:
 
 
 @contextmanager
-def control_of(address: str, ca: Path, token: Path) -> Iterator[SuperLinkControl]:
+def connect_control(address: str, ca: Path, token: Path) -> Iterator[SuperLinkControl]:
     """Give the control interface at ``HOST:PORT``.
 
     Args:

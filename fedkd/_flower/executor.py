@@ -48,8 +48,8 @@ from flwr.supercore.run import RunNotRunningException
 from flwr.supercore.runtime import RuntimeHttpClient
 from flwr.superlink.grid import HttpGrid
 
-from fedkd._flower.chunking import FRAMING, Arrival, Parcel
-from fedkd._flower.node import LONGEST_PAUSE, PreferWait, pause
+from fedkd._flower.chunking import FRAMING, IncomingMessage, OutgoingMessage
+from fedkd._flower.node import MAX_BACKOFF, LongPollInterceptor, pause
 from fedkd._flower.runtime import set_identity
 
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
 UNREADABLE = 3  # Flower's number for a reply that cannot be had
-SERVER_WAITS = 5.0  # seconds for which a question for messages is kept
+SERVER_POLL_SECONDS = 5.0  # seconds for which a question for messages is kept
 
 
 class RunQueue:
@@ -69,21 +69,21 @@ class RunQueue:
         )
         self._client = _runtime_client(server, ca, signature)
 
-    def take(self) -> str | None:
+    def acquire(self) -> str | None:
         """Return the token of the next run that is to start, or None."""
         request = AcquireTaskRequest(supported_task_types=[TaskType.SERVER_APP])
         return self._client.AcquireTask(request).token or None
 
 
-class QuickGrid(HttpGrid):
-    """Flower's way from the server to the parties with fewer requests, which wait for replies."""
+class LongPollingGrid(HttpGrid):
+    """Flower's way from the server to the clients with fewer requests, which wait for replies."""
 
-    def __init__(self, server: str, ca: bytes, token: str, reply_limit: ReplyLimit) -> None:
+    def __init__(self, server: str, ca: bytes, token: str, max_reply_bytes: ReplyLimit) -> None:
         super().__init__(server, root_certificates=ca, token=token)
-        self._reply_limit = reply_limit
+        self._reply_limit = max_reply_bytes
 
     def _connect(self) -> None:
-        self._prefer = PreferWait()
+        self._prefer = LongPollInterceptor()
         self._client = _runtime_client(
             self._addr, self._cert, RuntimeTokenHttpInterceptor(token=self._token), self._prefer
         )
@@ -100,16 +100,16 @@ class QuickGrid(HttpGrid):
         self._send(sent)
         waiting = {message.metadata.message_id: message for message in sent}
         largest = dict(zip(waiting, limits, strict=True))
-        arrivals: dict[str, Arrival] = {}
+        arrivals: dict[str, IncomingMessage] = {}
         replies: list[Message] = []
         began = time.monotonic()
         while waiting and (timeout is None or time.monotonic() - began < timeout):
             left = math.inf if timeout is None else timeout - (time.monotonic() - began)
             # Pieces on their way are looked for at once.
-            self._prefer.seconds = 0 if arrivals else min(left, SERVER_WAITS)
+            self._prefer.seconds = 0 if arrivals else min(left, SERVER_POLL_SECONDS)
             for head, tree in self._pull(waiting.keys() - arrivals.keys()):
                 identifier = head.metadata.reply_to_message_id
-                arrivals[identifier] = Arrival(head, tree, largest[identifier] + FRAMING)
+                arrivals[identifier] = IncomingMessage(head, tree, largest[identifier] + FRAMING)
             for identifier in list(arrivals):
                 reply = self._read(arrivals[identifier], waiting[identifier])
                 if reply is not None:
@@ -121,29 +121,32 @@ class QuickGrid(HttpGrid):
 
     def _send(self, messages: Sequence[Message]) -> None:
         """Send messages, all in one request but for the pieces of large ones."""
-        parcels, client = [Parcel.of(message) for message in messages], self._runtime_client
-        heads, trees = [parcel.head for parcel in parcels], [parcel.tree for parcel in parcels]
+        parcels, client = (
+            [OutgoingMessage.from_message(message) for message in messages],
+            self._runtime_client,
+        )
+        heads, trees = [parcel.header for parcel in parcels], [parcel.tree for parcel in parcels]
         taken = client.PushMessages(
             PushAppMessagesRequest(messages_list=heads, message_object_trees=trees)
         )
         place = (self.node, heads[0].metadata.run_id, taken.session_id)
         push = make_push_object_fn_protobuf(client.PushObject, *place)
         for parcel in parcels:
-            parcel.send_pieces(push, taken.objects_to_push)
+            parcel.send_chunks(push, taken.objects_to_push)
 
-    def _pull(self, unanswered: Collection[str]) -> Iterable[tuple[ProtoMessage, ObjectTree]]:
+    def _pull(self, pending: Collection[str]) -> Iterable[tuple[ProtoMessage, ObjectTree]]:
         """Return the replies, or their heads, that have come since."""
-        if not unanswered:
+        if not pending:
             return ()
-        request = PullAppMessagesRequest(message_ids=sorted(unanswered))
+        request = PullAppMessagesRequest(message_ids=sorted(pending))
         try:
             found = self._runtime_client.PullMessages(request)
         except httpx.HTTPStatusError:  # the server is busy, and asked again
-            time.sleep(LONGEST_PAUSE)
+            time.sleep(MAX_BACKOFF)
             return ()
         return zip(found.messages_list, found.message_object_trees, strict=True)
 
-    def _read(self, arrival: Arrival, request: Message) -> Message | None:
+    def _read(self, arrival: IncomingMessage, request: Message) -> Message | None:
         """Return the reply to a request once it is whole; an error where it cannot be one."""
         client, run = self._runtime_client, request.metadata.run_id
         try:
@@ -152,8 +155,8 @@ class QuickGrid(HttpGrid):
                 return None
             if reply.metadata.reply_to_message_id != request.metadata.message_id:
                 raise ValueError("it answers another request")
-            if not arrival.is_whole:
-                client.ConfirmMessageReceived(arrival.receipt(self.node))
+            if not arrival.is_inline:
+                client.ConfirmMessageReceived(arrival.acknowledgment(self.node))
         except Exception as error:
             return Message(Error(UNREADABLE, type(error).__name__), reply_to=request)
         return reply
@@ -172,12 +175,12 @@ def _runtime_client(
     )
 
 
-def carry_out(
+def execute_run(
     server: str,
     ca: bytes,
     token: str,
     main: Callable[[Grid, Context], None],
-    reply_limit: ReplyLimit,
+    max_reply_bytes: ReplyLimit,
 ) -> None:
     """Carry out one run in this process, which ends with it; what it prints goes to its log.
 
@@ -185,12 +188,12 @@ def carry_out(
         server: address of the SuperLink.
         ca: certificate of the authority that signed the server's.
         token: the run's.
-        main: what to do with the parties, and the run's configuration in its context.
-        reply_limit: Maps the content of a request to the maximum size of its reply in bytes.
+        main: what to do with the clients, and the run's configuration in its context.
+        max_reply_bytes: Maps the content of a request to the maximum size of its reply in bytes.
     """
     output: Queue[str | None] = Queue()
     mirror_output_to_queue(output)
-    grid = QuickGrid(server, ca, token, reply_limit)
+    grid = LongPollingGrid(server, ca, token, max_reply_bytes)
     client = grid._runtime_client
     heartbeat = HeartbeatSender(make_task_heartbeat_fn_http(client))
     heartbeat.start()

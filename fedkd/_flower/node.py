@@ -1,4 +1,4 @@
-"""A party's connection to the server, by Flower's wire protocol.
+"""A client's connection to the server, by Flower's wire protocol.
 
 Without Flower's own program, the SuperNode, which carries out whatever code a run brings.
 """
@@ -45,24 +45,24 @@ from flwr.supercore.run import RunNotRunningException
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-from fedkd._flower.chunking import Arrival, Parcel
+from fedkd._flower.chunking import IncomingMessage, OutgoingMessage
 
 RunConfig = dict[str, bool | float | int | str]
-PARTY_WAITS = 20.0  # seconds for which a question for messages is kept
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.05, 1.0
+CLIENT_POLL_SECONDS = 20.0  # seconds for which a question for messages is kept
+MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
 
 
 def pause(since: float) -> None:
     """Sleep a tenth of the time that has passed since then: what takes long is asked for seldom."""
     waited = time.monotonic() - since
-    time.sleep(min(max(waited / 10, SHORTEST_PAUSE), LONGEST_PAUSE))
+    time.sleep(min(max(waited / 10, MIN_BACKOFF), MAX_BACKOFF))
 
 
 @dataclass
-class PreferWait:
+class LongPollInterceptor:
     """Lets the server keep a question for messages until there are some (RFC 7240, "wait")."""
 
-    seconds: float = PARTY_WAITS
+    seconds: float = CLIENT_POLL_SECONDS
 
     def intercept(self, context: ProtobufRequestContext, call_next: ProtobufCall) -> httpx.Response:
         """Say so in a request's header."""
@@ -72,8 +72,8 @@ class PreferWait:
 
 
 @dataclass(frozen=True)
-class PartyConnection:
-    """A party's connection to the server, which knows it by its key."""
+class ClientConnection:
+    """A client's connection to the server, which knows it by its key."""
 
     node: Node
     _client: FleetHttpClient
@@ -85,18 +85,18 @@ class PartyConnection:
         found = self._retry.invoke(self._client.PullMessages, PullMessagesRequest(node=self.node))
         if not found.messages_list:
             return None
-        arrival = Arrival(found.messages_list[0], found.message_object_trees[0])
+        arrival = IncomingMessage(found.messages_list[0], found.message_object_trees[0])
         try:
-            return self._read(arrival), self._config(arrival.head.metadata.run_id)
+            return self._read(arrival), self._config(arrival.header.metadata.run_id)
         except RunNotRunningException:
             return None
 
     def send(self, reply: Message, seconds: float) -> None:
         """Send a reply that took so many seconds; nobody waits for it where the run has ended."""
-        parcel = Parcel.of(reply)
+        parcel = OutgoingMessage.from_message(reply)
         request = PushMessagesRequest(
             node=self.node,
-            messages_list=[parcel.head],
+            messages_list=[parcel.header],
             message_object_trees=[parcel.tree],
             clientapp_runtime_list=[seconds],
         )
@@ -104,7 +104,7 @@ class PartyConnection:
             taken = self._retry.invoke(self._client.PushMessages, request)
             push = partial(self._retry.invoke, self._client.PushObject)
             place = (self.node, reply.metadata.run_id, taken.session_id)
-            parcel.send_pieces(make_push_object_fn_protobuf(push, *place), taken.objects_to_push)
+            parcel.send_chunks(make_push_object_fn_protobuf(push, *place), taken.objects_to_push)
         except RunNotRunningException:
             return
 
@@ -115,20 +115,20 @@ class PartyConnection:
             self._configs[run] = dict(run_from_proto(reply.run).override_config)
         return self._configs[run]
 
-    def _read(self, arrival: Arrival) -> Message:
-        run, began = arrival.head.metadata.run_id, time.monotonic()
+    def _read(self, arrival: IncomingMessage) -> Message:
+        run, began = arrival.header.metadata.run_id, time.monotonic()
         pull = partial(self._retry.invoke, self._client.PullObject)
         pull_piece = make_pull_object_fn_protobuf(pull, self.node, run)
         while (message := arrival.read(pull_piece)) is None:
             pause(began)
-        if not arrival.is_whole:
-            receipt = arrival.receipt(self.node)
+        if not arrival.is_inline:
+            receipt = arrival.acknowledgment(self.node)
             self._retry.invoke(self._client.ConfirmMessageReceived, receipt)
         return message
 
 
 @contextmanager
-def connect_party(server: str, ca: Path, key: Path) -> Iterator[PartyConnection]:
+def connect_client(server: str, ca: Path, key: Path) -> Iterator[ClientConnection]:
     """Connect to ``server`` as the node with this private key; ends the process once refused."""
     private = load_ssh_private_key(key.read_bytes(), None)
     assert isinstance(private, ec.EllipticCurvePrivateKey)
@@ -136,12 +136,12 @@ def connect_party(server: str, ca: Path, key: Path) -> Iterator[PartyConnection]
     interceptors: list[ProtobufClientInterceptor] = [
         RuntimeVersionHttpInterceptor(component_name="SuperNode"),
         NodeAuthHttpInterceptor(private, public),
-        PreferWait(),
+        LongPollInterceptor(),
     ]
     with FleetHttpClient.from_server_address(server, False, str(ca), interceptors) as client:
         try:
             with _activated(client, public_key_to_bytes(public)) as node:
-                yield PartyConnection(node, client)
+                yield ClientConnection(node, client)
         except RunNotRunningException:  # what Flower takes every refusal for
             sys.exit("The server refuses this node's key.")
 

@@ -17,18 +17,18 @@ from flwr.superlink.servicer.fleet import fleet_handlers
 from sqlalchemy import delete
 from starlette.types import ASGIApp
 
-from fedkd._flower.chunking import FRAMING, LARGEST_WHOLE
+from fedkd._flower.chunking import FRAMING, MAX_INLINE_BYTES
 
-FLEET, RUNTIME = "/v1/fleet/", "/v1/runtime/"
+FLEET_PREFIX, RUNTIME_PREFIX = "/v1/fleet/", "/v1/runtime/"
 NODE_KEY, RUN_TOKEN = FLEET_HTTP_PUBLIC_KEY_HEADER, TASK_TOKEN_HEADER
 _LAST_SECONDS = 2  # before the end, in which questions that wait would keep it
 _KEEP_ALIVE = 75  # seconds; a handshake costs more than several requests
 
 
-def keep_to_replies() -> None:
+def restrict_nodes_to_replies() -> None:
     """Let a node send nothing but replies of its own.
 
-    Flower takes any message from it, also a request to another party in the server's name.
+    Flower takes any message from it, also a request to another client in the server's name.
     """
     push = fleet_handlers.push_messages
 
@@ -37,14 +37,14 @@ def keep_to_replies() -> None:
             own = message.metadata.src_node_id == request.node.node_id
             if not own or not message.metadata.reply_to_message_id:
                 raise HTTPException(403, "A node sends replies of its own alone.")
-            if message.ByteSize() > LARGEST_WHOLE + FRAMING:  # the run takes all replies at once
+            if message.ByteSize() > MAX_INLINE_BYTES + FRAMING:  # the run takes all replies at once
                 raise HTTPException(403, "A large reply comes in pieces.")
         return push(request=request, state=state)
 
     fleet_handlers.push_messages = push_replies
 
 
-def let_keys_return() -> None:
+def allow_key_reregistration() -> None:
     """Let in a key again that was revoked and is back in ``nodes``; Flower refuses it for good."""
     create = SqlLinkState.create_node
 
@@ -67,8 +67,8 @@ def serve_superlink(middleware: Callable[[ASGIApp], ASGIApp]) -> None:
     from flwr.superlink.main import create_app  # noqa: PLC0415
 
     config = _parse_superlink_lifespan_config()
-    keep_to_replies()
-    let_keys_return()
+    restrict_nodes_to_replies()
+    allow_key_reregistration()
     uvicorn.run(
         middleware(create_app(config, SuperLinkLifespan)),
         host=config.host,

@@ -1,5 +1,5 @@
 """One distribution a row out of many teachers' answers.
 
 ``blocks`` reads the answers, ``weights`` says how much each teacher counts, ``means`` and
-``barycentre`` make one distribution of them.
+``barycenter`` make one distribution of them.
 """

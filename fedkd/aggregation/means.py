@@ -1,7 +1,7 @@
 """Means of the teachers: one distribution a row out of many teachers'.
 
 The teachers are read one after another, a block of rows at a time, and added up. Where the intake
-asks for a robust centre it stands in place of either mean.
+asks for a robust center it stands in place of either mean.
 """
 
 from __future__ import annotations
@@ -11,52 +11,62 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
-from fedkd.aggregation.blocks import (
-    read_blocks,
+from fedkd._utils.arrays import Float32Array
+from fedkd.aggregation.chunks import (
+    chunk_slices,
+    compute_weights,
+    iter_chunks,
     read_teachers,
-    row_blocks,
     weighted_sum,
-    weights_of,
 )
-from fedkd.aggregation.robust import robust_centre
-from fedkd.aggregation.weights import Scheme
-from fedkd.arrays import Float32Array
-from fedkd.protocol.intake import Intake
+from fedkd.aggregation.robust import robust_aggregate
+from fedkd.aggregation.weights import WeightingScheme
+from fedkd.protocol.predictions import TeacherPredictions
 
 
-def mixture(intake: Intake, scheme: Scheme = "size", *, normalise: bool = True) -> Float32Array:
-    """Return Σ_k w_k p_k of every row, (rows, labels); ``normalise`` makes the weights sum to 1."""
-    return _mean(intake, scheme, normalise, _arithmetic_means)
+def mixture(
+    predictions: TeacherPredictions, weighting: WeightingScheme = "size", *, normalize: bool = True
+) -> Float32Array:
+    """Return Σ_k w_k p_k of every row, (rows, labels); ``normalize`` makes the weights sum to 1."""
+    return _mean(predictions, weighting, normalize, _arithmetic_means)
 
 
-def geometric_mean(intake: Intake, scheme: Scheme = "size") -> Float32Array:
+def geometric_mean(
+    predictions: TeacherPredictions, weighting: WeightingScheme = "size"
+) -> Float32Array:
     """Return softmax(Σ_k w_k log p_k) of every row, (rows, labels), which is ∝ Π_k p_k^{w_k}."""
-    return _mean(intake, scheme, True, _geometric_means)
+    return _mean(predictions, weighting, True, _geometric_means)
 
 
-def _arithmetic_means(intake: Intake, rows: slice, weights: Float32Array) -> Float32Array:
-    return weighted_sum(weights, read_teachers(intake, rows))
+def _arithmetic_means(
+    predictions: TeacherPredictions, rows: slice, weights: Float32Array
+) -> Float32Array:
+    return weighted_sum(weights, read_teachers(predictions, rows))
 
 
-def _geometric_means(intake: Intake, rows: slice, weights: Float32Array) -> Float32Array:
-    logs = (np.log(probs, out=probs) for probs in read_teachers(intake, rows))
+def _geometric_means(
+    predictions: TeacherPredictions, rows: slice, weights: Float32Array
+) -> Float32Array:
+    logs = (np.log(probs, out=probs) for probs in read_teachers(predictions, rows))
     return torch.softmax(torch.from_numpy(weighted_sum(weights, logs)), dim=1).numpy()
 
 
 def _mean(
-    intake: Intake,
-    scheme: Scheme,
-    normalise: bool,
-    mean: Callable[[Intake, slice, Float32Array], Float32Array],
+    predictions: TeacherPredictions,
+    weighting: WeightingScheme,
+    normalize: bool,
+    mean: Callable[[TeacherPredictions, slice, Float32Array], Float32Array],
 ) -> Float32Array:
     """Return the ``mean`` of every row, (rows, labels), which takes the rows and their weights."""
-    if intake.robust != "none":
-        blocks = read_blocks(intake, scheme)
-        centres = [robust_centre(intake.robust, weights, probs) for probs, weights in blocks]
-        return np.concatenate(centres).astype(np.float32)
-    result = np.empty((intake.rows, intake.labels), np.float32)
-    for rows in row_blocks(intake):
-        answers = read_teachers(intake, rows)  # for weights that depend on them, read twice
-        weights = weights_of(intake, rows, answers, scheme, normalise=normalise)
-        result[rows] = mean(intake, rows, weights)
+    if predictions.robust != "none":
+        blocks = iter_chunks(predictions, weighting)
+        centers = [
+            robust_aggregate(predictions.robust, weights, probs) for probs, weights in blocks
+        ]
+        return np.concatenate(centers).astype(np.float32)
+    result = np.empty((predictions.num_samples, predictions.num_classes), np.float32)
+    for rows in chunk_slices(predictions):
+        answers = read_teachers(predictions, rows)  # for weights that depend on them, read twice
+        weights = compute_weights(predictions, rows, answers, weighting, normalize=normalize)
+        result[rows] = mean(predictions, rows, weights)
     return result

@@ -8,19 +8,19 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ScenarioError, expected
 
-Scheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance"]
+WeightingScheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance"]
 
 
 def teacher_weights(
-    scheme: Scheme,
-    answers: Iterable[FloatArray],
+    weighting: WeightingScheme,
+    predictions: Iterable[FloatArray],
     sizes: Float64Array,
     bias: Float64Array | None = None,
     *,
-    normalise: bool = True,
+    normalize: bool = True,
     factors: Float64Array | None = None,
 ) -> Float64Array:
     """Return the weights w_k(x) of all teachers on some rows, (teachers, rows) float64.
@@ -36,12 +36,12 @@ def teacher_weights(
     - ``variance``: Var_c log p_kc(x) (Cho et al., IJCAI 2022)
 
     Args:
-        scheme: one of these.
-        answers: the teachers' p_k(x), (teachers, rows, labels), strictly positive. With ``factors``
+        weighting: one of these.
+        predictions: the teachers' p_k(x), (teachers, rows, labels), strictly positive. With ``factors``
             an iterator over the teachers will do; ``uniform`` and ``size`` do not read it.
         sizes: how many rows each teacher was trained on, n_k, (teachers,).
         bias: bias vectors b_k, (teachers, labels); only ``bias`` reads them.
-        normalise: whether the weights of a row sum to one; where all are zero there, the teachers
+        normalize: whether the weights of a row sum to one; where all are zero there, the teachers
             count equally.
         factors: of the weights, (teachers, rows): 0 where a teacher did not answer, else how far it
             is trusted there. None is 1 everywhere.
@@ -49,17 +49,19 @@ def teacher_weights(
     Raises:
         ScenarioError: ``bias`` without bias vectors of the right shape.
     """
-    trust = np.ones(np.asarray(answers).shape[:2]) if factors is None else factors
-    if scheme == "uniform":
+    trust = np.ones(np.asarray(predictions).shape[:2]) if factors is None else factors
+    if weighting == "uniform":
         weights = trust
-    elif scheme == "size":
+    elif weighting == "size":
         shares = np.asarray(sizes, np.float64)
         weights = (shares / (shares.sum() or 1.0))[:, None] * trust
     else:
-        vectors = _checked_bias(bias, len(trust)) if scheme == "bias" else [None] * len(trust)
-        pairs = zip(answers, vectors, strict=True)
-        weights = np.stack([_certainty(scheme, probs, vector) for probs, vector in pairs]) * trust
-    if not normalise:
+        vectors = _checked_bias(bias, len(trust)) if weighting == "bias" else [None] * len(trust)
+        pairs = zip(predictions, vectors, strict=True)
+        weights = (
+            np.stack([_certainty(weighting, probs, vector) for probs, vector in pairs]) * trust
+        )
+    if not normalize:
         return weights
     all_zero = weights.sum(axis=0) <= 0
     weights = np.where(all_zero, trust, weights)
@@ -79,15 +81,17 @@ def bias_vector(probs: Float64Array, rule: Literal["mean", "argmax"]) -> Float64
     return np.asarray(counts / counts.sum(), np.float64)
 
 
-def _certainty(scheme: Scheme, probs: FloatArray, bias: FloatArray | None) -> FloatArray:
+def _certainty(
+    weighting: WeightingScheme, probs: FloatArray, bias: FloatArray | None
+) -> FloatArray:
     """Return how sure one teacher is of each row, (rows,), of its answers (rows, labels)."""
     labels = probs.shape[1]
-    if scheme == "confidence":
+    if weighting == "confidence":
         sureness = probs.max(axis=1)
-    elif scheme == "entropy":
+    elif weighting == "entropy":
         information = np.einsum("rc,rc->r", probs, np.log(labels * probs))
         sureness = np.maximum(information / math.log(max(labels, 2)), 0)
-    elif scheme == "variance":
+    elif weighting == "variance":
         logs = np.log(probs)
         sureness = np.mean((logs - logs.mean(axis=1, keepdims=True)) ** 2, axis=1)
     else:
@@ -96,7 +100,7 @@ def _certainty(scheme: Scheme, probs: FloatArray, bias: FloatArray | None) -> Fl
     return np.asarray(sureness)
 
 
-def _checked_bias(bias: Float64Array | None, teachers: int) -> Float64Array:
+def _checked_bias(bias: Float64Array | None, num_teachers: int) -> Float64Array:
     """Return the bias vectors (teachers, labels) if there is one for each teacher."""
     if bias is None:
         raise ScenarioError(
@@ -107,8 +111,10 @@ def _checked_bias(bias: Float64Array | None, teachers: int) -> Float64Array:
                 "weights = 'norm', which needs none",
             )
         )
-    if len(bias) != teachers:
+    if len(bias) != num_teachers:
         raise ScenarioError(
-            expected("bias.shape", bias.shape, f"be ({teachers}, labels)", "one vector per teacher")
+            expected(
+                "bias.shape", bias.shape, f"be ({num_teachers}, labels)", "one vector per teacher"
+            )
         )
     return bias

@@ -8,16 +8,16 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Int64Array
-from fedkd.data.rows import normal_form
-from fedkd.seeds import numpy_generator
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.seeds import make_rng
+from fedkd.data.samples import normalize_text
 
-CONTROLS = 10  # of each member, where a language model reads few private rows with each text
+NUM_CONTROLS = 10  # of each member, where a language model reads few private rows with each text
 
 
 @dataclass(frozen=True)
 class ChallengeSet:
-    """Members and non-members of a party, in the same shares of labels, members first.
+    """Members and non-members of a client, in the same shares of labels, members first.
 
     Attributes:
         members: row numbers among the private rows, (m,).
@@ -33,34 +33,34 @@ class ChallengeSet:
     texts: tuple[str, ...]
 
 
-def choose_challenge_set(
+def sample_challenge_set(
     private: Mapping[str, Sequence[Any]],
     held_out: Mapping[str, Sequence[Any]],
     public: Sequence[str],
     *,
     unseen: Int64Array,
-    most: int,
+    max_samples: int,
     seed: int,
-    party: str,
+    client: str,
 ) -> ChallengeSet:
-    """Draw members and non-members of one party, as many of each label on both sides.
+    """Draw members and non-members of one client, as many of each label on both sides.
 
     A text that is both private and held out, or public as well, counts as neither.
 
     Args:
-        private: columns ``text`` and ``label`` of the party's private rows.
+        private: columns ``text`` and ``label`` of the client's private rows.
         held_out: the same of rows that no teacher was trained on.
         public: texts of the transfer set.
         unseen: private rows on which the teacher took no step, by number; they count as neither.
-        most: most members; fewer where a label has fewer rows on one side. It may be none.
+        max_samples: most members; fewer where a label has fewer rows on one side. It may be none.
         seed: the run's seed.
-        party: the party's name, so that each draws for itself.
+        client: the client's name, so that each draws for itself.
     """
     sides = (private, held_out)
-    texts = [[normal_form(str(text)) for text in side.get("text", ())] for side in sides]
+    texts = [[normalize_text(str(text)) for text in side.get("text", ())] for side in sides]
     labels = [np.asarray(side.get("label", ()), np.int64) for side in sides]
-    ambiguous = (set(texts[0]) & set(texts[1])) | {normal_form(text) for text in public}
-    draw = numpy_generator(seed, party, 0, "suspects")
+    ambiguous = (set(texts[0]) & set(texts[1])) | {normalize_text(text) for text in public}
+    draw = make_rng(seed, client, 0, "suspects")
     orders = [
         np.array([i for i in draw.permutation(len(side)) if side[i] not in ambiguous], np.int64)
         for side in texts
@@ -73,9 +73,9 @@ def choose_challenge_set(
         for side, order in zip(samples, rows, strict=True):
             side.append(order[:count])
     members, nonmembers = (np.concatenate([np.empty(0, np.int64), *side]) for side in samples)
-    if len(members) > most:
+    if len(members) > max_samples:
         # The same places of both sides, so that labels stay matched.
-        places = np.sort(draw.permutation(len(members))[:most])
+        places = np.sort(draw.permutation(len(members))[:max_samples])
         members, nonmembers = members[places], nonmembers[places]
     return ChallengeSet(
         members,
@@ -86,14 +86,14 @@ def choose_challenge_set(
     )
 
 
-def choose_controls(
+def sample_few_shot_challenge(
     private: Mapping[str, Sequence[Any]],
     public: Sequence[str],
     *,
     examples: Int64Array,
-    most: int,
+    max_samples: int,
     seed: int,
-    party: str,
+    client: str,
 ) -> ChallengeSet:
     """Return the examples that a teacher reads with each text, beside other private rows.
 
@@ -101,19 +101,19 @@ def choose_controls(
     other rows is left out, and so are texts of the transfer set.
 
     Args:
-        private: columns ``text`` and ``label`` of the party's private rows.
+        private: columns ``text`` and ``label`` of the client's private rows.
         public: texts of the transfer set.
         examples: numbers of the private rows that are members.
-        most: most controls.
+        max_samples: most controls.
         seed: the run's seed.
-        party: the party's name.
+        client: the client's name.
     """
-    texts = [normal_form(str(text)) for text in private["text"]]
+    texts = [normalize_text(str(text)) for text in private["text"]]
     label = np.asarray(private["label"], np.int64)
-    known = {normal_form(text) for text in public}
+    known = {normalize_text(text) for text in public}
     members = np.array([row for row in examples if texts[row] not in known], np.int64)
     known |= {texts[row] for row in members}
-    draw = numpy_generator(seed, party, 0, "controls")
+    draw = make_rng(seed, client, 0, "controls")
     others = np.array([r for r in draw.permutation(len(texts)) if texts[r] not in known], np.int64)
     by_label = {
         number: (members[label[members] == number], others[label[others] == number])
@@ -121,8 +121,8 @@ def choose_controls(
     }
     sides = [side for side in by_label.values() if len(side[1]) >= len(side[0])]
     count = sum(len(side[0]) for side in sides)
-    times = min([CONTROLS, *(len(other) // len(own) for own, other in sides)])
-    times = max(1, min(times, most // max(count, 1)))
+    times = min([NUM_CONTROLS, *(len(other) // len(own) for own, other in sides)])
+    times = max(1, min(times, max_samples // max(count, 1)))
     empty = np.empty(0, np.int64)
     members = np.concatenate([empty, *(own for own, _ in sides)])
     nonmembers = np.concatenate([empty, *(other[: times * len(own)] for own, other in sides)])

@@ -13,10 +13,10 @@ from fedkd.privacy.mechanisms import MECHANISMS, Mechanism
 
 @dataclass(frozen=True)
 class EpsilonBounds:
-    """What is known of the epsilon that a party has spent.
+    """What is known of the epsilon that a client has spent.
 
     Attributes:
-        lower: the largest that an attack shows, at 95 % for all attacks on all parties together.
+        lower: the largest that an attack shows, at 95 % for all attacks on all clients together.
         upper: what the accountant claims at most; None where nothing is claimed.
     """
 
@@ -24,28 +24,28 @@ class EpsilonBounds:
     upper: float | None
 
     @property
-    def contradict(self) -> bool:
+    def is_violated(self) -> bool:
         """Whether the attack refutes the claim: a mechanism or an accountant is wrong."""
         return self.upper is not None and self.lower > self.upper
 
 
 def used_mechanisms(entries: Iterable[Mapping[str, Any]]) -> dict[str, Mechanism]:
-    """Return what was done to each party's label probabilities, where it is known here."""
+    """Return what was done to each client's label probabilities, where it is known here."""
     return {
-        str(entry["party"]): MECHANISMS.parse({"name": name, **entry["parameters"]}, "mechanism")
+        str(entry["client"]): MECHANISMS.parse({"name": name, **entry["parameters"]}, "mechanism")
         for entry in entries
         if entry["kind"] == "probabilities" and MECHANISMS.find(name := str(entry["mechanism"]))
     }
 
 
 def compare_epsilons(
-    attacks: Mapping[str, Mapping[str, AttackResult]], promises: Mapping[str, Guarantee]
+    attacks: Mapping[str, Mapping[str, AttackResult]], guarantees: Mapping[str, Guarantee]
 ) -> dict[str, EpsilonBounds]:
-    """Return both bounds for every party that was attacked; ``attacks`` by party and name."""
+    """Return both bounds for every client that was attacked; ``attacks`` by client and name."""
     return {
-        party: EpsilonBounds(
-            max(result.epsilon_refuted for result in results.values()),
-            promises.get(party, Guarantee()).epsilon,
+        client: EpsilonBounds(
+            max(result.epsilon_lower_adjusted for result in results.values()),
+            guarantees.get(client, Guarantee()).epsilon,
         )
-        for party, results in attacks.items()
+        for client, results in attacks.items()
     }

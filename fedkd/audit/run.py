@@ -15,9 +15,11 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_json, read_jsonl, read_rows, write_json
+from fedkd._utils.progress import LogFunction
 from fedkd.audit.attacks.embeddings import compare_embeddings
-from fedkd.audit.attacks.identification import identify_parties
+from fedkd.audit.attacks.identification import reidentify_clients
 from fedkd.audit.attacks.label_distribution import infer_label_distributions
 from fedkd.audit.attacks.scoring import AttackResult
 from fedkd.audit.claimed_epsilon import (
@@ -25,26 +27,29 @@ from fedkd.audit.claimed_epsilon import (
     compare_epsilons,
     used_mechanisms,
 )
-from fedkd.audit.membership import AttackInputs, PartyResults, attack_members
-from fedkd.audit.probes import PROBE, SUM, ReceivedAnswers, collect_attack_inputs
-from fedkd.engines.apps import app_module
+from fedkd.audit.membership import AttackInputs, ClientResults, run_membership_attacks
+from fedkd.audit.probes import (
+    AGGREGATE_NAME,
+    PROBE_MODULE,
+    ReceivedPredictions,
+    collect_attack_inputs,
+)
+from fedkd.engines.apps import import_app_module
 from fedkd.errors import AuditError, DataError, expected
-from fedkd.files import read_json, read_json_lines, read_rows, write_json
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.methods import parse_methods
-from fedkd.models import is_finished, parse_model
-from fedkd.privacy.guarantee import promised_by_party
-from fedkd.progress import Note
-from fedkd.protocol.encoding import answered_rows, decode
-from fedkd.run_folder import RunFolder, finished_seeds, started_seeds
+from fedkd.models import is_pretrained, parse_model
+from fedkd.privacy.guarantee import guarantees_by_client
+from fedkd.protocol.encoding import decode, prediction_mask
+from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.scenario.load import load_scenario
-from fedkd.subclass.assignment import Split
+from fedkd.subclass.assignment import SubclassConfig
 
-FILE = "audit.json"
+AUDIT_FILE = "audit.json"
 DELTA = 1e-5
-MOST_ROWS = 2000
+MAX_SAMPLES = 2000
 _SUMMED = (
-    "Only the sum over parties reached the server: every attack on a party is made on that sum."
+    "Only the sum over clients reached the server: every attack on a client is made on that sum."
 )
 
 
@@ -54,109 +59,109 @@ class AuditResult:
 
     Attributes:
         seed: the run's seed.
-        summed: whether only the sum over parties reached the server.
-        label_inference: by party, distances between its labels' distribution and guesses at it.
-        identification: how often nameless releases are given their party's name.
-        embeddings: by party, how near released embeddings lie to its private rows.
-        membership: by party and attack.
-        pooled: membership by attack, over the rows of all parties.
-        epsilon: by party, what the attacks show and what the accountant claims.
+        secure_aggregation: whether only the sum over clients reached the server.
+        label_inference: by client, distances between its labels' distribution and guesses at it.
+        identification: how often nameless releases are given their client's name.
+        embeddings: by client, how near released embeddings lie to its private rows.
+        membership: by client and attack.
+        pooled: membership by attack, over the rows of all clients.
+        epsilon: by client, what the attacks show and what the accountant claims.
         notes: what a reader should know.
     """
 
     seed: int
-    summed: bool
+    secure_aggregation: bool
     label_inference: Mapping[str, Mapping[str, float]]
     identification: Mapping[str, float | str]
     embeddings: Mapping[str, Mapping[str, float | str]]
-    membership: PartyResults
+    membership: ClientResults
     pooled: Mapping[str, AttackResult]
     epsilon: Mapping[str, EpsilonBounds]
     notes: tuple[str, ...]
 
     @property
-    def broken_promises(self) -> list[str]:
-        """A sentence for every party whose attacks refute what its accountant claims."""
+    def violations(self) -> list[str]:
+        """A sentence for every client whose attacks refute what its accountant claims."""
         return [
-            f"{party}: the attack shows epsilon of at least {bounds.lower:.3f}, "
+            f"{client}: the attack shows epsilon of at least {bounds.lower:.3f}, "
             f"the accountant promised at most {bounds.upper:.3f}"
-            for party, bounds in self.epsilon.items()
-            if bounds.contradict
+            for client, bounds in self.epsilon.items()
+            if bounds.is_violated
         ]
 
-    def as_json(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the content of ``audit.json``."""
         membership = {
-            party: {
-                attack: result.as_json() | {"epsilon_upper": self.epsilon[party].upper}
+            client: {
+                attack: result.to_dict() | {"epsilon_upper": self.epsilon[client].upper}
                 for attack, result in results.items()
             }
-            for party, results in self.membership.items()
+            for client, results in self.membership.items()
         }
         return {
             VERSION_KEY: FORMAT_VERSION,
             "seed": self.seed,
             "delta": DELTA,
-            "seen": "sum" if self.summed else "parties",
+            "seen": "sum" if self.secure_aggregation else "clients",
             "label_inference": self.label_inference,
             "identification": self.identification,
             "embeddings": self.embeddings,
             "membership": membership,
-            "membership_pooled": {name: result.as_json() for name, result in self.pooled.items()},
-            "epsilon": {party: vars(bounds) for party, bounds in self.epsilon.items()},
-            "broken_promises": self.broken_promises,
+            "membership_pooled": {name: result.to_dict() for name, result in self.pooled.items()},
+            "epsilon": {client: vars(bounds) for client, bounds in self.epsilon.items()},
+            "violations": self.violations,
             "notes": list(self.notes),
         }
 
 
 def audit_run(
-    run: Path, *, most: int = MOST_ROWS, note: Note = lambda line: None
-) -> list[tuple[RunFolder, AuditResult]]:
+    run: Path, *, max_samples: int = MAX_SAMPLES, log: LogFunction = lambda line: None
+) -> list[tuple[RunDirectory, AuditResult]]:
     """Audit every finished seed and write its ``audit.json``.
 
     Args:
         run: a seed's folder, or that of a configuration, a scenario or a sweep.
-        most: most members, and as many non-members, that each party is attacked on.
-        note: takes a line for every seed.
+        max_samples: most members, and as many non-members, that each client is attacked on.
+        log: takes a line for every seed.
 
     Raises:
         DataError: no seed has finished.
     """
     results, folders = [], find_seeds(run)
     for folder in folders:
-        note(str(folder.root))
-        result = audit_seed(folder, most, seeds=len(folders))
-        write_json(folder.root / FILE, result.as_json())
+        log(str(folder.root))
+        result = audit_seed(folder, max_samples, num_seeds=len(folders))
+        write_json(folder.root / AUDIT_FILE, result.to_dict())
         results.append((folder, result))
     return results
 
 
-def require_kept_promises(results: Iterable[AuditResult]) -> None:
+def check_no_violations(results: Iterable[AuditResult]) -> None:
     """Raise :class:`AuditError` where an attack shows a larger epsilon than was promised."""
-    broken = [
-        f"seed {result.seed}, {line}" for result in results for line in result.broken_promises
-    ]
+    broken = [f"seed {result.seed}, {line}" for result in results for line in result.violations]
     if broken:
         raise AuditError(
             f"{'; '.join(broken)}. A promise is broken: a mechanism or an accountant is wrong."
         )
 
 
-def find_seeds(run: Path) -> list[RunFolder]:
+def find_seeds(run: Path) -> list[RunDirectory]:
     """Return the finished seeds of every configuration below a directory."""
-    seeds = [seed for seed in started_seeds(run) if seed.done] or list(finished_seeds(run))
+    seeds = [seed for seed in started_seeds(run) if seed.done] or list(completed_seeds(run))
     for seed in seeds:
         seed.check_format()
     return seeds
 
 
-def audit_seed(folder: RunFolder, most: int = MOST_ROWS, *, seeds: int = 1) -> AuditResult:
+def audit_seed(
+    folder: RunDirectory, max_samples: int = MAX_SAMPLES, *, num_seeds: int = 1
+) -> AuditResult:
     """Make every attack on one seed's run.
 
     Args:
         folder: the run.
-        most: as in :func:`audit_run`.
-        seeds: how many runs are audited together; a promise is broken at 95 % for all of them.
+        max_samples: as in :func:`audit_run`.
+        num_seeds: how many runs are audited together; a promise is broken at 95 % for all of them.
     """
     entries = list(folder.records("ledger"))
     if any(entry["kind"] == "topics" for entry in entries):
@@ -166,50 +171,50 @@ def audit_seed(folder: RunFolder, most: int = MOST_ROWS, *, seeds: int = 1) -> A
     federation = read_json(folder.manifest)
     seed = int(read_json(folder.result)["seed"])
     counts = {
-        party: np.asarray(facts["label_counts"], np.float64)
-        for party, facts in federation["parties"].items()
+        client: np.asarray(facts["label_counts"], np.float64)
+        for client, facts in federation["clients"].items()
         if facts.get("label_counts")
     }
-    parties, labels = list(federation["parties"]), len(federation["labels"])
-    answers, summed = read_answers(folder, parties, labels)
+    clients, labels = list(federation["clients"]), len(federation["labels"])
+    answers, summed = read_predictions(folder, clients, labels)
     notes = [_SUMMED] if summed else []
     if not answers:
-        notes.append("No party's probabilities are in the intake; nothing could be attacked.")
+        notes.append("No client's probabilities are in the intake; nothing could be attacked.")
     inputs: dict[str, AttackInputs] = {}
     embeddings = {}
-    homes = {party: folder.party(index) for index, party in enumerate(parties)}
+    homes = {client: folder.client(index) for index, client in enumerate(clients)}
     if all((home / "private.jsonl").is_file() for home in homes.values()):
         shown = {
-            party: app_module(PROBE).shown_examples(homes[party])
-            for party, facts in federation["parties"].items()
-            if is_finished(facts["teacher"])
+            client: import_app_module(PROBE_MODULE).shown_examples(homes[client])
+            for client, facts in federation["clients"].items()
+            if is_pretrained(facts["teacher"])
         }
-        notes += [_describe_members(party, len(rows)) for party, rows in shown.items()]
+        notes += [_describe_members(client, len(rows)) for client, rows in shown.items()]
         inputs = collect_attack_inputs(
             folder,
             {p: home for p, home in homes.items() if p not in shown or len(shown[p])},
             answers,
             parse_model(scenario.student, "student"),
-            shown=shown,
-            most=most,
+            few_shot=shown,
+            max_samples=max_samples,
             seed=seed,
-            labels=labels,
-            summed=summed,
+            num_classes=labels,
+            secure_aggregation=summed,
         )
         methods = parse_methods(scenario.method)
         splits = [split for method in methods for _, split in method.planned_follow_ups]
-        embeddings = attack_embeddings(folder, parties, splits, seed)
+        embeddings = attack_embeddings(folder, clients, splits, seed)
     else:
-        notes.append("The parties' folders are not here, so membership cannot be measured.")
-    promises = promised_by_party(entries)
-    deltas = {party: promise.delta for party, promise in promises.items() if promise.delta}
-    membership, pooled = attack_members(
-        inputs, delta=DELTA, seed=seed, promised=deltas, seeds=seeds
+        notes.append("The clients' folders are not here, so membership cannot be measured.")
+    promises = guarantees_by_client(entries)
+    deltas = {client: promise.delta for client, promise in promises.items() if promise.delta}
+    membership, pooled = run_membership_attacks(
+        inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds
     )
-    probs = {party: answer.probs for party, answer in answers.items() if party in counts}
+    probs = {client: answer.probs for client, answer in answers.items() if client in counts}
     return AuditResult(
         seed=seed,
-        summed=summed,
+        secure_aggregation=summed,
         label_inference=infer_label_distributions(probs, counts, used_mechanisms(entries)),
         identification=_identify(answers, counts, seed, summed),
         embeddings=embeddings,
@@ -220,91 +225,91 @@ def audit_seed(folder: RunFolder, most: int = MOST_ROWS, *, seeds: int = 1) -> A
     )
 
 
-def _describe_members(party: str, examples: int) -> str:
-    """Say who counts as a member of a party whose teacher existed before the run."""
+def _describe_members(client: str, examples: int) -> str:
+    """Say who counts as a member of a client whose teacher existed before the run."""
     if not examples:
-        return f"No members are known of {party}, whose teacher existed before."
+        return f"No members are known of {client}, whose teacher existed before."
     return (
-        f"Members of {party} are the {examples} private rows that its language model reads with "
+        f"Members of {client} are the {examples} private rows that its language model reads with "
         "each text; the others are controls."
     )
 
 
-def read_answers(
-    folder: RunFolder, parties: Sequence[str], labels: int
-) -> tuple[dict[str, ReceivedAnswers], bool]:
-    """Return the accepted answers by party, and whether each is the sum over all parties."""
-    total = folder.intake / SUM
-    summed = (total / "probs.npy").is_file() and SUM not in parties
+def read_predictions(
+    folder: RunDirectory, clients: Sequence[str], num_classes: int
+) -> tuple[dict[str, ReceivedPredictions], bool]:
+    """Return the accepted answers by client, and whether each is the sum over all clients."""
+    total = folder.transfer_predictions / AGGREGATE_NAME
+    summed = (total / "probs.npy").is_file() and AGGREGATE_NAME not in clients
     answers = {}
-    for party in parties:
-        home = total if summed else folder.intake / party
+    for client in clients:
+        home = total if summed else folder.transfer_predictions / client
         if not (home / "probs.npy").is_file():
             continue
-        blocks = sorted(entry["rows"] for entry in read_json_lines(home / "received.jsonl"))
+        blocks = sorted(entry["rows"] for entry in read_jsonl(home / "received.jsonl"))
         if blocks:
             rows = np.concatenate([np.arange(*block) for block in blocks])
             kept = np.load(home / "probs.npy", mmap_mode="r")
             # A round that asks about rows of its own (rounds.rows) keeps these alone.
             stored = kept[rows - blocks[0][0] // len(kept) * len(kept)]
-            answered = answered_rows(stored)
-            probs = decode(stored[answered], labels).astype(np.float64)
-            answers[party] = ReceivedAnswers(probs, rows[answered])
+            answered = prediction_mask(stored)
+            probs = decode(stored[answered], num_classes).astype(np.float64)
+            answers[client] = ReceivedPredictions(probs, rows[answered])
     return answers, summed
 
 
 def attack_embeddings(
-    folder: RunFolder, parties: Sequence[str], splits: Sequence[Split], seed: int
+    folder: RunDirectory, clients: Sequence[str], splits: Sequence[SubclassConfig], seed: int
 ) -> dict[str, dict[str, float | str]]:
-    """Return per party how near its released embeddings lie to its private rows; {} without any.
+    """Return per client how near its released embeddings lie to its private rows; {} without any.
 
     Args:
-        folder: the seed's run, with the parties' own folders.
-        parties: their names, in order.
+        folder: the seed's run, with the clients' own folders.
+        clients: their names, in order.
         splits: how the methods' embeddings were projected; they must agree.
         seed: the run's seed.
     """
     spaces = {split.null_projection: split for split in splits}
     figures: dict[str, dict[str, float | str]] = {}
-    for index, party in enumerate(parties):
-        files = sorted((folder.intake / party).glob("embeddings-*.npy"))
+    for index, client in enumerate(clients):
+        files = sorted((folder.transfer_predictions / client).glob("embeddings-*.npy"))
         if not files:
             continue
         if len(spaces) != 1:
-            figures[party] = {"n": 0, "reason": "methods embed in different spaces"}
+            figures[client] = {"n": 0, "reason": "methods embed in different spaces"}
             continue
         released = np.load(files[0], mmap_mode="r").astype(np.float64)
         released = released[np.isfinite(released).all(axis=1)]
         (split,) = spaces.values()
         private, held_out = (
-            _embed(folder.party(index), part, split) for part in ("private", "test")
+            _embed(folder.client(index), part, split) for part in ("private", "test")
         )
-        figures[party] = compare_embeddings(released, private, held_out, seed)
+        figures[client] = compare_embeddings(released, private, held_out, seed)
     return figures
 
 
-def _embed(party: Path, part: str, split: Split) -> Float64Array:
-    texts = read_rows(party / f"{part}.jsonl", missing_ok=True).get("text", [])[:MOST_ROWS]
+def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
+    texts = read_rows(client / f"{part}.jsonl", missing_ok=True).get("text", [])[:MAX_SAMPLES]
     if not texts:
         return np.empty((0, 1))
-    vectors: Float64Array = app_module(PROBE).probe_embeddings(party, texts, split)
+    vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, texts, split)
     return vectors
 
 
 def _identify(
-    answers: Mapping[str, ReceivedAnswers],
+    predictions: Mapping[str, ReceivedPredictions],
     counts: Mapping[str, Float64Array],
     seed: int,
-    summed: bool,
+    secure_aggregation: bool,
 ) -> dict[str, float | str]:
-    if summed or not answers:
-        return {"parties": 0, "reason": _SUMMED if summed else "none"}
-    common = np.arange(max(answer.rows.max() for answer in answers.values()) + 1)
-    for answer in answers.values():
-        common = np.intersect1d(common, answer.rows)
+    if secure_aggregation or not predictions:
+        return {"clients": 0, "reason": _SUMMED if secure_aggregation else "none"}
+    common = np.arange(max(answer.indices.max() for answer in predictions.values()) + 1)
+    for answer in predictions.values():
+        common = np.intersect1d(common, answer.indices)
     aligned = {
-        party: answer.probs[np.searchsorted(answer.rows, common)]
-        for party, answer in answers.items()
+        client: answer.probs[np.searchsorted(answer.indices, common)]
+        for client, answer in predictions.items()
     }
-    truth = counts if set(answers) <= set(counts) else {}
-    return identify_parties(aligned, truth, seed)
+    truth = counts if set(predictions) <= set(counts) else {}
+    return reidentify_clients(aligned, truth, seed)

@@ -6,21 +6,21 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.errors import key_called
 from fedkd.methods.base import Method
-from fedkd.models.sentence_encoder import embed_texts
-from fedkd.run_folder import Manifest
-from fedkd.scenario.tables import Labels
-from fedkd.transport.ground_cost import LabelSpace, label_space
+from fedkd.models.hf.sentence_encoder import embed_texts
+from fedkd.run_directory import Manifest
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.ground_cost import LabelSpace, build_label_space
 
 
-def label_spaces(
-    settings: Labels,
+def build_label_spaces(
+    settings: LabelsConfig,
     methods: Sequence[Method],
     data: Federation | PublicSets | Manifest,
-    cache: Path | None = None,
+    cache_dir: Path | None = None,
 ) -> dict[str, LabelSpace]:
     """Return the label space of each geometry in use, by the geometry's name.
 
@@ -30,7 +30,7 @@ def label_spaces(
         settings: the scenario's ``[labels]``.
         methods: each may name a geometry of its own.
         data: Provides the class names and their positions.
-        cache: folder for what an encoder of label names computes; None keeps nothing.
+        cache_dir: folder for what an encoder of label names computes; None keeps nothing.
 
     Raises:
         ScenarioError: a geometry cannot be made of these labels.
@@ -42,20 +42,20 @@ def label_spaces(
 
     def embed(texts: Sequence[str]) -> Float64Array:
         with key_called("model.name", "labels.encoder"):
-            return embed_texts(str(settings.encoder), texts, cache)
+            return embed_texts(str(settings.encoder), texts, cache_dir)
 
     spaces = {}
     for geometry, key in keys.items():
         with key_called("labels.geometry", key):
-            spaces[geometry] = label_space(
+            spaces[geometry] = build_label_space(
                 settings,
-                data.labels,
+                data.class_names,
                 values=data.values,
                 coordinates=data.coordinates,
                 geometry=geometry,
                 embed=None if settings.encoder is None else embed,
             )
-    read = {m.label_geometry or settings.geometry for m in methods if m.reads_ground_cost}
+    read = {m.label_geometry or settings.geometry for m in methods if m.uses_ground_cost}
     return {
         geometry: space if geometry in read else replace(space, warnings=())
         for geometry, space in spaces.items()

@@ -8,29 +8,29 @@ from statistics import fmean
 
 import numpy as np
 
-from fedkd.classification.label_spaces import describe_labels, label_spaces
-from fedkd.classification.policies import check_party_sizes, forecast, policies_of
-from fedkd.classification.prepare import deal
-from fedkd.classification.traffic import answer_bytes, follow_up_bytes, release_bytes
+from fedkd.classification.communication import follow_up_bytes, prediction_bytes, release_bytes
+from fedkd.classification.label_spaces import build_label_spaces, describe_labels
+from fedkd.classification.policies import build_policies, check_client_sizes, describe_privacy_cost
+from fedkd.classification.prepare import build_federation
 from fedkd.data.federation import Federation, split_federation
-from fedkd.data.server_rows import ServerRows
-from fedkd.engines.placement import place
+from fedkd.data.server_data import ServerDataset
+from fedkd.engines.placement import plan_placement
 from fedkd.errors import told_with_seed
 from fedkd.methods import Method, needs_bias, parse_methods
-from fedkd.methods.knot import Knot
-from fedkd.methods.secure_sum import SumPlan, plan_secure_sum
+from fedkd.methods.knot import KNOT
+from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
 from fedkd.models import parse_model, parse_teachers
 from fedkd.privacy.description import describe_guarantee, disclaimers
-from fedkd.report.formatting import byte_text
-from fedkd.report.plan_table import Fact, Plan, PlannedParty, drawn_parties
-from fedkd.scenario.adversaries import attacks_of
+from fedkd.report.formatting import format_bytes
+from fedkd.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
+from fedkd.scenario.adversaries import attacks_by_client
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.rounds import Rounds
-from fedkd.scenario.server import ServerData
-from fedkd.scenario.tables import Scenario
+from fedkd.scenario.rounds import RoundsConfig
+from fedkd.scenario.server import ServerConfig
 
-FEW_TRANSFER_ROWS = 1000
-SMALL_PARTY = 100  # rows, below which another seed may leave it none
+SMALL_TRANSFER_SIZE = 1000
+SMALL_CLIENT_SIZE = 100  # rows, below which another seed may leave it none
 
 
 def plan(scenario: Scenario) -> Plan:
@@ -39,63 +39,69 @@ def plan(scenario: Scenario) -> Plan:
     Raises a :class:`~fedkd.errors.FedkdError` for everything that can be known to be impossible.
     """
     methods = parse_methods(scenario.method)
-    summed = plan_secure_sum(methods, scenario.targets, scenario.privacy, scenario.parties.count)
+    summed = plan_secure_aggregation(
+        methods, scenario.aggregation, scenario.privacy, scenario.clients.count
+    )
     first, *others = scenario.seeds
-    federation = deal(scenario, first)
-    smallest = min(len(party.train) for party in federation.parties)
-    is_close = scenario.privacy is not None or smallest < SMALL_PARTY
-    by = scenario.parties.partition.by
+    federation = build_federation(scenario, first)
+    smallest = min(len(client.train) for client in federation.clients)
+    is_close = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
+    by = scenario.clients.partition.by
     for seed in others if by == "dirichlet" or (by == "domain" and is_close) else ():
         with told_with_seed(seed):
             _check_luck(scenario, seed)
-    spaces = label_spaces(scenario.labels, methods, federation)
+    spaces = build_label_spaces(scenario.labels, methods, federation)
     holders = list(_policy_holders(scenario, federation))
     transfer_rows = len(federation.transfer)
-    rounds = scenario.rounds or Rounds(count=1)
-    test_rows = sum(len(party.test) for party in federation.parties)
-    asked_of_test = any("measure" in holder.policy.allowed_requests for holder in holders)
-    masked = scenario.privacy is not None and scenario.privacy.secure_sum
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    test_rows = sum(len(client.test) for client in federation.clients)
+    asked_of_test = any("measure" in holder.policy.effective_requests for holder in holders)
+    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     byte_counts = {
-        purpose: answer_bytes(
-            scenario.release, rows, len(federation.labels), scenario.run.block_rows, masked=masked
+        purpose: prediction_bytes(
+            scenario.release,
+            rows,
+            len(federation.class_names),
+            scenario.run.chunk_size,
+            masked=masked,
         )
         for purpose, rows in (
-            ("for the transfer set", rounds.asked_rows(transfer_rows)),
+            ("for the transfer set", rounds.num_queries(transfer_rows)),
             ("for the public test set", test_rows if asked_of_test else 0),
         )
     }
-    if summed is None and needs_bias(methods, scenario.targets):
+    if summed is None and needs_bias(methods, scenario.aggregation):
         byte_counts["as bias vector"] = release_bytes(
-            {"bias": np.zeros(len(federation.labels), "f4")}
+            {"bias": np.zeros(len(federation.class_names), "f4")}
         )
     if scenario.needs_density_ratios:
         byte_counts["as density ratios"] = release_bytes(
             {"ratios": np.zeros(transfer_rows + test_rows, "f4")}
         )
-    parties = tuple(_parties(scenario, methods, federation, sum(byte_counts.values())))
-    most = max(party.sent_bytes for party in parties)
+    clients = tuple(_clients(scenario, methods, federation, sum(byte_counts.values())))
+    most = max(client.sent_bytes for client in clients)
     if most > sum(byte_counts.values()):
         byte_counts["of subclasses or embeddings at most"] = most - sum(byte_counts.values())
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     run = scenario.run
-    placement = place(run.backend, len(parties), run.resources, workers=run.workers)
+    placement = plan_placement(run.backend, len(clients), run.resources, workers=run.num_workers)
     return Plan(
         scenario=scenario,
-        labels=federation.labels,
-        transfer_rows=transfer_rows,
-        test_rows=test_rows,
-        parties=parties,
+        class_names=federation.class_names,
+        num_transfer=transfer_rows,
+        num_test=test_rows,
+        clients=clients,
         data=(
-            ("engine", f"{run.backend}: {placement.text}"),
+            ("engine", f"{run.backend}: {placement.description}"),
             ("labels", describe_labels(spaces[scenario.labels.geometry])),
-            ("transfer", f"{transfer_rows} rows, public, unlabelled; test {test_rows} rows"),
+            ("transfer", f"{transfer_rows} rows, public, unlabeled; test {test_rows} rows"),
             *_server_facts(scenario.server, federation.server),
         ),
         releases=(
             *_releases(scenario, byte_counts),
             *(fact for holder in holders for fact in _privacy_facts(holder)),
             *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
-            *_adversaries(scenario, [party.name for party in federation.parties]),
+            *_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple((method.key, _source(method, summed)) for method in methods),
         warnings=(
@@ -110,51 +116,51 @@ def plan(scenario: Scenario) -> Plan:
 
 
 def _check_luck(scenario: Scenario, seed: int) -> None:
-    """Raise what a seed would be refused for where another one leaves a party enough rows."""
+    """Raise what a seed would be refused for where another one leaves a client enough rows."""
     federation = split_federation(
-        scenario.data, scenario.labels, scenario.parties, seed, scenario.server
+        scenario.data, scenario.labels, scenario.clients, seed, scenario.server
     )
-    scenario.check_parties([party.name for party in federation.parties])
-    check_party_sizes(scenario, federation)
+    scenario.check_clients([client.name for client in federation.clients])
+    check_client_sizes(scenario, federation)
 
 
-def _server_facts(server: ServerData | None, rows: ServerRows | None) -> Iterator[Fact]:
-    """Say what labelled rows the server has and what it does."""
+def _server_facts(server: ServerConfig | None, rows: ServerDataset | None) -> Iterator[PlanItem]:
+    """Say what labeled rows the server has and what it does."""
     if server is None or rows is None:
         return
-    trained = f"{len(rows.learnt)} of them train a global model"
-    model = trained if server.path is None else f"{server.path} is a global model"
+    trained = f"{len(rows.train)} of them train a global model"
+    model = trained if server.model_path is None else f"{server.model_path} is a global model"
     uses = {
-        "teaches": server.teacher,
+        "teaches": server.use_as_teacher,
         "starts the students": server.start == "pretrained",
     }
     does = " and ".join(use for use, is_so in uses.items() if is_so) or "is a reference"
     yield (
         "server",
-        f"{len(rows.learnt) + len(rows.judged)} labelled rows of its own: {model} that {does}"
-        + (f"; {len(rows.judged)} choose students" if server.choose else "")
-        + (f"; {len(rows.judged)} say how sure they may be" if server.calibrate else ""),
+        f"{len(rows.train) + len(rows.validation)} labeled rows of its own: {model} that {does}"
+        + (f"; {len(rows.validation)} choose students" if server.select_on_validation else "")
+        + (f"; {len(rows.validation)} say how sure they may be" if server.calibrate else ""),
     )
     if server.pretrain_teachers:
         yield (
             "",
-            f"{len(rows.learnt)} of them go down to the parties, whose teachers learn them first",
+            f"{len(rows.train)} of them go down to the clients, whose teachers learn them first",
         )
 
 
-def _advice(scenario: Scenario, transfer_rows: int) -> Iterator[str]:
+def _advice(scenario: Scenario, num_transfer: int) -> Iterator[str]:
     """Say where a scenario is far from what ``docs`` measured to work."""
     if scenario.student.model != "bow":
         return
-    if scenario.data.context:
+    if scenario.data.context_turns:
         yield (
-            f"data.context={scenario.data.context} mixes an utterance with those before it in a "
+            f"data.context_turns={scenario.data.context_turns} mixes an utterance with those before it in a "
             "bag of words, which cost 0.11 of macro-F1 on emotions. Leave it out, or take a model "
             "that reads order"
         )
-    if transfer_rows < FEW_TRANSFER_ROWS:
+    if num_transfer < SMALL_TRANSFER_SIZE:
         yield (
-            f"{transfer_rows} transfer rows are few for a bag of words: with 500 it lost up to 0.2 "
+            f"{num_transfer} transfer rows are few for a bag of words: with 500 it lost up to 0.2 "
             "of accuracy against its teachers, with 2,000 up to 0.05. Take more, or "
             "student.model = 'encoder' (`fedkd schema student.encoder` tells its keys)"
         )
@@ -162,40 +168,40 @@ def _advice(scenario: Scenario, transfer_rows: int) -> Iterator[str]:
 
 def _transport_advice(methods: Sequence[Method], federation: Federation) -> Iterator[str]:
     """Warn where transport would follow teachers that do not know the labels."""
-    medians = [m for m in methods if isinstance(m, Knot) and m.objective != "mixture"]
-    if not medians or len(federation.parties) < 3:
+    medians = [m for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
+    if not medians or len(federation.clients) < 3:
         return
-    known, labels = _labels_known(federation), len(federation.labels)
+    known, labels = _labels_known(federation), len(federation.class_names)
     if known <= labels / 2:
         yield (
-            f"{', '.join(m.key for m in medians)}: a party knows {known:.0f} of {labels} labels on "
+            f"{', '.join(m.key for m in medians)}: a client knows {known:.0f} of {labels} labels on "
             "average. Transport goes to the median of the teachers, most of whom guess then: on 77 "
             "intents 0.20 of accuracy instead of 0.68. Take objective = 'mixture'"
         )
 
 
 def _abstention_advice(scenario: Scenario, federation: Federation) -> Iterator[str]:
-    """Say what helps where a party lacks most labels; noise would take nearly all of that away."""
-    compares_words = parse_model(scenario.student, "student").prose
-    if scenario.targets.abstain != "none" or scenario.privacy or not compares_words:
+    """Say what helps where a client lacks most labels; noise would take nearly all of that away."""
+    compares_words = parse_model(scenario.student, "student").text_inputs
+    if scenario.aggregation.abstain != "none" or scenario.privacy or not compares_words:
         return
-    known, labels = _labels_known(federation), len(federation.labels)
+    known, labels = _labels_known(federation), len(federation.class_names)
     if known <= labels / 2:
         yield (
-            f"a party knows {known:.0f} of {labels} labels on average, and guesses where a text "
+            f"a client knows {known:.0f} of {labels} labels on average, and guesses where a text "
             "has another. With targets.abstain = 'density-ratio' it counts where texts look like "
             "its own, which gave up to 0.07 more accuracy"
         )
 
 
 def _labels_known(federation: Federation) -> float:
-    """Return how many labels a party's rows have, the mean over parties."""
-    return fmean(np.unique(party.train.label).size for party in federation.parties)
+    """Return how many labels a client's rows have, the mean over clients."""
+    return fmean(np.unique(client.train.label).size for client in federation.clients)
 
 
 @dataclass(frozen=True)
-class PolicyHolders:
-    """The parties that hold one policy.
+class PolicyGroup:
+    """The clients that hold one policy.
 
     Attributes:
         name: theirs.
@@ -210,98 +216,98 @@ class PolicyHolders:
     refusals: tuple[str, ...] = ()
 
 
-def _policy_holders(scenario: Scenario, federation: Federation) -> Iterator[PolicyHolders]:
-    """Yield each different policy with the parties that hold it."""
+def _policy_holders(scenario: Scenario, federation: Federation) -> Iterator[PolicyGroup]:
+    """Yield each different policy with the clients that hold it."""
     if scenario.privacy is None:
-        yield PolicyHolders("every party", PrivacyPolicy())
-    settled = policies_of(scenario, federation)
+        yield PolicyGroup("every client", PrivacyPolicy())
+    settled = build_policies(scenario, federation)
     holders: dict[PrivacyPolicy, list[str]] = {}
-    for party, policy in settled.policies.items():
-        holders.setdefault(policy, []).append(party)
-    for policy, parties in holders.items():
-        names = "every party" if len(holders) == 1 else ", ".join(parties)
-        yield PolicyHolders(
+    for client, policy in settled.policies.items():
+        holders.setdefault(policy, []).append(client)
+    for policy, clients in holders.items():
+        names = "every client" if len(holders) == 1 else ", ".join(clients)
+        yield PolicyGroup(
             names,
             policy,
-            tuple(forecast(scenario, federation, policy, settled.events[parties[0]])),
+            tuple(describe_privacy_cost(scenario, federation, policy, settled.events[clients[0]])),
             tuple(
-                f"{p} would refuse: {settled.refusals[p]}" for p in parties if p in settled.refusals
+                f"{p} would refuse: {settled.refusals[p]}" for p in clients if p in settled.refusals
             ),
         )
 
 
-def _privacy_facts(holder: PolicyHolders) -> Iterator[Fact]:
+def _privacy_facts(holder: PolicyGroup) -> Iterator[PlanItem]:
     yield "privacy", f"{holder.name}: {describe_guarantee(holder.policy)}"
     yield from (("", f"{sentence[0].upper()}{sentence[1:]}.") for sentence in holder.forecast)
 
 
-def _parties(
-    scenario: Scenario, methods: Sequence[Method], federation: Federation, answers: int
-) -> Iterator[PlannedParty]:
-    teachers = parse_teachers(scenario.teacher, [party.name for party in federation.parties])
-    for party, teacher in zip(federation.parties, teachers, strict=True):
-        counts = np.bincount(party.train.label, minlength=len(federation.labels))
-        yield PlannedParty(
-            name=party.name,
+def _clients(
+    scenario: Scenario, methods: Sequence[Method], federation: Federation, predictions: int
+) -> Iterator[PlannedClient]:
+    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    for client, teacher in zip(federation.clients, teachers, strict=True):
+        counts = np.bincount(client.train.label, minlength=len(federation.class_names))
+        yield PlannedClient(
+            name=client.name,
             teacher=teacher.model,
-            rows=len(party.train),
-            test_rows=len(party.test),
+            num_samples=len(client.train),
+            num_test=len(client.test),
             label_counts=tuple(counts.tolist()),
-            sent_bytes=answers
+            sent_bytes=predictions
             + follow_up_bytes(
                 methods,
                 scenario.release,
                 len(federation.transfer),
-                len(federation.labels),
-                scenario.run.block_rows,
-                embedding_width=teacher.embedding_width,
+                len(federation.class_names),
+                scenario.run.chunk_size,
+                feature_dim=teacher.feature_dim,
             ),
         )
 
 
-def _releases(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[Fact]:
-    """Say what leaves each party; ``byte_counts`` are bytes by what they are for."""
-    masked = scenario.privacy is not None and scenario.privacy.secure_sum
+def _releases(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
+    """Say what leaves each client; ``byte_counts`` are bytes by what they are for."""
+    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     encoding = "masked, 4 bytes a number" if masked else scenario.release.encoding
-    parts = ", ".join(f"{byte_text(count)} {purpose}" for purpose, count in byte_counts.items())
-    total = byte_text(sum(byte_counts.values()))
-    yield "sends", f"each party {parts}: {total} in all ({encoding}), and figures of a few bytes"
+    parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
+    total = format_bytes(sum(byte_counts.values()))
+    yield "sends", f"each client {parts}: {total} in all ({encoding}), and figures of a few bytes"
     if masked:
         yield (
             "",
-            "Answers are masked: the server can open their weighted sum over the parties, and no "
-            "answer of one party, unless most of the parties collude with it.",
+            "Answers are masked: the server can open their weighted sum over the clients, and no "
+            "answer of one client, unless most of the clients collude with it.",
         )
-    rounds = scenario.rounds or Rounds(count=1)
+    rounds = scenario.rounds or RoundsConfig(count=1)
     if rounds.count > 1:
-        who = drawn_parties(rounds, scenario.parties.count)
+        who = describe_client_sampling(rounds, scenario.clients.count)
         yield (
             "rounds",
             f"that in each of {rounds.count} rounds, with {who}; between them everybody's answers "
             "come back as a digest, from which the teachers learn",
         )
-    if scenario.parties.measure_student:
+    if scenario.clients.evaluate_student:
         yield (
             "student",
-            f"that of {scenario.method[0].name!r} goes down to the parties, which measure it on "
+            f"that of {scenario.method[0].name!r} goes down to the clients, which measure it on "
             "test rows of their own and tell averages where their policies allow it",
         )
     yield "", "Nothing else leaves: no text, no weights, no value of a private row."
 
 
-def _adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[Fact]:
-    """Say which parties answer wrongly on purpose."""
-    attacks = attacks_of(scenario.adversary, names)
+def _adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:
+    """Say which clients answer wrongly on purpose."""
+    attacks = attacks_by_client(scenario.adversary, names)
     for attack in dict.fromkeys(attacks.values()):
-        parties = ", ".join(name for name in attacks if attacks[name] == attack)
-        yield "adversary", f"{parties}: {attack.kind}, on {100 * attack.share:g} % of the rows"
+        clients = ", ".join(name for name in attacks if attacks[name] == attack)
+        yield "adversary", f"{clients}: {attack.kind}, on {100 * attack.fraction:g} % of the rows"
 
 
-def _source(method: Method, summed: SumPlan | None) -> str:
-    """Say what a student learns from; ``summed`` is what parties do before a secure sum."""
+def _source(method: Method, summed: SecureAggregationPlan | None) -> str:
+    """Say what a student learns from; ``summed`` is what clients do before a secure aggregation."""
     if summed is not None:
         return (
-            f"the sum of all teachers' probabilities, each weighed by its party ({summed.weights})"
+            f"the sum of all teachers' probabilities, each weighed by its client ({summed.weights})"
         )
     kinds = " and ".join(method.release_kinds)
     extra = ", bias vectors" if method.weights == "bias" else ""

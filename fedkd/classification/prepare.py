@@ -11,68 +11,73 @@ from heapq import nlargest
 from itertools import chain
 from pathlib import Path
 
-from fedkd.classification.global_model import check_global_model
-from fedkd.classification.label_spaces import label_spaces
-from fedkd.classification.policies import policies_of
-from fedkd.classification.rounds import check_round_rows
+from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.seeds import teacher_seed
+from fedkd.classification.label_spaces import build_label_spaces
+from fedkd.classification.policies import build_policies
+from fedkd.classification.rounds import check_samples_per_round
+from fedkd.classification.server_model import check_server_model
 from fedkd.data.federation import Federation, split_federation
-from fedkd.data.rows import Rows
-from fedkd.data.sources import locate
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.samples import TextDataset
 from fedkd.errors import FedkdError, ModelError, ScenarioError, expected, key_called
-from fedkd.files import file_digests, files_below
-from fedkd.methods import Method, needs_bias, parse_methods, targets_path
-from fedkd.methods.secure_sum import plan_secure_sum
-from fedkd.models import Model, ModelKind, parse_model, parse_teachers, training
+from fedkd.methods import Method, aggregation_key_path, needs_bias, parse_methods
+from fedkd.methods.secure_aggregation import plan_secure_aggregation
+from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier
+from fedkd.models.bow.ngrams import WORD_PATTERN
 from fedkd.models.determinism import single_thread
-from fedkd.models.encoder import Encoder
-from fedkd.models.finished import FinishedTeacher, TeacherContext, draw_examples
-from fedkd.models.ngrams import WORD
-from fedkd.models.vector_cache import share_public_vectors
-from fedkd.privacy.mechanisms import mechanism_of
+from fedkd.models.hf.embedding_cache import link_public_cache
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import write_policy
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.base import path_for_party
-from fedkd.scenario.tables import Scenario, TeacherSpec
-from fedkd.seeds import teacher_seed
-from fedkd.subclass.assignment import Split
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.base import client_key_path
+from fedkd.scenario.config import Scenario, TeacherSpec
+from fedkd.subclass.assignment import SubclassConfig
+from fedkd.teachers.base import PretrainedTeacher, TeacherContext, sample_few_shot
+from fedkd.training import trainer as training
 
-MOST_COMPARED = 5000
+MAX_COMPARED = 5000
 
 
-def prepare(scenario: Scenario, seed: int, folder: RunFolder) -> Federation:
+def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     """Deal a seed's rows, check every model, and write the policies and the label spaces' cache."""
-    federation = deal(scenario, seed)
-    label_spaces(scenario.labels, parse_methods(scenario.method), federation, folder.root / "cache")
-    policies = policies_of(scenario, federation).policies
-    for index, party in enumerate(federation.parties):
-        if party.name in policies:
-            write_policy(folder.party(index), policies[party.name])
+    federation = build_federation(scenario, seed)
+    build_label_spaces(
+        scenario.labels, parse_methods(scenario.method), federation, folder.root / "cache"
+    )
+    policies = build_policies(scenario, federation).policies
+    for index, client in enumerate(federation.clients):
+        if client.name in policies:
+            write_policy(folder.client(index), policies[client.name])
     if federation.server is not None:
         federation.server.write(folder.server)
-    names = [party.name for party in federation.parties]
+    names = [client.name for client in federation.clients]
     models = (*parse_teachers(scenario.teacher, names), parse_model(scenario.student, "student"))
-    if any(isinstance(model, Encoder) for model in models):
-        # Private texts are in no list, so their embeddings stay with their party.
-        test = (text for party in federation.parties for text in party.test.text)
-        homes = (folder.root, *map(folder.party, range(len(names))))
+    if any(isinstance(model, EncoderModel) for model in models):
+        # Private texts are in no list, so their embeddings stay with their client.
+        test = (text for client in federation.clients for text in client.test.text)
+        homes = (folder.root, *map(folder.client, range(len(names))))
         share_embeddings(chain(federation.transfer.text, test), folder, homes)
     return federation
 
 
-def share_embeddings(public: Iterable[str], folder: RunFolder, homes: Sequence[Path]) -> None:
+def share_embeddings(
+    public: Iterable[str], folder: RunDirectory, client_dirs: Sequence[Path]
+) -> None:
     """Let the embeddings of public texts lie beside a seed's folder, where other seeds find them.
 
     Args:
         public: the texts.
         folder: of the seed.
-        homes: folders of those who share them, the server's first.
+        client_dirs: folders of those who share them, the server's first.
     """
-    caches = [home / "cache" for home in homes]
-    share_public_vectors(public, caches, folder.root.parent / "embeddings")
+    caches = [home / "cache" for home in client_dirs]
+    link_public_cache(public, caches, folder.root.parent / "embeddings")
 
 
-def input_digests(scenario: Scenario) -> dict[str, str]:
+def input_hashes(scenario: Scenario) -> dict[str, str]:
     """Return the digest of everything that a seed reads: data, matrix, models and encoders."""
     data, labels = scenario.data, scenario.labels
     files: dict[str, Path] = {}
@@ -81,66 +86,68 @@ def input_digests(scenario: Scenario) -> dict[str, str]:
     if scenario.server is not None:
         splits.add(scenario.server.from_)
         others.append(scenario.server.source)
-        saved = scenario.server.path
-    for source in locate(data.source):
-        files |= source.inputs(splits)
+        saved = scenario.server.model_path
+    for source in resolve_sources(data.source):
+        files |= source.input_files(splits)
         commits |= source.commit()
     for other in others:
         if other is not None:
-            (source,) = locate(other)
-            files |= source.inputs(("train",))
+            (source,) = resolve_sources(other)
+            files |= source.input_files(("train",))
             commits |= source.commit()
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
     places = [model.settings.get(key) for model in models for key in ("name", "path")]
     names = [labels.matrix, labels.encoder, *places, saved]
-    return file_digests(files | files_below(name for name in names if name)) | commits
+    return hash_files(files | list_files(name for name in names if name)) | commits
 
 
-def deal(scenario: Scenario, seed: int) -> Federation:
+def build_federation(scenario: Scenario, seed: int) -> Federation:
     """Deal a seed's rows, and check that every model can answer them.
 
-    Raises a :class:`~fedkd.errors.FedkdError` for data, parties or models that cannot be.
+    Raises a :class:`~fedkd.errors.FedkdError` for data, clients or models that cannot be.
     """
     methods = parse_methods(scenario.method)
     federation = split_federation(
-        scenario.data, scenario.labels, scenario.parties, seed, scenario.server
+        scenario.data, scenario.labels, scenario.clients, seed, scenario.server
     )
-    check_round_rows(scenario.rounds, len(federation.transfer))
-    parts = [federation.transfer, *(p.train for p in federation.parties)]
-    parts += [party.test for party in federation.parties]
+    check_samples_per_round(scenario.rounds, len(federation.transfer))
+    parts = [federation.transfer, *(p.train for p in federation.clients)]
+    parts += [client.test for client in federation.clients]
     if federation.server is not None:
-        parts += [federation.server.learnt, federation.server.judged]
+        parts += [federation.server.train, federation.server.validation]
     texts = [text for rows in parts for text in rows.text]
-    names = [party.name for party in federation.parties]
-    scenario.check_parties(names)
+    names = [client.name for client in federation.clients]
+    scenario.check_clients(names)
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
-    for number, method in enumerate(() if student.prose else methods):
-        if scenario.targets.for_method(method.combination).abstain == "density-ratio":
+    for number, method in enumerate(() if student.text_inputs else methods):
+        if scenario.aggregation.for_method(method.aggregation).abstain == "density-ratio":
             relation = "be 'none' for vectors, whose numbers are no words to compare"
-            key = targets_path(method, number, "abstain")
+            key = aggregation_key_path(method, number, "abstain")
             raise ScenarioError(expected(key, "density-ratio", relation, "abstain = 'none'"))
     if scenario.server is not None:
-        measured = scenario.parties.measure_student
-        check_global_model(scenario.server, student, federation.labels, names, measured=measured)
-    labels, quorum = len(federation.labels), scenario.parties.quorum or len(names)
-    _check_last_layers(methods, scenario.teacher, names, student, labels=labels, quorum=quorum)
-    trained = {n: t for n, t in zip(names, teachers, strict=True) if isinstance(t, Model)}
+        measured = scenario.clients.evaluate_student
+        check_server_model(
+            scenario.server, student, federation.class_names, names, client_evaluation=measured
+        )
+    labels, quorum = len(federation.class_names), scenario.clients.quorum or len(names)
+    _check_last_layers(methods, scenario.teacher, names, student, num_classes=labels, quorum=quorum)
+    trained = {n: t for n, t in zip(names, teachers, strict=True) if isinstance(t, TrainableModel)}
     models = dict.fromkeys(trained.values(), "teacher")
     models.setdefault(student, "student")
     _check_models(models, texts, labels, _privately_trained(scenario, trained))
-    _check_questions([t for t in teachers if isinstance(t, FinishedTeacher)], scenario)
+    _check_questions([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
     notes = [
-        f"{party.name}: {note}"
-        for party, teacher in zip(federation.parties, teachers, strict=True)
-        if isinstance(teacher, FinishedTeacher)
-        for note in check_finished(
+        f"{client.name}: {note}"
+        for client, teacher in zip(federation.clients, teachers, strict=True)
+        if isinstance(teacher, PretrainedTeacher)
+        for note in check_pretrained_teacher(
             teacher,
             federation.transfer.text,
-            federation.labels,
-            party.train,
-            seed=teacher_seed(seed, party.name),
-            deadline=None if scenario.run.backend == "inline" else scenario.run.deadline,
+            federation.class_names,
+            client.train,
+            seed=teacher_seed(seed, client.name),
+            timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
     if any(model.model == "bow" for model in models):
@@ -149,7 +156,10 @@ def deal(scenario: Scenario, seed: int) -> Federation:
 
 
 def _check_models(
-    models: Mapping[Model, str], texts: Sequence[str], labels: int, private: Mapping[Model, str]
+    models: Mapping[TrainableModel, str],
+    texts: Sequence[str],
+    num_classes: int,
+    private: Mapping[TrainableModel, str],
 ) -> None:
     """Raise a :class:`~fedkd.errors.FedkdError` for models that cannot answer these texts.
 
@@ -158,17 +168,19 @@ def _check_models(
 
     Args:
         models: teachers and student, each with the scenario's table that describes it.
-        texts: of all parties and of the public sets.
-        labels: number of labels.
+        texts: of all clients and of the public sets.
+        num_classes: number of labels.
         private: the mechanism of each teacher whose linear layers it trains.
     """
     longest = nlargest(2, texts, key=len)
     for model, table in models.items():
         with key_called("model", table):
             model.check_files()
-            if not model.needs_trial and model not in private:
+            if not model.needs_smoke_test and model not in private:
                 continue
-            is_dense = _check_answers(model, tuple(longest if model.prose else texts), labels)
+            is_dense = _check_answers(
+                model, tuple(longest if model.text_inputs else texts), num_classes
+            )
         if model in private and not is_dense:
             relation = f"be trainable with {private[model]!r}"
             remedy = "model = 'bow', 'encoder', 'static' or 'mlp'"
@@ -177,7 +189,7 @@ def _check_models(
 
 def _find_lonely_texts(texts: Sequence[str]) -> tuple[str, ...]:
     """Return a warning where a bag of words can learn nothing from the texts."""
-    words = [set(WORD.findall(text.lower())) for text in texts[:MOST_COMPARED]]
+    words = [set(WORD_PATTERN.findall(text.lower())) for text in texts[:MAX_COMPARED]]
     texts_with = Counter(chain.from_iterable(words))
     alone = sum(all(texts_with[word] == 1 for word in row) for row in words)
     if 2 * alone <= len(words):
@@ -188,13 +200,17 @@ def _find_lonely_texts(texts: Sequence[str]) -> tuple[str, ...]:
     )
 
 
-def _privately_trained(scenario: Scenario, teachers: Mapping[str, Model]) -> dict[Model, str]:
+def _privately_trained(
+    scenario: Scenario, teachers: Mapping[str, TrainableModel]
+) -> dict[TrainableModel, str]:
     """Return the mechanism of each teacher whose linear layers are trained in private."""
     return {
         teacher: mechanism.name
         for index, (name, teacher) in enumerate(teachers.items())
         if scenario.privacy is not None
-        and (mechanism := mechanism_of(scenario.privacy.for_party(index, name))).needs_linear_layers
+        and (
+            mechanism := get_mechanism(scenario.privacy.for_client(index, name))
+        ).needs_linear_layers
     }
 
 
@@ -202,9 +218,9 @@ def _check_last_layers(
     methods: Sequence[Method],
     table: TeacherSpec,
     names: Sequence[str],
-    student: Model,
+    student: TrainableModel,
     *,
-    labels: int,
+    num_classes: int,
     quorum: int,
 ) -> None:
     """Raise a :class:`~fedkd.errors.ModelError` where a method reads a layer that is not there.
@@ -212,21 +228,21 @@ def _check_last_layers(
     Args:
         methods: some ask teachers for subclasses, or tap the student.
         table: of the teachers. Those that cannot answer may be as many as the quorum spares.
-        names: of the parties.
+        names: of the clients.
         student: taught by all methods.
-        labels: number of labels.
-        quorum: how many parties must answer.
+        num_classes: number of labels.
+        quorum: how many clients must answer.
     """
     teachers = parse_teachers(table, names)
     for method in methods:
         for _, split in method.planned_follow_ups:
-            axes = method.least_axes
-            obstacles = [_follow_up_obstacle(t, split, labels, axes) for t in teachers]
+            axes = method.min_components
+            obstacles = [_follow_up_obstacle(t, split, num_classes, axes) for t in teachers]
             told = {n: obstacle for n, obstacle in enumerate(obstacles) if obstacle is not None}
             if len(teachers) - len(told) < quorum:
                 number, (key, value, relation, remedy) = next(iter(told.items()))
-                party = number, names[number]
-                path = path_for_party("teacher", table, table.override, (key, "model"), party)
+                client = number, names[number]
+                path = client_key_path("teacher", table, table.override, (key, "model"), client)
                 raise ModelError(expected(path, value, f"{relation} for {method.key!r}", remedy))
         taps = type(method).auxiliary_module is not Method.auxiliary_module
         if taps and _is_linear(student):
@@ -235,10 +251,10 @@ def _check_last_layers(
 
 
 def _follow_up_obstacle(
-    teacher: ModelKind, split: Split, labels: int, axes: int
+    teacher: ModelConfig, split: SubclassConfig, num_classes: int, axes: int
 ) -> tuple[str, int | str | None, str, str] | None:
     """Return why a teacher cannot answer, as key, value, relation and remedy; None where it can."""
-    if not isinstance(teacher, Model):
+    if not isinstance(teacher, TrainableModel):
         return (
             "model",
             teacher.model,
@@ -246,14 +262,14 @@ def _follow_up_obstacle(
             "model = 'encoder'",
         )
     if split.splitter == "learned":
-        if teacher.subclasses == split.subclasses:
+        if teacher.num_subclasses == split.subclasses:
             return None
         due = f"subclasses = {split.subclasses}"
-        return "subclasses", teacher.subclasses, f"be {split.subclasses}", due
+        return "subclasses", teacher.num_subclasses, f"be {split.subclasses}", due
     if _is_linear(teacher):
         return "hidden", 0, "be above 0", "hidden = 64"
-    outputs = labels * (teacher.subclasses or 1)
-    width, least = teacher.embedding_width, split.least_width(outputs)
+    outputs = num_classes * (teacher.num_subclasses or 1)
+    width, least = teacher.feature_dim, split.min_embedding_dim(outputs)
     if width is None or width >= max(least, axes):
         return None
     sizes = f"subclasses + outputs = {least}" if width < least else f"subclasses = {axes}"
@@ -261,70 +277,76 @@ def _follow_up_obstacle(
     return "embedding", width, f"be at least {sizes} wide", remedy
 
 
-def _is_linear(model: Model) -> bool:
-    return model.model == "bow" and model.embedding_width is None
+def _is_linear(model: TrainableModel) -> bool:
+    return model.model == "bow" and model.feature_dim is None
 
 
 @lru_cache(maxsize=8)  # seeds and sweep points share models and texts
-def _check_answers(model: Model, texts: tuple[str, ...], labels: int) -> bool:
+def _check_answers(model: TrainableModel, texts: tuple[str, ...], num_classes: int) -> bool:
     """Raise a :class:`~fedkd.errors.FedkdError` where an untrained model cannot answer.
 
     Returns whether it is made of linear layers.
     """
     with _explained(model):
-        classifier = model.build(labels, seed=0, public_text=texts, fit_text=texts)
-        training.predict(classifier, texts)
+        classifier = model.build(num_classes, seed=0, public_texts=texts, fit_texts=texts)
+        training.predict_proba(classifier, texts)
         return isinstance(classifier, DenseClassifier)
 
 
-def _check_questions(finished: Sequence[FinishedTeacher], scenario: Scenario) -> None:
+def _check_questions(pretrained: Sequence[PretrainedTeacher], scenario: Scenario) -> None:
     """Raise a :class:`~fedkd.errors.ModelError` for questions that too few teachers can answer."""
-    methods, count = parse_methods(scenario.method), scenario.parties.count
-    mute = sum(not teacher.reads_any_text for teacher in finished)
-    if needs_bias(methods, scenario.targets) and count - mute < (scenario.parties.quorum or count):
+    methods, count = parse_methods(scenario.method), scenario.clients.count
+    mute = sum(not teacher.accepts_any_text for teacher in pretrained)
+    if needs_bias(methods, scenario.aggregation) and count - mute < (
+        scenario.clients.quorum or count
+    ):
         relation = "answer random texts, by which a bias vector is measured"
         remedy = "weights = 'norm', or prior = 'mean-answer'"
         raise ModelError(expected("teacher.model", "answers", relation, remedy))
-    summed = plan_secure_sum(methods, scenario.targets, scenario.privacy, count)
-    if summed and summed.weights == "size" and any(teacher.size is None for teacher in finished):
-        relation = "be given for a secure sum that is weighted by size"
+    summed = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
+    if (
+        summed
+        and summed.weights == "size"
+        and any(teacher.num_train_samples is None for teacher in pretrained)
+    ):
+        relation = "be given for a secure aggregation that is weighted by size"
         raise ModelError(expected("teacher.size", None, relation, "size = 1000"))
 
 
-def check_finished(
-    teacher: FinishedTeacher,
+def check_pretrained_teacher(
+    teacher: PretrainedTeacher,
     transfer: Sequence[str],
-    labels: tuple[str, ...],
-    private: Rows,
+    class_names: tuple[str, ...],
+    private: TextDataset,
     *,
     seed: int,
-    deadline: float | None,
+    timeout: float | None,
 ) -> Sequence[str]:
     """Return what the operator of a teacher that exists should know, before it is asked.
 
     Args:
         teacher: one that exists.
         transfer: texts that it will be asked about.
-        labels: names of the labels.
-        private: the party's rows, of which it may be shown some.
+        class_names: names of the labels.
+        private: the client's rows, of which it may be shown some.
         seed: the teacher's, by which these are drawn.
-        deadline: seconds that it has for all texts. None: no end.
+        timeout: seconds that it has for all texts. None: no end.
 
     Raises:
         FedkdError: it cannot answer, or not in time.
     """
-    seconds = teacher.seconds(len(transfer))
-    if deadline is not None and seconds > deadline:
+    seconds = teacher.estimate_seconds(len(transfer))
+    if timeout is not None and seconds > timeout:
         relation = f"be the {seconds:.0f} seconds that {len(transfer)} texts take at least"
-        raise ModelError(expected("run.deadline", deadline, relation, f"deadline = {seconds:.0f}"))
-    rows = draw_examples(teacher.shown, private.label, len(labels), seed)
+        raise ModelError(expected("run.timeout", timeout, relation, f"deadline = {seconds:.0f}"))
+    rows = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.text[row], int(private.label[row])) for row in rows)
     with _explained(teacher):
-        return teacher.check(transfer, TeacherContext(labels, examples))
+        return teacher.check(transfer, TeacherContext(class_names, examples))
 
 
 @contextmanager
-def _explained(model: ModelKind) -> Iterator[None]:
+def _explained(model: ModelConfig) -> Iterator[None]:
     """Turn whatever goes wrong while a model answers into a :class:`ModelError`."""
     try:
         with single_thread():

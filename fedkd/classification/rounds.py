@@ -8,28 +8,28 @@ from itertools import chain
 from fedkd.errors import DataError, ScenarioError, expected
 from fedkd.methods.base import Method
 from fedkd.privacy.mechanisms import Mechanism
-from fedkd.scenario.privacy import Privacy
-from fedkd.scenario.rounds import Rounds
-from fedkd.scenario.server import ServerData
-from fedkd.scenario.tables import Parties, TeacherSpec
+from fedkd.scenario.config import ClientsConfig, TeacherSpec
+from fedkd.scenario.privacy import PrivacyConfig
+from fedkd.scenario.rounds import RoundsConfig
+from fedkd.scenario.server import ServerConfig
 
 
 def check_rounds(
-    rounds: Rounds | None,
+    rounds: RoundsConfig | None,
     methods: Sequence[Method],
     *,
-    parties: Parties,
+    clients: ClientsConfig,
     teacher: TeacherSpec,
-    server: ServerData | None,
-    privacy: Privacy | None,
+    server: ServerConfig | None,
+    privacy: PrivacyConfig | None,
 ) -> None:
     """Refuse what cannot go in rounds, before any data is read.
 
     Args:
         rounds: the scenario's table; None where there is none.
         methods: those of the scenario.
-        parties: how many there are, and how many must answer.
-        teacher: the parties' models.
+        clients: how many there are, and how many must answer.
+        teacher: the clients' models.
         server: its own rows, if it has some.
         privacy: what protects the answers.
 
@@ -38,9 +38,9 @@ def check_rounds(
     """
     if rounds is None or rounds.count == 1:
         return
-    rounds.check_quorum(parties.count, parties.quorum)
+    rounds.check_quorum(clients.count, clients.quorum)
     for number, method in enumerate(methods):
-        if method.planned_follow_ups or not method.one_output_a_label:
+        if method.planned_follow_ups or not method.one_output_per_class:
             relation = "learn from probabilities alone, like any classifier, to go in rounds"
             remedy = "name = 'cross-entropy'"
             raise ScenarioError(expected(f"method.{number}.name", method.name, relation, remedy))
@@ -49,25 +49,27 @@ def check_rounds(
         raise ScenarioError(expected(key, value, relation, remedy))
 
 
-def check_round_rows(rounds: Rounds | None, transfer_rows: int) -> None:
+def check_samples_per_round(rounds: RoundsConfig | None, num_transfer: int) -> None:
     """Raise :class:`DataError` for more rounds than there are public rows for."""
-    if rounds is None or rounds.rows is None:
+    if rounds is None or rounds.samples_per_round is None:
         return
-    if rounds.count * rounds.asked_rows(transfer_rows) <= transfer_rows:
+    if rounds.count * rounds.num_queries(num_transfer) <= num_transfer:
         return
-    most = transfer_rows // rounds.count
-    relation = f"be at most {most}: {rounds.count} rounds share {transfer_rows} transfer rows"
+    most = num_transfer // rounds.count
+    relation = f"be at most {most}: {rounds.count} rounds share {num_transfer} transfer rows"
     remedy = f"rows = {most}" if most else "fewer rounds"
-    raise DataError(expected("rounds.rows", rounds.rows, relation, remedy))
+    raise DataError(
+        expected("rounds.samples_per_round", rounds.samples_per_round, relation, remedy)
+    )
 
 
 def check_pretraining(
-    server: ServerData | None, teacher: TeacherSpec, privacy: Privacy | None
+    server: ServerConfig | None, teacher: TeacherSpec, privacy: PrivacyConfig | None
 ) -> None:
     """Raise :class:`ScenarioError` where no teacher can learn the server's rows first."""
     if server is None or not server.pretrain_teachers:
         return
-    if server.path is not None:
+    if server.model_path is not None:
         relation = "be false beside a global model that was trained before: its rows only judge"
         remedy = "leaving server.path out"
         raise ScenarioError(expected("server.pretrain_teachers", True, relation, remedy))
@@ -76,7 +78,7 @@ def check_pretraining(
 
 
 def _untaught(
-    teacher: TeacherSpec, privacy: Privacy | None
+    teacher: TeacherSpec, privacy: PrivacyConfig | None
 ) -> Iterator[tuple[str, object, str, str]]:
     """Yield key, value, relation and remedy of what lets teachers learn private rows alone."""
     tables = {"teacher": teacher.settings} | {
@@ -88,13 +90,13 @@ def _untaught(
             relation = "be absent where teachers learn more than private rows"
             yield f"{path}.subclasses", settings["subclasses"], relation, "leaving it out"
     for path, mechanism in _mechanisms(privacy):
-        if mechanism.trains_teacher and mechanism.per_release:
+        if mechanism.trains_teacher and mechanism.spends_per_release:
             relation = "train one teacher, which can learn more than private rows"
             yield path, mechanism.name, relation, "name = 'dp-sgd'"
 
 
-def _mechanisms(privacy: Privacy | None) -> Iterator[tuple[str, Mechanism]]:
-    """Yield the mechanism of every party, with the path of its key."""
+def _mechanisms(privacy: PrivacyConfig | None) -> Iterator[tuple[str, Mechanism]]:
+    """Yield the mechanism of every client, with the path of its key."""
     if privacy is not None:
         yield "privacy.mechanism", privacy.mechanism.resolve()
         for number, override in enumerate(privacy.override):
@@ -103,21 +105,30 @@ def _mechanisms(privacy: Privacy | None) -> Iterator[tuple[str, Mechanism]]:
 
 
 def _obstacles(
-    rounds: Rounds, server: ServerData | None, privacy: Privacy | None
+    rounds: RoundsConfig, server: ServerConfig | None, privacy: PrivacyConfig | None
 ) -> Iterator[tuple[str, object, str, str]]:
     """Yield key, value, relation and remedy of what does not go together with rounds."""
-    if rounds.keep_answers and rounds.rows is not None:
+    if rounds.reuse_stale_predictions and rounds.samples_per_round is not None:
         relation = "be false where every round asks about other rows (rounds.rows)"
-        yield "rounds.keep_answers", True, relation, "leaving rounds.rows out"
-    if rounds.until is not None and rounds.until.measure == "coherence":
+        yield "rounds.reuse_stale_predictions", True, relation, "leaving rounds.rows out"
+    if rounds.early_stopping is not None and rounds.early_stopping.metric == "coherence":
         relation = "be another without [topics]"
-        yield "rounds.until.measure", "coherence", relation, "measure = 'agreement'"
-    if rounds.until is not None and rounds.until.measure == "server" and server is None:
-        relation = "be 'agreement' without [server], whose labelled rows it needs"
-        yield "rounds.until.measure", "server", relation, "measure = 'agreement'"
-    if server is not None and rounds.rows is not None and server.teacher:
+        yield "rounds.early_stopping.metric", "coherence", relation, "measure = 'agreement'"
+    if (
+        rounds.early_stopping is not None
+        and rounds.early_stopping.metric == "server"
+        and server is None
+    ):
+        relation = "be 'agreement' without [server], whose labeled rows it needs"
+        yield "rounds.early_stopping.metric", "server", relation, "measure = 'agreement'"
+    if server is not None and rounds.samples_per_round is not None and server.use_as_teacher:
         relation = "be absent beside a teacher at the server, for all transfer rows"
-        yield "rounds.rows", rounds.rows, relation, "server.teacher = false, or leaving it out"
-    if privacy is not None and privacy.secure_sum:
-        relation = "be false in rounds, whose answers are one party's"
-        yield "privacy.secure_sum", True, relation, "rounds.count = 1"
+        yield (
+            "rounds.samples_per_round",
+            rounds.samples_per_round,
+            relation,
+            "server.use_as_teacher = false, or leaving it out",
+        )
+    if privacy is not None and privacy.secure_aggregation:
+        relation = "be false in rounds, whose answers are one client's"
+        yield "privacy.secure_aggregation", True, relation, "rounds.count = 1"

@@ -12,52 +12,53 @@ from typing import Any
 
 import numpy as np
 
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import read_json
+from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import combine_as
-from fedkd.arrays import Float64Array, Int64Array
-from fedkd.data.server_rows import ServerRows
-from fedkd.files import read_json
-from fedkd.metrics.scores import GAPS, MEASURES, score
-from fedkd.models import Model, classifier, parse_model, training
+from fedkd.aggregation.priors import apply_aggregation_config
+from fedkd.data.server_data import ServerDataset
+from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES, compute_scores
+from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.protocol.encoding import answered_rows
-from fedkd.protocol.intake import Intake
-from fedkd.report.measures import Measure
+from fedkd.protocol.encoding import prediction_mask
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.report.metrics import Metric
 from fedkd.report.results import read_result
-from fedkd.report.summary import TITLES
-from fedkd.run_folder import RunFolder
+from fedkd.report.summary import METRIC_SPECS
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.server import SERVER
-from fedkd.scenario.tables import Scenario
-from fedkd.scenario.targets import Combination
-from fedkd.seeds import seed_for
+from fedkd.training import trainer as training
 
 _TRANSFER = {
-    "transfer/agreement": Measure(
+    "transfer/agreement": Metric(
         "Agreement with the teachers", True, "agreement", "agreement with the teachers"
     ),
-    "transfer/cross_entropy": Measure(
+    "transfer/cross_entropy": Metric(
         "Cross-entropy to the teachers", False, "cross-entropy", "cross-entropy to the teachers"
     ),
 }
 
 
-def selection_measures(scenario: Scenario) -> dict[str, Measure]:
+def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     """Return what a finished seed can be measured by, the best to choose by first.
 
-    ``server/…`` are measures on labelled rows of the server's, ``transfer/…`` on held-out rows of
+    ``server/…`` are measures on labeled rows of the server's, ``transfer/…`` on held-out rows of
     the transfer set, ``test/…`` on the test rows.
     """
-    offered: dict[str, Measure] = {}
+    offered: dict[str, Metric] = {}
     if scenario.server is not None:
-        offered |= {f"server/{name}": TITLES[name] for name in MEASURES}
+        offered |= {f"server/{name}": METRIC_SPECS[name] for name in METRIC_NAMES}
     student = parse_model(scenario.student, "student")
-    chosen = scenario.server is not None and scenario.server.choose
-    if student.steps is None and not chosen and scenario.rounds is None:
+    chosen = scenario.server is not None and scenario.server.select_on_validation
+    if student.max_steps is None and not chosen and scenario.rounds is None:
         offered |= _TRANSFER  # in rounds, no row is unseen by every student on the way
-    return offered | {f"test/{name}": TITLES[name] for name in (*MEASURES, *GAPS)}
+    return offered | {f"test/{name}": METRIC_SPECS[name] for name in (*METRIC_NAMES, *GAP_METRICS)}
 
 
-def measure_students(
+def evaluate_students(
     scenario: Scenario, seed: int, names: Collection[str]
 ) -> dict[str, dict[str, float]]:
     """Return measures of a finished seed by student, in the order of the scenario's methods.
@@ -65,25 +66,25 @@ def measure_students(
     Args:
         scenario: that was run.
         seed: of the run.
-        names: some of :func:`selection_measures`; no test row is read unless one is ``test/…``.
+        names: some of :func:`selection_metrics`; no test row is read unless one is ``test/…``.
     """
-    folder = RunFolder(scenario.folder(seed))
+    folder = RunDirectory(scenario.folder(seed))
     result = read_result(folder)
     measured: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
     wanted = {name.partition("/")[0] for name in names}
     if "test" in wanted:
         for key, values in measured.items():
-            values.update({f"test/{name}": result.methods[key].get(name) for name in TITLES})
+            values.update({f"test/{name}": result.methods[key].get(name) for name in METRIC_SPECS})
     if "transfer" in wanted:
-        parties = result.parties
-        sizes = {name: party["rows"] for name, party in parties.items()}
+        clients = result.clients
+        sizes = {name: client["rows"] for name, client in clients.items()}
         texts, teachers = _held_out_answers(scenario, seed, folder, sizes)
         if texts:
             for key, values in measured.items():
                 values.update(_compare(_ask(folder, key, texts), teachers))
     if "server" in wanted:
         judged, labels = (
-            ServerRows.read(folder.server).judged,
+            ServerDataset.read(folder.server).validation,
             read_json(folder.root / "labels.json"),
         )
         for key, values in measured.items():
@@ -94,46 +95,53 @@ def measure_students(
     }
 
 
-def _ask(folder: RunFolder, key: str, texts: Sequence[str]) -> Float64Array:
+def _ask(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Array:
     """Return what a student says of texts, (texts, labels)."""
     with single_thread():
-        student = classifier.load(folder.student(key), folder.root / "cache")
-        return training.predict(student, texts)
+        student = classifier.load_classifier(folder.student(key), folder.root / "cache")
+        return training.predict_proba(student, texts)
 
 
 def _held_out_answers(
-    scenario: Scenario, seed: int, folder: RunFolder, sizes: Mapping[str, int]
+    scenario: Scenario, seed: int, folder: RunDirectory, sizes: Mapping[str, int]
 ) -> tuple[list[str], Float64Array]:
     """Return the transfer texts that no student took a step on, and what the teachers say of them.
 
-    ``sizes`` are the parties' private rows; the array is (texts, labels).
+    ``sizes`` are the clients' private rows; the array is (texts, labels).
     """
     texts = folder.public_texts("transfer")
     intake = _read_intake(folder, len(texts), sizes)
-    answered = np.flatnonzero(intake.answered(slice(0, intake.rows)).any(axis=0))
-    student: Model = parse_model(scenario.student, "student")
-    draw = seed_for(seed, "server", 0, "student")
-    rows = answered[training.unseen_rows(len(answered), student, draw)]
-    teachers = mixture(combine_as(intake, Combination()))[rows].astype(np.float64)
+    answered = np.flatnonzero(intake.read_mask(slice(0, intake.num_samples)).any(axis=0))
+    student: TrainableModel = parse_model(scenario.student, "student")
+    draw = derive_seed(seed, "server", 0, "student")
+    rows = answered[training.validation_indices(len(answered), student, draw)]
+    teachers = mixture(apply_aggregation_config(intake, AggregationConfig()))[rows].astype(
+        np.float64
+    )
     return [texts[row] for row in rows], teachers
 
 
-def _read_intake(folder: RunFolder, rows: int, sizes: Mapping[str, int]) -> Intake:
-    """Return the parties' answers on the transfer set; all parties' sum is one.
+def _read_intake(
+    folder: RunDirectory, num_samples: int, sizes: Mapping[str, int]
+) -> TeacherPredictions:
+    """Return the clients' answers on the transfer set; all clients' sum is one.
 
     What the server's own teacher says, which lies beside them, is left out.
     """
-    files = sorted(folder.intake.glob("*/probs.npy"))
-    parties = tuple(file.parent.name for file in files if file.parent.name != SERVER)
-    stored = (np.load(folder.intake / party / "probs.npy", mmap_mode="r") for party in parties)
-    present = np.stack([answered_rows(probs) for probs in stored])
-    return Intake(
-        folder=folder.intake,
-        parties=parties,
-        rows=rows,
-        labels=len(read_json(folder.root / "labels.json")["names"]),
-        sizes=np.array([sizes.get(party, 1) for party in parties], np.float64),
-        present=None if present.all() else present,
+    files = sorted(folder.transfer_predictions.glob("*/probs.npy"))
+    clients = tuple(file.parent.name for file in files if file.parent.name != SERVER)
+    stored = (
+        np.load(folder.transfer_predictions / client / "probs.npy", mmap_mode="r")
+        for client in clients
+    )
+    present = np.stack([prediction_mask(probs) for probs in stored])
+    return TeacherPredictions(
+        folder=folder.transfer_predictions,
+        clients=clients,
+        num_samples=num_samples,
+        num_classes=len(read_json(folder.root / "labels.json")["names"]),
+        client_sizes=np.array([sizes.get(client, 1) for client in clients], np.float64),
+        mask=None if present.all() else present,
     )
 
 
@@ -146,10 +154,10 @@ def _compare(student: Float64Array, teachers: Float64Array) -> dict[str, float]:
 
 
 def _score(
-    probs: Float64Array, truth: Int64Array, labels: Mapping[str, Any]
+    probs: Float64Array, y_true: Int64Array, labels: Mapping[str, Any]
 ) -> dict[str, float | None]:
     """Return the measures on the server's rows; ``labels`` is what ``labels.json`` says."""
     points = labels["coordinates"]
     coordinates = None if points is None else np.asarray(points, np.float64)
-    scores = score(probs, truth, np.asarray(labels["cost"], np.float64), coordinates)
-    return {f"server/{name}": getattr(scores, name) for name in MEASURES}
+    scores = compute_scores(probs, y_true, np.asarray(labels["cost"], np.float64), coordinates)
+    return {f"server/{name}": getattr(scores, name) for name in METRIC_NAMES}

@@ -1,4 +1,4 @@
-"""Distils classifiers into one classifier: the first family of tasks."""
+"""Distills classifiers into one classifier: the first family of tasks."""
 
 from __future__ import annotations
 
@@ -6,107 +6,108 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedkd.classification.baselines import add_baselines, has_baselines
 from fedkd.classification.deployment import ClassifierDeployment, open_deployment
-from fedkd.classification.global_model import check_server
 from fedkd.classification.plan import plan
-from fedkd.classification.prepare import input_digests, prepare
-from fedkd.classification.references import add_references, has_references
+from fedkd.classification.prepare import input_hashes, prepare
 from fedkd.classification.rounds import check_pretraining, check_rounds
-from fedkd.classification.selection import measure_students, selection_measures
+from fedkd.classification.selection import evaluate_students, selection_metrics
+from fedkd.classification.server_model import check_server
 from fedkd.data.federation import Federation
 from fedkd.errors import DeployError, ScenarioError, expected
 from fedkd.methods import parse_methods
-from fedkd.methods.secure_sum import plan_secure_sum
-from fedkd.methods.support import check_support
-from fedkd.models import check_tables, classifier, is_finished, own_settings, parse_model, training
+from fedkd.methods.compatibility import check_compatibility
+from fedkd.methods.secure_aggregation import plan_secure_aggregation
+from fedkd.models import check_model_specs, classifier, filter_settings, is_pretrained, parse_model
 from fedkd.models.base import Classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.finished import PLACES
-from fedkd.models.received import check_travels
-from fedkd.report.formatting import printable
-from fedkd.report.measures import Measure
-from fedkd.report.plan_table import Plan
+from fedkd.models.safe_load import check_portable
+from fedkd.report.formatting import sanitize
+from fedkd.report.metrics import Metric
 from fedkd.report.results import load_results
-from fedkd.report.summary import Summary, summarise
+from fedkd.report.summary import Summary, summarize
 from fedkd.report.summary_text import headline, print_results
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import ModelSpec, Scenario
+from fedkd.report.terminal.plan import Plan
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.student import Prediction, check_texts
+from fedkd.teachers.base import LOCATION_KEYS
+from fedkd.training import trainer as training
 
 
 class ClassificationTask:
-    """Implements :class:`fedkd.task.Task` for parties with classifiers."""
+    """Implements :class:`fedkd.task.Task` for clients with classifiers."""
 
     name = "classification"
-    party_table = "teacher"
+    client_config_key = "teacher"
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Refuse methods and models that cannot be."""
         methods = parse_methods(scenario.method)
-        check_tables(scenario.teacher, scenario.student)
-        check_support(methods, scenario.targets, scenario.privacy, scenario.adversary)
-        count = scenario.parties.count
-        summed = plan_secure_sum(methods, scenario.targets, scenario.privacy, count)
-        check_server(scenario.server, methods, summed=summed is not None)
+        check_model_specs(scenario.teacher, scenario.student)
+        check_compatibility(methods, scenario.aggregation, scenario.privacy, scenario.adversary)
+        count = scenario.clients.count
+        summed = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
+        check_server(scenario.server, methods, secure_aggregation=summed is not None)
         check_rounds(
             scenario.rounds,
             methods,
-            parties=scenario.parties,
+            clients=scenario.clients,
             teacher=scenario.teacher,
             server=scenario.server,
             privacy=scenario.privacy,
         )
         check_pretraining(scenario.server, scenario.teacher, scenario.privacy)
-        if scenario.parties.measure_student:
-            check_travels(parse_model(scenario.student, "student"))
-            if not methods[0].one_output_a_label:
+        if scenario.clients.evaluate_student:
+            check_portable(parse_model(scenario.student, "student"))
+            if not methods[0].one_output_per_class:
                 relation = "be false for a student with several outputs a label"
                 remedy = "another first [[method]], such as name = 'knot'"
-                raise ScenarioError(expected("parties.measure_student", True, relation, remedy))
+                raise ScenarioError(expected("clients.evaluate_student", True, relation, remedy))
         if deployed and scenario.adversary:
             raise DeployError(
-                "Expected adversary to be absent in a deployment: a party attacks by its own will. "
-                "Try [adversary] in the party.toml of those that shall"
+                "Expected adversary to be absent in a deployment: a client attacks by its own will. "
+                "Try [adversary] in the client.toml of those that shall"
             )
 
     def plan(self, scenario: Scenario) -> Plan:
-        """Say what the parties would hold and send, by the first seed's data."""
+        """Say what the clients would hold and send, by the first seed's data."""
         return plan(scenario)
 
-    def input_digests(self, scenario: Scenario) -> dict[str, str]:
+    def input_hashes(self, scenario: Scenario) -> dict[str, str]:
         """Return the digests of data, matrix and models."""
-        return input_digests(scenario)
+        return input_hashes(scenario)
 
-    def prepare(self, scenario: Scenario, seed: int, folder: RunFolder) -> Federation:
+    def prepare(self, scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
         """Deal the rows; write policies and the label spaces' cache."""
         return prepare(scenario, seed, folder)
 
-    def has_references(self, scenario: Scenario, folder: RunFolder) -> bool:
+    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
         """Whether both bounds are there, which are the same for every scenario."""
-        return has_references(folder)
+        return has_baselines(folder)
 
-    def add_references(self, scenario: Scenario, seed: int, folder: RunFolder) -> None:
+    def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         """Train the student on true labels."""
-        add_references(scenario, seed, folder)
+        add_baselines(scenario, seed, folder)
 
-    def measures(self, scenario: Scenario) -> Mapping[str, Measure]:
+    def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
         """Return measures on the server's, the transfer and the test rows."""
-        return selection_measures(scenario)
+        return selection_metrics(scenario)
 
-    def measure(
+    def evaluate(
         self, scenario: Scenario, seed: int, names: Collection[str]
     ) -> Mapping[str, Mapping[str, float]]:
         """Ask the students of a seed, or read its result."""
-        return measure_students(scenario, seed, names)
+        return evaluate_students(scenario, seed, names)
 
-    def party_model(self, scenario: Scenario, index: int, name: str) -> ModelSpec:
-        """Return the party's ``[teacher]``, its overrides laid over.
+    def client_model(self, scenario: Scenario, index: int, name: str) -> ModelSpec:
+        """Return the client's ``[teacher]``, its overrides laid over.
 
-        Files, addresses and code of a teacher that exists are for the party itself to name.
+        Files, addresses and code of a teacher that exists are for the client itself to name.
         """
-        settings = own_settings(scenario.teacher.for_party(index, name).settings)
-        if is_finished(settings["model"]):
-            settings = {key: value for key, value in settings.items() if key not in PLACES}
+        settings = filter_settings(scenario.teacher.for_client(index, name).settings)
+        if is_pretrained(settings["model"]):
+            settings = {key: value for key, value in settings.items() if key not in LOCATION_KEYS}
         return ModelSpec(**settings)
 
     def open_deployment(self, scenario: Scenario, seed: int) -> ClassifierDeployment:
@@ -123,9 +124,9 @@ class ClassificationTask:
         """Print references and methods, one row each."""
         print_results(folder)
 
-    def figures(self, folder: Path) -> Summary:
+    def load_metrics(self, folder: Path) -> Summary:
         """Return methods and references over the finished seeds."""
-        return summarise(load_results(folder))
+        return summarize(load_results(folder))
 
     def headline(self, summary: Summary) -> Sequence[str]:
         """Return the main findings as sentences."""
@@ -133,14 +134,16 @@ class ClassificationTask:
 
     def load_student(self, folder: Path) -> SavedClassifier:
         """Load a classifier and its label names."""
-        return SavedClassifier(classifier.load(folder), classifier.label_names(folder))
+        return SavedClassifier(
+            classifier.load_classifier(folder), classifier.load_class_names(folder)
+        )
 
-    def prediction_lines(self, student: Path, texts: Sequence[str]) -> list[str]:
+    def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Return ``label  probability  text`` for each text."""
         prediction = self.load_student(student).predict(texts)
         width = max(len(label) for label in prediction.labels)
         return [
-            f"{label:<{width}}  {row.max():.3f}  {printable(text)}"
+            f"{label:<{width}}  {row.max():.3f}  {sanitize(text)}"
             for label, row, text in zip(
                 prediction.labels, prediction.probabilities, texts, strict=True
             )
@@ -153,7 +156,7 @@ class ClassificationTask:
 
         export = export_onnx(student, file)
         write_onnx_readme(export)
-        near = f"within {export.difference:.1g} of the student on {export.rows} texts"
+        near = f"within {export.max_abs_error:.1g} of the student on {export.num_samples} texts"
         return f"onnx     {export.file}  ({near})"
 
 
@@ -162,9 +165,11 @@ class SavedClassifier:
     """A distilled classifier that labels texts."""
 
     model: Classifier
-    labels: tuple[str, ...]
+    class_names: tuple[str, ...]
 
     def predict(self, texts: Sequence[str]) -> Prediction:
         """Return the class probabilities of each text."""
         with single_thread():
-            return Prediction(self.labels, training.predict(self.model, check_texts(texts)))
+            return Prediction(
+                self.class_names, training.predict_proba(self.model, check_texts(texts))
+            )

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd.arrays import Float64Array
-from fedkd.data.tables import ColumnNames, Table
-from fedkd.seeds import numpy_generator
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.seeds import make_rng
+from fedkd.data.readers.tables import ColumnNames, Table
 
-SIZES = {"train": 4000, "test": 1000}
+SPLIT_SIZES = {"train": 4000, "test": 1000}
 # Chosen so that a linear model of word n-grams trained on 2,000 rows is right about three times
 # in four: NEARNESS spreads mood words over near emotions, TURNED is the share of negations and
 # LEANING how much more often a domain speaks of its likely emotions.
-NEARNESS = 0.37
-TURNED = 0.2
-LEANING = 3.0
-Steps = tuple[float, ...]
+NEIGHBOR_SCALE = 0.37
+NEGATION_RATE = 0.2
+DOMAIN_SKEW = 3.0
+CumulativeProbs = tuple[float, ...]
 
 
 @dataclass(frozen=True)
@@ -30,15 +30,15 @@ class Domain:
 
     Attributes:
         name: the domain's name.
-        share: its weight among the domains.
+        weight: its weight among the domains.
         emotions: cumulative probabilities of the emotions.
         slots: words that fill the places of a pattern, by place.
         words: words for each emotion, in their order.
     """
 
     name: str
-    share: float
-    emotions: Steps
+    weight: float
+    emotions: CumulativeProbs
     slots: dict[str, tuple[str, ...]]
     words: tuple[tuple[str, ...], ...]
 
@@ -50,23 +50,23 @@ class Grammar:
     Attributes:
         emotions: their names.
         coordinates: (valence, arousal) of each.
-        near: for each emotion, cumulative probabilities of those whose words stand for it.
+        neighbor_probs: for each emotion, cumulative probabilities of those whose words stand for it.
         opposite: the farthest emotion of each.
         domains: the five domains.
-        plain: patterns of sentences that say what is felt.
-        turned: patterns that deny the opposite.
+        templates: patterns of sentences that say what is felt.
+        negated_templates: patterns that deny the opposite.
     """
 
     emotions: tuple[str, ...]
     coordinates: dict[str, tuple[float, ...]]
-    near: tuple[Steps, ...]
+    neighbor_probs: tuple[CumulativeProbs, ...]
     opposite: tuple[int, ...]
     domains: tuple[Domain, ...]
-    plain: tuple[str, ...]
-    turned: tuple[str, ...]
+    templates: tuple[str, ...]
+    negated_templates: tuple[str, ...]
 
 
-def moods(
+def generate_moods(
     columns: ColumnNames, seed: int = 0
 ) -> tuple[dict[str, Table], tuple[str, ...], dict[str, tuple[float, ...]]]:
     """Make 4,000 training and 1,000 test sentences, all different, and the same for every run.
@@ -85,17 +85,19 @@ def moods(
     columns.check_generated("generated:moods")
     grammar = _grammar()
     sentences: set[str] = set()
-    tables = {split: _table(grammar, split, rows, seed, sentences) for split, rows in SIZES.items()}
+    tables = {
+        split: _table(grammar, split, rows, seed, sentences) for split, rows in SPLIT_SIZES.items()
+    }
     return tables, grammar.emotions, grammar.coordinates
 
 
-def _table(grammar: Grammar, split: str, rows: int, seed: int, sentences: set[str]) -> Table:
-    draw = numpy_generator(seed, "moods", 0, split)
-    shares = _steps(np.array([domain.share for domain in grammar.domains]))
+def _table(grammar: Grammar, split: str, num_samples: int, seed: int, sentences: set[str]) -> Table:
+    draw = make_rng(seed, "moods", 0, split)
+    shares = _steps(np.array([domain.weight for domain in grammar.domains]))
     text: list[str] = []
     label: list[str] = []
     names: list[str] = []
-    while len(text) < rows:
+    while len(text) < num_samples:
         domain = grammar.domains[_draw(shares, draw)]
         emotion = _draw(domain.emotions, draw)
         sentence = _sentence(grammar, domain, emotion, draw)
@@ -109,30 +111,30 @@ def _table(grammar: Grammar, split: str, rows: int, seed: int, sentences: set[st
         text=tuple(text),
         label=tuple(label),
         domain=tuple(names),
-        number=tuple(range(1, rows + 1)),
+        row_numbers=tuple(range(1, num_samples + 1)),
         columns=("text", "label", "domain"),
     )
 
 
 def _sentence(grammar: Grammar, domain: Domain, emotion: int, draw: np.random.Generator) -> str:
-    patterns = grammar.turned if draw.random() < TURNED else grammar.plain
+    patterns = grammar.negated_templates if draw.random() < NEGATION_RATE else grammar.templates
     words = patterns[int(draw.integers(len(patterns)))].split(" ")
     for place, word in enumerate(words):
         if word in ("{m}", "{o}"):
             meant = grammar.opposite[emotion] if word == "{o}" else emotion
-            words[place] = _pick(domain.words[_draw(grammar.near[meant], draw)], draw)
+            words[place] = _pick(domain.words[_draw(grammar.neighbor_probs[meant], draw)], draw)
         elif word in domain.slots:
             words[place] = _pick(domain.slots[word], draw)
     return " ".join(words)
 
 
-def _steps(shares: Float64Array) -> Steps:
+def _steps(shares: Float64Array) -> CumulativeProbs:
     """Return what :func:`_draw` reads: the cumulative probabilities of a distribution."""
     steps = (shares / shares.sum()).cumsum()
     return tuple((steps / steps[-1]).tolist())
 
 
-def _draw(steps: Steps, draw: np.random.Generator) -> int:
+def _draw(steps: CumulativeProbs, draw: np.random.Generator) -> int:
     """Return what ``draw.choice`` would, which takes ten times as long to look at its arguments."""
     return bisect_right(steps, draw.random())
 
@@ -148,28 +150,28 @@ def _grammar() -> Grammar:
     emotions = tuple(values["coordinates"])
     points = np.array([values["coordinates"][name] for name in emotions])
     distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
-    near = np.exp(-distance / NEARNESS)
+    near = np.exp(-distance / NEIGHBOR_SCALE)
     return Grammar(
         emotions=emotions,
         coordinates={name: tuple(point) for name, point in values["coordinates"].items()},
-        near=tuple(map(_steps, near)),
+        neighbor_probs=tuple(map(_steps, near)),
         opposite=tuple(int(place) for place in distance.argmax(axis=1)),
         domains=tuple(
             _domain(name, entry, emotions, values["words"])
             for name, entry in values["domains"].items()
         ),
-        plain=tuple(values["patterns"]["plain"]),
-        turned=tuple(values["patterns"]["turned"]),
+        templates=tuple(values["patterns"]["plain"]),
+        negated_templates=tuple(values["patterns"]["turned"]),
     )
 
 
 def _domain(
     name: str, entry: dict[str, list[str]], emotions: tuple[str, ...], common: dict[str, list[str]]
 ) -> Domain:
-    lean = np.array([LEANING if emotion in entry["likely"] else 1.0 for emotion in emotions])
+    lean = np.array([DOMAIN_SKEW if emotion in entry["likely"] else 1.0 for emotion in emotions])
     return Domain(
         name=name,
-        share=float(entry["share"]),  # type: ignore[arg-type]  # the one number among lists
+        weight=float(entry["share"]),  # type: ignore[arg-type]  # the one number among lists
         emotions=_steps(lean),
         slots={f"{{{slot[0]}}}": tuple(entry[slot]) for slot in ("nouns", "who")}
         | {"{t}": tuple(entry["when"])},

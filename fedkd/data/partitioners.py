@@ -1,43 +1,45 @@
 """Private rows dealt at random, as the partitioners of flwr-datasets deal them, row for row.
 
-Those take seconds to import, and copy a table for each party.
+Those take seconds to import, and copy a table for each client.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from fedkd.arrays import Int64Array
-from fedkd.data.rows import Rows, hash_order
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.seeds import derive_seed
+from fedkd.data.samples import TextDataset, hash_order
 from fedkd.errors import DataError, expected
-from fedkd.scenario import tables
-from fedkd.seeds import seed_for
+from fedkd.scenario import config as tables
 
-MOST_DRAWS = 11
+MAX_ATTEMPTS = 11
 
 
-def deal_rows(private: Rows, parties: tables.Parties, seed: int) -> list[Int64Array]:
-    """Return the indices of each party's rows, ascending.
+def partition_indices(
+    private: TextDataset, clients: tables.ClientsConfig, seed: int
+) -> list[Int64Array]:
+    """Return the indices of each client's rows, ascending.
 
     - ``iid``: parts of one size, at random
-    - ``dirichlet``: the parties' shares of each label are drawn from Dir(α) (Yurochkin et al., ICML
-      2019; Hsu et al., 2019, draw each party's shares of the labels instead)
-    - ``shards``: the rows, sorted by label, are cut into pieces, of which each party gets some at
+    - ``dirichlet``: the clients' shares of each label are drawn from Dir(α) (Yurochkin et al., ICML
+      2019; Hsu et al., 2019, draw each client's shares of the labels instead)
+    - ``shards``: the rows, sorted by label, are cut into pieces, of which each client gets some at
       random (McMahan et al., AISTATS 2017)
     - ``quantity``: sizes in proportion 1 : 2 : 3 …, labels at random
 
     Raises:
-        DataError: a party would have no row.
+        DataError: a client would have no row.
     """
-    # Runs of neighbouring rows are cut, so the rows are mixed first.
+    # Runs of neighboring rows are cut, so the rows are mixed first.
     order = hash_order(private, seed, "partition")
-    by, count, label = parties.partition.by, parties.count, private.label[order]
-    draw = np.random.default_rng(seed_for(seed, "", 0, "partition"))
+    by, count, label = clients.partition.by, clients.count, private.label[order]
+    draw = np.random.default_rng(derive_seed(seed, "", 0, "partition"))
     match by:
         case "dirichlet":
-            owner = _draw_shares(label, count, parties.partition.alpha or 1.0, draw)
+            owner = _draw_shares(label, count, clients.partition.alpha or 1.0, draw)
         case "shards":
-            owner = _draw_shards(label, count, parties.partition.shards, draw)
+            owner = _draw_shards(label, count, clients.partition.shards_per_client, draw)
         case "quantity":
             shares = np.arange(1, count + 1) / (count * (count + 1) / 2)
             owner = _cut(len(label), (shares * len(label)).astype(np.int64))
@@ -49,27 +51,27 @@ def deal_rows(private: Rows, parties: tables.Parties, seed: int) -> list[Int64Ar
         remedy = {"dirichlet": "a larger alpha or ", "shards": "fewer shards or "}.get(by, "")
         raise DataError(
             expected(
-                "parties.partition.by",
+                "clients.partition.by",
                 by,
-                f"give each of {count} parties a row out of {len(private)}",
-                f"{remedy}fewer parties",
+                f"give each of {count} clients a row out of {len(private)}",
+                f"{remedy}fewer clients",
             )
         )
     by_owner = np.lexsort((order, owner))
     return np.split(order[by_owner], np.cumsum(sizes)[:-1])[1:]
 
 
-def _cut(rows: int, sizes: Int64Array) -> Int64Array:
-    """Return whose each row is, (rows,): parties get so many in turn, the last one the rest."""
-    return np.repeat(np.arange(len(sizes)), [*sizes[:-1], rows - sizes[:-1].sum()])
+def _cut(num_samples: int, sizes: Int64Array) -> Int64Array:
+    """Return whose each row is, (rows,): clients get so many in turn, the last one the rest."""
+    return np.repeat(np.arange(len(sizes)), [*sizes[:-1], num_samples - sizes[:-1].sum()])
 
 
 def _draw_shares(
     label: Int64Array, count: int, alpha: float, draw: np.random.Generator
 ) -> Int64Array:
-    """Return whose each row is, (rows,), drawn anew while a party has none, ten times at most."""
+    """Return whose each row is, (rows,), drawn anew while a client has none, ten times at most."""
     owner = np.empty(len(label), np.int64)
-    for _ in range(MOST_DRAWS):
+    for _ in range(MAX_ATTEMPTS):
         for value in np.unique(label):
             rows = np.flatnonzero(label == value)
             ends = np.zeros(count + 1, np.int64)

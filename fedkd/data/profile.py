@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from fedkd.data.cleaning import label_name
-from fedkd.data.sources import LocatedSource, read_source
-from fedkd.data.tables import VECTORS, ColumnNames
+from fedkd.data.readers.cleaning import to_class_name
+from fedkd.data.readers.sources import ResolvedSource, read_source
+from fedkd.data.readers.tables import NPZ_SUFFIX, ColumnNames
 from fedkd.errors import DataError, expected, one_of
 
 Columns = Mapping[str, Sequence[Any]]
@@ -25,11 +25,11 @@ _LABELS = (
     *("intent", "emotion", "topic", "score", "y"),
 )
 _OWNERS = (
-    *("domain", "party", "site", "source", "shop", "store", "hospital", "clinic", "branch"),
+    *("domain", "client", "site", "source", "shop", "store", "hospital", "clinic", "branch"),
     *("region", "country", "department", "customer", "company", "organisation", "team"),
 )
-_MOST_LABELS = 200
-_MOST_OWNERS = 20
+_MAX_LABELS = 200
+_MAX_OWNERS = 20
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class AllColumns(ColumnNames):
         return {name: place for place, name in enumerate(names) if name}
 
     @property
-    def needed(self) -> frozenset[str]:
+    def required(self) -> frozenset[str]:
         """A name that no column has, so that the separator is the one that finds most columns."""
         return frozenset("\0")
 
@@ -60,34 +60,34 @@ class DataProfile:
     """A file of texts, looked at.
 
     Attributes:
-        rows: their number.
+        num_samples: their number.
         text: column of the texts.
         label: column of the labels.
-        labels: rows of each label by name, in the file's order.
+        class_counts: rows of each label by name, in the file's order.
         domain: column that says who holds a row; None where there is none.
-        domains: rows of each domain.
+        domain_counts: rows of each domain.
         columns: every column of the file.
     """
 
-    rows: int
+    num_samples: int
     text: str
     label: str
-    labels: Mapping[str, int]
+    class_counts: Mapping[str, int]
     domain: str | None
-    domains: Mapping[str, int]
+    domain_counts: Mapping[str, int]
     columns: tuple[str, ...]
 
 
-def read_columns(located: LocatedSource) -> dict[str, Sequence[Any]]:
+def read_columns(located: ResolvedSource) -> dict[str, Sequence[Any]]:
     """Return every column of the first training file by name.
 
     Raises:
         DataError: it is no table, is empty, or its first line is a row and names no columns.
     """
-    from fedkd.data.table_files import read_files  # noqa: PLC0415  # imports pyarrow
+    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
     files, origin = located.files["train"][:1], located.spec
-    if files[0].suffix.lower() == VECTORS:
+    if files[0].suffix.lower() == NPZ_SUFFIX:
         remedy = "a scenario for vectors as it is, such as lelp-synthetic (`fedkd scenarios`)"
         raise DataError(expected("data file", origin, "hold texts, not vectors", remedy))
     columns = dict(read_files(files, origin, AllColumns("", None, None)).values)
@@ -105,12 +105,12 @@ def _lacks_names(columns: Columns) -> bool:
     if any(name.lower() in usual or _tells_owner(name) for name in columns):
         return False
     return any(
-        count[label_name(name)] > 1 and len(count) <= _MOST_LABELS
+        count[to_class_name(name)] > 1 and len(count) <= _MAX_LABELS
         for name, count in _count_values(columns).items()
     )
 
 
-def find_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
+def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     """Return which column holds what, by names and values.
 
     Args:
@@ -128,7 +128,7 @@ def find_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
 
 
 def profile_source(
-    located: LocatedSource, columns: Sequence[str], roles: ColumnRoles
+    located: ResolvedSource, columns: Sequence[str], roles: ColumnRoles
 ) -> DataProfile:
     """Return what the training rows hold, read as a run will read them.
 
@@ -153,18 +153,18 @@ def profile_source(
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     table = read_source(located, names, ("train",)).tables["train"]
     labels = Counter(table.label)
-    if not 2 <= len(labels) <= _MOST_LABELS:
+    if not 2 <= len(labels) <= _MAX_LABELS:
         others = [name for name in columns if name not in (roles.text, roles.label)]
-        relation = f"hold 2 to {_MOST_LABELS} different labels, not {len(labels)}"
+        relation = f"hold 2 to {_MAX_LABELS} different labels, not {len(labels)}"
         remedy = f"another column: {', '.join(others)}" if others else "a file with labels"
         raise DataError(expected("--label", roles.label, relation, remedy))
     return DataProfile(
-        rows=len(table.text),
+        num_samples=len(table.text),
         text=roles.text,
         label=roles.label,
-        labels=labels,
+        class_counts=labels,
         domain=roles.domain,
-        domains={} if roles.domain is None else Counter(table.domain),
+        domain_counts={} if roles.domain is None else Counter(table.domain),
         columns=tuple(columns),
     )
 
@@ -174,7 +174,7 @@ def _count_values(columns: Columns) -> dict[str, Counter[str]]:
     counts = {}
     for name, values in columns.items():
         with suppress(TypeError):
-            counts[name] = Counter(map(label_name, values))
+            counts[name] = Counter(map(to_class_name, values))
     return counts
 
 
@@ -205,7 +205,7 @@ def _find_label(free: Mapping[str, Counter[str]]) -> str | None:
     repeated = [
         name
         for name, count in free.items()
-        if 2 <= len(count) <= min(_MOST_LABELS, count.total() / 2) and not _tells_owner(name)
+        if 2 <= len(count) <= min(_MAX_LABELS, count.total() / 2) and not _tells_owner(name)
     ]
     ending = [name for name in repeated if re.split(r"[\W_]+", name.lower())[-1] in _LABELS]
     if named:
@@ -227,6 +227,6 @@ def _find_domain(free: Mapping[str, Counter[str]]) -> str | None:
     """Return a column whose name says who holds a row, with a few values and no gaps."""
     for usual in _OWNERS:
         for name, count in free.items():
-            if _owner_word(name) == usual and not count[""] and 2 <= len(count) <= _MOST_OWNERS:
+            if _owner_word(name) == usual and not count[""] and 2 <= len(count) <= _MAX_OWNERS:
                 return name
     return None

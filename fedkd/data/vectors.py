@@ -7,15 +7,15 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, GenericArray, Int64Array
-from fedkd.data.tables import ColumnNames, RawTable, Table, as_written
+from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
+from fedkd._utils.files import read_arrays
+from fedkd._utils.seeds import make_rng
+from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.errors import DataError, expected
-from fedkd.files import read_arrays
-from fedkd.seeds import numpy_generator
 
-LABELS = ("even", "odd")
-NAMES = ("digits", "clusters", "round-clusters")
-CLUSTERS, AXES = 20, 20
+CLASS_NAMES = ("even", "odd")
+DATASET_NAMES = ("digits", "clusters", "round-clusters")
+NUM_CLUSTERS, NUM_FEATURES = 20, 20
 DIGIT_SPLITS = {"train": 800, "test": 600, "transfer": 397}
 CLUSTER_SPLITS = {"train": 3000, "test": 2000, "transfer": 1000}
 
@@ -24,7 +24,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     """Return the splits train, test and transfer of a set, each row's true subclass as ``domain``.
 
     - ``digits``: scikit-learn's 1,797 handwritten digits (64 pixels, 0 to 1), dealt by seed
-    - ``clusters``: 20 Gaussian clusters in 20 dimensions, centres N(0, 1) with axis j scaled by
+    - ``clusters``: 20 Gaussian clusters in 20 dimensions, centers N(0, 1) with axis j scaled by
       0.75^j and of mean norm 3.2, noise 0.48, then a random rotation; all drawn by seed
     - ``round-clusters``: the same with equal axes, mean norm 4.4, noise 1: no axis matters more
 
@@ -32,7 +32,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     Raises :class:`DataError` for columns that the set does not have.
     """
     columns.check_generated(f"generated:{name}")
-    draw = numpy_generator(seed, "vectors", 0, name)
+    draw = make_rng(seed, "vectors", 0, name)
     if name == "digits":
         rows, truth = _digits(draw)
         sizes = DIGIT_SPLITS
@@ -52,9 +52,9 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         tables[split] = Table(
             origin=f"generated:{name} {split}",
             text=tuple(" ".join(f"{value:.6g}" for value in row) for row in rows[part].tolist()),
-            label=tuple(LABELS[number % 2] for number in fine),
+            label=tuple(CLASS_NAMES[number % 2] for number in fine),
             domain=tuple(map(str, fine)),
-            number=tuple(range(1, size + 1)),
+            row_numbers=tuple(range(1, size + 1)),
             columns=("text", "label", "domain"),
         )
         start += size
@@ -67,7 +67,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     Raises:
         DataError: the file cannot be read, or an array is missing or of another length.
     """
-    columns.refuse_context(origin)
+    columns.check_no_context(origin)
     try:
         contents = read_arrays(path)
     # Damaged archives raise errors of zipfile, zlib and NumPy, and an npy file has no names.
@@ -85,7 +85,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     wanted = {"label": ("y", columns.label), "domain": ("domain", columns.domain)}
     for key, (name, column) in wanted.items():
         array = contents.get(name)
-        if column is None or (array is None and key == "label" and not columns.label_needed):
+        if column is None or (array is None and key == "label" and not columns.label_required):
             continue
         if array is None or array.shape != (len(rows),):
             relation = f"hold {name} ({len(rows)},)"
@@ -96,7 +96,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             else:
                 remedy = f"adding {name}"
             raise DataError(expected("data file", origin, relation, remedy))
-        values[key] = as_written(array)
+        values[key] = to_python_values(array)
     broken = np.flatnonzero(~np.isfinite(rows).all(axis=1)).tolist()
     reasons = dict.fromkeys(broken, "a number that is not finite")
     return RawTable(("text", "label", "domain"), values, reasons)
@@ -121,9 +121,9 @@ def _clusters(
     draw: np.random.Generator, *, decay: float, norm: float, noise: float
 ) -> tuple[Float64Array, Int64Array]:
     count = sum(CLUSTER_SPLITS.values())
-    centres = draw.normal(size=(CLUSTERS, AXES)) * decay ** np.arange(AXES)
-    centres *= norm / np.linalg.norm(centres, axis=1).mean()
-    turn = np.linalg.qr(draw.normal(size=(AXES, AXES)))[0]
-    truth = draw.integers(CLUSTERS, size=count)
-    rows = (centres[truth] + noise * draw.normal(size=(count, AXES))) @ turn
+    centers = draw.normal(size=(NUM_CLUSTERS, NUM_FEATURES)) * decay ** np.arange(NUM_FEATURES)
+    centers *= norm / np.linalg.norm(centers, axis=1).mean()
+    turn = np.linalg.qr(draw.normal(size=(NUM_FEATURES, NUM_FEATURES)))[0]
+    truth = draw.integers(NUM_CLUSTERS, size=count)
+    rows = (centers[truth] + noise * draw.normal(size=(count, NUM_FEATURES))) @ turn
     return rows, truth.astype(np.int64)

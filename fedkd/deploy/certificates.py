@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from fedkd._utils.files import write_text
 from fedkd.errors import DeployError, expected
-from fedkd.files import write_text
 
-AUTHORITY_DAYS, SERVER_DAYS, WARNING_DAYS = 1825, 397, 30
+CA_VALIDITY_DAYS, SERVER_VALIDITY_DAYS, EXPIRY_WARNING_DAYS = 1825, 397, 30
 # The server's own helper processes reach it by these names.
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _SECRET = 0o600
@@ -30,14 +30,14 @@ _CLOCK_SKEW = timedelta(hours=1)
 
 
 @dataclass(frozen=True)
-class Authority:
+class CertificateAuthority:
     """A certificate authority in memory; its key is on disk in one folder only."""
 
     key: ec.EllipticCurvePrivateKey
     certificate: x509.Certificate
 
 
-def make_authority(folder: Path, days: int = AUTHORITY_DAYS) -> Authority:
+def make_authority(folder: Path, days: int = CA_VALIDITY_DAYS) -> CertificateAuthority:
     """Make a P-384 authority; write ``ca.key`` (0600) and ``ca.crt`` into ``folder``."""
     key = ec.generate_private_key(ec.SECP384R1())
     write_new_secret(folder / "ca.key", _pem(key))
@@ -45,7 +45,10 @@ def make_authority(folder: Path, days: int = AUTHORITY_DAYS) -> Authority:
 
 
 def make_server_certificate(
-    folder: Path, authority: Authority, hosts: Sequence[str], days: int = SERVER_DAYS
+    folder: Path,
+    authority: CertificateAuthority,
+    hosts: Sequence[str],
+    days: int = SERVER_VALIDITY_DAYS,
 ) -> None:
     """Make the key and certificate of a server known by ``hosts`` (names or addresses).
 
@@ -75,7 +78,7 @@ def renew_certificates(folder: Path) -> list[str]:
         DeployError: one of them is missing, or the server's certificate is another authority's.
     """
     key = _read_authority_key(folder / "ca.key")
-    authority = Authority(key, read_certificate(folder / "ca.crt"))
+    authority = CertificateAuthority(key, read_certificate(folder / "ca.crt"))
     server = read_certificate(folder / "server.crt")
     try:
         server.verify_directly_issued_by(authority.certificate)
@@ -86,25 +89,25 @@ def renew_certificates(folder: Path) -> list[str]:
             expected("certificate", str(folder / "server.crt"), relation, remedy)
         ) from error
     copies = []
-    if days_left(authority.certificate) < SERVER_DAYS:
+    if days_until_expiry(authority.certificate) < SERVER_VALIDITY_DAYS:
         old_end = _end(authority.certificate)
-        authority = _certify_authority(folder, key, AUTHORITY_DAYS)
+        authority = _certify_authority(folder, key, CA_VALIDITY_DAYS)
         copies.append(
             f"{folder / 'ca.crt'}: new, until {_end(authority.certificate)}. Copy it over the "
-            f"ca.crt of the server, of each party and of whoever starts runs, before {old_end}."
+            f"ca.crt of the server, of each client and of whoever starts runs, before {old_end}."
         )
     public = server.public_key()
     assert isinstance(public, ec.EllipticCurvePublicKey)
     names = server.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    server = _certify_server(folder, authority, public, names, SERVER_DAYS)
+    server = _certify_server(folder, authority, public, names, SERVER_VALIDITY_DAYS)
     copies.append(
         f"{folder / 'server.crt'}: new, until {_end(server)}. Copy it into the server's folder and "
-        "there run `fedkd deploy down .` and `fedkd deploy up .`; parties need do nothing."
+        "there run `fedkd deploy down .` and `fedkd deploy up .`; clients need do nothing."
     )
     return copies
 
 
-def days_left(certificate: x509.Certificate) -> float:
+def days_until_expiry(certificate: x509.Certificate) -> float:
     """Return for how many days a certificate is still valid; below 0 once it has ended."""
     return (certificate.not_valid_after_utc - datetime.now(UTC)) / timedelta(days=1)
 
@@ -129,10 +132,10 @@ def check_expiry(folder: Path) -> list[str]:
             continue
         certificate = read_certificate(folder / name)
         remedy = f"`fedkd deploy renew` where the authority is, and a copy of the {name} it makes"
-        days, end = days_left(certificate), _end(certificate)
+        days, end = days_until_expiry(certificate), _end(certificate)
         if days < 0:
             raise DeployError(expected("end of", f"{folder / name}, {end}", "be later", remedy))
-        if days < WARNING_DAYS:
+        if days < EXPIRY_WARNING_DAYS:
             warnings.append(f"warning: {name} ends on {end}, in {days:.0f} days. Try {remedy}.")
     return warnings
 
@@ -163,7 +166,7 @@ def read_public_key(file: Path) -> bytes:
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise DeployError(
-            expected("key", str(file), "be a node's public key", "node.pub of the party's folder")
+            expected("key", str(file), "be a node's public key", "node.pub of the client's folder")
         )
     return key.public_bytes(
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
@@ -177,7 +180,9 @@ def write_new_secret(path: Path, data: bytes) -> None:
         file.write(data)
 
 
-def _certify_authority(folder: Path, key: ec.EllipticCurvePrivateKey, days: int) -> Authority:
+def _certify_authority(
+    folder: Path, key: ec.EllipticCurvePrivateKey, days: int
+) -> CertificateAuthority:
     """Sign an authority's certificate with its own key and write it as ``ca.crt``."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fedkd certificate authority")])
     usage = x509.KeyUsage(
@@ -199,12 +204,12 @@ def _certify_authority(folder: Path, key: ec.EllipticCurvePrivateKey, days: int)
         .sign(key, hashes.SHA384())
     )
     _write_certificate(folder / "ca.crt", certificate)
-    return Authority(key, certificate)
+    return CertificateAuthority(key, certificate)
 
 
 def _certify_server(
     folder: Path,
-    authority: Authority,
+    authority: CertificateAuthority,
     key: ec.EllipticCurvePublicKey,
     names: x509.SubjectAlternativeName,
     days: int,

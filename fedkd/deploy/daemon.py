@@ -12,9 +12,9 @@ from pathlib import Path
 
 import psutil
 
+from fedkd._utils.files import read_json, write_json
+from fedkd._utils.processes import is_alive, terminate_tree
 from fedkd.errors import DeployError
-from fedkd.files import read_json, write_json
-from fedkd.processes import end_tree, is_alive
 
 _MARK = "FEDKD_CHECKED"  # tells the script that its folder is checked, and others whose it is
 _POLL = 0.2
@@ -29,7 +29,7 @@ class Daemon:
     name: str
 
     @property
-    def log(self) -> Path:
+    def log_file(self) -> Path:
         """What the process printed."""
         return self.folder / "logs" / f"{self.name}.log"
 
@@ -50,16 +50,16 @@ class Daemon:
         except (OSError, ValueError, KeyError, psutil.Error):
             return None
 
-    def start(self, script: Path, ready: Callable[[], bool], seconds: float) -> None:
+    def start(self, script: Path, ready: Callable[[], bool], timeout: float) -> None:
         """Start ``script``, of a folder that is checked already, and wait until ``ready``.
 
         Raises :class:`DeployError` with the last lines of the log where the process ends first or
-        is not ready after ``seconds``; nothing of it is left then.
+        is not ready after ``timeout``; nothing of it is left then.
         """
-        self.log.parent.mkdir(exist_ok=True)
+        self.log_file.parent.mkdir(exist_ok=True)
         self.pid_file.parent.mkdir(exist_ok=True)
-        self.log.unlink(missing_ok=True)
-        with self.log.open("ab") as log:
+        self.log_file.unlink(missing_ok=True)
+        with self.log_file.open("ab") as log:
             child = subprocess.Popen(
                 ["bash", str(script.resolve())],
                 stdin=subprocess.DEVNULL,
@@ -70,7 +70,7 @@ class Daemon:
             )
         created = psutil.Process(child.pid).create_time()
         write_json(self.pid_file, {"pid": child.pid, "created": created})
-        end = time.monotonic() + seconds
+        end = time.monotonic() + timeout
         try:
             while not ready():
                 if child.poll() is not None:
@@ -78,7 +78,7 @@ class Daemon:
                         f"{self.name} ended with code {child.returncode}.{self._why()}"
                     )
                 if time.monotonic() > end:
-                    raise DeployError(f"{self.name} was not ready in {seconds:.0f} s.{self._why()}")
+                    raise DeployError(f"{self.name} was not ready in {timeout:.0f} s.{self._why()}")
                 time.sleep(_POLL)
         except BaseException:
             self.stop()
@@ -89,9 +89,9 @@ class Daemon:
         """End the process and everything that it started; return whether it was running."""
         process = self.process()
         if process is not None:
-            end_tree(process)
+            terminate_tree(process)
         for orphan in self._left_behind():
-            end_tree(orphan)
+            terminate_tree(orphan)
         self.pid_file.unlink(missing_ok=True)
         return process is not None
 
@@ -126,16 +126,18 @@ class Daemon:
 
     def tail(self, lines: int = _TAIL) -> list[str]:
         """Return the last lines of the log."""
-        if not self.log.is_file():
+        if not self.log_file.is_file():
             return []
-        return self.log.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:]
+        return self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:]
 
-    def says(self, words: str) -> bool:
+    def log_contains(self, text: str) -> bool:
         """Whether the log holds these words."""
-        return self.log.is_file() and words in self.log.read_text("utf-8", errors="replace")
+        return self.log_file.is_file() and text in self.log_file.read_text(
+            "utf-8", errors="replace"
+        )
 
     def _why(self) -> str:
-        return "".join(f"\n  {line}" for line in [*self.tail(), f"The whole log: {self.log}"])
+        return "".join(f"\n  {line}" for line in [*self.tail(), f"The whole log: {self.log_file}"])
 
 
 def script_environment() -> dict[str, str]:

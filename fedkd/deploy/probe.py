@@ -45,7 +45,7 @@ def check_server(address: str, ca: Path) -> None:
         raise DeployError(_silent(address, "(connection refused)")) from error
 
 
-def check_port_free(host: str, port: int, remedy: str) -> None:
+def check_port_free(host: str, port: int, hint: str) -> None:
     """Raise :class:`DeployError` where something listens on the port already."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -54,7 +54,7 @@ def check_port_free(host: str, port: int, remedy: str) -> None:
             probe.bind((host, port))
         except OSError as error:
             raise DeployError(
-                expected("port", join_address(host, port), "be free", remedy)
+                expected("port", join_address(host, port), "be free", hint)
             ) from error
 
 

@@ -1,4 +1,4 @@
-"""What an operator writes down: ``server.toml`` and ``party.toml``."""
+"""What an operator writes down: ``server.toml`` and ``client.toml``."""
 
 from __future__ import annotations
 
@@ -12,40 +12,40 @@ from typing import Self, TypeVar
 
 from pydantic import Field, model_validator
 
-from fedkd.engines.apps import code_digest
+from fedkd.engines.apps import code_hash
 from fedkd.errors import DeployError, expected, one_of
 from fedkd.format_version import check_version, read_marker
-from fedkd.scenario.base import Count, Frozen
+from fedkd.scenario.base import BaseConfig, PositiveInt
+from fedkd.scenario.client import ClientName, ClientSettings, Port
 from fedkd.scenario.load import validate_file
-from fedkd.scenario.party import PartyName, PartySettings, Port
 
 SERVER_FILE = "server.toml"
-PARTY_FILE = "party.toml"
-STATE = "state"  # below an operator's folder: what is laid out there
-WORK = "work"  # below the server's: results
+CLIENT_FILE = "client.toml"
+STATE_DIR = "state"  # below an operator's folder: what is laid out there
+WORK_DIR = "work"  # below the server's: results
 TOKEN_FILE = "control.token"  # whoever has it starts and stops runs
-Settings = TypeVar("Settings", bound=Frozen)
+SettingsT = TypeVar("SettingsT", bound=BaseConfig)
 
 
-class ServerSettings(Frozen):
+class ServerSettings(BaseConfig):
     """The server of a deployment."""
 
-    host: str = Field(description="name or address by which the parties reach the server")
+    host: str = Field(description="name or address by which the clients reach the server")
     port: Port = 8443
-    parties: tuple[PartyName, ...] = Field(min_length=1)
+    clients: tuple[ClientName, ...] = Field(min_length=1)
     flower: str | None = Field(None, description="release of Flower that all machines need")
-    rows: dict[PartyName, Count] = Field(
-        default_factory=dict, description="private rows that a party counts for at most"
+    data_path: dict[ClientName, PositiveInt] = Field(
+        default_factory=dict, description="private rows that a client counts for at most"
     )
 
     @model_validator(mode="after")
     def _check_rows(self) -> Self:
-        for name in self.rows.keys() - set(self.parties):
-            raise ValueError(expected("rows", name, "name a party", one_of(name, self.parties)))
+        for name in self.data_path.keys() - set(self.clients):
+            raise ValueError(expected("rows", name, "name a client", one_of(name, self.clients)))
         return self
 
     @property
-    def shell(self) -> dict[str, str]:
+    def shell_variables(self) -> dict[str, str]:
         """What ``superlink.sh`` takes from here: a server for this machine only stays on it."""
         loopback = "::1" if ":" in self.host else "127.0.0.1"
         everywhere = "::" if ":" in self.host else "0.0.0.0"
@@ -57,28 +57,28 @@ class ServerSettings(Frozen):
         }
 
 
-def read_server(folder: Path) -> ServerSettings:
+def read_server_settings(folder: Path) -> ServerSettings:
     """Read ``server.toml``; raises :class:`DeployError` naming file, key and remedy."""
     return _read(folder / SERVER_FILE, ServerSettings)
 
 
-def read_party(folder: Path) -> PartySettings:
-    """Read ``party.toml``; raises :class:`DeployError` naming file, key and remedy."""
-    return _read(folder / PARTY_FILE, PartySettings)
+def read_client_settings(folder: Path) -> ClientSettings:
+    """Read ``client.toml``; raises :class:`DeployError` naming file, key and remedy."""
+    return _read(folder / CLIENT_FILE, ClientSettings)
 
 
-def flower_release() -> str:
+def flower_version() -> str:
     """Return the release of Flower that is installed here, such as ``1.41``."""
     return ".".join(metadata.version("flwr").split(".")[:2])
 
 
-def check_flower(settings: ServerSettings | PartySettings) -> None:
+def check_flower_version(settings: ServerSettings | ClientSettings) -> None:
     """Raise :class:`DeployError` where this machine has another Flower than the deployment."""
-    if settings.flower not in (None, flower_release()):
+    if settings.flower not in (None, flower_version()):
         raise DeployError(
             expected(
                 "release of Flower on this machine",
-                flower_release(),
+                flower_version(),
                 f"equal {settings.flower}, as on the other machines",
                 f"pip install 'flwr=={settings.flower}.*', or `flower` in the settings of all",
             )
@@ -86,12 +86,12 @@ def check_flower(settings: ServerSettings | PartySettings) -> None:
 
 
 @cache  # nodes compare it with that of every message
-def installed_code() -> str:
+def installed_code_version() -> str:
     """Return version and digest of the fedkd that is installed here, such as ``0.1.0+2f9c…``."""
-    return f"{metadata.version('fedkd')}+{code_digest()[:12]}"
+    return f"{metadata.version('fedkd')}+{code_hash()[:12]}"
 
 
-def check_code(config: Mapping[str, object], code: str) -> None:
+def check_code_version(config: Mapping[str, object], code: str) -> None:
     """Raise :class:`DeployError` where a run was sent by another fedkd than ``code``, ours."""
     if config.get("code") != code:
         raise DeployError(
@@ -104,14 +104,14 @@ def check_code(config: Mapping[str, object], code: str) -> None:
         )
 
 
-def check_table(settings: PartySettings, table: str) -> None:
-    """Raise :class:`DeployError` where ``party.toml`` has a table of the other family."""
+def check_model_section(settings: ClientSettings, table: str) -> None:
+    """Raise :class:`DeployError` where ``client.toml`` has a table of the other family."""
     others = {"teacher": {"topics"}, "topics": {"teacher", "adversary"}}[table]
     others &= settings.model_fields_set
     if others:
         raise DeployError(
             expected(
-                "table of party.toml",
+                "table of client.toml",
                 f"[{others.pop()}]",
                 f"be [{table}] for this scenario",
                 "the keys that `fedkd schema` lists",
@@ -120,18 +120,18 @@ def check_table(settings: PartySettings, table: str) -> None:
 
 
 def is_server(folder: Path) -> bool:
-    """Whether a folder is the server's (True) or a party's (False); else :class:`DeployError`."""
+    """Whether a folder is the server's (True) or a client's (False); else :class:`DeployError`."""
     _check_format(folder)
     if (folder / SERVER_FILE).is_file():
         return True
-    if (folder / PARTY_FILE).is_file():
+    if (folder / CLIENT_FILE).is_file():
         return False
     raise DeployError(
         expected(
             "folder",
             str(folder),
-            f"hold {SERVER_FILE} or {PARTY_FILE}",
-            "the folder 'server' or one below 'parties' that `fedkd deploy init` has made",
+            f"hold {SERVER_FILE} or {CLIENT_FILE}",
+            "the folder 'server' or one below 'clients' that `fedkd deploy init` has made",
         )
     )
 
@@ -152,7 +152,7 @@ def join_address(host: str, port: int) -> str:
 
 def _check_format(folder: Path) -> None:
     """Refuse a deployment directory that an incompatible version of fedkd created."""
-    if (folder / STATE).is_dir() or (folder / "environment.sh").is_file():
+    if (folder / STATE_DIR).is_dir() or (folder / "environment.sh").is_file():
         hint = (
             "`fedkd deploy init` in a new directory. The privacy budget spent here still counts: "
             "subtract it from the limits in the new policy.toml"
@@ -160,7 +160,7 @@ def _check_format(folder: Path) -> None:
         check_version(read_marker(folder), folder, DeployError, hint)
 
 
-def _read(file: Path, kind: type[Settings]) -> Settings:
+def _read(file: Path, kind: type[SettingsT]) -> SettingsT:
     _check_format(file.parent)
     try:
         text = file.read_text(encoding="utf-8")

@@ -13,21 +13,21 @@ import httpx
 import tomli_w
 
 from fedkd._flower.bundle import build_bundle
-from fedkd._flower.control import SuperLinkControl, control_of
-from fedkd.deploy.layout import with_out
+from fedkd._flower.control import SuperLinkControl, connect_control
+from fedkd._utils.progress import LogFunction
+from fedkd.deploy.layout import with_default_output
 from fedkd.deploy.probe import check_server
-from fedkd.deploy.settings import installed_code, split_address
+from fedkd.deploy.settings import installed_code_version, split_address
 from fedkd.errors import DeployError, QuorumError, expected
-from fedkd.progress import Note
-from fedkd.scenario.tables import Scenario
-from fedkd.task import task_of
+from fedkd.scenario.config import Scenario
+from fedkd.task import get_task
 
 COMPLETED = "finished:completed"
 POLL_SECONDS = 3.0
 _LOG_SECONDS = 10.0
 # A SuperLink starts a run at once; where its executor has died it never does, and does not say so.
 _PENDING_SECONDS = 180.0
-SILENT_SECONDS, RETRY_SECONDS = 30.0, 1.0  # how long a silent server is asked, and how often
+UNRESPONSIVE_TIMEOUT, RETRY_SECONDS = 30.0, 1.0  # how long a silent server is asked, and how often
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class SubmittedRun:
 
 
 def run_remote(
-    scenario: Scenario, server: str, ca: Path, token: Path, *, note: Note = lambda line: None
+    scenario: Scenario, server: str, ca: Path, token: Path, *, log: LogFunction = lambda line: None
 ) -> tuple[SubmittedRun, ...]:
     """Run every seed on a SuperLink and return where the results lie there.
 
@@ -51,25 +51,25 @@ def run_remote(
         server: the SuperLink's ``HOST:PORT``.
         ca: certificate of the authority that signed the server's.
         token: file with the deployment's token.
-        note: takes the lines of the log.
+        log: takes the lines of the log.
 
     Raises:
         DeployError: the server cannot be reached over TLS, or a run does not complete.
         QuorumError: too few nodes are online.
     """
-    task_of(scenario).check(scenario, deployed=True)
+    get_task(scenario).check(scenario, deployed=True)
     check_server(server, ca)
     runs = []
-    app = assemble_app()
-    with control_of(server, ca, token) as control:
-        require_nodes(control, scenario.parties.quorum or scenario.parties.count)
+    app = build_app_bundle()
+    with connect_control(server, ca, token) as control:
+        require_nodes(control, scenario.clients.quorum or scenario.clients.count)
         for seed in scenario.seeds:
-            folder = with_out(scenario).folder(seed).as_posix()
-            values = {"run-folder": folder, "code": installed_code()}
+            folder = with_default_output(scenario).folder(seed).as_posix()
+            values = {"run-folder": folder, "code": installed_code_version()}
             run = control.submit(app, {"seed": seed, **values})
-            note(f"seed {seed}: run {run} on {server}")
+            log(f"seed {seed}: run {run} on {server}")
             try:
-                follow_run(control, run, folder, note)
+                follow_run(control, run, folder, log)
             except httpx.TransportError as error:
                 remedy = "the same command once it does: it goes on from what was accepted"
                 raise DeployError(
@@ -104,12 +104,12 @@ def require_nodes(control: SuperLinkControl, quorum: int) -> None:
                 "nodes online",
                 online,
                 f"be at least quorum={quorum} ({len(nodes)} are registered)",
-                "fedkd deploy up at the missing parties, or a smaller parties.quorum",
+                "fedkd deploy up at the missing clients, or a smaller clients.quorum",
             )
         )
 
 
-def assemble_app() -> bytes:
+def build_app_bundle() -> bytes:
     """Return a Flower app bundle without code: each machine carries out what is installed."""
     app = {
         "publisher": "fedkd",
@@ -121,20 +121,20 @@ def assemble_app() -> bytes:
     return build_bundle(tomli_w.dumps(values))
 
 
-def follow_run(control: SuperLinkControl, run: int, folder: str, note: Note) -> None:
+def follow_run(control: SuperLinkControl, run: int, folder: str, log: LogFunction) -> None:
     """Wait until a run has ended, passing on what it prints.
 
     Args:
         control: of its server.
         run: its number there; it is stopped where this is interrupted.
         folder: where its results go, for errors.
-        note: takes the lines of its log.
+        log: takes the lines of its log.
 
     Raises:
         DeployError: it did not complete.
         httpx.TransportError: the server has been out of reach for half a minute.
     """
-    reader = threading.Thread(target=_read, args=(control.log(run), note), daemon=True)
+    reader = threading.Thread(target=_read, args=(control.stream_logs(run), log), daemon=True)
     reader.start()
     last_start = time.monotonic() + _PENDING_SECONDS
     try:
@@ -162,7 +162,7 @@ def follow_run(control: SuperLinkControl, run: int, folder: str, note: Note) -> 
 
 def _status(control: SuperLinkControl, run: int) -> str:
     """Return the status of a run; a server that is out of reach for a moment is asked again."""
-    last_try = time.monotonic() + SILENT_SECONDS
+    last_try = time.monotonic() + UNRESPONSIVE_TIMEOUT
     while True:
         try:
             return control.status(run)
@@ -172,7 +172,7 @@ def _status(control: SuperLinkControl, run: int) -> str:
             time.sleep(RETRY_SECONDS)
 
 
-def _read(log: Iterator[str], note: Note) -> None:
+def _read(log: Iterator[str], on_line: LogFunction) -> None:
     """Pass the log on, tracebacks left out: the line that ends one says enough."""
     inside = False
     try:
@@ -180,6 +180,6 @@ def _read(log: Iterator[str], note: Note) -> None:
             starts = line.startswith("Traceback (most recent call last)")
             inside = starts or (inside and line[:1].isspace())
             if line.strip() and not inside:
-                note(f"  {line.rstrip()}")
+                on_line(f"  {line.rstrip()}")
     except httpx.HTTPError:
         return  # the run's status says what has happened

@@ -1,7 +1,7 @@
 """Flower's SuperLink with access control: ``python3 -P -m fedkd.deploy.superlink TOKEN NODES …``.
 
 Flower asks nobody who may start runs or let in nodes. Here a request passes if it comes from a node
-with a party's key, from the executor on this machine, or with the deployment's token; so whatever
+with a client's key, from the executor on this machine, or with the deployment's token; so whatever
 else a later Flower serves is closed. What follows are options of ``flower-superlink``.
 """
 
@@ -23,18 +23,24 @@ from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fedkd._flower.superlink import FLEET, NODE_KEY, RUN_TOKEN, RUNTIME, serve_superlink
+from fedkd._flower.superlink import (
+    FLEET_PREFIX,
+    NODE_KEY,
+    RUN_TOKEN,
+    RUNTIME_PREFIX,
+    serve_superlink,
+)
 from fedkd.deploy.certificates import read_public_key
 from fedkd.errors import DeployError
 
 _KEYS_SECONDS = 1.0
-_MOST_PIECES = 8  # in which a question for messages may come; it is a few bytes long
+_MAX_PIECES = 8  # in which a question for messages may come; it is a few bytes long
 _LONGEST_WAIT = 60
 # Where messages are asked for, with the header that names who asks, and where they are sent to it.
-_PULLS = {f"{FLEET}pull-messages": NODE_KEY, f"{RUNTIME}pull-messages": RUN_TOKEN}
+_PULLS = {f"{FLEET_PREFIX}pull-messages": NODE_KEY, f"{RUNTIME_PREFIX}pull-messages": RUN_TOKEN}
 _PUSHES = {
-    f"{RUNTIME}push-messages": f"{FLEET}pull-messages",
-    f"{FLEET}push-messages": f"{RUNTIME}pull-messages",
+    f"{RUNTIME_PREFIX}push-messages": f"{FLEET_PREFIX}pull-messages",
+    f"{FLEET_PREFIX}push-messages": f"{RUNTIME_PREFIX}pull-messages",
 }
 
 
@@ -44,7 +50,7 @@ class AccessControl:
     Args:
         app: the application behind it.
         token: opens every path that is not for nodes.
-        nodes: folder with the parties' public keys; one that is removed is refused within a second.
+        nodes: folder with the clients' public keys; one that is removed is refused within a second.
     """
 
     def __init__(self, app: ASGIApp, token: str, nodes: Path) -> None:
@@ -63,17 +69,17 @@ class AccessControl:
     def _refusal(self, scope: Scope) -> str | None:
         """Return why a request is refused, or None."""
         headers = Headers(scope=scope)
-        if scope["path"].startswith(FLEET):
-            known = self._is_party(headers.getlist(NODE_KEY))
+        if scope["path"].startswith(FLEET_PREFIX):
+            known = self._is_client(headers.getlist(NODE_KEY))
             return None if known else "This node's key is not in the server's folder nodes/."
-        if scope["path"].startswith(RUNTIME) and _is_local(scope):
+        if scope["path"].startswith(RUNTIME_PREFIX) and _is_local(scope):
             return None  # the executor: it proves itself to Flower by a secret of its own
         bearers = [value.encode() for value in headers.getlist("authorization")]
         known = len(bearers) == 1 and hmac.compare_digest(bearers[0], self._bearer)
         return None if known else "This needs the token of the deployment."
 
-    def _is_party(self, keys: list[str]) -> bool:
-        """Whether a node names one key and it is a party's; Flower checks its signature."""
+    def _is_client(self, keys: list[str]) -> bool:
+        """Whether a node names one key and it is a client's; Flower checks its signature."""
         if time.monotonic() - self._read_at > _KEYS_SECONDS:
             files = sorted(self.nodes.glob("*.pub"))
             self._keys = _readable_keys(tuple((file, file.stat().st_mtime_ns) for file in files))
@@ -113,7 +119,7 @@ class LongPolling:
 
     async def _answer(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
         question = [await receive()]
-        while question[-1].get("more_body") and len(question) < _MOST_PIECES:
+        while question[-1].get("more_body") and len(question) < _MAX_PIECES:
             question.append(await receive())
         asker = (path, Headers(scope=scope).get(_PULLS[path]))
         told, patience = self._told.get(asker, (-1, 0))
@@ -133,7 +139,7 @@ class LongPolling:
         await self.app(scope, repeat, note)
         if status == HTTPStatus.OK:  # whoever asked is who it says
             # A node is told of one message at a time: another may be there already.
-            self._told[asker] = sent, 1 if size and path.startswith(FLEET) else _LONGEST_WAIT
+            self._told[asker] = sent, 1 if size and path.startswith(FLEET_PREFIX) else _LONGEST_WAIT
 
     async def _has_left(self, path: str, receive: Receive, seconds: int) -> bool:
         """Wait for news; return whether the asker has gone meanwhile."""

@@ -1,4 +1,4 @@
-"""Where parties run: in this process, on Ray, or on a Ray cluster."""
+"""Where clients run: in this process, on Ray, or on a Ray cluster."""
 
 import os
 

@@ -13,12 +13,12 @@ from flwr.serverapp import Grid
 from fedkd._flower.runtime import Run, set_identity, set_message_id
 from fedkd._flower.serde import decode_content, encode_content
 from fedkd.engines.apps import client_app
-from fedkd.engines.workers import run_all
-from fedkd.run_folder import RunFolder
+from fedkd.engines.workers import parallel_starmap
+from fedkd.run_directory import RunDirectory
 
 UserConfig = dict[str, bool | float | int | str]
-Tap = Callable[[str, Message, bytes], None]
-GridFor = Callable[[RunFolder, UserConfig], Grid]
+MessageHook = Callable[[str, Message, bytes], None]
+GridFactory = Callable[[RunDirectory, UserConfig], Grid]
 _RUN_ID = 1
 _SERVER_NODE = 1
 _FIRST_NODE = 10
@@ -41,7 +41,7 @@ class SimulationGrid(Grid):
 
 
 class InlineGrid(SimulationGrid):
-    """Runs every party in this process, one after the other, or side by side in workers.
+    """Runs every client in this process, one after the other, or side by side in workers.
 
     Contents cross as the bytes that Flower would send, so neither side can reach into the other's
     memory and the bytes counted here are those of the wire. ``tap`` sees each content:
@@ -50,10 +50,14 @@ class InlineGrid(SimulationGrid):
     """
 
     def __init__(
-        self, app: ClientApp | None, parties: int, run_config: UserConfig, tap: Tap | None = None
+        self,
+        app: ClientApp | None,
+        num_clients: int,
+        run_config: UserConfig,
+        on_message: MessageHook | None = None,
     ) -> None:
         self._app = app
-        self._tap = tap
+        self._tap = on_message
         self._run: Run | None = None
         self._replies: dict[str, Message] = {}
         self._sent = 0
@@ -62,11 +66,11 @@ class InlineGrid(SimulationGrid):
             _FIRST_NODE + index: Context(
                 run_id=_RUN_ID,
                 node_id=_FIRST_NODE + index,
-                node_config={"partition-id": index, "num-partitions": parties},
+                node_config={"partition-id": index, "num-partitions": num_clients},
                 state=RecordDict(),
                 run_config=dict(run_config),
             )
-            for index in range(parties)
+            for index in range(num_clients)
         }
 
     def set_run(self, run: Run) -> None:
@@ -81,11 +85,11 @@ class InlineGrid(SimulationGrid):
         return self._run
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the nodes, one a party."""
+        """Return the nodes, one a client."""
         return list(self._contexts)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Hand each message to its party and keep the replies."""
+        """Hand each message to its client and keep the replies."""
         identifiers = []
         for message, reply, _ in self._deliver(messages):
             identifiers.append(message.metadata.message_id)
@@ -101,13 +105,13 @@ class InlineGrid(SimulationGrid):
     ) -> Iterable[Message]:
         """Send the messages and return the replies that came within ``timeout`` seconds.
 
-        Parties take turns here, so each has the whole time to itself.
+        Clients take turns here, so each has the whole time to itself.
         """
         answers = self._deliver(messages)
         return [reply for _, reply, seconds in answers if timeout is None or seconds <= timeout]
 
     def _deliver(self, messages: Iterable[Message]) -> Iterator[tuple[Message, Message, float]]:
-        """Yield each message, its party's reply and the seconds that this took, in order."""
+        """Yield each message, its client's reply and the seconds that this took, in order."""
         sent: deque[Message] = deque()
 
         def tasks() -> Iterator[tuple[Message, Context]]:
@@ -119,9 +123,9 @@ class InlineGrid(SimulationGrid):
                 yield message, self._contexts[message.metadata.dst_node_id]
 
         if self._app is None:
-            answers = run_all(answer, tasks())
+            answers = parallel_starmap(handle_message, tasks())
         else:
-            answers = (answer(*task, self._app) for task in tasks())
+            answers = (handle_message(*task, self._app) for task in tasks())
         for reply, seconds in answers:
             message = sent.popleft()
             if reply.has_content():
@@ -136,15 +140,15 @@ class InlineGrid(SimulationGrid):
         return decode_content(data)
 
 
-def answer(
+def handle_message(
     message: Message, context: Context, app: ClientApp | None = None
 ) -> tuple[Message, float]:
-    """Return a party's reply and the seconds that it took; any fault of its becomes an error.
+    """Return a client's reply and the seconds that it took; any fault of its becomes an error.
 
     Args:
         message: the request.
-        context: of the party's node.
-        app: what the party runs; the installed one when absent.
+        context: of the client's node.
+        app: what the client runs; the installed one when absent.
     """
     start = time.monotonic()
     set_identity(context.node_id, _RUN_ID)

@@ -1,4 +1,4 @@
-"""How many parties run at once, and on which devices."""
+"""How many clients run at once, and on which devices."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import joblib  # type: ignore[import-untyped]
 import torch
 
 from fedkd.errors import ScenarioError, expected
-from fedkd.scenario.tables import Backend, Resources
+from fedkd.scenario.config import Backend, ResourcesConfig
 
 _GB = 1e9
 _EPSILON = 1e-9
@@ -19,7 +19,7 @@ _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # Nvidia's, AMD's, th
 
 
 @dataclass(frozen=True)
-class Machine:
+class MachineResources:
     """What this machine has: cores, GPUs by name, and bytes of memory."""
 
     cores: int
@@ -29,68 +29,68 @@ class Machine:
 
 @dataclass(frozen=True)
 class Placement:
-    """Where parties run. ``at_once`` is None where a Ray cluster elsewhere decides."""
+    """Where clients run. ``concurrency`` is None where a Ray cluster elsewhere decides."""
 
-    at_once: int | None
-    text: str
+    concurrency: int | None
+    description: str
 
 
-def this_machine() -> Machine:
+def detect_resources() -> MachineResources:
     """Return what this process may use, container limits of cores included."""
     count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
-    return Machine(
+    return MachineResources(
         cores=joblib.cpu_count(),
         gpus=tuple(torch.cuda.get_device_name(index) for index in range(count)),
         memory=float(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")),
     )
 
 
-def place(
+def plan_placement(
     backend: Backend,
-    parties: int,
-    resources: Resources,
-    machine: Machine | None = None,
+    num_clients: int,
+    resources: ResourcesConfig,
+    machine: MachineResources | None = None,
     *,
     workers: int = 1,
 ) -> Placement:
-    """Return where parties run and how many do at once.
+    """Return where clients run and how many do at once.
 
     Args:
         backend: the scenario's ``run.backend``.
-        parties: how many there are.
+        num_clients: how many there are.
         resources: what one of them may use (backend 'ray').
         machine: what there is; this machine when absent.
         workers: how many processes they share (backend 'inline').
 
     Raises:
-        ScenarioError: one party asks for more than there is.
+        ScenarioError: one client asks for more than there is.
     """
     if backend == "remote":
-        return Placement(parties, "every party on its own machine")
+        return Placement(num_clients, "every client on its own machine")
     if backend == "ray":
-        check_shape(resources)
+        check_resources(resources)
         if resources.address is not None:
             where = f"the Ray cluster at {resources.address}"
-            return Placement(None, f"as many parties at once as fit on {where}")
-    machine = machine or this_machine()
+            return Placement(None, f"as many clients at once as fit on {where}")
+    machine = machine or detect_resources()
     if backend == "inline":
         device = f"GPU 0 ({machine.gpus[0]})" if machine.gpus else "the CPU"
-        at_once = min(parties, workers)
-        turns = "one party after the other" if at_once == 1 else f"{at_once} parties at once"
+        at_once = min(num_clients, workers)
+        turns = "one client after the other" if at_once == 1 else f"{at_once} clients at once"
         return Placement(at_once, f"{turns}, on {device}")
-    at_once = min(parties, fitting(resources, machine), _flower_threads())
-    cores = f"{resources.cpus:g} core{'s' if resources.cpus > 1 else ''} each"
+    at_once = min(num_clients, max_concurrent_clients(resources, machine), _flower_threads())
+    cores = f"{resources.num_cpus:g} core{'s' if resources.num_cpus > 1 else ''} each"
     return Placement(
-        at_once, f"{at_once} of {parties} parties at once, {cores}, {_on(resources, machine)}"
+        at_once, f"{at_once} of {num_clients} clients at once, {cores}, {_on(resources, machine)}"
     )
 
 
-def fitting(resources: Resources, machine: Machine) -> int:
-    """Return how many parties this machine holds at once; at least one, or an error."""
+def max_concurrent_clients(resources: ResourcesConfig, machine: MachineResources) -> int:
+    """Return how many clients this machine holds at once; at least one, or an error."""
     demands = [
-        ("cpus", resources.cpus, machine.cores, "cores"),
-        ("gpus", resources.gpus, len(machine.gpus), "GPUs"),
-        ("memory", resources.memory or 0.0, machine.memory / _GB, "GB of memory"),
+        ("cpus", resources.num_cpus, machine.cores, "cores"),
+        ("gpus", resources.num_gpus, len(machine.gpus), "GPUs"),
+        ("memory", resources.memory_gb or 0.0, machine.memory / _GB, "GB of memory"),
     ]
     for name, amount, available, unit in demands:
         if amount > available:
@@ -107,9 +107,9 @@ def fitting(resources: Resources, machine: Machine) -> int:
     )
 
 
-def check_shape(resources: Resources) -> None:
-    """Raise :class:`ScenarioError` for an amount that Ray cannot give to one party."""
-    for name, value in (("cpus", resources.cpus), ("gpus", resources.gpus)):
+def check_resources(resources: ResourcesConfig) -> None:
+    """Raise :class:`ScenarioError` for an amount that Ray cannot give to one client."""
+    for name, value in (("cpus", resources.num_cpus), ("gpus", resources.num_gpus)):
         if value > 1 and value != int(value):
             raise ScenarioError(
                 expected(
@@ -121,12 +121,12 @@ def check_shape(resources: Resources) -> None:
             )
 
 
-def _on(resources: Resources, machine: Machine) -> str:
-    if not resources.gpus:
+def _on(resources: ResourcesConfig, machine: MachineResources) -> str:
+    if not resources.num_gpus:
         return "on the CPU"
     names = ", ".join(dict.fromkeys(machine.gpus))
     count = len(machine.gpus)
-    return f"{resources.gpus:g} GPU each, on {count} GPU{'s' if count > 1 else ''} ({names})"
+    return f"{resources.num_gpus:g} GPU each, on {count} GPU{'s' if count > 1 else ''} ({names})"
 
 
 def _flower_threads() -> int:

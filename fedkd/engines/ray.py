@@ -22,34 +22,34 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.simulation import run_simulation
 
 from fedkd._flower.runtime import Run, disable_telemetry
-from fedkd.engines.apps import code_digest
-from fedkd.engines.inline import GridFor, SimulationGrid, UserConfig
-from fedkd.engines.placement import place
+from fedkd._utils.files import read_json
+from fedkd.engines.apps import code_hash
+from fedkd.engines.inline import GridFactory, SimulationGrid, UserConfig
+from fedkd.engines.placement import plan_placement
 from fedkd.engines.ray_cluster import (
     Cluster,
     check_cluster,
+    client_resources,
+    defer_interrupts,
     open_cluster,
-    party_resources,
-    uninterrupted,
 )
 from fedkd.engines.ray_worker import (
-    CODE_DIFFERS,
+    CODE_MISMATCH_PREFIX,
     ROOT,
     Assignment,
-    Origin,
-    PartyApp,
-    code_place,
+    DriverInfo,
+    RayClientApp,
+    code_location,
 )
 from fedkd.errors import EngineError, expected
-from fedkd.files import read_json
 from fedkd.models import MODELS
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Resources
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import ResourcesConfig
 
-IN_FLIGHT = 256
-LEND_SECONDS = 60.0
+MAX_IN_FLIGHT = 256
+STARTUP_TIMEOUT = 60.0
 IDLE_SECONDS = 4.0
-END_SECONDS = 20.0
+SHUTDOWN_TIMEOUT = 20.0
 _POLL_SECONDS = 0.05
 _RAY_FAILED = 0
 _APP_NOT_FOUND = 1
@@ -62,9 +62,9 @@ class RayGrid(SimulationGrid):
     ``running`` raises where the simulation is gone.
     """
 
-    def __init__(self, grid: Grid, running: Callable[[], None]) -> None:
+    def __init__(self, grid: Grid, check_running: Callable[[], None]) -> None:
         self._grid = grid
-        self._running = running
+        self._running = check_running
 
     def set_run(self, run: Run) -> None:
         """Set the run this grid belongs to."""
@@ -76,7 +76,7 @@ class RayGrid(SimulationGrid):
         return self._grid.run
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the nodes, one a party, as soon as the simulation has made them."""
+        """Return the nodes, one a client, as soon as the simulation has made them."""
         self._running()
         return self._grid.get_node_ids()
 
@@ -107,7 +107,7 @@ class RayGrid(SimulationGrid):
         replies: list[Message] = []
         last = time.monotonic()
         while waiting or under_way:
-            count = min(IN_FLIGHT - len(under_way), len(waiting))
+            count = min(MAX_IN_FLIGHT - len(under_way), len(waiting))
             under_way.update(self.push_messages([waiting.popleft() for _ in range(count)]))
             arrived = list(self.pull_messages(under_way))
             under_way.difference_update(r.metadata.reply_to_message_id for r in arrived)
@@ -124,48 +124,48 @@ class RayGrid(SimulationGrid):
 
 @contextmanager
 def open_ray(
-    parties: int, resources: Resources, client_app: ClientApp | None = None
-) -> Iterator[GridFor]:
+    num_clients: int, resources: ResourcesConfig, client_app: ClientApp | None = None
+) -> Iterator[GridFactory]:
     """Start the simulation; what it yields returns the grid for a seed's run folder.
 
-    ``client_app`` stands in for the parties' app (for tests). At the end no process is left,
+    ``client_app`` stands in for the clients' app (for tests). At the end no process is left,
     whatever ended it.
     """
-    slots = place("ray", parties, resources).at_once
+    slots = plan_placement("ray", num_clients, resources).concurrency
     disable_telemetry()
-    origin = Origin(code_place(), code_digest(), str(Path.cwd()))
-    assignment = Assignment(order=tuple(range(parties)))
-    app = PartyApp(origin, client_app, assignment)
+    origin = DriverInfo(code_location(), code_hash(), str(Path.cwd()))
+    assignment = Assignment(order=tuple(range(num_clients)))
+    app = RayClientApp(origin, client_app, assignment)
     with open_cluster(resources, slots) as cluster:
         if resources.address is not None:
             check_cluster(resources)
-        with _simulation(cluster, app, parties, party_resources(resources)) as grid:
+        with _simulation(cluster, app, num_clients, client_resources(resources)) as grid:
 
-            def grid_for(folder: RunFolder, config: UserConfig) -> Grid:
+            def grid_for(folder: RunDirectory, config: UserConfig) -> Grid:
                 assignment.config = dict(config)
-                assignment.order = heaviest_first(folder)
+                assignment.order = sort_clients_by_cost(folder)
                 return grid
 
             yield grid_for
 
 
-def heaviest_first(folder: RunFolder) -> tuple[int, ...]:
-    """Return the parties by the cost of their teachers, the dearest first.
+def sort_clients_by_cost(folder: RunDirectory) -> tuple[int, ...]:
+    """Return the clients by the cost of their teachers, the dearest first.
 
-    Flower serves its nodes in order, so the last actor to finish is not left with a large party.
+    Flower serves its nodes in order, so the last actor to finish is not left with a large client.
     """
-    parties = list(read_json(folder.manifest)["parties"].values())
+    clients = list(read_json(folder.manifest)["clients"].values())
 
     def cost(index: int) -> tuple[int, int]:
-        kind = MODELS.find(parties[index]["teacher"])
-        return 0 if kind is None else kind.cost, int(parties[index]["rows"])
+        kind = MODELS.find(clients[index]["teacher"])
+        return 0 if kind is None else kind.relative_cost, int(clients[index]["rows"])
 
-    return tuple(sorted(range(len(parties)), key=cost, reverse=True))
+    return tuple(sorted(range(len(clients)), key=cost, reverse=True))
 
 
 @contextmanager
 def _simulation(
-    cluster: Cluster, app: PartyApp, parties: int, resources: dict[str, float]
+    cluster: Cluster, app: RayClientApp, num_clients: int, resources: dict[str, float]
 ) -> Iterator[RayGrid]:
     lent: Queue[Grid] = Queue()
     done = threading.Event()
@@ -180,7 +180,7 @@ def _simulation(
     def simulate() -> None:
         try:
             run_simulation(
-                lender, app, parties, backend_config={"client_resources": dict(resources)}
+                lender, app, num_clients, backend_config={"client_resources": dict(resources)}
             )
         except BaseException as error:
             failures.append(error)
@@ -198,17 +198,17 @@ def _simulation(
     try:
         yield RayGrid(_wait_for(lent, running), running)
     finally:
-        with uninterrupted():
-            cluster.remember()
+        with defer_interrupts():
+            cluster.track_processes()
             done.set()
             thread.join(IDLE_SECONDS)
             if thread.is_alive():
-                cluster.stop_parties()
-                thread.join(END_SECONDS)
+                cluster.stop_clients()
+                thread.join(SHUTDOWN_TIMEOUT)
 
 
 def _wait_for(lent: Queue[Grid], running: Callable[[], None]) -> Grid:
-    end = time.monotonic() + LEND_SECONDS
+    end = time.monotonic() + STARTUP_TIMEOUT
     while time.monotonic() < end:
         try:
             return lent.get(timeout=0.2)
@@ -218,8 +218,8 @@ def _wait_for(lent: Queue[Grid], running: Callable[[], None]) -> Grid:
 
 
 def _raise_if_fatal(code: int, reason: str) -> None:
-    if CODE_DIFFERS in reason:
-        other = reason.rpartition(CODE_DIFFERS)[2].split()[0].strip("'>")
+    if CODE_MISMATCH_PREFIX in reason:
+        other = reason.rpartition(CODE_MISMATCH_PREFIX)[2].split()[0].strip("'>")
         raise EngineError(
             expected("fedkd of an actor", other, f"be that of {ROOT}", "the same version on both")
         )
@@ -227,10 +227,10 @@ def _raise_if_fatal(code: int, reason: str) -> None:
         return
     if any(name in reason for name in _DEATHS):
         raise EngineError(
-            "Expected the process of a party to live, but it died (often for want of memory). "
-            "Try fewer parties at once, by a larger run.resources.memory or cpus; "
+            "Expected the process of a client to live, but it died (often for want of memory). "
+            "Try fewer clients at once, by a larger run.resources.memory or cpus; "
             "the same command goes on from here."
         )
     raise EngineError(
-        expected("Ray", reason.strip()[-300:], "run the party's app", "backend = 'inline'")
+        expected("Ray", reason.strip()[-300:], "run the client's app", "backend = 'inline'")
     )

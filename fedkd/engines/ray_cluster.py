@@ -23,26 +23,26 @@ import ray
 from ray.actor import ActorHandle
 from ray.exceptions import RayError
 
+from fedkd._utils.processes import wait_for_exit
 from fedkd.engines.ray_worker import ROOT
 from fedkd.errors import EngineError, ScenarioError, expected
-from fedkd.processes import survivors
-from fedkd.scenario.tables import Resources
+from fedkd.scenario.config import ResourcesConfig
 
 import psutil  # isort: skip  # Ray brings its own copy, and makes it importable
 
-CONNECT_SECONDS = 5.0
-CLUSTER_SECONDS = 12.0
-LEAVE_SECONDS = 5.0
+CONNECT_TIMEOUT = 5.0
+CLUSTER_TIMEOUT = 12.0
+EXIT_TIMEOUT = 5.0
 _LONGEST_FOLDER = 32  # a Unix socket's path has 107 characters, and Ray's own part is long
 _GB = 1e9
-_PARTY_ACTOR = "ClientAppActor"
+_CLIENT_ACTOR = "ClientAppActor"
 _PRIVATE = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
     "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_ADDRESS": "local",
-    # Without a share of a GPU a party must not see one.
+    # Without a share of a GPU a client must not see one.
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1",
 }
 
@@ -61,28 +61,28 @@ class Cluster:
     is_private: bool
     processes: list[psutil.Process] = field(default_factory=list)
 
-    def stop_parties(self) -> None:
+    def stop_clients(self) -> None:
         """End the actors at once, whatever they are doing; disconnecting would wait for them."""
         if not self.is_private:
             _kill_actors()
             return
         for process in self._family():
             with suppress(psutil.Error):
-                if _PARTY_ACTOR in "".join(process.cmdline()[:1]):
+                if _CLIENT_ACTOR in "".join(process.cmdline()[:1]):
                     process.kill()
 
-    def remember(self) -> None:
+    def track_processes(self) -> None:
         """Note our processes now: later, orphaned, they could not be told from others."""
         self.processes = list({*self.processes, *self._family()})
 
-    def reap(self) -> None:
+    def shutdown(self) -> None:
         """Disconnect, wait for our processes to leave, and end those that do not."""
         ray.shutdown()
-        stubborn = survivors(self.processes, LEAVE_SECONDS)
+        stubborn = wait_for_exit(self.processes, EXIT_TIMEOUT)
         for process in stubborn:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        survivors(stubborn, LEAVE_SECONDS)
+        wait_for_exit(stubborn, EXIT_TIMEOUT)
 
     def _family(self) -> list[psutil.Process]:
         family = []
@@ -94,8 +94,8 @@ class Cluster:
 
 
 @contextmanager
-def open_cluster(resources: Resources, slots: int | None) -> Iterator[Cluster]:
-    """Start a Ray with ``slots`` places for a party each, or connect to ``resources.address``.
+def open_cluster(resources: ResourcesConfig, slots: int | None) -> Iterator[Cluster]:
+    """Start a Ray with ``slots`` places for a client each, or connect to ``resources.address``.
 
     Raises :class:`EngineError` where the address does not answer as Ray does.
     """
@@ -109,38 +109,38 @@ def open_cluster(resources: Resources, slots: int | None) -> Iterator[Cluster]:
                 _start(folder, slots or 1, resources)
             else:
                 _connect(folder, resources.address)
-            cluster.remember()
+            cluster.track_processes()
             yield cluster
     finally:
-        with uninterrupted():
-            cluster.remember()
-            cluster.reap()
+        with defer_interrupts():
+            cluster.track_processes()
+            cluster.shutdown()
             shutil.rmtree(folder, ignore_errors=True)
             os.environ.clear()
             os.environ.update(before)
 
 
-def party_resources(resources: Resources) -> dict[str, float]:
-    """Return what Ray reserves for each actor; on our own Ray a party takes one place."""
+def client_resources(resources: ResourcesConfig) -> dict[str, float]:
+    """Return what Ray reserves for each actor; on our own Ray a client takes one place."""
     if resources.address is None:
-        return {"num_cpus": 1, "num_gpus": resources.gpus}
-    amounts: dict[str, float] = {"num_cpus": resources.cpus, "num_gpus": resources.gpus}
-    if resources.memory is not None:
-        amounts["memory"] = int(resources.memory * _GB)
+        return {"num_cpus": 1, "num_gpus": resources.num_gpus}
+    amounts: dict[str, float] = {"num_cpus": resources.num_cpus, "num_gpus": resources.num_gpus}
+    if resources.memory_gb is not None:
+        amounts["memory"] = int(resources.memory_gb * _GB)
     return amounts
 
 
-def check_cluster(resources: Resources) -> None:
-    """Raise :class:`ScenarioError` where no node of the cluster can hold one party.
+def check_cluster(resources: ResourcesConfig) -> None:
+    """Raise :class:`ScenarioError` where no node of the cluster can hold one client.
 
     Also where memory is the scarcest resource: Flower counts places by cores and GPUs alone, and
     the actors without memory would never start.
     """
     nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]  # Ray's
     demands = {
-        "CPU": resources.cpus,
-        "GPU": resources.gpus,
-        "memory": (resources.memory or 0) * _GB,
+        "CPU": resources.num_cpus,
+        "GPU": resources.num_gpus,
+        "memory": (resources.memory_gb or 0) * _GB,
     }
     keys = {"CPU": "cpus", "GPU": "gpus", "memory": "memory"}
     for name, amount in demands.items():
@@ -157,19 +157,19 @@ def check_cluster(resources: Resources) -> None:
             )
     for node in nodes:
         places = min(node.get(n, 0.0) // demands[n] for n in ("CPU", "GPU") if demands[n])
-        if resources.memory and places * demands["memory"] > node.get("memory", 0.0):
+        if resources.memory_gb and places * demands["memory"] > node.get("memory", 0.0):
             raise ScenarioError(
                 expected(
-                    "run.resources.memory",
-                    resources.memory,
+                    "run.resources.memory_gb",
+                    resources.memory_gb,
                     f"fit {places:g} times into a node that has room for {places:g} by cores",
-                    "more cpus for each party",
+                    "more cpus for each client",
                 )
             )
 
 
 @contextmanager
-def uninterrupted() -> Iterator[None]:
+def defer_interrupts() -> Iterator[None]:
     """Let Ctrl-C wait until the block is done, and Ray's last words with it."""
     main = threading.current_thread() is threading.main_thread()
     previous = signal.signal(signal.SIGINT, signal.SIG_IGN) if main else None
@@ -185,16 +185,16 @@ def _kill_actors() -> None:
     # Flower keeps its handles to itself.
     handles = [item for item in gc.get_objects() if type(item) is ActorHandle]
     for handle in handles:
-        if _PARTY_ACTOR in repr(handle) and ray.is_initialized():
+        if _CLIENT_ACTOR in repr(handle) and ray.is_initialized():
             with suppress(RayError, ValueError):
                 ray.kill(handle)
 
 
-def _start(folder: Path, slots: int, resources: Resources) -> None:
+def _start(folder: Path, slots: int, resources: ResourcesConfig) -> None:
     path = os.pathsep.join([str(ROOT), *(entry for entry in sys.path if entry)])
     os.environ["PYTHONPATH"] = path
     arguments: dict[str, Any] = {"num_cpus": slots, "_temp_dir": str(folder)}
-    if not resources.gpus:
+    if not resources.num_gpus:
         arguments["num_gpus"] = 0
     _init(folder, address="local", **arguments)
 
@@ -215,7 +215,7 @@ def _check_address(address: str) -> None:
             expected("run.resources.address", address, "read host:port", "127.0.0.1:6379")
         )
     try:
-        socket.create_connection((host, int(port)), timeout=CONNECT_SECONDS).close()
+        socket.create_connection((host, int(port)), timeout=CONNECT_TIMEOUT).close()
     except OSError as error:
         raise EngineError(
             expected(
@@ -228,7 +228,7 @@ def _check_address(address: str) -> None:
     # ray.init would try for minutes, and cannot be interrupted while it does.
     ask = [sys.executable, "-m", "ray.scripts.scripts", "health-check", "--address", address]
     try:
-        answer = subprocess.run(ask, capture_output=True, timeout=CLUSTER_SECONDS, check=False)
+        answer = subprocess.run(ask, capture_output=True, timeout=CLUSTER_TIMEOUT, check=False)
     except subprocess.TimeoutExpired as error:
         raise _no_ray(address) from error
     if answer.returncode:

@@ -1,4 +1,4 @@
-"""The parties' app as Ray's actors run it: the same app, found in the same files."""
+"""The clients' app as Ray's actors run it: the same app, found in the same files."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from pathlib import Path
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from fedkd.engines.apps import client_app, code_digest
-from fedkd.files import INSTALLED
+from fedkd._utils.files import BUNDLED_DIR
+from fedkd.engines.apps import client_app, code_hash
 
-ROOT = INSTALLED.parents[1]
-CODE_DIFFERS = "another fedkd:"
+ROOT = BUNDLED_DIR.parents[1]
+CODE_MISMATCH_PREFIX = "another fedkd:"
 _PARTITION = "partition-id"
 
 
 @dataclass(frozen=True)
-class Origin:
+class DriverInfo:
     """Where a run was started: the code's place and digest, and the working directory."""
 
-    place: str
-    digest: str
-    directory: str
+    location: str
+    code_hash: str
+    working_dir: str
 
 
 @dataclass
 class Assignment:
-    """What the parties are to do: the run configuration, and which party each node stands for.
+    """What the clients are to do: the run configuration, and which client each node stands for.
 
-    ``order[i]`` is the party of Flower's i-th node.
+    ``order[i]`` is the client of Flower's i-th node.
     """
 
     config: dict[str, bool | float | int | str] = field(default_factory=dict)
     order: tuple[int, ...] = ()
 
 
-class PartyApp(ClientApp):
-    """Calls the parties' app, or ``app`` instead, with the assignment in its context.
+class RayClientApp(ClientApp):
+    """Calls the clients' app, or ``app`` instead, with the assignment in its context.
 
-    Flower's simulation gives parties no run configuration. Ray pickles this object anew for each
+    Flower's simulation gives clients no run configuration. Ray pickles this object anew for each
     message, so whatever ``assignment`` holds when a message goes out reaches the actor with it.
     """
 
-    def __init__(self, origin: Origin, app: ClientApp | None, assignment: Assignment) -> None:
+    def __init__(self, origin: DriverInfo, app: ClientApp | None, assignment: Assignment) -> None:
         super().__init__()
         self.origin = origin
         self.app = app
@@ -75,15 +75,15 @@ class PartyApp(ClientApp):
 
 
 @cache
-def check_same_code(origin: Origin) -> None:
+def check_same_code(origin: DriverInfo) -> None:
     """Take over the run's working directory; raises where this process found other code."""
-    if code_place() != origin.place and code_digest() != origin.digest:
-        raise RuntimeError(f"{CODE_DIFFERS} {code_place()}")
-    if Path(origin.directory).is_dir():
-        os.chdir(origin.directory)
+    if code_location() != origin.location and code_hash() != origin.code_hash:
+        raise RuntimeError(f"{CODE_MISMATCH_PREFIX} {code_location()}")
+    if Path(origin.working_dir).is_dir():
+        os.chdir(origin.working_dir)
 
 
-def code_place() -> str:
+def code_location() -> str:
     """Return host and folder that this process has its code from."""
     return f"{platform.node()}:{ROOT}"
 

@@ -1,6 +1,6 @@
-"""Processes that work side by side for one run, as many as ``run.workers`` says.
+"""Processes that work side by side for one run, as many as ``run.num_workers`` says.
 
-Whoever has several things to do that share nothing hands them to :func:`run_all`. Each computes on
+Whoever has several things to do that share nothing hands them to :func:`parallel_starmap`. Each computes on
 one thread and draws from generators of its own, so the results are the same for any number.
 """
 
@@ -21,15 +21,15 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from fedkd._utils.progress import disable_progress
 from fedkd.errors import EngineError
-from fedkd.progress import silent
-from fedkd.registry import use_plugins
+from fedkd.registry import load_plugins
 
 Result = TypeVar("Result")
-_current: Workers | None = None
+_current: WorkerPool | None = None
 
 
-class Workers:
+class WorkerPool:
     """Processes that each call one function after the other.
 
     They are no children of :mod:`multiprocessing`, which would import the user's script once more.
@@ -50,10 +50,10 @@ class Workers:
             theirs.close()
             self._idle.put(ours)
 
-    def run_all(
+    def starmap(
         self, function: Callable[..., Result], tasks: Iterable[tuple[Any, ...]]
     ) -> Iterator[Result]:
-        """Yield what :func:`run_all` yields."""
+        """Yield what :func:`parallel_starmap` yields."""
         with ThreadPoolExecutor(len(self._processes)) as threads:
             try:
                 yield from threads.map(lambda task: self._call(function, task), tasks)
@@ -85,8 +85,8 @@ class Workers:
 
 
 @contextmanager
-def open_workers(count: int, plugins: Sequence[str] = ()) -> Iterator[None]:
-    """Let :func:`run_all` use so many processes inside the block; for one it needs none.
+def worker_pool(count: int, plugins: Sequence[str] = ()) -> Iterator[None]:
+    """Let :func:`parallel_starmap` use so many processes inside the block; for one it needs none.
 
     ``plugins`` are files of code that the scenario names, by whole paths.
     """
@@ -94,7 +94,7 @@ def open_workers(count: int, plugins: Sequence[str] = ()) -> Iterator[None]:
     if count == 1:
         yield
         return
-    before, _current = _current, Workers(count, plugins)
+    before, _current = _current, WorkerPool(count, plugins)
     try:
         yield
     finally:
@@ -102,7 +102,9 @@ def open_workers(count: int, plugins: Sequence[str] = ()) -> Iterator[None]:
         _current = before
 
 
-def run_all(function: Callable[..., Result], tasks: Iterable[tuple[Any, ...]]) -> Iterator[Result]:
+def parallel_starmap(
+    function: Callable[..., Result], tasks: Iterable[tuple[Any, ...]]
+) -> Iterator[Result]:
     """Yield what a function returns for the arguments of each task, in their order.
 
     Args:
@@ -115,10 +117,10 @@ def run_all(function: Callable[..., Result], tasks: Iterable[tuple[Any, ...]]) -
     """
     if _current is None:
         return (function(*task) for task in tasks)
-    return _current.run_all(function, tasks)
+    return _current.starmap(function, tasks)
 
 
-def serve(pipe: Connection) -> None:
+def worker_loop(pipe: Connection) -> None:
     """Call the functions that come through a pipe until its other end is gone."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # who asked for the work ends this process too
     threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
@@ -142,6 +144,6 @@ def _end_with(parent: int) -> None:
 
 
 if __name__ == "__main__":
-    use_plugins(sys.argv[2:])
-    with silent():  # the run's own process shows how far all of them are
-        serve(Connection(int(sys.argv[1])))
+    load_plugins(sys.argv[2:])
+    with disable_progress():  # the run's own process shows how far all of them are
+        worker_loop(Connection(int(sys.argv[1])))

@@ -6,21 +6,21 @@ import string
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedkd._utils.files import read_rows
 from fedkd.errors import DataError, expected
-from fedkd.experiment.results import configuration_folder
+from fedkd.experiment.results import find_config_dir
 from fedkd.experiment.settings import (
-    DifferingSetting,
-    differing_settings,
-    flat_settings,
+    SettingDiff,
+    diff_settings,
+    flatten_settings,
     read_scenario_values,
 )
-from fedkd.files import read_rows
 from fedkd.report.comparison import ComparedRun
 from fedkd.report.results import SeedResult, load_results
-from fedkd.task import task_of_results
+from fedkd.task import task_from_results
 
 
-def open_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
+def load_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
     """Read finished runs and call them A, B, C and so on.
 
     Args:
@@ -36,21 +36,21 @@ def open_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
     names = string.ascii_uppercase if len(folders) <= 26 else range(1, len(folders) + 1)
     runs = []
     for name, place in zip(names, folders, strict=False):
-        folder = configuration_folder(place)
-        figures = task_of_results(folder).figures(folder)
+        folder = find_config_dir(place)
+        figures = task_from_results(folder).load_metrics(folder)
         runs.append(ComparedRun(str(name), figures, load_results(folder)))
     for run, place in zip(runs[1:], folders[1:], strict=True):
         _check_same_data(runs[0], run, (str(folders[0]), str(place)))
     return tuple(runs)
 
 
-def compare_settings(runs: Sequence[ComparedRun]) -> tuple[DifferingSetting, ...]:
+def compare_settings(runs: Sequence[ComparedRun]) -> tuple[SettingDiff, ...]:
     """Return every key that can change a result and does not say the same in all scenarios."""
-    return differing_settings([_settings(run.results[0]) for run in runs])
+    return diff_settings([_settings(run.results[0]) for run in runs])
 
 
 def _settings(result: SeedResult) -> dict[str, str]:
-    return flat_settings(read_scenario_values(result.folder.scenario))
+    return flatten_settings(read_scenario_values(result.folder.scenario))
 
 
 def _check_same_data(first: ComparedRun, other: ComparedRun, places: tuple[str, str]) -> None:
@@ -60,7 +60,7 @@ def _check_same_data(first: ComparedRun, other: ComparedRun, places: tuple[str, 
         one, two = (next(r for r in run.results if r.seed == seed) for run in (first, other))
     else:
         one, two = first.results[0], other.results[0]
-    if first.figures.titles == other.figures.titles and _test_rows(one) == _test_rows(two):
+    if first.metrics.titles == other.metrics.titles and _test_rows(one) == _test_rows(two):
         return
     data = [s for s in compare_settings([first, other]) if s.key.startswith(("data", "labels"))]
     what = "; ".join(f"{s.key} is {s.values[0]} and {s.values[1]}" for s in data[:4])
@@ -75,5 +75,5 @@ def _test_rows(result: SeedResult) -> object:
     """Return what must be equal for figures to be comparable: labels and texts, in any order."""
     file = result.folder.public / "test.jsonl"
     if file.is_file():
-        return tuple(result.labels), sorted(map(str, read_rows(file).get("text", ())))
-    return tuple(result.labels), _settings(result).get("data.source")  # texts were removed
+        return tuple(result.class_names), sorted(map(str, read_rows(file).get("text", ())))
+    return tuple(result.class_names), _settings(result).get("data.source")  # texts were removed

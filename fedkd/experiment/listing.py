@@ -8,20 +8,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from fedkd._utils.files import file_lock, read_json_or_none, suggest_path
 from fedkd.errors import DataError, expected
-from fedkd.experiment.settings import differing_settings, flat_settings, read_scenario_values
-from fedkd.files import locked, read_json_or_none, similar_path
+from fedkd.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.format_version import FORMAT_VERSION, read_marker
-from fedkd.report.formatting import MINUS, join_words, number
-from fedkd.report.summary import best_values
-from fedkd.run_folder import RunFolder, lock_file, started_seeds
-from fedkd.task import task_of_results
+from fedkd.report.formatting import MINUS, format_number, join_words
+from fedkd.report.summary import best_to_dict
+from fedkd.run_directory import RunDirectory, lock_file, started_seeds
+from fedkd.task import task_from_results
 
-State = Literal["running", "stopped", "done", "incompatible"]
+RunState = Literal["running", "stopped", "done", "incompatible"]
 
 
 @dataclass(frozen=True)
-class ListedRun:
+class RunInfo:
     """A configuration's results.
 
     Attributes:
@@ -29,36 +29,40 @@ class ListedRun:
         scenario: its name.
         settings: its keys that can change a result, flat.
         state: whether a process works there, or all seeds that were asked for are finished.
-        finished: the seeds that are.
-        missing: those that were begun or asked for and are not.
+        completed_seeds: the seeds that are.
+        missing_seeds: those that were begun or asked for and are not.
     """
 
     folder: Path
     scenario: str
     settings: Mapping[str, str]
-    state: State
-    finished: tuple[int, ...]
-    missing: tuple[int, ...]
+    state: RunState
+    completed_seeds: tuple[int, ...]
+    missing_seeds: tuple[int, ...]
 
     def describe(self) -> str:
         """Return the scenario, the state and the seeds in words."""
-        seeds = "seeds" if len(self.finished) > 1 else "seed"
+        seeds = "seeds" if len(self.completed_seeds) > 1 else "seed"
         finished = (
-            f"{seeds} {join_words(self.finished)}" if self.finished else "no seed is finished"
+            f"{seeds} {join_words(self.completed_seeds)}"
+            if self.completed_seeds
+            else "no seed is finished"
         )
-        missing = f"; missing: {join_words(self.missing)}" if self.missing else ""
+        missing = f"; missing: {join_words(self.missing_seeds)}" if self.missing_seeds else ""
         return f"{self.scenario}: {self.state}, {finished}{missing}"
 
     def best(self) -> tuple[str, str] | None:
         """Return the best method and its figure; None where none was measured or can be read."""
-        if not self.finished:
+        if not self.completed_seeds:
             return None
         summary = read_json_or_none(self.folder / "summary.json")
         with suppress(KeyError, TypeError, ValueError, AttributeError):  # damaged or stale
-            if summary["seeds"] == list(self.finished):
+            if summary["seeds"] == list(self.completed_seeds):
                 return _best_text(summary["best"])
         with suppress(Exception):  # what is damaged is told by `fedkd show`
-            return _best_text(best_values(task_of_results(self.folder).figures(self.folder)))
+            return _best_text(
+                best_to_dict(task_from_results(self.folder).load_metrics(self.folder))
+            )
         return None
 
 
@@ -67,12 +71,12 @@ def _best_text(best: Mapping[str, Any] | None) -> tuple[str, str] | None:
     if best is None:
         return None
     low, high = best["interval"] or (best["mean"],) * 2
-    spread = f" ± {number((high - low) / 2)}" if best["interval"] else ""
-    figure = f"{best['title']} {number(best['mean'])}{spread}"
+    spread = f" ± {format_number((high - low) / 2)}" if best["interval"] else ""
+    figure = f"{best['title']} {format_number(best['mean'])}{spread}"
     return str(best["method"]), figure.replace(MINUS, "-")
 
 
-def list_runs(folder: Path) -> tuple[ListedRun, ...]:
+def list_runs(folder: Path) -> tuple[RunInfo, ...]:
     """Return every run below a folder of results such as ``runs``, the latest last.
 
     ``folder`` may also be that of one scenario or configuration.
@@ -81,7 +85,7 @@ def list_runs(folder: Path) -> tuple[ListedRun, ...]:
         DataError: there is no such folder.
     """
     if not folder.is_dir():
-        similar = None if folder.exists() else similar_path(folder)
+        similar = None if folder.exists() else suggest_path(folder)
         remedy = repr(similar) if similar else "the folder that `fedkd run` was called from"
         raise DataError(expected("folder", str(folder), "hold results", remedy))
     candidates = {seed.root.parent for seed in started_seeds(folder) if seed.root != folder}
@@ -89,31 +93,31 @@ def list_runs(folder: Path) -> tuple[ListedRun, ...]:
     return tuple(sorted(runs, key=lambda run: (_changed(run), run.folder)))
 
 
-def read_run(folder: Path) -> ListedRun | None:
+def read_run(folder: Path) -> RunInfo | None:
     """Return the run of a configuration's folder; None for a folder of anything else."""
     seeds = {int(file.parent.name): file for file in _scenario_files(folder)}
     if not seeds:
         return None
     if any(read_marker(file.parent) != FORMAT_VERSION for file in seeds.values()):
-        return ListedRun(folder, folder.parent.name, {}, "incompatible", (), tuple(sorted(seeds)))
+        return RunInfo(folder, folder.parent.name, {}, "incompatible", (), tuple(sorted(seeds)))
     scenarios = [read_scenario_values(file) for file in seeds.values()]
     lists = [values.get("seeds") for values in scenarios]
     asked = {s for seeds in lists if isinstance(seeds, list) for s in seeds if isinstance(s, int)}
-    finished = sorted(seed for seed in seeds if RunFolder(folder / str(seed)).done)
+    finished = sorted(seed for seed in seeds if RunDirectory(folder / str(seed)).done)
     missing = sorted((asked | set(seeds)) - set(finished))
-    state: State = "running" if is_running(folder) else "stopped" if missing else "done"
+    state: RunState = "running" if is_running(folder) else "stopped" if missing else "done"
     known = next(filter(None, scenarios), {})
     name = str(known.get("name", folder.parent.name))
-    settings = flat_settings(known)
-    return ListedRun(folder, name, settings, state, tuple(finished), tuple(missing))
+    settings = flatten_settings(known)
+    return RunInfo(folder, name, settings, state, tuple(finished), tuple(missing))
 
 
-def tell_apart(runs: Sequence[ListedRun]) -> dict[Path, str]:
+def distinguishing_settings(runs: Sequence[RunInfo]) -> dict[Path, str]:
     """Return by folder in which settings runs of one scenario differ, as ``--set`` has them."""
     told: dict[Path, str] = {}
     for name in dict.fromkeys(run.scenario for run in runs):
         alike = [run for run in runs if run.scenario == name and run.state != "incompatible"]
-        settings = differing_settings([run.settings for run in alike])
+        settings = diff_settings([run.settings for run in alike])
         for place, run in enumerate(alike):
             told[run.folder] = " ".join(f"{s.key}={s.values[place]}" for s in settings)
     return told
@@ -125,7 +129,7 @@ def is_running(folder: Path) -> bool:
     if not lock.is_file():
         return False
     try:
-        with locked(lock, wait=False):
+        with file_lock(lock, wait=False):
             return False
     except BlockingIOError:
         return True
@@ -137,6 +141,6 @@ def _scenario_files(folder: Path) -> Iterator[Path]:
     return (file for file in folder.glob("*/scenario.toml") if file.parent.name.isdecimal())
 
 
-def _changed(run: ListedRun) -> float:
+def _changed(run: RunInfo) -> float:
     """Return when the latest seed was begun."""
     return max(file.stat().st_mtime for file in _scenario_files(run.folder))

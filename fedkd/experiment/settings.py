@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedkd.files import read_text_or_none
+from fedkd._utils.files import read_text_or_none
 
 _ABSENT = "absent"
 _SAME_RESULTS = ("name", "seeds", "run", "sweep")  # tables and keys that change no figure
 
 
 @dataclass(frozen=True)
-class DifferingSetting:
+class SettingDiff:
     """A key of the scenario in which runs differ, with its value in each of them."""
 
     key: str
@@ -31,20 +31,20 @@ def read_scenario_values(file: Path) -> dict[str, Any]:
         return {}
 
 
-def flat_settings(scenario: Mapping[str, Any]) -> dict[str, str]:
+def flatten_settings(scenario: Mapping[str, Any]) -> dict[str, str]:
     """Return the keys that can change a result as ``fedkd run --set`` takes them."""
-    keys = flat_keys({k: v for k, v in scenario.items() if k not in _SAME_RESULTS})
+    keys = flatten_keys({k: v for k, v in scenario.items() if k not in _SAME_RESULTS})
     return {key: json.dumps(value, ensure_ascii=False, default=str) for key, value in keys}
 
 
-def differing_settings(scenarios: Sequence[Mapping[str, str]]) -> tuple[DifferingSetting, ...]:
+def diff_settings(scenarios: Sequence[Mapping[str, str]]) -> tuple[SettingDiff, ...]:
     """Return every key that does not say the same in all scenarios, which are flat."""
     keys = dict.fromkeys(key for scenario in scenarios for key in scenario)
     values = {key: tuple(scenario.get(key, _ABSENT) for scenario in scenarios) for key in keys}
-    return tuple(DifferingSetting(key, own) for key, own in values.items() if len(set(own)) > 1)
+    return tuple(SettingDiff(key, own) for key, own in values.items() if len(set(own)) > 1)
 
 
-def flat_keys(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_keys(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield every value of nested tables with its whole key, such as ``method.0.weights``."""
     items: Sequence[tuple[object, Any]] = ()
     if isinstance(value, dict):
@@ -54,4 +54,4 @@ def flat_keys(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     if not items:
         yield path, value
     for key, item in items:
-        yield from flat_keys(item, f"{path}.{key}" if path else str(key))
+        yield from flatten_keys(item, f"{path}.{key}" if path else str(key))

@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from fedkd.experiment.settings import flat_settings, read_scenario_values
-from fedkd.files import slug
-from fedkd.models.finished import optional_package
+from fedkd._utils.files import slugify
+from fedkd.experiment.settings import flatten_settings, read_scenario_values
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.summary import Summary
+from fedkd.teachers.base import import_optional
 
 _LONGEST_VALUE = 500  # of a parameter in MLflow's tables
 
@@ -31,46 +31,46 @@ class StudentRecord:
         name: the student's and the seed's.
         group: scenario and configuration.
         settings: the scenario's keys as text, method and seed among them.
-        measures: its figures, by the names in ``summary.json``.
+        metrics: its figures, by the names in ``summary.json``.
         losses: held-out loss of each epoch; empty where it was not written down.
     """
 
     name: str
     group: str
     settings: Mapping[str, str]
-    measures: Mapping[str, float]
+    metrics: Mapping[str, float]
     losses: tuple[float, ...]
 
 
-def student_records(folder: Path, figures: Summary) -> tuple[StudentRecord, ...]:
+def student_records(folder: Path, metrics: Summary) -> tuple[StudentRecord, ...]:
     """Return every student of every finished seed in a configuration's folder."""
-    return tuple(_records(folder, figures))
+    return tuple(_records(folder, metrics))
 
 
-def _records(folder: Path, figures: Summary) -> Iterator[StudentRecord]:
+def _records(folder: Path, metrics: Summary) -> Iterator[StudentRecord]:
     for place, result in enumerate(load_results(folder)):
-        settings = flat_settings(read_scenario_values(result.folder.scenario))
-        for model in figures.models:
+        settings = flatten_settings(read_scenario_values(result.folder.scenario))
+        for model in metrics.models:
             if not model.is_method:
                 continue
-            values = {name: measured.values[place] for name, measured in model.measures.items()}
+            values = {name: measured.values[place] for name, measured in model.metrics.items()}
             yield StudentRecord(
-                name=f"{slug(model.name)}-seed-{result.seed}",
-                group=f"{figures.scenario}/{folder.name}",
+                name=f"{slugify(model.name)}-seed-{result.seed}",
+                group=f"{metrics.scenario}/{folder.name}",
                 settings={**settings, "student": model.name, "seed": str(result.seed)},
-                measures={name: value for name, value in values.items() if value is not None},
+                metrics={name: value for name, value in values.items() if value is not None},
                 losses=_losses(result, model.name),
             )
 
 
 def _losses(result: SeedResult, student: str) -> tuple[float, ...]:
     records = (r for r in result.folder.records("metrics") if r.get("student") == student)
-    return tuple(r["held_out_loss"] for r in records if r.get("held_out_loss") is not None)
+    return tuple(r["val_loss"] for r in records if r.get("val_loss") is not None)
 
 
 def write_tensorboard(records: Sequence[StudentRecord], folder: Path) -> str:
     """Write event files, a folder a student; return how they are looked at."""
-    optional_package("tensorboard", "tensorboard")
+    import_optional("tensorboard", "tensorboard")
     from torch.utils.tensorboard import SummaryWriter  # noqa: PLC0415  # an extra
 
     for record in records:
@@ -78,16 +78,16 @@ def write_tensorboard(records: Sequence[StudentRecord], folder: Path) -> str:
             older.unlink()
         with SummaryWriter(str(folder / record.name)) as writer:
             for epoch, loss in enumerate(record.losses):
-                writer.add_scalar("held_out_loss", loss, epoch)
-            writer.add_hparams(dict(record.settings), dict(record.measures), run_name=".")
+                writer.add_scalar("val_loss", loss, epoch)
+            writer.add_hparams(dict(record.settings), dict(record.metrics), run_name=".")
     return f"tensorboard --logdir {folder}"
 
 
 def write_mlflow(records: Sequence[StudentRecord], folder: Path) -> str:
     """Write MLflow's database, an experiment a configuration; return how it is looked at."""
     os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
-    mlflow = optional_package("mlflow", "mlflow")
-    optional_package("alembic", "mlflow")  # without it MLflow has no database
+    mlflow = import_optional("mlflow", "mlflow")
+    import_optional("alembic", "mlflow")  # without it MLflow has no database
     logging.getLogger("mlflow").setLevel(logging.WARNING)
     folder.mkdir(parents=True, exist_ok=True)
     store = f"sqlite:///{folder / 'mlflow.db'}"
@@ -104,8 +104,8 @@ def write_mlflow(records: Sequence[StudentRecord], folder: Path) -> str:
             run,
             params=[entities.Param(k, v[:_LONGEST_VALUE]) for k, v in record.settings.items()],
             metrics=[
-                *(entities.Metric(name, value, now, 0) for name, value in record.measures.items()),
-                *(entities.Metric("held_out_loss", loss, now, epoch) for epoch, loss in losses),
+                *(entities.Metric(name, value, now, 0) for name, value in record.metrics.items()),
+                *(entities.Metric("val_loss", loss, now, epoch) for epoch, loss in losses),
             ],
         )
         client.set_terminated(run)
@@ -115,7 +115,7 @@ def write_mlflow(records: Sequence[StudentRecord], folder: Path) -> str:
 def write_wandb(records: Sequence[StudentRecord], folder: Path) -> str:
     """Write offline runs of Weights & Biases; return how they are sent, which only users do."""
     os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
-    wandb = optional_package("wandb", "wandb")
+    wandb = import_optional("wandb", "wandb")
     folder.mkdir(parents=True, exist_ok=True)
     for record in records:
         run = wandb.init(
@@ -130,8 +130,8 @@ def write_wandb(records: Sequence[StudentRecord], folder: Path) -> str:
             settings=wandb.Settings(silent=True, console="off", disable_git=True, save_code=False),
         )
         for epoch, loss in enumerate(record.losses):
-            run.log({"held_out_loss": loss}, step=epoch)
-        run.summary.update(dict(record.measures))
+            run.log({"val_loss": loss}, step=epoch)
+        run.summary.update(dict(record.metrics))
         run.finish()
     return f"wandb sync {folder / 'wandb'}/offline-run-*"
 

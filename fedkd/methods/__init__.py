@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from fedkd.errors import ScenarioError, expected
 from fedkd.methods.base import Method, Targets
 from fedkd.registry import Registry
-from fedkd.run_folder import check_student_names
-from fedkd.scenario.tables import MethodSpec
-from fedkd.scenario.targets import Combination
+from fedkd.run_directory import check_student_names
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.config import MethodSpec
 
 __all__ = [
     "METHODS",
@@ -24,20 +24,20 @@ METHODS = Registry(
     "fedkd.methods",
     Method,
     {
-        "crd": "fedkd.methods.embedding_companions:Crd",
+        "crd": "fedkd.methods.feature_distillation:CRD",
         "cross-entropy": "fedkd.methods.baselines:CrossEntropy",
-        "dist": "fedkd.methods.dkd_dist:Dist",
-        "dkd": "fedkd.methods.dkd_dist:Dkd",
-        "embedding-distillation": "fedkd.methods.embedding_companions:EmbeddingDistillation",
-        "fitnet": "fedkd.methods.embedding_companions:FitNet",
-        "kd": "fedkd.methods.kd:Kd",
-        "knot": "fedkd.methods.knot:Knot",
-        "lelp": "fedkd.methods.lelp:Lelp",
+        "dist": "fedkd.methods.dkd_dist:DIST",
+        "dkd": "fedkd.methods.dkd_dist:DKD",
+        "embedding-distillation": "fedkd.methods.feature_distillation:EmbeddingDistillation",
+        "fitnet": "fedkd.methods.feature_distillation:FitNet",
+        "kd": "fedkd.methods.kd:KD",
+        "knot": "fedkd.methods.knot:KNOT",
+        "lelp": "fedkd.methods.lelp:LELP",
         "logit-average": "fedkd.methods.baselines:LogitAverage",
-        "rkd": "fedkd.methods.embedding_companions:Rkd",
+        "rkd": "fedkd.methods.feature_distillation:RKD",
         "sharpened-average": "fedkd.methods.baselines:SharpenedAverage",
-        "symmetric-kl": "fedkd.methods.baselines:SymmetricKl",
-        "vid": "fedkd.methods.embedding_companions:Vid",
+        "symmetric-kl": "fedkd.methods.baselines:SymmetricKL",
+        "vid": "fedkd.methods.feature_distillation:VID",
     },
 )
 
@@ -59,15 +59,16 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
     return tuple(methods)
 
 
-def targets_path(method: Method, number: int, key: str) -> str:
+def aggregation_key_path(method: Method, index: int, key: str) -> str:
     """Return the path of a key of ``[targets]`` as it holds for one method, by its number."""
-    own = method.combination is not None and key in method.combination.model_fields_set
-    return f"method.{number}.targets.{key}" if own else f"targets.{key}"
+    own = method.aggregation is not None and key in method.aggregation.model_fields_set
+    return f"method.{index}.targets.{key}" if own else f"targets.{key}"
 
 
-def needs_bias(methods: Sequence[Method], settings: Combination) -> bool:
+def needs_bias(methods: Sequence[Method], settings: AggregationConfig) -> bool:
     """Return whether any method weighs or corrects the teachers by their answer to random text."""
     return any(
-        method.weights == "bias" or settings.for_method(method.combination).prior == "bias"
+        method.weights == "bias"
+        or settings.for_method(method.aggregation).prior_correction == "bias"
         for method in methods
     )

@@ -9,9 +9,9 @@ A method is one class. This one can be pasted as it stands into a file, ``majori
     from pydantic import Field
     from torch import Tensor
 
-    from fedkd.aggregation.blocks import weighted_sum
+    from fedkd.aggregation.chunks import weighted_sum
     from fedkd.methods.base import Method, Targets, stack
-    from fedkd.protocol.intake import Intake
+    from fedkd.protocol.predictions import Intake
     from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -21,7 +21,7 @@ A method is one class. This one can be pasted as it stands into a file, ``majori
 
         def targets(self, intake: Intake, space: LabelSpace) -> Targets:
             shares = []
-            for probs, weights in self.read_blocks(intake):
+            for probs, weights in self.iter_chunks(intake):
                 votes = np.eye(intake.labels)[probs.argmax(axis=2)]  # (teachers, rows, labels)
                 shares.append(weighted_sum(weights, votes))
             return Targets((1 - self.smoothing) * stack(shares) + self.smoothing / intake.labels)
@@ -52,19 +52,19 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedkd.aggregation.blocks import read_blocks
-from fedkd.aggregation.weights import Scheme
-from fedkd.arrays import Float32Array, FloatArray
+from fedkd._utils.arrays import Float32Array, FloatArray
+from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import expected
 from fedkd.models.base import Classifier
-from fedkd.models.subclass_head import PLAIN, OutputLayout
-from fedkd.protocol.intake import Intake
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, OutputLayout
+from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.protocol.release import ReleaseKind
-from fedkd.scenario.base import Frozen
-from fedkd.scenario.tables import Geometry
-from fedkd.scenario.targets import Combination
-from fedkd.subclass.assignment import Split
-from fedkd.subclass.question import FollowUpKind, Question
+from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.base import BaseConfig
+from fedkd.scenario.config import Geometry
+from fedkd.subclass.assignment import SubclassConfig
+from fedkd.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -81,7 +81,7 @@ class Targets:
     """
 
     probs: Tensor
-    layout: OutputLayout = PLAIN
+    layout: OutputLayout = DEFAULT_LAYOUT
     notes: tuple[str, ...] = ()
 
     @property
@@ -97,62 +97,66 @@ class Targets:
         return replace(self, **values)
 
 
-class Method(Frozen):
+class Method(BaseConfig):
     """One ``[[method]]`` of a scenario, validated; its fields are the keys of that table.
 
-    ``normalise_weights = false`` is what KNOT's published code does.
+    ``normalize_weights = false`` is what KNOT's published code does.
     """
 
     name: str
-    weights: Scheme = Field("size", description="how much each teacher counts on a row")
-    normalise_weights: bool = Field(True, description="make a row's weights sum to one")
-    label: str | None = Field(None, description="name in results, instead of one made from keys")
-    combination: Combination | None = Field(
+    weights: WeightingScheme = Field("size", description="how much each teacher counts on a row")
+    normalize_weights: bool = Field(True, description="make a row's weights sum to one")
+    display_name: str | None = Field(
+        None, description="name in results, instead of one made from keys"
+    )
+    aggregation: AggregationConfig | None = Field(
         None, alias="targets", description="keys of [targets] that differ for this method"
     )
 
     @abstractmethod
-    def targets(self, intake: Intake, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         """Return the targets of every transfer row.
 
         Args:
-            intake: the teachers' answers, to be read in blocks: they may be larger than memory.
+            predictions: the teachers' answers, to be read in blocks: they may be larger than memory.
             space: the labels and the ground cost between them, in :attr:`label_geometry`.
         """
 
-    def ensemble(self, intake: Intake, space: LabelSpace) -> Float32Array | None:
+    def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array | None:
         """Return what all teachers together answer, (rows, labels): the consensus in the targets.
 
-        It is asked for the test set, where parties release probabilities and answer no follow-up
+        It is asked for the test set, where clients release probabilities and answer no follow-up
         question. None for a method that needs more, unless it replaces this.
         """
-        if self.release_kinds != ("probabilities",) or self.follow_ups(intake, space):
+        if self.release_kinds != ("probabilities",) or self.follow_up_queries(predictions, space):
             return None
         # What is measured and sent down as a digest has to be probabilities.
-        method = self.model_copy(update={"normalise_weights": True})
-        return method.targets(intake, space).probs.numpy()
+        method = self.model_copy(update={"normalize_weights": True})
+        return method.build_targets(predictions, space).probs.numpy()
 
-    def loss(self, logits: Tensor, targets: Targets, rows: Tensor) -> Tensor:
+    def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the scalar loss of a batch: cross-entropy, unless a method has its own.
 
         Args:
             logits: the student's outputs, (batch, outputs), float32 or float64.
             targets: what :meth:`targets` returned, on the device of the logits.
-            rows: which transfer rows the batch holds, (batch,) int64, on the CPU.
+            indices: which transfer rows the batch holds, (batch,) int64, on the CPU.
         """
         check_logits(logits, targets)
-        return cross_entropy(logits, targets.probs[rows])
+        return cross_entropy(logits, targets.probs[indices])
 
-    def read_blocks(self, intake: Intake) -> Iterator[tuple[Float32Array, Float32Array]]:
+    def iter_chunks(
+        self, predictions: TeacherPredictions
+    ) -> Iterator[tuple[Float32Array, Float32Array]]:
         """Yield probabilities (teachers, rows, labels) and weights (teachers, rows), in order."""
-        return read_blocks(intake, self.weights, normalise=self.normalise_weights)
+        return iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
 
     @property
     def key(self) -> str:
         """The name under which results are kept, unique within a scenario."""
-        if self.label or self.combination is None:
-            return self.label or self.default_key
-        differences = self.combination.model_dump(exclude_unset=True).items()
+        if self.display_name or self.aggregation is None:
+            return self.display_name or self.default_key
+        differences = self.aggregation.model_dump(exclude_unset=True).items()
         return "/".join((self.default_key, *(f"{key}-{value}" for key, value in differences)))
 
     @property
@@ -166,7 +170,7 @@ class Method(Frozen):
         return None
 
     @property
-    def reads_ground_cost(self) -> bool:
+    def uses_ground_cost(self) -> bool:
         """Whether it matters to it how far apart labels are, as it does to transport."""
         return self.label_geometry is not None
 
@@ -176,22 +180,22 @@ class Method(Frozen):
         return (self,)
 
     @property
-    def secure_sum_obstacle(self) -> str | None:
+    def secure_aggregation_conflict(self) -> str | None:
         """Why the weighted mean Σ_k w_k p_k does not suffice; None where it does."""
         return "it reads the answer of each teacher"
 
     @property
-    def least_axes(self) -> int:
+    def min_components(self) -> int:
         """How many principal axes the server looks for in the embeddings that teachers send."""
         return 1
 
     @property
-    def learns_from_mean(self) -> bool:
-        """Whether the teachers' mean is what it learns from; a robust centre can replace that."""
+    def uses_teacher_mean(self) -> bool:
+        """Whether the teachers' mean is what it learns from; a robust center can replace that."""
         return True
 
     @property
-    def one_output_a_label(self) -> bool:
+    def one_output_per_class(self) -> bool:
         """Whether its student is like any classifier, and can begin as one that was trained."""
         return True
 
@@ -201,16 +205,18 @@ class Method(Frozen):
         return ("probabilities",)
 
     @property
-    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, Split], ...]:
-        """What :meth:`follow_ups` will ask, as far as it is known before any answer."""
+    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
+        """What :meth:`follow_up_queries` will ask, as far as it is known before any answer."""
         return ()
 
-    def follow_ups(self, intake: Intake, space: LabelSpace) -> tuple[Question, ...]:
-        """Return what else to ask the parties, once their probabilities are in the intake."""
+    def follow_up_queries(
+        self, predictions: TeacherPredictions, space: LabelSpace
+    ) -> tuple[FollowUpQuery, ...]:
+        """Return what else to ask the clients, once their probabilities are in the intake."""
         return ()
 
     def auxiliary_module(
-        self, intake: Intake, space: LabelSpace, student: Classifier
+        self, predictions: TeacherPredictions, space: LabelSpace, student: Classifier
     ) -> nn.Module | None:
         """Return what is trained along with the student and thrown away; usually nothing.
 
@@ -225,14 +231,14 @@ class Method(Frozen):
         return False
 
 
-def stack(blocks: Iterable[FloatArray]) -> Tensor:
+def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:
     """Return consecutive blocks (rows, ...) as one float32 tensor."""
-    return torch.from_numpy(np.concatenate([block.astype(np.float32) for block in blocks]))
+    return torch.from_numpy(np.concatenate([block.astype(np.float32) for block in chunks]))
 
 
 def check_logits(logits: Tensor, targets: Targets) -> None:
     """Raise ValueError unless ``logits`` are float32 or float64 (batch, outputs)."""
-    outputs = targets.layout.outputs(targets.probs.shape[1])
+    outputs = targets.layout.num_outputs(targets.probs.shape[1])
     if logits.dim() != 2 or logits.shape[1] != outputs:
         raise ValueError(
             expected(

@@ -54,7 +54,7 @@ def entropy(masses: Tensor) -> Tensor:
 
 
 def decoupled_loss(
-    outputs: Tensor, targets: SubclassTargets, rows: Tensor, temperature: float
+    outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
 ) -> Tensor:
     """Return the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_h Σ_c Σ_s q_hcs log softmax_s(f_hc).
 
@@ -63,10 +63,10 @@ def decoupled_loss(
     Args:
         outputs: the student's f, (batch, heads, labels, S).
         targets: p is its ``soft``, q its ``subclasses``, λ its ``weight``.
-        rows: which transfer rows the batch holds, (batch,) int64.
+        indices: which transfer rows the batch holds, (batch,) int64.
         temperature: τ.
     """
-    p, q = targets.soft[rows].to(outputs), targets.subclasses[rows].to(outputs)
+    p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
     label_scores = outputs.logsumexp(dim=3)
     inside = (q * (label_scores.unsqueeze(3) - outputs)).sum()
     log_labels = torch.log_softmax(label_scores.mean(dim=1) / temperature, dim=1)
@@ -74,7 +74,7 @@ def decoupled_loss(
 
 
 def label_head_loss(
-    labels: Tensor, outputs: Tensor, targets: SubclassTargets, rows: Tensor, temperature: float
+    labels: Tensor, outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
 ) -> Tensor:
     """Return the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_h Σ_c Σ_s q_hcs log softmax_s(f_hc).
 
@@ -84,9 +84,9 @@ def label_head_loss(
         labels: the student's a, (batch, labels).
         outputs: the student's f, (batch, heads, labels, S).
         targets: as there.
-        rows: as there.
+        indices: as there.
         temperature: τ.
     """
-    q = targets.subclasses[rows].to(outputs)
+    q = targets.subclasses[indices].to(outputs)
     inside = -(q * torch.log_softmax(outputs, dim=3)).sum() / len(outputs)
-    return soft_cross_entropy(labels, targets, rows, temperature) + targets.weight * inside
+    return soft_cross_entropy(labels, targets, indices, temperature) + targets.weight * inside

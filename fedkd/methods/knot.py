@@ -13,18 +13,20 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from fedkd.aggregation import barycentre
+from fedkd._utils.arrays import Float32Array
+from fedkd.aggregation import barycenter
 from fedkd.aggregation.means import mixture
-from fedkd.arrays import Float32Array
 from fedkd.errors import expected
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
-from fedkd.protocol.intake import Intake
-from fedkd.scenario.base import Count, Positive
-from fedkd.scenario.tables import Geometry, Solver
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.scenario.base import PositiveFloat, PositiveInt
+from fedkd.scenario.config import Geometry, Solver
 from fedkd.transport import solver as transports
 from fedkd.transport.ground_cost import LabelSpace
 
-MOST_HELD = 2**26  # float32 numbers, 256 MiB: more of the teachers' answers than that stay on disk
+MAX_IN_MEMORY_FLOATS = (
+    2**26
+)  # float32 numbers, 256 MiB: more of the teachers' answers than that stay on disk
 
 
 @dataclass(frozen=True)
@@ -34,12 +36,12 @@ class TeacherBatch:
     Attributes:
         prepared: distributions as the transport prepared them, (n, teachers, width) float32.
         weights: what each of them counts, (n, teachers) float32.
-        rows: which of the n rows belong to the batch, (batch,) int64.
+        indices: which of the n rows belong to the batch, (batch,) int64.
     """
 
     prepared: Tensor
     weights: Tensor
-    rows: Tensor
+    indices: Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +59,11 @@ class TransportTargets(Targets):
     @property
     def warnings(self) -> tuple[str, ...]:
         """The notes, and how many solves of the loss stopped before their tolerance."""
-        tally = self.transport.tally if isinstance(self.transport, transports.Entropic) else None
+        tally = (
+            self.transport.stats
+            if isinstance(self.transport, transports.EntropicTransport)
+            else None
+        )
         if tally is None or not tally.unconverged:
             return self.notes
         return (
@@ -66,60 +72,64 @@ class TransportTargets(Targets):
         )
 
 
-class Knot(Method):
+class KNOT(Method):
     """Move the student's label distribution s to the teachers' p_k, paying the ground cost.
 
     ``objective``:
 
     - ``sum``: (1/B) Σ_x Σ_k w_k OT(s, p_k), as the published code does it
     - ``mixture``: (1/B) Σ_x OT(s, Σ_k w_k p_k), as the paper's abstract states it (default)
-    - ``barycentre``: cross-entropy to the teachers' Wasserstein barycentre, debiased for any cost
+    - ``barycenter``: cross-entropy to the teachers' Wasserstein barycenter, debiased for any cost
 
-    ``cross_entropy`` is the weight λ of an added −Σ p̄ log s, which keeps a gradient where s_c → 0.
+    ``ce_weight`` is the weight λ of an added −Σ p̄ log s, which keeps a gradient where s_c → 0.
     """
 
     name: Literal["knot"] = "knot"
-    objective: Literal["sum", "mixture", "barycentre"] = Field(
-        "mixture", description="transport to each teacher, to their mixture, or to their barycentre"
+    objective: Literal["sum", "mixture", "barycenter"] = Field(
+        "mixture", description="transport to each teacher, to their mixture, or to their barycenter"
     )
     geometry: Geometry | None = Field(None, description="replaces labels.geometry")
-    epsilon: Positive = Field(0.05, description="regularisation, a share of the largest cost")
-    iterations: Count = Field(200, description="most steps of one solve")
-    tolerance: Positive = Field(1e-2, description="L1 error of a marginal at which a solve stops")
+    relative_reg: PositiveFloat = Field(
+        0.05, description="regularization, a share of the largest cost"
+    )
+    max_iter: PositiveInt = Field(200, description="most steps of one solve")
+    tolerance: PositiveFloat = Field(
+        1e-2, description="L1 error of a marginal at which a solve stops"
+    )
     solver: Solver = Field("auto", description="auto takes a closed form where the cost has one")
     debias: bool = Field(
         False, description="subtract what Sinkhorn charges for staying where one is"
     )
-    reach: Positive | None = Field(
+    reach: PositiveFloat | None = Field(
         None, description="mass moves this far, a share of the largest cost; what is beyond is lost"
     )
-    cross_entropy: Annotated[float, Field(ge=0)] = Field(
+    ce_weight: Annotated[float, Field(ge=0)] = Field(
         0.0, description="share of cross-entropy added"
     )
 
     @model_validator(mode="after")
     def _check_objective(self) -> Self:
-        if self.objective != "sum" and not self.normalise_weights:
+        if self.objective != "sum" and not self.normalize_weights:
             raise ValueError(
                 expected(
-                    "normalise_weights",
+                    "normalize_weights",
                     False,
                     f"be true for objective = {self.objective!r}, which mixes distributions",
                     "objective = 'sum'",
                 )
             )
-        if self.objective == "barycentre" and self.solver != "auto":
+        if self.objective == "barycenter" and self.solver != "auto":
             raise ValueError(
                 expected(
                     "solver",
                     self.solver,
-                    "be 'auto' for objective = 'barycentre', which has its own",
+                    "be 'auto' for objective = 'barycenter', which has its own",
                     "dropping it",
                 )
             )
         special = "debias" if self.debias else "reach" if self.reach is not None else None
-        if special and (self.objective == "barycentre" or self.solver == "geomloss_compat"):
-            relation = "be absent for objective = 'barycentre' and for geomloss_compat"
+        if special and (self.objective == "barycenter" or self.solver == "geomloss_compat"):
+            relation = "be absent for objective = 'barycenter' and for geomloss_compat"
             raise ValueError(expected(special, getattr(self, special), relation, "removing it"))
         return self
 
@@ -135,14 +145,14 @@ class Knot(Method):
         return "/".join(("knot", self.objective, self.weights, *(e for e in extras if e)))
 
     @property
-    def secure_sum_obstacle(self) -> str | None:
+    def secure_aggregation_conflict(self) -> str | None:
         """None for the mixture; the other objectives need each teacher's distribution."""
         if self.objective == "mixture":
             return None
         return f"objective {self.objective!r} transports to, or from, each teacher"
 
     @property
-    def learns_from_mean(self) -> bool:
+    def uses_teacher_mean(self) -> bool:
         """Whether it transports to the mixture."""
         return self.objective == "mixture"
 
@@ -152,45 +162,45 @@ class Knot(Method):
         return self.geometry
 
     @property
-    def reads_ground_cost(self) -> bool:
+    def uses_ground_cost(self) -> bool:
         """Always: it is what transport costs."""
         return True
 
-    def targets(self, intake: Intake, space: LabelSpace) -> Targets:
-        """Return the mixture or the barycentre, and with the mixture what transport leads to."""
+    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+        """Return the mixture or the barycenter, and with the mixture what transport leads to."""
         if self.geometry is not None and space.geometry != self.geometry:
             raise ValueError(
                 expected(
                     "space.geometry",
                     space.geometry,
                     f"equal {self.geometry!r}",
-                    "label_space(..., geometry=method.label_geometry)",
+                    "build_label_space(..., geometry=method.label_geometry)",
                 )
             )
-        if self.objective == "barycentre":
-            return self._barycentres(intake, space)
-        transport = transports.choose_transport(
+        if self.objective == "barycenter":
+            return self._barycenters(predictions, space)
+        transport = transports.build_transport(
             space,
             solver=self.solver,
-            epsilon=self.epsilon,
-            iterations=self.iterations,
+            epsilon=self.relative_reg,
+            iterations=self.max_iter,
             tolerance=self.tolerance,
             debias=self.debias,
             reach=self.reach,
         )
-        probs = mixture(intake, self.weights, normalise=self.normalise_weights)
+        probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
         if self.objective == "mixture":
             prepared = transport.prepare(torch.from_numpy(probs)[:, None])
-            weights = torch.ones(intake.rows, 1)
+            weights = torch.ones(predictions.num_samples, 1)
         else:
-            prepared, weights = self._prepare_teachers(intake, transport)
+            prepared, weights = self._prepare_teachers(predictions, transport)
         return TransportTargets(
             probs=torch.from_numpy(probs),
             transport=transport,
             teachers=lambda rows: TeacherBatch(prepared, weights, rows),
         )
 
-    def loss(self, logits: Tensor, targets: Targets, rows: Tensor) -> Tensor:
+    def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of the objective.
 
         Its gradient in s is the dual potential f (envelope theorem, Cuturi and Doucet 2014): no
@@ -198,45 +208,45 @@ class Knot(Method):
         """
         check_logits(logits, targets)
         if not isinstance(targets, TransportTargets) or not len(logits):
-            return cross_entropy(logits, targets.probs[rows])
-        student, batch = torch.softmax(logits, dim=1), targets.teachers(rows)
-        total = targets.transport.total(student, batch.prepared, batch.weights, batch.rows)
+            return cross_entropy(logits, targets.probs[indices])
+        student, batch = torch.softmax(logits, dim=1), targets.teachers(indices)
+        total = targets.transport.total_cost(student, batch.prepared, batch.weights, batch.indices)
         loss = total / len(logits)
-        if self.cross_entropy:
-            loss = loss + self.cross_entropy * cross_entropy(logits, targets.probs[rows])
+        if self.ce_weight:
+            loss = loss + self.ce_weight * cross_entropy(logits, targets.probs[indices])
         return loss
 
     def _prepare_teachers(
-        self, intake: Intake, transport: transports.Transport
+        self, predictions: TeacherPredictions, transport: transports.Transport
     ) -> tuple[Tensor, Tensor]:
         """Return each teacher's prepared distributions and weights, row by row."""
         prepared: Float32Array | None = None
-        weights = np.empty((intake.rows, len(intake.parties)), np.float32)
+        weights = np.empty((predictions.num_samples, len(predictions.clients)), np.float32)
         start = 0
-        for probs, shares in self.read_blocks(intake):
+        for probs, shares in self.iter_chunks(predictions):
             block = transport.prepare(torch.from_numpy(probs)).numpy().transpose(1, 0, 2)
             if prepared is None:
-                prepared = _allocate(intake, block.shape[1:])
+                prepared = _allocate(predictions, block.shape[1:])
             rows = slice(start, start + len(block))
             prepared[rows], weights[rows], start = block, shares.T, rows.stop
         assert prepared is not None
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 
-    def _barycentres(self, intake: Intake, space: LabelSpace) -> Targets:
+    def _barycenters(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
-        epsilon = self.epsilon * (float(cost.max()) or 1.0)
-        probs, unconverged = barycentre.barycentres(intake, self.weights, cost, epsilon)
-        notes = (f"{unconverged} of {intake.rows} barycentres had not settled",)
+        epsilon = self.relative_reg * (float(cost.max()) or 1.0)
+        probs, unconverged = barycenter.cached_barycenters(predictions, self.weights, cost, epsilon)
+        notes = (f"{unconverged} of {predictions.num_samples} barycenters had not settled",)
         return Targets(probs, notes=notes if unconverged else ())
 
 
-def _allocate(intake: Intake, shape: Sequence[int]) -> Float32Array:
+def _allocate(predictions: TeacherPredictions, shape: Sequence[int]) -> Float32Array:
     """Return space for such an array a row: in memory, or in a file without a name if it is much.
 
     The system reads of that file what a batch needs, and drops it with the array.
     """
-    whole = (intake.rows, *shape)
-    if math.prod(whole) <= MOST_HELD:
+    whole = (predictions.num_samples, *shape)
+    if math.prod(whole) <= MAX_IN_MEMORY_FLOATS:
         return np.empty(whole, np.float32)
-    with TemporaryFile(dir=intake.folder) as file:
+    with TemporaryFile(dir=predictions.folder) as file:
         return np.memmap(file, np.float32, "w+", shape=whole)

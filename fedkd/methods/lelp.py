@@ -9,9 +9,9 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from fedkd.arrays import BoolArray, Float64Array
+from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd.errors import expected
-from fedkd.methods.base import Method, Targets, check_logits, stack
+from fedkd.methods.base import Method, Targets, check_logits, concat_chunks
 from fedkd.methods.decoupled import (
     SubclassTargets,
     decoupled_loss,
@@ -20,25 +20,25 @@ from fedkd.methods.decoupled import (
 )
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.models.subclass_head import OutputLayout
-from fedkd.protocol.intake import Intake
+from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.protocol.release import ReleaseKind
-from fedkd.scenario.base import Count, Positive
-from fedkd.subclass.answers import (
-    lacking_subclasses,
-    read_answers,
+from fedkd.scenario.base import PositiveFloat, PositiveInt
+from fedkd.subclass.assignment import Splitter, SubclassConfig
+from fedkd.subclass.basis import Rotation
+from fedkd.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.subclass.targets import (
+    missing_subclass_warnings,
+    oracle_subclasses,
+    read_follow_ups,
     split_embeddings,
     tempered_subclasses,
-    true_subclasses,
 )
-from fedkd.subclass.assignment import Split, Splitter
-from fedkd.subclass.basis import Rotation
-from fedkd.subclass.question import FollowUpKind, Question
 from fedkd.transport.ground_cost import LabelSpace
 
-SHARES = (1.0, 0.3, 0.1, 0.0)
+SUBCLASS_WEIGHT_GRID = (1.0, 0.3, 0.1, 0.0)
 
 
-class Lelp(ConsensusMethod):
+class LELP(ConsensusMethod):
     """Each label is split into S subclasses along what a teacher's embeddings show inside it.
 
     Targets are q = p̄ ⊗ r with r = softmax(z / β), z the scores along the principal axes of a
@@ -49,9 +49,9 @@ class Lelp(ConsensusMethod):
 
     ``objective`` ``decoupled`` is τ² KL(p̄^τ ‖ softmax(a/τ)) + λ Σ_c p̄_c^τ KL(r_c ‖ softmax_s f_c)
     with a = logsumexp_s f; ``joint`` is the paper's τ² KL(q ‖ softmax(f/τ)). With several heads
-    a and the second term are means over them. λ is ``share`` times
+    a and the second term are means over them. λ is ``subclass_weight`` times
     :func:`~fedkd.methods.decoupled.subclass_balance`, unless ``balanced`` is off. The student
-    answers with softmax(a), for ``joint`` with a = τ logsumexp_s(f/τ): a student that learnt its
+    answers with softmax(a), for ``joint`` with a = τ logsumexp_s(f/τ): a student that learned its
     targets exactly answers with p̄ either way.
 
     ``label_head`` ``none`` sums subclasses to labels, as above: the student is a mixture, which is
@@ -81,10 +81,10 @@ class Lelp(ConsensusMethod):
         description="outputs of the labels' own beside their subclasses; 'tuned' chooses without "
         "labels, and objective = 'joint' has none",
     )
-    subclasses: Count = Field(5, description="S, subclasses of a label")
-    beta: Positive = Field(0.25, description="temperature of the subclasses; joint: about τ/4")
-    temperature: Positive = Field(4.0, description="τ of labels")
-    share: Annotated[float, Field(ge=0)] | Literal["tuned"] = Field(
+    num_subclasses: PositiveInt = Field(5, description="S, subclasses of a label")
+    beta: PositiveFloat = Field(0.25, description="temperature of the subclasses; joint: about τ/4")
+    temperature: PositiveFloat = Field(4.0, description="τ of labels")
+    subclass_weight: Annotated[float, Field(ge=0)] | Literal["tuned"] = Field(
         1.0, description="λ of the subclass term; 'tuned' chooses it without labels"
     )
     balanced: bool = Field(True, description="less of it where teachers say little of labels")
@@ -122,7 +122,7 @@ class Lelp(ConsensusMethod):
             self.splitter if self.splitter != "pca" else None,
             self.weights if self.weights != "uniform" else None,
             self.class_targets if self.class_targets != "logits" else None,
-            "tuned" if self.share == "tuned" else None,
+            "tuned" if self.subclass_weight == "tuned" else None,
             None if self.label_head == usual_head else f"label-head-{self.label_head}",
         )
         return "/".join(("lelp", self.split_at, self.objective, *(e for e in extras if e)))
@@ -130,7 +130,9 @@ class Lelp(ConsensusMethod):
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
         """This method with each share and label head that are tuned, as ``kd``'s temperature is."""
-        shares = SHARES if self.share == "tuned" else (self.share,)
+        shares = (
+            SUBCLASS_WEIGHT_GRID if self.subclass_weight == "tuned" else (self.subclass_weight,)
+        )
         heads = ("none", "own") if self.label_head == "tuned" else (self.label_head,)
         if len(shares) * len(heads) == 1:
             return (self,)
@@ -138,7 +140,7 @@ class Lelp(ConsensusMethod):
         return tuple(self.model_copy(update=choice) for choice in choices)
 
     @property
-    def one_output_a_label(self) -> bool:
+    def one_output_per_class(self) -> bool:
         """False: its student has outputs for subclasses."""
         return False
 
@@ -148,50 +150,54 @@ class Lelp(ConsensusMethod):
         return ("probabilities", *(kind for kind, _ in self.planned_follow_ups))
 
     @property
-    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, Split], ...]:
+    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
         """The follow-up request; none for the oracle splitter."""
         if self.splitter == "oracle":
             return ()
         if self.split_at == "server":  # clients only apply the null projection
-            return (("embeddings", Split(1, 1.0, "pca", self.null_projection, "none")),)
+            return (("embeddings", SubclassConfig(1, 1.0, "pca", self.null_projection, "none")),)
         return (("subclasses", self._split),)
 
     @property
-    def least_axes(self) -> int:
+    def min_components(self) -> int:
         """One for each subclass, where the server splits along them."""
-        return self.subclasses if (self.split_at, self.splitter) == ("server", "pca") else 1
+        return self.num_subclasses if (self.split_at, self.splitter) == ("server", "pca") else 1
 
-    def follow_ups(self, intake: Intake, space: LabelSpace) -> tuple[Question, ...]:
+    def follow_up_queries(
+        self, predictions: TeacherPredictions, space: LabelSpace
+    ) -> tuple[FollowUpQuery, ...]:
         """Return the follow-up request, which carries the consensus on the labels."""
         if not self.planned_follow_ups:
             return ()
-        membership = self.consensus(intake).astype(np.float16)
-        return tuple(Question(kind, split, membership) for kind, split in self.planned_follow_ups)
+        membership = self.consensus(predictions).astype(np.float16)
+        return tuple(
+            FollowUpQuery(kind, split, membership) for kind, split in self.planned_follow_ups
+        )
 
-    def targets(self, intake: Intake, space: LabelSpace) -> SubclassTargets:
+    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SubclassTargets:
         """Return the consensus on the labels, and its division among subclasses."""
-        consensus = self.consensus(intake).astype(np.float64)
-        conditional, notes = self._conditionals(intake, space, consensus)
+        consensus = self.consensus(predictions).astype(np.float64)
+        conditional, notes = self._conditionals(predictions, space, consensus)
         flat = conditional.reshape(*conditional.shape[:2], -1)
         present: BoolArray = np.logical_and.reduce(np.isfinite(flat), axis=2)
         head_weights = present / np.maximum(present.sum(axis=1, keepdims=True), 1)
-        labels = SoftTargets.of(consensus, self.temperature)
+        labels = SoftTargets.from_consensus(consensus, self.temperature)
         shares = head_weights[:, :, None, None]
         if self._tempers_subclasses:
             conditional = tempered_subclasses(consensus, conditional, self.beta, self.temperature)
         else:
-            shares = labels.soft.double().numpy()[:, None, :, None] * shares
+            shares = labels.soft_probs.double().numpy()[:, None, :, None] * shares
         masses = np.where(present[:, :, None, None], conditional, 0.0) * shares
         incomplete = int((~present).any(axis=1).sum())
         if incomplete:
             notes = (*notes, f"{incomplete} rows lack the subclasses of a teacher")
-        subclasses = stack([masses])
-        weight = 1.0 if self.share == "tuned" else self.share
+        subclasses = concat_chunks([masses])
+        weight = 1.0 if self.subclass_weight == "tuned" else self.subclass_weight
         if self.balanced:
-            weight *= subclass_balance(labels.soft, subclasses, self.temperature)
+            weight *= subclass_balance(labels.soft_probs, subclasses, self.temperature)
         return SubclassTargets(
             probs=labels.probs,
-            soft=labels.soft,
+            soft_probs=labels.soft_probs,
             subclasses=subclasses,
             weight=float(np.float32(weight)),
             layout=OutputLayout(
@@ -200,7 +206,7 @@ class Lelp(ConsensusMethod):
             notes=notes,
         )
 
-    def loss(self, logits: Tensor, targets: Targets, rows: Tensor) -> Tensor:
+    def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of the objective, of outputs (batch, heads · labels · S).
 
         Cross-entropies stand for the divergences: they differ by what no student can change.
@@ -209,27 +215,27 @@ class Lelp(ConsensusMethod):
         check_logits(logits, targets)
         if not len(logits):
             return logits.sum()
-        outputs, temperature = targets.layout.unfold(logits), self.temperature
+        outputs, temperature = targets.layout.subclass_logits(logits), self.temperature
         if targets.layout.label_head:
-            labels = targets.layout.label_logits(logits)
-            return label_head_loss(labels, outputs, targets, rows, temperature)
+            labels = targets.layout.class_logits(logits)
+            return label_head_loss(labels, outputs, targets, indices, temperature)
         if self.objective == "decoupled":
-            return decoupled_loss(outputs, targets, rows, temperature)
+            return decoupled_loss(outputs, targets, indices, temperature)
         log_student = torch.log_softmax((outputs / temperature).flatten(2), dim=2)
-        q = targets.subclasses[rows].to(outputs).flatten(2)
+        q = targets.subclasses[indices].to(outputs).flatten(2)
         return -(temperature**2) * (q * log_student).sum() / len(logits)
 
     def _conditionals(
-        self, intake: Intake, space: LabelSpace, consensus: Float64Array
+        self, predictions: TeacherPredictions, space: LabelSpace, consensus: Float64Array
     ) -> tuple[Float64Array, tuple[str, ...]]:
         """Return r (rows, heads, labels, S), NaN where a teacher gave none, and notes."""
         if self.splitter == "oracle":
-            return true_subclasses(intake, consensus)
-        (question,) = self.follow_ups(intake, space)
+            return oracle_subclasses(predictions, consensus)
+        (question,) = self.follow_up_queries(predictions, space)
         if self.split_at == "server":
-            return split_embeddings(intake, question, consensus, self._split), ()
-        answers = read_answers(intake, question)
-        return np.stack(answers, axis=1), lacking_subclasses(intake, answers)
+            return split_embeddings(predictions, question, consensus, self._split), ()
+        answers = read_follow_ups(predictions, question)
+        return np.stack(answers, axis=1), missing_subclass_warnings(predictions, answers)
 
     @property
     def _tempers_subclasses(self) -> bool:
@@ -243,10 +249,10 @@ class Lelp(ConsensusMethod):
         return self.temperature if product else 1.0
 
     @property
-    def _split(self) -> Split:
+    def _split(self) -> SubclassConfig:
         """How rows are split, whoever does it."""
-        return Split(
-            self.subclasses,
+        return SubclassConfig(
+            self.num_subclasses,
             self.beta,
             "pca" if self.splitter == "oracle" else self.splitter,
             self.null_projection,

@@ -11,10 +11,10 @@ from scipy import special
 
 from fedkd.errors import DataError, expected
 
-LEVEL = 0.95
+CONFIDENCE_LEVEL = 0.95
 NORMAL_QUANTILE = 1.959963984540054  # of (1 + LEVEL) / 2
 # Two figures that differ by less than this share of them differ by rounding.
-ROUNDING = 1e-12
+ROUNDING_TOLERANCE = 1e-12
 
 
 @dataclass(frozen=True)
@@ -25,15 +25,15 @@ class Interval:
         mean: over the seeds.
         half_width: t₀.₉₇₅(n − 1) · s / √n, with s the standard deviation of the n seeds; None for
             one seed.
-        seeds: their number n.
-        row_error: half width of the interval for the sampling of the test rows, where it is known.
+        num_seeds: their number n.
+        bootstrap_error: half width of the interval for the sampling of the test rows, where it is known.
             Seeds share most test rows, so more seeds make it no smaller.
     """
 
     mean: float
     half_width: float | None
-    seeds: int
-    row_error: float | None = None
+    num_seeds: int
+    bootstrap_error: float | None = None
 
     @property
     def bounds(self) -> tuple[float, float] | None:
@@ -49,13 +49,13 @@ class PairedDifference:
 
     Attributes:
         interval: mean difference and its interval, as of a paired t-test.
-        lower: number of seeds on which the value is below the baseline's.
-        higher: number of seeds on which it is above.
+        num_lower: number of seeds on which the value is below the baseline's.
+        num_higher: number of seeds on which it is above.
     """
 
     interval: Interval
-    lower: int
-    higher: int
+    num_lower: int
+    num_higher: int
 
     @property
     def excludes_zero(self) -> bool:
@@ -66,23 +66,23 @@ class PairedDifference:
         """
         half_width = self.interval.half_width or 0.0
         return half_width > 0 and abs(self.interval.mean) > max(
-            half_width, self.interval.row_error or 0.0
+            half_width, self.interval.bootstrap_error or 0.0
         )
 
     @property
     def p_value(self) -> float:
         """The larger p of the t-test over seeds and of the test rows; 1 without a verdict."""
-        mean, seeds = abs(self.interval.mean), self.interval.seeds
+        mean, seeds = abs(self.interval.mean), self.interval.num_seeds
         if not self.interval.half_width:
             return 1.0
-        quantile = special.stdtrit(seeds - 1, (1 + LEVEL) / 2)
+        quantile = special.stdtrit(seeds - 1, (1 + CONFIDENCE_LEVEL) / 2)
         p = 2 * special.stdtr(seeds - 1, -quantile * mean / self.interval.half_width)
-        if self.interval.row_error:
-            p = max(p, 2 * special.ndtr(-NORMAL_QUANTILE * mean / self.interval.row_error))
+        if self.interval.bootstrap_error:
+            p = max(p, 2 * special.ndtr(-NORMAL_QUANTILE * mean / self.interval.bootstrap_error))
         return float(p)
 
 
-def interval(values: Sequence[float]) -> Interval:
+def confidence_interval(values: Sequence[float]) -> Interval:
     """Return the mean of one value a seed and its interval; raise :class:`DataError` for none."""
     count = len(values)
     if count == 0:
@@ -91,10 +91,12 @@ def interval(values: Sequence[float]) -> Interval:
     if count == 1:
         return Interval(mean, None, 1)
     error = float(np.std(np.asarray(values, np.float64), ddof=1)) / math.sqrt(count)
-    return Interval(mean, float(special.stdtrit(count - 1, (1 + LEVEL) / 2)) * error, count)
+    return Interval(
+        mean, float(special.stdtrit(count - 1, (1 + CONFIDENCE_LEVEL) / 2)) * error, count
+    )
 
 
-def holm(p_values: Sequence[float]) -> list[float]:
+def holm_correction(p_values: Sequence[float]) -> list[float]:
     """Return p-values that hold for all comparisons together (Holm, Scand. J. Stat. 6(2), 1979).
 
     Whoever names the best of N methods has compared N of them: uncorrected, five seeds and twelve
@@ -114,15 +116,15 @@ def paired_difference(values: Sequence[float], baseline: Sequence[float]) -> Pai
             expected("seeds", (len(values), len(baseline)), "be equally many", "the same seeds")
         )
     differences = [
-        0.0 if math.isclose(a, b, rel_tol=ROUNDING) else a - b
+        0.0 if math.isclose(a, b, rel_tol=ROUNDING_TOLERANCE) else a - b
         for a, b in zip(values, baseline, strict=True)
     ]
-    found = interval(differences)
-    rounding = ROUNDING * max(map(abs, (*values, *baseline)))
+    found = confidence_interval(differences)
+    rounding = ROUNDING_TOLERANCE * max(map(abs, (*values, *baseline)))
     if found.half_width and max(differences) - min(differences) < rounding:
         found = replace(found, half_width=0.0)
     return PairedDifference(
         found,
-        lower=sum(d < 0 for d in differences),
-        higher=sum(d > 0 for d in differences),
+        num_lower=sum(d < 0 for d in differences),
+        num_higher=sum(d > 0 for d in differences),
     )

@@ -1,4 +1,4 @@
-"""The six measures of every classifier, on all test rows and on those of each party."""
+"""The six measures of every classifier, on all test rows and on those of each client."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import expected_calibration_error, negative_log_likelihood
-from fedkd.metrics.checks import check_predictions, check_rows
-from fedkd.metrics.semantics import semantic_distance, transport_to_truth
+from fedkd.metrics.checks import check_not_empty, check_predictions
+from fedkd.metrics.semantics import semantic_distance, wasserstein_error
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class Scores:
         macro_f1: mean over labels of F1.
         semantic_distance: see :func:`~fedkd.metrics.semantics.semantic_distance`; None where labels
             have no coordinates.
-        w1: see :func:`~fedkd.metrics.semantics.transport_to_truth`.
+        w1: see :func:`~fedkd.metrics.semantics.wasserstein_error`.
         nll: negative log-likelihood, in nats.
         ece: expected calibration error, with 15 bins.
     """
@@ -36,19 +36,19 @@ class Scores:
     ece: float
 
 
-MEASURES: tuple[str, ...] = tuple(field.name for field in fields(Scores))
-GAPS = ("accuracy_gap", "macro_f1_gap")
-BASELINE = "cross-entropy"
+METRIC_NAMES: tuple[str, ...] = tuple(field.name for field in fields(Scores))
+GAP_METRICS = ("accuracy_gap", "macro_f1_gap")
+BASELINE_METHOD = "cross-entropy"
 
 
-def baseline_of(methods: Sequence[str]) -> str:
+def get_baseline_method(methods: Sequence[str]) -> str:
     """Return the method that others are compared with; where it did not run, the first."""
-    return BASELINE if BASELINE in methods else next(iter(methods), "")
+    return BASELINE_METHOD if BASELINE_METHOD in methods else next(iter(methods), "")
 
 
-def score(
+def compute_scores(
     probs: Float64Array,
-    truth: Int64Array,
+    y_true: Int64Array,
     cost: Float64Array,
     coordinates: Float64Array | None,
 ) -> Scores:
@@ -56,7 +56,7 @@ def score(
 
     Args:
         probs: predicted probabilities, (n, labels).
-        truth: true labels, (n,).
+        y_true: true labels, (n,).
         cost: ground cost of ``w1``, (labels, labels).
         coordinates: points of the Semantic Distance, (labels, d), or None.
 
@@ -64,49 +64,51 @@ def score(
         DataError: there is no row, a true label is unknown, or shapes disagree.
     """
     probs = np.asarray(probs, dtype=np.float64)
-    truth = np.asarray(truth, dtype=np.int64)
-    check_predictions(probs, truth)
+    y_true = np.asarray(y_true, dtype=np.int64)
+    check_predictions(probs, y_true)
     predicted = probs.argmax(axis=1)
     return Scores(
-        accuracy=accuracy(truth, predicted),
-        macro_f1=macro_f1(truth, predicted),
+        accuracy=accuracy(y_true, predicted),
+        macro_f1=macro_f1(y_true, predicted),
         semantic_distance=None
         if coordinates is None
-        else semantic_distance(probs, truth, coordinates),
-        w1=transport_to_truth(probs, truth, cost),
-        nll=negative_log_likelihood(probs, truth),
-        ece=expected_calibration_error(probs, truth),
+        else semantic_distance(probs, y_true, coordinates),
+        w1=wasserstein_error(probs, y_true, cost),
+        nll=negative_log_likelihood(probs, y_true),
+        ece=expected_calibration_error(probs, y_true),
     )
 
 
-def score_parties(
+def score_by_client(
     probs: Float64Array,
-    truth: Int64Array,
+    y_true: Int64Array,
     owner: Int64Array,
-    parties: Sequence[str],
+    clients: Sequence[str],
     *,
     cost: Float64Array,
     coordinates: Float64Array | None,
 ) -> dict[str, Any]:
-    """Return the measures of all rows by name, and under "parties" those of each party's own rows.
+    """Return the measures of all rows by name, and under "clients" those of each client's own rows.
 
     Args:
         probs: predicted probabilities, (n, labels).
-        truth: true labels, (n,).
-        owner: number of the party that each row belongs to, (n,).
-        parties: their names; one that is "" is left out.
-        cost: as :func:`score` takes it.
-        coordinates: as :func:`score` takes them.
+        y_true: true labels, (n,).
+        owner: number of the client that each row belongs to, (n,).
+        clients: their names; one that is "" is left out.
+        cost: as :func:`compute_scores` takes it.
+        coordinates: as :func:`compute_scores` takes them.
     """
-    by_party = {}
-    for index, party in enumerate(parties):
+    by_client = {}
+    for index, client in enumerate(clients):
         rows = owner == index
-        if party and rows.any():
-            by_party[party] = asdict(score(probs[rows], truth[rows], cost, coordinates))
-    return asdict(score(probs, truth, cost, coordinates)) | {"parties": by_party}
+        if client and rows.any():
+            by_client[client] = asdict(compute_scores(probs[rows], y_true[rows], cost, coordinates))
+    return asdict(compute_scores(probs, y_true, cost, coordinates)) | {"clients": by_client}
 
 
-def student_gap(ensemble: FloatArray, student: FloatArray, truth: Int64Array) -> dict[str, float]:
+def distillation_gap(
+    ensemble: FloatArray, student: FloatArray, y_true: Int64Array
+) -> dict[str, float]:
     """Return accuracy and macro-F1 of the ensemble that made the targets, minus the student's.
 
     Keys are those of ``GAPS``; below 0 the student is the better one.
@@ -114,48 +116,48 @@ def student_gap(ensemble: FloatArray, student: FloatArray, truth: Int64Array) ->
     Args:
         ensemble: its probabilities on the test rows, (n, labels).
         student: those of the student, (n, labels).
-        truth: true labels, (n,).
+        y_true: true labels, (n,).
     """
-    teacher, learnt = ensemble.argmax(axis=1), student.argmax(axis=1)
-    gaps = (measure(truth, teacher) - measure(truth, learnt) for measure in (accuracy, macro_f1))
-    return dict(zip(GAPS, gaps, strict=True))
+    teacher, learned = ensemble.argmax(axis=1), student.argmax(axis=1)
+    gaps = (measure(y_true, teacher) - measure(y_true, learned) for measure in (accuracy, macro_f1))
+    return dict(zip(GAP_METRICS, gaps, strict=True))
 
 
-def accuracy(truth: Int64Array, predicted: Int64Array) -> float:
+def accuracy(y_true: Int64Array, y_pred: Int64Array) -> float:
     """Return the share of rows where the predicted label is the true one; both (n,)."""
-    check_rows(len(truth))
-    return float(np.mean(truth == predicted))
+    check_not_empty(len(y_true))
+    return float(np.mean(y_true == y_pred))
 
 
-def macro_f1(truth: Int64Array, predicted: Int64Array) -> float:
+def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
     """Return the mean over labels of F1 = 2 TP / (2 TP + FP + FN); both (n,), labels from 0.
 
     As in scikit-learn's ``f1_score(average="macro")``, a label counts if truth or prediction holds
     it, and counts 0 if only one of them does.
     """
-    check_rows(len(truth))
-    labels = int(max(truth.max(), predicted.max())) + 1
-    hits = np.bincount(truth[truth == predicted], minlength=labels)
-    occurs = np.bincount(truth, minlength=labels) + np.bincount(predicted, minlength=labels)
+    check_not_empty(len(y_true))
+    labels = int(max(y_true.max(), y_pred.max())) + 1
+    hits = np.bincount(y_true[y_true == y_pred], minlength=labels)
+    occurs = np.bincount(y_true, minlength=labels) + np.bincount(y_pred, minlength=labels)
     present = occurs > 0
     return float(np.mean(2 * hits[present] / occurs[present]))
 
 
-def label_scores(
-    truth: Int64Array, predicted: Int64Array, names: Sequence[str]
+def per_class_scores(
+    y_true: Int64Array, y_pred: Int64Array, names: Sequence[str]
 ) -> dict[str, dict[str, float]]:
     """Return precision, recall, F1 and support of each label by its name.
 
     As in scikit-learn's ``classification_report``, a share of nothing is 0.
 
     Args:
-        truth: true labels, (n,).
-        predicted: predicted labels, (n,).
+        y_true: true labels, (n,).
+        y_pred: predicted labels, (n,).
         names: of all labels, in order.
     """
     hits, support, answered = (
         np.bincount(labels, minlength=len(names))
-        for labels in (truth[truth == predicted], truth, predicted)
+        for labels in (y_true[y_true == y_pred], y_true, y_pred)
     )
     columns = {
         "precision": hits / np.maximum(answered, 1),

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import DataError, expected
 from fedkd.metrics.checks import check_predictions
 
 
-def semantic_distance(probs: Float64Array, truth: Int64Array, coordinates: Float64Array) -> float:
+def semantic_distance(probs: Float64Array, y_true: Int64Array, coordinates: Float64Array) -> float:
     """Return the Semantic Distance of Bhardwaj et al. (KNOT, COLING 2022); lower is better.
 
     SD = (1/|Y|) Σ_{y∈Y} mean_{x: y(x)=y} ‖Σ_c s_c(x) e_c − e_{y(x)}‖₂, where Y are the labels
     present in the truth. Two mistakes on either side of the truth cancel (unlike in
-    :func:`transport_to_truth`), and confident predictions score better than unsure ones.
+    :func:`wasserstein_error`), and confident predictions score better than unsure ones.
 
     Args:
         probs: predicted probabilities s, (n, labels).
-        truth: true labels y, (n,).
+        y_true: true labels y, (n,).
         coordinates: a point e for each label, (labels, d); the distance is in their unit.
     """
-    check_predictions(probs, truth)
+    check_predictions(probs, y_true)
     if coordinates.ndim != 2 or len(coordinates) != probs.shape[1]:
         raise DataError(
             expected(
@@ -31,23 +31,23 @@ def semantic_distance(probs: Float64Array, truth: Int64Array, coordinates: Float
                 "one point for each label",
             )
         )
-    distance = np.linalg.norm(probs @ coordinates - coordinates[truth], axis=1)
-    rows = np.bincount(truth)
+    distance = np.linalg.norm(probs @ coordinates - coordinates[y_true], axis=1)
+    rows = np.bincount(y_true)
     present = rows > 0
-    return float(np.mean(np.bincount(truth, distance)[present] / rows[present]))
+    return float(np.mean(np.bincount(y_true, distance)[present] / rows[present]))
 
 
-def transport_to_truth(probs: Float64Array, truth: Int64Array, cost: Float64Array) -> float:
+def wasserstein_error(probs: Float64Array, y_true: Int64Array, cost: Float64Array) -> float:
     """Return the mean 1-Wasserstein distance of predictions from the truth; lower is better.
 
     W₁(s, δ_y) = Σ_c s_c C_{cy}: all mass must go to the true label, so no solver is needed.
 
     Args:
         probs: predicted probabilities s, (n, labels).
-        truth: true labels y, (n,).
+        y_true: true labels y, (n,).
         cost: ground cost C from prediction to truth, (labels, labels); the result is in its unit.
     """
-    check_predictions(probs, truth)
+    check_predictions(probs, y_true)
     labels = probs.shape[1]
     if cost.shape != (labels, labels):
         raise DataError(
@@ -55,4 +55,4 @@ def transport_to_truth(probs: Float64Array, truth: Int64Array, cost: Float64Arra
                 "cost.shape", cost.shape, f"equal {(labels, labels)}", "one row for each label"
             )
         )
-    return float(np.mean(np.einsum("nc,cn->n", probs, cost[:, truth])))
+    return float(np.mean(np.einsum("nc,cn->n", probs, cost[:, y_true])))

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, softmax
+from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.errors import expected
 
 # Begins the name of such a row, before that of the student it is held against.
-CONTROL = "sharpness-control/"
-SMALLEST_POWER, LARGEST_POWER = 1e-3, 1e3
-STEPS = 60
-CLOSE = 1e-6
+CONTROL_PREFIX = "sharpness-control/"
+MIN_POWER, MAX_POWER = 1e-3, 1e3
+MAX_ITERATIONS = 60
+TOLERANCE = 1e-6
 
 
 @dataclass(frozen=True)
@@ -29,13 +29,13 @@ class SharpenedPredictions:
         probs: the sharpened probabilities, (rows, labels).
         power: γ.
         entropy: their mean entropy, in nats.
-        reached: whether that is the entropy that was asked for.
+        converged: whether that is the entropy that was asked for.
     """
 
     probs: Float64Array
     power: float
     entropy: float
-    reached: bool
+    converged: bool
 
 
 def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
@@ -52,8 +52,8 @@ def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
         raise ValueError(expected("probs.shape", probs.shape, "be (rows, labels)", "some rows"))
     if not np.isfinite(entropy):
         raise ValueError(expected("entropy", entropy, "be finite", "mean_entropy(probs)"))
-    low, high = np.log(SMALLEST_POWER), np.log(LARGEST_POWER)
-    for _ in range(STEPS):
+    low, high = np.log(MIN_POWER), np.log(MAX_POWER)
+    for _ in range(MAX_ITERATIONS):
         middle = (low + high) / 2
         if mean_entropy(sharpen(probs, float(np.exp(middle)))) > entropy:
             low = middle
@@ -62,7 +62,7 @@ def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
     power = float(np.exp((low + high) / 2))
     sharpened = sharpen(probs, power)
     matched = mean_entropy(sharpened)
-    return SharpenedPredictions(sharpened, power, matched, abs(matched - entropy) <= CLOSE)
+    return SharpenedPredictions(sharpened, power, matched, abs(matched - entropy) <= TOLERANCE)
 
 
 def sharpen(probs: Float64Array, power: float) -> Float64Array:

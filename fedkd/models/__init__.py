@@ -7,92 +7,92 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from fedkd.errors import ScenarioError, expected
-from fedkd.models.base import Classifier, Model, ModelKind
+from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.registry import Registry
-from fedkd.scenario.tables import ModelSpec, TeacherSpec
+from fedkd.scenario.config import ModelSpec, TeacherSpec
 from fedkd.validation import suggest
 
 __all__ = [
     "MODELS",
     "Classifier",
-    "Model",
-    "ModelKind",
+    "ModelConfig",
+    "TrainableModel",
     "check_keys",
-    "check_tables",
-    "is_finished",
-    "own_settings",
+    "check_model_specs",
+    "filter_settings",
+    "is_pretrained",
     "parse_model",
     "parse_teacher",
     "parse_teachers",
 ]
 
-# Parties are processes of their own already, and tokenizers would warn of every fork.
+# Clients are processes of their own already, and tokenizers would warn of every fork.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
 MODELS = Registry(
     "fedkd.models",
-    ModelKind,
+    ModelConfig,
     {
-        "answers": "fedkd.models.answers:AnswersFile",
-        "bow": "fedkd.models.bow:Bow",
-        "callable": "fedkd.models.callable:FunctionTeacher",
-        "encoder": "fedkd.models.encoder:Encoder",
-        "endpoint": "fedkd.models.endpoint:EndpointTeacher",
-        "frozen": "fedkd.models.frozen:FrozenTeacher",
-        "mlp": "fedkd.models.mlp:Mlp",
-        "prompt": "fedkd.models.prompt:PromptTeacher",
-        "static": "fedkd.models.static:Static",
-        "transformer": "fedkd.models.transformer:Transformer",
+        "answers": "fedkd.teachers.predictions_file:PredictionsFileTeacher",
+        "bow": "fedkd.models.bow.config:BagOfWords",
+        "callable": "fedkd.teachers.callable:CallableTeacher",
+        "encoder": "fedkd.models.hf.encoder:EncoderModel",
+        "endpoint": "fedkd.teachers.endpoint:EndpointTeacher",
+        "frozen": "fedkd.teachers.frozen:FrozenTeacher",
+        "mlp": "fedkd.models.mlp.config:MLP",
+        "prompt": "fedkd.teachers.prompt:CausalLMTeacher",
+        "static": "fedkd.models.hf.static:StaticEmbeddingModel",
+        "transformer": "fedkd.models.hf.transformer:Transformer",
     },
     key="model",
 )
 
 
-def parse_teacher(table: ModelSpec, path: str) -> ModelKind:
+def parse_teacher(spec: ModelSpec, path: str) -> ModelConfig:
     """Return the model that a table describes, every setting given or at its default.
 
     Keys that only other kinds have are left out: what is common to all teachers may meet an
     override of another kind.
 
     Args:
-        table: a ``[student]`` table, or that of one party's teacher.
+        spec: a ``[student]`` table, or that of one client's teacher.
         path: how errors name the table, such as ``"student"``.
 
     Raises:
         ScenarioError: an unknown kind, key or value, or settings that do not fit together.
     """
-    return MODELS.parse(own_settings(table.settings), path)
+    return MODELS.parse(filter_settings(spec.settings), path)
 
 
-def parse_model(table: ModelSpec, path: str) -> Model:
+def parse_model(spec: ModelSpec, path: str) -> TrainableModel:
     """Return a model that is to be trained; raises as :func:`parse_teacher`, and for all others."""
-    model = parse_teacher(table, path)
-    if not isinstance(model, Model):
+    model = parse_teacher(spec, path)
+    if not isinstance(model, TrainableModel):
         relation = "be a kind that is trained, not one that exists already"
         raise ScenarioError(expected(f"{path}.model", model.model, relation, "model = 'bow'"))
     return model
 
 
-def parse_teachers(teacher: TeacherSpec, parties: Sequence[str]) -> tuple[ModelKind, ...]:
-    """Return the model of each party, in their order; raises as :func:`parse_teacher` does."""
+def parse_teachers(teacher: TeacherSpec, clients: Sequence[str]) -> tuple[ModelConfig, ...]:
+    """Return the model of each client, in their order; raises as :func:`parse_teacher` does."""
     models = []
-    for index, name in enumerate(parties):
+    for index, name in enumerate(clients):
         path = "teacher"
         for number, override in enumerate(teacher.override):
-            if override.holds_for(index, name):
+            if override.applies_to(index, name):
                 path = f"teacher.override.{number}"
-        models.append(parse_teacher(teacher.for_party(index, name), path))
+        models.append(parse_teacher(teacher.for_client(index, name), path))
     return tuple(models)
 
 
-def is_finished(kind: str) -> bool:
+def is_pretrained(kind: str) -> bool:
     """Whether a kind of teacher exists already, by its name; unknown kinds do not."""
     found = MODELS.find(kind)
-    return found is not None and not issubclass(found, Model)
+    return found is not None and not issubclass(found, TrainableModel)
 
 
-def check_tables(teacher: TeacherSpec, student: ModelSpec) -> None:
-    """Check the student, and every teacher's table by itself, before parties are known.
+def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
+    """Check the student, and every teacher's table by itself, before clients are known.
 
     Raises:
         ScenarioError: an unknown kind, key or value, with its path: ``teacher.override.1.widths``;
@@ -104,7 +104,7 @@ def check_tables(teacher: TeacherSpec, student: ModelSpec) -> None:
         for number, override in enumerate(teacher.override)
     }
     for path, table in tables.items():
-        MODELS.check(own_settings(table), path)
+        MODELS.check(filter_settings(table), path)
     check_keys(student.settings, "student", {student.model})
     kinds = {table["model"] for table in tables.values()}
     for path, given in zip(tables, (None, *(o.model for o in teacher.override)), strict=True):
@@ -134,7 +134,7 @@ def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> N
             )
 
 
-def own_settings(table: dict[str, Any]) -> dict[str, Any]:
+def filter_settings(table: dict[str, Any]) -> dict[str, Any]:
     """Return a table without the keys that only other kinds have than the one it names."""
     kind = MODELS.find(table["model"])
     if kind is None or table.keys() <= kind.model_fields.keys():

@@ -12,15 +12,15 @@ A kind is one class, and a classifier that it builds. These can be pasted as the
     from fedkd.models.base import Model
     from fedkd.models.determinism import forked_generator
     from fedkd.models.inputs import VectorInputs, as_rows
-    from fedkd.models.model_card import ModelMetadata, read_metadata, write_metadata
-    from fedkd.models.model_card import check_names, read_weights, write_weights
+    from fedkd.models.serialization import ModelMetadata, read_metadata, write_metadata
+    from fedkd.models.serialization import check_names, read_weights, write_weights
 
 
     class Letters(Model):
         model: Literal["letters"] = "letters"
         alphabet: str = Field("etaoinshrdlu", description="letters that are counted")
 
-        def build(self, labels, *, seed, public_text, fit_text, cache=None):
+        def build(self, labels, *, seed, public_texts, fit_texts, cache=None):
             with forked_generator(seed):
                 return LettersClassifier(labels, self.alphabet)
 
@@ -77,10 +77,10 @@ from typing import (
 from pydantic import Field, model_validator
 from torch import Tensor, nn
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd.errors import expected
 from fedkd.models.inputs import Inputs
-from fedkd.scenario.base import Count, Fraction, Frozen
+from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
 Epochs = Annotated[int, Field(ge=1, description="most passes over the training rows")]
 LearningRate = Annotated[float, Field(gt=0, description="AdamW step size")]
@@ -93,41 +93,41 @@ class Classifier(Protocol):
     """A classifier of texts, trained or not: features, made once, and a torch module on them."""
 
     @property
-    def labels(self) -> int:
+    def num_classes(self) -> int:
         """Number of its outputs, one for each label."""
 
     @property
     def module(self) -> nn.Module:
         """The weights that training changes."""
 
-    def inputs(self, texts: Sequence[str]) -> Any:
-        """Return the texts featurised, as :class:`~fedkd.models.inputs.Inputs` of its own kind.
+    def featurize(self, texts: Sequence[str]) -> Any:
+        """Return the texts featurized, as :class:`~fedkd.models.inputs.Inputs` of its own kind.
 
         A classifier with the same features may read them too, such as another student.
         """
 
-    def logits(self, inputs: Any, rows: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
         """Return logits (batch, labels) of the row numbers (batch,) int64 of ``inputs``."""
 
-    def save(self, folder: Path, label_names: Sequence[str]) -> None:
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Write weights (safetensors), label names and a README; :meth:`Model.load` reads them."""
 
 
-class ModelKind(Frozen):
+class ModelConfig(BaseConfig):
     """A kind of model with its settings: what a ``[teacher]`` or ``[student]`` table describes.
 
     Attributes:
-        cost: how dear it is beside other kinds; Ray begins with the dearest teachers.
-        prose: whether people can read the inputs, so that reports may show some.
+        relative_cost: how dear it is beside other kinds; Ray begins with the dearest teachers.
+        text_inputs: whether people can read the inputs, so that reports may show some.
     """
 
-    cost: ClassVar[int] = 0
-    prose: ClassVar[bool] = True
+    relative_cost: ClassVar[int] = 0
+    text_inputs: ClassVar[bool] = True
 
     model: str
 
     @property
-    def embedding_width(self) -> int | None:
+    def feature_dim(self) -> int | None:
         """Width of what the last layer reads, where the settings tell."""
         return None
 
@@ -136,59 +136,61 @@ class ModelKind(Frozen):
 
 
 @dataclass(frozen=True)
-class Stepping:
+class StepConfig:
     """How a large model takes its steps.
 
     Attributes:
-        parts: in how many parts a batch is read, whose gradients are added up.
-        clip: largest Euclidean norm of a step's gradient. None: any.
-        warm_up: share of the steps over which the step size rises in a line, to fall to 0 in
+        num_microbatches: in how many parts a batch is read, whose gradients are added up.
+        max_grad_norm: largest Euclidean norm of a step's gradient. None: any.
+        warmup_ratio: share of the steps over which the step size rises in a line, to fall to 0 in
             another. None: it stays.
     """
 
-    parts: int = 1
-    clip: float | None = None
-    warm_up: float | None = None
+    num_microbatches: int = 1
+    max_grad_norm: float | None = None
+    warmup_ratio: float | None = None
 
-    def rate(self, step: int, steps: int) -> float:
+    def lr_scale(self, step: int, steps: int) -> float:
         """Return the share of the step size that the ``step``-th of all steps has, from 0 on."""
-        if self.warm_up is None:
+        if self.warmup_ratio is None:
             return 1.0
-        rising = round(self.warm_up * steps)
+        rising = round(self.warmup_ratio * steps)
         return (step + 1) / (rising + 1) if step < rising else (steps - step) / (steps - rising)
 
 
-class Model(ModelKind):
+class TrainableModel(ModelConfig):
     """A kind of model that is trained here.
 
     The settings here are those of training, which all such kinds share. A kind sets ``model`` to
     its name, adds settings of its own, and gives the shared ones the defaults that suit it.
 
     Attributes:
-        anneals: whether the step size falls to 0 over the epochs, as it does over ``steps``.
-        needs_trial: whether files or texts may keep it from answering, so that one who checks a
+        cosine_decay: whether the step size falls to 0 over the epochs, as it does over ``max_steps``.
+        needs_smoke_test: whether files or texts may keep it from answering, so that one who checks a
             scenario builds it and lets it answer a few texts.
-        travels: whether its weights and the settings are all that another machine needs to have the
-            same classifier; see :mod:`fedkd.models.received`.
-        word_weights: names of the weights with a row for each feature that its texts have, where
+        is_portable: whether its weights and the settings are all that another machine needs to have the
+            same classifier; see :mod:`fedkd.models.safe_load`.
+        vocab_weight_names: names of the weights with a row for each feature that its texts have, where
             these are no part of the settings.
     """
 
-    anneals: ClassVar[bool] = False
-    needs_trial: ClassVar[bool] = True
-    travels: ClassVar[bool] = False
-    word_weights: ClassVar[tuple[str, ...]] = ()
+    cosine_decay: ClassVar[bool] = False
+    needs_smoke_test: ClassVar[bool] = True
+    is_portable: ClassVar[bool] = False
+    vocab_weight_names: ClassVar[tuple[str, ...]] = ()
 
     epochs: Epochs = 60
     learning_rate: LearningRate = 0.001
     weight_decay: Annotated[float, Field(ge=0)] = Field(0.01, description="AdamW decay")
     batch_size: BatchSize = 64
     patience: Patience = 5
-    held_out: Fraction = Field(0.12, description="share of rows that decides when to stop")
-    steps: Count | None = Field(
+    validation_fraction: Fraction = Field(
+        0.12, description="share of rows that decides when to stop"
+    )
+    max_steps: PositiveInt | None = Field(
         None, description="so many steps on all rows, the rate falling as a cosine, instead"
     )
-    subclasses: Annotated[int, Field(ge=2)] | None = Field(
+    num_subclasses: Annotated[int, Field(ge=2)] | None = Field(
         None, description="subclasses of each label that a teacher learns with its labels"
     )
     loss: Literal["cross-entropy", "transport"] = Field(
@@ -196,40 +198,44 @@ class Model(ModelKind):
         description="what a teacher learns by; transport is what its answer costs to become the "
         "label, for labels in an order",
     )
-    class_weights: bool = Field(
+    balance_classes: bool = Field(
         False, description="a teacher's labels weigh alike, however many rows each has"
     )
 
     @model_validator(mode="after")
     def _check_loss(self) -> Self:
-        if self.subclasses is not None and (self.loss != "cross-entropy" or self.class_weights):
-            relation = "be absent beside loss and class_weights, which subclasses are not learnt by"
-            raise ValueError(expected("subclasses", self.subclasses, relation, "one of them"))
+        if self.num_subclasses is not None and (
+            self.loss != "cross-entropy" or self.balance_classes
+        ):
+            relation = (
+                "be absent beside loss and balance_classes, which subclasses are not learned by"
+            )
+            raise ValueError(expected("subclasses", self.num_subclasses, relation, "one of them"))
         return self
 
     @property
-    def stepping(self) -> Stepping:
+    def step_config(self) -> StepConfig:
         """How it takes its steps."""
-        return Stepping()
+        return StepConfig()
 
     @abstractmethod
     def build(
         self,
-        labels: int,
+        num_classes: int,
         *,
         seed: int,
-        public_text: Sequence[str],
-        fit_text: Sequence[str],
-        cache: Path | None = None,
+        public_texts: Sequence[str],
+        fit_texts: Sequence[str],
+        cache_dir: Path | None = None,
     ) -> Classifier:
         """Return an untrained classifier.
 
         Args:
-            labels: number of its outputs.
+            num_classes: number of its outputs.
             seed: what its initial weights are drawn from.
-            public_text: the transfer set, for what must not be learnt from private rows.
-            fit_text: the rows that it will be trained on, for statistics such as an idf.
-            cache: folder for what is dear to compute again, such as embeddings.
+            public_texts: the transfer set, for what must not be learned from private rows.
+            fit_texts: the rows that it will be trained on, for statistics such as an idf.
+            cache_dir: folder for what is dear to compute again, such as embeddings.
 
         Raises:
             ModelError: a file is missing, or there is no text where some is needed.
@@ -237,7 +243,7 @@ class Model(ModelKind):
 
     @classmethod
     @abstractmethod
-    def load(cls, folder: Path, cache: Path | None = None) -> Classifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
         """Return the classifier that :meth:`Classifier.save` wrote, in evaluation mode."""
 
 
@@ -262,47 +268,52 @@ class DenseNetwork:
 class DenseClassifier(Classifier, Protocol):
     """A classifier that can be trained with DP-SGD."""
 
-    def dense(self) -> DenseNetwork:
+    def as_dense(self) -> DenseNetwork:
         """Return the linear layers of the classifier."""
 
 
 # What an exported graph tells of itself: the names of its labels as a JSON list, where texts are
 # cut, whether they have to be lower-cased, and whether it can read a text of no tokens; and how its
 # output is called.
-LABEL_NAMES, LONGEST, LOWER_CASE, READS_NOTHING = "labels", "max_tokens", "lower_case", "empty"
-PROBABILITIES = "probabilities"
+CLASS_NAMES_KEY, MAX_TOKENS_KEY, LOWERCASE_KEY, EMPTY_INPUT_KEY = (
+    "labels",
+    "max_tokens",
+    "lower_case",
+    "empty",
+)
+OUTPUT_NAME = "probabilities"
 
 
 @dataclass(frozen=True)
-class TensorNetwork:
+class ExportSpec:
     """A classifier as one network on tensors, and how texts become these: what an export needs.
 
     Attributes:
         module: gives logits (rows, outputs) of the inputs, in their order.
-        inputs: an example of each by name, with two rows or more.
-        reads: what a row is, in words.
-        snippet: Python that makes the dict ``inputs`` for the exported graph.
-        probe: texts on which the graph is compared with the classifier. None: any prose.
-        free_axes: how many leading axes of the inputs may have any length: rows, then tokens.
+        example_inputs: an example of each by name, with two rows or more.
+        input_description: what a row is, in words.
+        snippet: Python that makes the dict ``example_inputs`` for the exported graph.
+        probe_texts: texts on which the graph is compared with the classifier. None: any prose.
+        num_dynamic_axes: how many leading axes of the inputs may have any length: rows, then tokens.
         tokenizer: that of transformers, where the inputs are tokens.
-        before: makes an ONNX model from texts to the inputs, where a graph can do that too.
-        facts: what a reader of the graph has to know besides.
+        preprocessor: makes an ONNX model from texts to the inputs, where a graph can do that too.
+        metadata: what a reader of the graph has to know besides.
     """
 
     module: nn.Module
-    inputs: Mapping[str, Tensor]
-    reads: str
+    example_inputs: Mapping[str, Tensor]
+    input_description: str
     snippet: str
-    probe: Sequence[str] | None = None
-    free_axes: int = 1
+    probe_texts: Sequence[str] | None = None
+    num_dynamic_axes: int = 1
     tokenizer: Any = None
-    before: Callable[[], Any] | None = None
-    facts: Mapping[str, str] = field(default_factory=dict)
+    preprocessor: Callable[[], Any] | None = None
+    metadata: Mapping[str, str] = field(default_factory=dict)
 
 
 @runtime_checkable
 class ExportableClassifier(Classifier, Protocol):
     """A classifier that other programs can use, as an ONNX graph."""
 
-    def network(self) -> TensorNetwork:
+    def export_spec(self) -> ExportSpec:
         """Return the classifier as a network on tensors; it shares the weights."""

@@ -31,13 +31,13 @@ def single_thread() -> Iterator[None]:
 def _libraries(modules: int) -> ThreadpoolController:
     """Return the BLAS and OpenMP libraries, looked for anew once more modules are imported.
 
-    That takes milliseconds, as much as a light party's answer.
+    That takes milliseconds, as much as a light client's answer.
     """
     return ThreadpoolController()
 
 
 @contextmanager
-def forked_generator(seed: int, device: torch.device | None = None) -> Iterator[None]:
+def fork_rng(seed: int, device: torch.device | None = None) -> Iterator[None]:
     """Seed torch's default generators inside the block and put their state back after it.
 
     For code that takes no generator: dropout, and the initial weights of transformers' modules.
@@ -51,6 +51,6 @@ def forked_generator(seed: int, device: torch.device | None = None) -> Iterator[
         yield
 
 
-def best_device() -> torch.device:
+def default_device() -> torch.device:
     """Return the GPU where there is one, else the CPU."""
     return torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")

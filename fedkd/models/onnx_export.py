@@ -16,25 +16,26 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedkd._utils.seeds import make_rng
 from fedkd.errors import ModelError, expected
-from fedkd.models import classifier, training
+from fedkd.models import classifier
 from fedkd.models.base import (
-    LABEL_NAMES,
-    PROBABILITIES,
+    CLASS_NAMES_KEY,
+    OUTPUT_NAME,
     Classifier,
     ExportableClassifier,
-    TensorNetwork,
+    ExportSpec,
 )
 from fedkd.models.determinism import single_thread
-from fedkd.models.finished import optional_package
-from fedkd.models.frozen import FrozenTeacher
-from fedkd.models.pretrained import quiet
-from fedkd.models.subclass_head import PLAIN, MarginalisedClassifier, OutputLayout
-from fedkd.seeds import numpy_generator
+from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalisedClassifier, OutputLayout
+from fedkd.teachers.base import import_optional
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.training import trainer as training
 
 OPSET = 20
-PROBE_ROWS = 60
-PROSE = (
+NUM_PROBE_SAMPLES = 60
+SAMPLE_TEXTS = (
     "The service was slow, but the food is very good and I would go there again.",
     "DÉJÀ VU: the naïve café of Ξένος is closed; привет, 漢字! It's re-read_this no. 42½.",
     "a",
@@ -44,27 +45,27 @@ TOLERANCE = 1e-4  # how far a probability may be from the student's own
 
 
 @dataclass(frozen=True)
-class Export:
+class ExportResult:
     """An exported student.
 
     Attributes:
         file: path of the ONNX graph.
-        rows: on how many rows it was compared with the student.
-        difference: the largest between two probabilities there.
+        num_samples: on how many rows it was compared with the student.
+        max_abs_error: the largest between two probabilities there.
         class_names: in the order of the graph's outputs.
         reads: description of the graph's inputs.
         snippet: example code that builds the inputs.
     """
 
     file: Path
-    rows: int
-    difference: float
+    num_samples: int
+    max_abs_error: float
     class_names: tuple[str, ...]
     reads: str
     snippet: str
 
 
-def export_onnx(student: Path, file: Path) -> Export:
+def export_onnx(student: Path, file: Path) -> ExportResult:
     """Write a saved classifier as an ONNX graph that gives label probabilities.
 
     It is there once it has answered as the student does, asked like any finished teacher.
@@ -81,31 +82,33 @@ def export_onnx(student: Path, file: Path) -> Export:
         name = file.with_suffix(".onnx").name
         raise ModelError(expected("file", str(file), "be called .onnx at its end", name))
     for package in ("onnxruntime", "onnx", "onnxscript"):
-        optional_package(package, "export")
-    model, names = classifier.load(student), classifier.label_names(student)
-    inner, layout = model, PLAIN
+        import_optional(package, "export")
+    model, names = classifier.load_classifier(student), classifier.load_class_names(student)
+    inner, layout = model, DEFAULT_LAYOUT
     if isinstance(model, MarginalisedClassifier):
         inner, layout = model.inner, model.layout
     if not isinstance(inner, ExportableClassifier):
         relation = "be of a kind that tells its network on tensors"
         remedy = "a student of model = 'bow', 'mlp', 'static', 'encoder' or 'transformer'"
         raise ModelError(expected("student", str(student), relation, remedy))
-    network = inner.network()
+    network = inner.export_spec()
     with TemporaryDirectory(prefix="fedkd-export-") as folder:
         draft = Path(folder) / file.name
         if network.tokenizer is not None:
             network.tokenizer.save_pretrained(folder)
             _check_place(draft.parent, file)
         draft.write_bytes(
-            _graph(network, layout, {LABEL_NAMES: json.dumps(names), **network.facts})
+            _graph(network, layout, {CLASS_NAMES_KEY: json.dumps(names), **network.metadata})
         )
-        texts = network.probe or probe_texts()
+        texts = network.probe_texts or probe_texts()
         difference = _compare(model, draft, texts)
         _copy(Path(folder), file)
-    return Export(file, len(texts), difference, names, network.reads, network.snippet)
+    return ExportResult(
+        file, len(texts), difference, names, network.input_description, network.snippet
+    )
 
 
-class LabelProbabilities(nn.Module):
+class ProbabilityWrapper(nn.Module):
     """A network of logits that answers for labels, whatever outputs it has."""
 
     def __init__(self, network: nn.Module, layout: OutputLayout) -> None:
@@ -115,11 +118,11 @@ class LabelProbabilities(nn.Module):
     def forward(self, *inputs: Tensor) -> Tensor:
         """Return probabilities (rows, labels)."""
         outputs = self.network(*inputs)
-        logits = outputs if self.layout == PLAIN else self.layout.label_logits(outputs)
+        logits = outputs if self.layout == DEFAULT_LAYOUT else self.layout.class_logits(outputs)
         return torch.softmax(logits, dim=1)
 
 
-def _graph(network: TensorNetwork, layout: OutputLayout, facts: dict[str, str]) -> bytes:
+def _graph(network: ExportSpec, layout: OutputLayout, facts: dict[str, str]) -> bytes:
     """Return the graph of a network, and before it what makes its inputs of texts, if that is one.
 
     Args:
@@ -127,18 +130,18 @@ def _graph(network: TensorNetwork, layout: OutputLayout, facts: dict[str, str]) 
         layout: which outputs belong to which label.
         facts: what the file tells about itself.
     """
-    axes = ("rows", "tokens")[: network.free_axes]
+    axes = ("rows", "tokens")[: network.num_dynamic_axes]
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # it misses torchvision
     free = {number: torch.export.Dim(axis) for number, axis in enumerate(axes)}
     try:
-        with warnings.catch_warnings(), quiet():
+        with warnings.catch_warnings(), quiet_transformers():
             warnings.simplefilter("ignore")
             program: Any = torch.onnx.export(
-                LabelProbabilities(network.module.cpu().eval(), layout),
-                tuple(network.inputs.values()),
-                input_names=list(network.inputs),
-                output_names=[PROBABILITIES],
-                dynamic_shapes=(tuple(free for _ in network.inputs),),
+                ProbabilityWrapper(network.module.cpu().eval(), layout),
+                tuple(network.example_inputs.values()),
+                input_names=list(network.example_inputs),
+                output_names=[OUTPUT_NAME],
+                dynamic_shapes=(tuple(free for _ in network.example_inputs),),
                 opset_version=OPSET,
                 dynamo=True,
                 verbose=False,
@@ -150,10 +153,10 @@ def _graph(network: TensorNetwork, layout: OutputLayout, facts: dict[str, str]) 
         remedy = "a student of another architecture"
         kind = type(network.module).__name__
         raise ModelError(expected("student", kind, relation, remedy)) from error
-    onnx = optional_package("onnx", "export")
-    if network.before is not None:
-        names = [(name, name) for name in network.inputs]
-        graph = onnx.compose.merge_models(network.before(), graph, names)
+    onnx = import_optional("onnx", "export")
+    if network.preprocessor is not None:
+        names = [(name, name) for name in network.example_inputs]
+        graph = onnx.compose.merge_models(network.preprocessor(), graph, names)
     onnx.helper.set_model_props(graph, facts)
     content: bytes = graph.SerializeToString()
     return content
@@ -162,20 +165,20 @@ def _graph(network: TensorNetwork, layout: OutputLayout, facts: dict[str, str]) 
 def probe_texts() -> list[str]:
     """Return texts in which every kind of model finds something: prose, and made-up words."""
     letters = np.array(list("aeiourstlnmdkp"))
-    draw = numpy_generator(0, "", 0, "probe")
-    sizes = draw.integers(1, 9, (PROBE_ROWS, 40))
+    draw = make_rng(0, "", 0, "probe")
+    sizes = draw.integers(1, 9, (NUM_PROBE_SAMPLES, 40))
     made_up = [" ".join("".join(draw.choice(letters, size)) for size in row) for row in sizes]
-    return [*PROSE, *made_up]
+    return [*SAMPLE_TEXTS, *made_up]
 
 
-def _compare(model: Classifier, draft: Path, texts: Sequence[str]) -> float:
+def _compare(model: Classifier, staging_dir: Path, texts: Sequence[str]) -> float:
     """Return the largest difference between two probabilities of student and graph.
 
     Raises :class:`ModelError` where that is more than rounding.
     """
     with single_thread():
-        own = training.predict(model, texts)
-    _, exported = FrozenTeacher(name=str(draft)).ask(texts)
+        own = training.predict_proba(model, texts)
+    _, exported = FrozenTeacher(name=str(staging_dir)).predict_raw(texts)
     difference = float(np.abs(exported - own).max())
     if not difference <= TOLERANCE:
         relation = f"be at most {TOLERANCE:g} away from the student's own"
@@ -184,17 +187,17 @@ def _compare(model: Classifier, draft: Path, texts: Sequence[str]) -> float:
     return difference
 
 
-def _check_place(draft: Path, file: Path) -> None:
+def _check_place(staging_dir: Path, file: Path) -> None:
     """Raise :class:`ModelError` where the tokenizer of another model lies in the file's folder."""
-    for source in draft.iterdir():
+    for source in staging_dir.iterdir():
         target = file.with_name(source.name)
         if target.is_file() and target.read_bytes() != source.read_bytes():
             relation = f"lie apart from the {target.name} of another model"
             raise ModelError(expected("file", str(file), relation, "a folder of its own"))
 
 
-def _copy(draft: Path, file: Path) -> None:
+def _copy(staging_dir: Path, file: Path) -> None:
     """Put graph, page and tokenizer where they belong."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    for source in draft.iterdir():
+    for source in staging_dir.iterdir():
         shutil.copyfile(source, file.with_name(source.name))

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier
-from fedkd.models.model_card import complete_readme, read_metadata, write_classifier_readme
+from fedkd.models.serialization import read_metadata, update_readme, write_classifier_readme
 
-FILE = "subclasses.json"
+LAYOUT_FILE = "subclasses.json"
 _README = """This student was trained on {count} subclasses of each label ({heads} sets of them).
 fedkd answers for the labels; with plain transformers, {rule} yourself."""
 
@@ -38,43 +38,43 @@ class OutputLayout:
     label_head: bool = False
 
     @property
-    def outputs_per_label(self) -> int:
+    def outputs_per_class(self) -> int:
         """How many outputs stand for one label."""
         return self.heads * self.subclasses + self.label_head
 
-    def outputs(self, labels: int) -> int:
+    def num_outputs(self, num_classes: int) -> int:
         """Return how many outputs a classifier of so many labels has."""
-        return labels * self.outputs_per_label
+        return num_classes * self.outputs_per_class
 
-    def unfold(self, outputs: Tensor) -> Tensor:
+    def subclass_logits(self, outputs: Tensor) -> Tensor:
         """Return subclass logits f (batch, heads, labels, subclasses) of outputs (batch, all)."""
-        labels = outputs.shape[1] // self.outputs_per_label
+        labels = outputs.shape[1] // self.outputs_per_class
         inside = outputs[:, labels * self.label_head :]
         return inside.reshape(outputs.shape[0], self.heads, labels, self.subclasses)
 
-    def label_logits(self, outputs: Tensor) -> Tensor:
+    def class_logits(self, outputs: Tensor) -> Tensor:
         """Return label logits a (batch, labels): the label head's, else τ log Σ_s exp(f/τ).
 
         The latter is a mean over heads. For one head softmax(a/τ) is Σ_s softmax(f/τ): a label is
         as likely as its subclasses together, at the temperature at which they were trained.
         """
         if self.label_head:
-            return outputs[:, : outputs.shape[1] // self.outputs_per_label]
-        scores = (self.unfold(outputs) / self.temperature).logsumexp(dim=3)
+            return outputs[:, : outputs.shape[1] // self.outputs_per_class]
+        scores = (self.subclass_logits(outputs) / self.temperature).logsumexp(dim=3)
         return self.temperature * scores.mean(dim=1)
 
-    def names(self, label_names: Sequence[str]) -> tuple[str, ...]:
+    def output_names(self, class_names: Sequence[str]) -> tuple[str, ...]:
         """Return a name for each output."""
         subclasses = tuple(
             f"{name}/{head}.{number}"
             for head in range(self.heads)
-            for name in label_names
+            for name in class_names
             for number in range(self.subclasses)
         )
-        return (*label_names, *subclasses) if self.label_head else subclasses
+        return (*class_names, *subclasses) if self.label_head else subclasses
 
 
-PLAIN = OutputLayout()
+DEFAULT_LAYOUT = OutputLayout()
 
 
 @dataclass(frozen=True)
@@ -82,12 +82,12 @@ class MarginalisedClassifier:
     """A classifier of subclasses that answers for labels, as its layout says.
 
     Attributes:
-        labels: number of labels.
+        num_classes: number of labels.
         inner: the classifier of subclasses.
         layout: which of its outputs belong to which label.
     """
 
-    labels: int
+    num_classes: int
     inner: Classifier
     layout: OutputLayout
 
@@ -96,27 +96,29 @@ class MarginalisedClassifier:
         """The weights of the classifier of subclasses."""
         return self.inner.module
 
-    def inputs(self, texts: Sequence[str]) -> Any:
-        """Return the texts featurised."""
-        return self.inner.inputs(texts)
+    def featurize(self, texts: Sequence[str]) -> Any:
+        """Return the texts featurized."""
+        return self.inner.featurize(texts)
 
-    def logits(self, inputs: Any, rows: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
         """Return logits (batch, labels) of the given row numbers."""
-        return self.layout.label_logits(self.inner.logits(inputs, rows))
+        return self.layout.class_logits(self.inner.logits(inputs, indices))
 
-    def save(self, folder: Path, label_names: Sequence[str]) -> None:
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Write the classifier of subclasses and, beside it, how its outputs belong together."""
-        if len(label_names) != self.labels:
+        if len(class_names) != self.num_classes:
             raise ModelError(
-                expected("label_names", list(label_names), f"hold {self.labels} names", "one each")
+                expected(
+                    "label_names", list(class_names), f"hold {self.num_classes} names", "one each"
+                )
             )
-        self.inner.save(folder, self.layout.names(label_names))
-        facts = {"labels": list(label_names)} | asdict(self.layout)
-        (folder / FILE).write_text(
+        self.inner.save(folder, self.layout.output_names(class_names))
+        facts = {"labels": list(class_names)} | asdict(self.layout)
+        (folder / LAYOUT_FILE).write_text(
             json.dumps(facts, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
         )
-        write_classifier_readme(folder, read_metadata(folder).kind, label_names)
-        complete_readme(folder, {"Subclasses": describe_layout(self.layout)}, {})
+        write_classifier_readme(folder, read_metadata(folder).kind, class_names)
+        update_readme(folder, {"Subclasses": describe_layout(self.layout)}, {})
 
 
 def describe_layout(layout: OutputLayout) -> str:
@@ -134,7 +136,7 @@ def describe_layout(layout: OutputLayout) -> str:
 
 def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
     """Return label names and layout of a saved student, or None where it has plain labels."""
-    file = folder / FILE
+    file = folder / LAYOUT_FILE
     if not file.is_file():
         return None
     try:
@@ -148,5 +150,5 @@ def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
         return tuple(str(name) for name in facts["labels"]), layout
     except (ValueError, KeyError, TypeError) as error:
         raise ModelError(
-            expected(FILE, str(file), f"describe subclasses ({error!r})", "saving it anew")
+            expected(LAYOUT_FILE, str(file), f"describe subclasses ({error!r})", "saving it anew")
         ) from error

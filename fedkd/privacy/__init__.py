@@ -1,1 +1,1 @@
-"""What leaves a party, and what it costs."""
+"""What leaves a client, and what it costs."""

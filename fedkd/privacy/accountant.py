@@ -3,7 +3,7 @@
 Renyi differential privacy (Mironov 2017) decides and calibrates; privacy loss distributions
 (Koskela et al. 2020; Doroshenko et al. 2022) report a tighter figure where they are sound and
 cheap. Both come from dp-accounting, with two of its traps walked around: its PLD accountant counts
-a repeated randomised response once, and a PLD of thousands of Gaussians takes minutes although
+a repeated randomized response once, and a PLD of thousands of Gaussians takes minutes although
 they are exactly one Gaussian.
 
 One answer with Gaussian noise as large as its sensitivity, and a hundred of them:
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     import dp_accounting as dp
 
 EventName = Literal[
-    "gaussian", "laplace", "randomised-response", "sampled-gaussian", "laplace-threshold"
+    "gaussian", "laplace", "randomized-response", "sampled-gaussian", "laplace-threshold"
 ]
-PLD_WORTH_IT = 40.0
+MAX_PLD_EPSILON = 40.0
 _WIDEST = 1e9
 _WHOLE_ORDERS = (*range(2, 65), 80, 96, 128, 256, 512, 1024)
 # Small budgets are best accounted for here; a whole order of a sampled Gaussian is a sum as long.
@@ -56,16 +56,16 @@ _FAR_ORDERS = tuple(2.0 ** (step / 4) for step in range(40, 97))
 
 
 @dataclass(frozen=True)
-class Event:
+class PrivacyEvent:
     """A privacy event and how often it happens.
 
     Attributes:
         name: the mechanism's distribution.
-        noise: deviation or scale in units of the query's sensitivity; for randomised responses the
+        noise: deviation or scale in units of the query's sensitivity; for randomized responses the
             epsilon of one answer.
         count: how often it happens.
         rate: Poisson sampling rate (sampled-gaussian).
-        labels: number of labels (randomised-response).
+        labels: number of labels (randomized-response).
         delta: chance that one threshold fails (laplace-threshold).
     """
 
@@ -77,52 +77,55 @@ class Event:
     delta: Annotated[float, Field(ge=0, le=1, strict=True)] = 0.0
     __pydantic_config__: ClassVar = ConfigDict(extra="forbid")
 
-    def values(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the event for JSON, without what means nothing to it."""
         return {key: value for key, value in asdict(self).items() if value}
 
     @classmethod
-    def of(cls, values: Mapping[str, Any]) -> Event:
+    def from_dict(cls, values: Mapping[str, Any]) -> PrivacyEvent:
         """Return the event that :meth:`values` wrote; raises ValueError for any other values."""
         _EVENT.validate_python(dict(values))
         return cls(**values)
 
 
-_EVENT = TypeAdapter(Event)
+_EVENT = TypeAdapter(PrivacyEvent)
 
 
-def count_events(events: Iterable[Event]) -> Counter[Event]:
+def count_events(events: Iterable[PrivacyEvent]) -> Counter[PrivacyEvent]:
     """Return how often each event happens in all, its own ``count`` put to 1."""
-    counts: Counter[Event] = Counter()
+    counts: Counter[PrivacyEvent] = Counter()
     for event in events:
         counts[replace(event, count=1)] += event.count
     return counts
 
 
-def epsilon_rdp(events: Iterable[Event], delta: float) -> float:
+def epsilon_rdp(events: Iterable[PrivacyEvent], delta: float) -> float:
     """Return epsilon at ``delta`` of all events together, by Renyi composition; 0.0 for none."""
     return _compose(tuple(events), delta, _rdp)
 
 
-def epsilon_pld(events: Iterable[Event], delta: float) -> float | None:
+def epsilon_pld(events: Iterable[PrivacyEvent], delta: float) -> float | None:
     """Return epsilon at ``delta`` by privacy loss distributions, never above the Renyi figure.
 
     None where that is not worth it: above an epsilon of 40 the grid of losses grows without end.
     """
     events = tuple(events)
     bound = epsilon_rdp(events, delta)
-    if bound > PLD_WORTH_IT:
+    if bound > MAX_PLD_EPSILON:
         return None
     return min(bound, _compose(events, delta, _pld))
 
 
-def delta_of(events: Iterable[Event]) -> float:
+def threshold_delta(events: Iterable[PrivacyEvent]) -> float:
     """Return the chance that any of the events' own thresholds fails."""
     return math.fsum(event.count * event.delta for event in events)
 
 
-def calibrate(
-    event: Callable[[float], Event], epsilon: float, delta: float, beside: Sequence[Event] = ()
+def calibrate_noise(
+    event: Callable[[float], PrivacyEvent],
+    epsilon: float,
+    delta: float,
+    other_events: Sequence[PrivacyEvent] = (),
 ) -> float:
     """Return the least noise that keeps an event within a budget, to one part in ten thousand.
 
@@ -133,14 +136,14 @@ def calibrate(
         event: what a given noise costs.
         epsilon: the budget, above 0.
         delta: the δ at which it holds, inside (0, 1).
-        beside: what else will be paid for out of this budget.
+        other_events: what else will be paid for out of this budget.
 
     Raises:
         FedkdError: the budget means nothing, or no noise is enough.
     """
     check_budget(epsilon, delta)
     low, high = 1e-3, 1.0
-    while epsilon_rdp([event(high), *beside], delta) > epsilon:
+    while epsilon_rdp([event(high), *other_events], delta) > epsilon:
         low, high = high, high * 2
         if high > _WIDEST:
             raise FedkdError(
@@ -148,24 +151,28 @@ def calibrate(
             )
     while high / low > 1.0001:
         middle = math.sqrt(low * high)
-        if epsilon_rdp([event(middle), *beside], delta) > epsilon:
+        if epsilon_rdp([event(middle), *other_events], delta) > epsilon:
             low = middle
         else:
             high = middle
     return high
 
 
-def calibrate_response(count: int, labels: int, epsilon: float, delta: float) -> float:
-    """Return the largest epsilon of one randomised label that keeps all within a budget.
+def calibrate_randomized_response(
+    count: int, num_classes: int, epsilon: float, delta: float
+) -> float:
+    """Return the largest epsilon of one randomized label that keeps all within a budget.
 
     Args:
-        count: how many labels will be randomised.
-        labels: among how many each is drawn.
+        count: how many labels will be randomized.
+        num_classes: among how many each is drawn.
         epsilon: the budget, above 0.
         delta: the δ at which it holds.
     """
-    inverse = calibrate(
-        lambda noise: Event("randomised-response", 1 / noise, count, labels=labels), epsilon, delta
+    inverse = calibrate_noise(
+        lambda noise: PrivacyEvent("randomized-response", 1 / noise, count, labels=num_classes),
+        epsilon,
+        delta,
     )
     return 1 / inverse
 
@@ -178,15 +185,17 @@ def check_budget(epsilon: float, delta: float) -> None:
         raise FedkdError(expected("delta", delta, "lie between 0 and 1", "delta = 1e-5"))
 
 
-def keep_probability(epsilon: float, labels: int) -> float:
-    """Return the chance that k-ary randomised response keeps a label, e^ε/(e^ε + k − 1)."""
-    return 1 / (1 + (labels - 1) * math.exp(-epsilon))
+def keep_probability(epsilon: float, num_classes: int) -> float:
+    """Return the chance that k-ary randomized response keeps a label, e^ε/(e^ε + k − 1)."""
+    return 1 / (1 + (num_classes - 1) * math.exp(-epsilon))
 
 
 def _compose(
-    events: tuple[Event, ...], delta: float, account: Callable[[tuple[Event, ...], float], float]
+    events: tuple[PrivacyEvent, ...],
+    delta: float,
+    account: Callable[[tuple[PrivacyEvent, ...], float], float],
 ) -> float:
-    """Add up epsilon over neighbouring relations, delta split evenly; usually there is one.
+    """Add up epsilon over neighboring relations, delta split evenly; usually there is one.
 
     Lists of words compose by plain addition of epsilons and deltas; the rest shares what they
     leave of delta, and nothing is bounded where they leave none.
@@ -194,28 +203,28 @@ def _compose(
     lists = [event for event in events if event.name == "laplace-threshold"]
     if lists:
         rest = tuple(event for event in events if event.name != "laplace-threshold")
-        remaining_delta = delta - delta_of(lists)
+        remaining_delta = delta - threshold_delta(lists)
         if remaining_delta < -1e-9 * delta or (rest and remaining_delta <= 0):
             return math.inf
         epsilon = sum(event.count / event.noise for event in lists)
         return epsilon + (_compose(rest, remaining_delta, account) if rest else 0.0)
-    relations: dict[bool, list[Event]] = {}
+    relations: dict[bool, list[PrivacyEvent]] = {}
     for single, count in count_events(events).items():
-        replaces_one = single.name == "randomised-response"
+        replaces_one = single.name == "randomized-response"
         relations.setdefault(replaces_one, []).append(replace(single, count=count))
     share = delta / max(len(relations), 1)
     return sum(account(tuple(_join_gaussians(group)), share) for group in relations.values())
 
 
-def _join_gaussians(events: list[Event]) -> list[Event]:
+def _join_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
     """Replace all Gaussians by the one that they are together: 1/σ² = Σ count/σ²."""
     precision = sum(e.count / e.noise**2 for e in events if e.name == "gaussian")
     rest = [e for e in events if e.name != "gaussian"]
-    return [*rest, Event("gaussian", precision**-0.5)] if precision else rest
+    return [*rest, PrivacyEvent("gaussian", precision**-0.5)] if precision else rest
 
 
 @lru_cache(maxsize=4096)
-def _rdp(events: tuple[Event, ...], delta: float) -> float:
+def _rdp(events: tuple[PrivacyEvent, ...], delta: float) -> float:
     """Return the smaller of Renyi composition and, where a price needs no delta, plain addition."""
     # Of sampled Gaussians only whole orders have a closed form; the others may not converge.
     sampled = any(event.name == "sampled-gaussian" for event in events)
@@ -230,22 +239,22 @@ def _rdp(events: tuple[Event, ...], delta: float) -> float:
     return min(epsilon, added + (_rdp(rest, delta) if rest else 0.0))
 
 
-def _pure_epsilon(event: Event) -> float | None:
+def _pure_epsilon(event: PrivacyEvent) -> float | None:
     """Return what an event costs at a delta of 0, or None where that has no end."""
     match event.name:
         case "laplace":
             return 1 / event.noise
-        case "randomised-response":
+        case "randomized-response":
             return event.noise
         case _:
             return None
 
 
 def _renyi(
-    events: tuple[Event, ...], delta: float, orders: Sequence[float] | None
+    events: tuple[PrivacyEvent, ...], delta: float, orders: Sequence[float] | None
 ) -> tuple[float, float]:
     """Return epsilon by Renyi composition, and the best of the orders."""
-    from dp_accounting import rdp  # noqa: PLC0415  # half a second, for private parties alone
+    from dp_accounting import rdp  # noqa: PLC0415  # half a second, for private clients alone
 
     accountant = rdp.RdpAccountant(orders, neighboring_relation=_relation(events[0]))
     for event in events:
@@ -255,8 +264,8 @@ def _renyi(
 
 
 @lru_cache(maxsize=4096)
-def _pld(events: tuple[Event, ...], delta: float) -> float:
-    if events[0].name == "randomised-response":
+def _pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
+    if events[0].name == "randomized-response":
         return _response_pld(events, delta)
     from dp_accounting import pld  # noqa: PLC0415
 
@@ -266,7 +275,7 @@ def _pld(events: tuple[Event, ...], delta: float) -> float:
     return float(accountant.get_epsilon(delta))
 
 
-def _response_pld(events: tuple[Event, ...], delta: float) -> float:
+def _response_pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
     """Compose the distributions themselves: the accountant counts this event once, as of 0.6.0."""
     from dp_accounting import NeighboringRelation  # noqa: PLC0415
     from dp_accounting.pld import privacy_loss_distribution as losses  # noqa: PLC0415
@@ -283,15 +292,15 @@ def _response_pld(events: tuple[Event, ...], delta: float) -> float:
     return float(total.get_epsilon_for_delta(delta))
 
 
-def _relation(event: Event) -> dp.NeighboringRelation:
+def _relation(event: PrivacyEvent) -> dp.NeighboringRelation:
     import dp_accounting as dp  # noqa: PLC0415
 
-    if event.name == "randomised-response":
+    if event.name == "randomized-response":
         return dp.NeighboringRelation.REPLACE_ONE
     return dp.NeighboringRelation.ADD_OR_REMOVE_ONE
 
 
-def _dp_event(event: Event) -> dp.DpEvent:
+def _dp_event(event: PrivacyEvent) -> dp.DpEvent:
     import dp_accounting as dp  # noqa: PLC0415
 
     match event.name:
@@ -301,13 +310,13 @@ def _dp_event(event: Event) -> dp.DpEvent:
             return dp.LaplaceDpEvent(event.noise)
         case "sampled-gaussian":
             return dp.PoissonSampledDpEvent(event.rate, dp.GaussianDpEvent(event.noise))
-        case "randomised-response":
+        case "randomized-response":
             return dp.RandomizedResponseDpEvent(_response_noise(event), event.labels)
         case "laplace-threshold":
             return dp.EpsilonDeltaDpEvent(1 / event.noise, event.delta)
 
 
-def _response_noise(event: Event) -> float:
+def _response_noise(event: PrivacyEvent) -> float:
     """Return the probability of a uniform label, in which dp-accounting measures the noise."""
     k = event.labels
     return (1 - keep_probability(event.noise, k)) * k / (k - 1)

@@ -1,8 +1,8 @@
-"""The budget of a party: what its runs have spent, all in one ledger at its root.
+"""The budget of a client: what its runs have spent, all in one ledger at its root.
 
 A ledger cannot tell that its own end is missing. On real machines there are two witnesses: a file
 beside it, and the server, which names in each request the newest entry that it has seen. Where
-either has seen more than the ledger holds, the party answers nothing.
+either has seen more than the ledger holds, the client answers nothing.
 
 A budget belongs to private rows. Other rows get another one by an entry of the ledger that says
 why, and only if none of them was in a budget before: keyed digests of all rows lie beside the
@@ -18,44 +18,44 @@ from pathlib import Path
 
 from pydantic import ValidationError
 
-from fedkd.data.rows import normal_form
-from fedkd.errors import BudgetError, LedgerError, expected
-from fedkd.files import (
-    file_digest,
-    locked,
+from fedkd._utils.files import (
+    file_lock,
+    fsync,
+    hash_file,
     read_json_or_none,
     read_rows,
-    sync,
     write_json,
     write_text,
 )
+from fedkd.data.samples import normalize_text
+from fedkd.errors import BudgetError, LedgerError, expected
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
-from fedkd.privacy.accountant import Event, count_events, epsilon_rdp
-from fedkd.privacy.guarantee import NOBODY, protected_unit
-from fedkd.privacy.keystream import KEY_FILE, noise_secret
+from fedkd.privacy.accountant import PrivacyEvent, count_events, epsilon_rdp
+from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
+from fedkd.privacy.keystream import KEY_FILE, load_noise_secret
 from fedkd.privacy.ledger import (
-    FILE,
     INCOMPATIBLE_HINT,
+    LEDGER_FILE,
     Ledger,
     LedgerEntry,
     Totals,
-    begin_entry,
+    iter_entries,
+    new_budget_entry,
     open_ledger,
-    read_lines,
 )
-from fedkd.protocol.receipts import SignEntry
-from fedkd.scenario.base import Frozen
+from fedkd.protocol.receipts import EntrySigner
+from fedkd.scenario.base import BaseConfig
 from fedkd.scenario.privacy import PrivacyPolicy
 
-SPENT = "spent.json"
-SEEN = "seen.json"
-LOCK = "budget.lock"
+SPENT_FILE = "spent.json"
+SEEN_FILE = "seen.json"
+LOCK_FILE = "budget.lock"
 _ROWS = "rows"
-_MOST_ENTRIES = 2**40  # a server that claims more would use up the numbers of all entries to come
+_MAX_ENTRIES = 2**40  # a server that claims more would use up the numbers of all entries to come
 _REMEDY = "`fedkd deploy new-budget DIR --reason ...`"
 
 
-class Spent(Frozen):
+class BudgetSnapshot(BaseConfig):
     """What a ledger held when it was last written.
 
     Attributes:
@@ -72,10 +72,10 @@ class Spent(Frozen):
 
 @dataclass(frozen=True)
 class Budget:
-    """A party's ledger as one of its runs writes it, under the party's lock.
+    """A client's ledger as one of its runs writes it, under the client's lock.
 
     Attributes:
-        ledger: of all runs at the party's root.
+        ledger: of all runs at the client's root.
         run: configuration and seed. None in a simulation, where every run has a root of its own, no
             crash costs anything, and nobody bears witness.
     """
@@ -83,7 +83,7 @@ class Budget:
     ledger: Ledger
     run: str | None = None
 
-    def place(self, entry: LedgerEntry, origin: str = "") -> LedgerEntry:
+    def tag_entry(self, entry: LedgerEntry, origin: str = "") -> LedgerEntry:
         """Return an entry as it stands in this ledger, which tells runs and origins apart.
 
         A simulation's has one run, and no origins in the first round, where there is one teacher.
@@ -92,29 +92,29 @@ class Budget:
             return {**entry, "run": self.run, "origin": origin}
         return {**entry, "origin": origin} if origin else entry
 
-    def has_paid(self, event: Event, origin: str) -> bool:
+    def is_accounted(self, event: PrivacyEvent, origin: str) -> bool:
         """Whether an event, whatever its count, was spent on this origin before."""
-        return (replace(event, count=1), origin or None) in self.ledger.paid
+        return (replace(event, count=1), origin or None) in self.ledger.accounted
 
-    def record(self, entry: LedgerEntry, sign: SignEntry | None = None) -> LedgerEntry:
+    def record(self, entry: LedgerEntry, sign: EntrySigner | None = None) -> LedgerEntry:
         """Write an entry, on disk before this returns, and return its line.
 
         ``sign`` gives the receipt that stands in the line, on real machines.
         """
         line = self.ledger.append(entry, sign)
-        if self.run is not None and line["hash"] == self.ledger.newest[1]:
-            sync(self.ledger.path)
+        if self.run is not None and line["hash"] == self.ledger.head[1]:
+            fsync(self.ledger.path)
             _write_spent(self.ledger)
         return line
 
     def check_witness(self, witness: str, number: int, entry_hash: str) -> None:
         """Raise :class:`LedgerError` where a witness has seen an entry that is not here."""
         ledger = self.ledger
-        if ledger.hashes.get(number) == entry_hash or number < ledger.begun:
+        if ledger.hashes.get(number) == entry_hash or number < ledger.budget_start:
             return
         raise LedgerError(
-            f"Expected {FILE} to hold entry {number} as {witness} has seen it; it ends with entry "
-            f"{ledger.newest[0]}. It was cut, replaced or removed, or this folder is a copy: "
+            f"Expected {LEDGER_FILE} to hold entry {number} as {witness} has seen it; it ends with entry "
+            f"{ledger.head[0]}. It was cut, replaced or removed, or this folder is a copy: "
             "nothing leaves, for what was spent is not known. Try putting the whole ledger back, "
             f"or where it is lost {_REMEDY}."
         )
@@ -122,24 +122,24 @@ class Budget:
     def check_server(self, number: int, entry_hash: str) -> None:
         """Raise :class:`LedgerError` where the server has seen an entry that is not here.
 
-        Its number is kept for :func:`begin_budget`, whose entry counts on from there.
+        Its number is kept for :func:`start_new_budget`, whose entry counts on from there.
         """
         try:
             self.check_witness("the server", number, entry_hash)
         except LedgerError:
-            if number < _MOST_ENTRIES:  # else it is made up, to leave no number for the next entry
-                write_json(self.ledger.path.with_name(SEEN), number)
+            if number < _MAX_ENTRIES:  # else it is made up, to leave no number for the next entry
+                write_json(self.ledger.path.with_name(SEEN_FILE), number)
             raise
 
-    def check_rows(self, private: Path) -> None:
+    def bind_dataset(self, private: Path) -> None:
         """Write down that this budget is spent on the rows of a file, which is read once for that.
 
         Raises :class:`BudgetError` for rows of an earlier budget, which would be forgotten.
         """
         if self.run is None or not private.is_file():
             return
-        root, begun = self.ledger.path.parent, f"{self.ledger.begun}-"
-        file = root / _ROWS / f"{begun}{file_digest(private)[:16]}.txt"
+        root, begun = self.ledger.path.parent, f"{self.ledger.budget_start}-"
+        file = root / _ROWS / f"{begun}{hash_file(private)[:16]}.txt"
         if not file.is_file():
             marks = _mark_rows(root, read_rows(private)["text"])
             known = len(marks & _known_rows(root, but=begun))
@@ -150,10 +150,10 @@ class Budget:
 
 
 def open_budget(root: Path, run: str | None) -> Budget:
-    """Return the budget at a party's root; a caller that writes to it holds its lock.
+    """Return the budget at a client's root; a caller that writes to it holds its lock.
 
     Args:
-        root: the party's folder, of all configurations and seeds in a deployment.
+        root: the client's folder, of all configurations and seeds in a deployment.
         run: see :class:`Budget`.
     Raises:
         LedgerError: the ledger was changed, or holds less than ``spent.json`` has seen.
@@ -162,61 +162,61 @@ def open_budget(root: Path, run: str | None) -> Budget:
     if run is not None:
         _refuse_per_run_ledgers(root)
         spent = _read_spent(root)  # read first, as it is written last
-    budget = Budget(open_ledger((root / FILE).resolve()).follow(), run)
+    budget = Budget(open_ledger((root / LEDGER_FILE).resolve()).refresh(), run)
     if spent is not None:
-        budget.check_witness(SPENT, spent.number, spent.hash)
+        budget.check_witness(SPENT_FILE, spent.number, spent.hash)
     return budget
 
 
 def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
-    """Return what a deployed party has spent, and what its policy allows, for its operator.
+    """Return what a deployed client has spent, and what its policy allows, for its operator.
 
     Raises :class:`LedgerError` where that is not known.
     """
-    ledger, seen = open_budget(root, "").ledger, read_json_or_none(root / SEEN)
+    ledger, seen = open_budget(root, "").ledger, read_json_or_none(root / SEEN_FILE)
     spent = ", ".join(
         f"{out}{'' if most is None else f' of {most}'} {name}"
         for out, most, name in (
-            (ledger.rows_out, policy.most_rows, "rows"),
-            (ledger.bytes_out, policy.most_bytes, "bytes"),
+            (ledger.samples_released, policy.max_queries, "rows"),
+            (ledger.bytes_sent, policy.max_bytes, "bytes"),
         )
     )
     if ledger.events:
         cap = "" if policy.epsilon is None else f" of {policy.epsilon:g}"
         epsilon = epsilon_rdp(ledger.events, policy.delta)
         spent = f"epsilon {epsilon:.4g}{cap} at delta {policy.delta:g}, {spent}"
-    if policy.epsilon is not None and NOBODY in ledger.units:
+    if policy.epsilon is not None and UNPROTECTED in ledger.units:
         spent += (
             f"; a part of it has no guarantee, so no new answer leaves under epsilon = "
             f"{policy.epsilon:g}: it needs other rows and {_REMEDY}"
         )
-    if isinstance(seen, int) and seen > ledger.newest[0]:
-        spent += f"; the server says that it has seen entry {seen} of {FILE}, which is missing here"
+    if isinstance(seen, int) and seen > ledger.head[0]:
+        spent += f"; the server says that it has seen entry {seen} of {LEDGER_FILE}, which is missing here"
     return f"spent so far in all runs: {spent}"
 
 
-def is_lost(root: Path) -> bool:
-    """Whether the server has seen answers of which nothing that is left at a party can tell."""
-    return (root / SEEN).is_file() and not _known_rows(root)
+def is_ledger_lost(root: Path) -> bool:
+    """Whether the server has seen answers of which nothing that is left at a client can tell."""
+    return (root / SEEN_FILE).is_file() and not _known_rows(root)
 
 
-def begin_budget(root: Path, party: str, reason: str, texts: Iterable[str]) -> bool:
-    """Begin another budget in a party's ledger, and return whether it begins with nothing spent.
+def start_new_budget(root: Path, client: str, reason: str, texts: Iterable[str]) -> bool:
+    """Begin another budget in a client's ledger, and return whether it begins with nothing spent.
 
     It does for rows that no budget was spent on, where that can be told. Else it begins with all
     that was ever spent, as far as ``spent.json`` and the ledger, or what is left of it, can tell.
 
     Args:
-        root: of a deployed party.
-        party: its name.
+        root: of a deployed client.
+        client: its name.
         reason: why, for the ledger.
         texts: the private rows from now on.
     """
-    with locked(root / LOCK):
+    with file_lock(root / LOCK_FILE):
         _refuse_per_run_ledgers(root)
-        path = (root / FILE).resolve()
-        lines = list(read_lines(path)) if path.is_file() else []
-        spent, seen = _read_spent(root), read_json_or_none(root / SEEN)
+        path = (root / LEDGER_FILE).resolve()
+        lines = list(iter_entries(path)) if path.is_file() else []
+        spent, seen = _read_spent(root), read_json_or_none(root / SEEN_FILE)
         known = [-1 if spent is None else spent.number, seen if isinstance(seen, int) else -1]
         number = max(*known, *(line.get("number", -1) for line in lines), -1) + 1
         totals = Totals(events=[], units=[], rows=0, bytes=0)
@@ -227,17 +227,17 @@ def begin_budget(root: Path, party: str, reason: str, texts: Iterable[str]) -> b
         if continued:
             totals = _sum_up(lines, totals if spent is None else spent.totals)
         try:
-            ledger = open_ledger(path).follow()
+            ledger = open_ledger(path).refresh()
         except LedgerError:  # its whole lines are counted, and the next ledger begins without it
             path.replace(path.with_name(f"ledger-until-{number}.jsonl"))
-            ledger = open_ledger(path).follow()
-        ledger.append(begin_entry(party, reason, totals, number))
-        sync(path)
+            ledger = open_ledger(path).refresh()
+        ledger.append(new_budget_entry(client, reason, totals, number))
+        fsync(path)
         _write_spent(ledger)
         if continued:  # what all rows so far have cost is in this budget
             for file in (root / _ROWS).glob("*.txt"):
                 file.replace(file.with_name(f"{number}-{file.name.partition('-')[2]}"))
-        (root / SEEN).unlink(missing_ok=True)
+        (root / SEEN_FILE).unlink(missing_ok=True)
     return not continued
 
 
@@ -247,7 +247,7 @@ def _sum_up(lines: Iterable[LedgerEntry], known: Totals) -> Totals:
     for line in lines:
         if "begins" in line:
             sums = _at_least(sums, line["begins"])
-        sums["units"].append(protected_unit(line))
+        sums["units"].append(get_privacy_unit(line))
         sums["events"] += [] if line["event"] is None else [line["event"]]
         sums["rows"] += 0 if line["rows"] is None else line["rows"][1] - line["rows"][0]
         sums["bytes"] += line["wire_bytes"]
@@ -256,21 +256,23 @@ def _sum_up(lines: Iterable[LedgerEntry], known: Totals) -> Totals:
 
 def _at_least(sums: Totals, known: Totals) -> Totals:
     """Return the larger of both, event by event."""
-    first, second = (count_events(map(Event.of, totals["events"])) for totals in (sums, known))
-    events = [replace(event, count=count).values() for event, count in (first | second).items()]
+    first, second = (
+        count_events(map(PrivacyEvent.from_dict, totals["events"])) for totals in (sums, known)
+    )
+    events = [replace(event, count=count).to_dict() for event, count in (first | second).items()]
     rows, size = max(sums["rows"], known["rows"]), max(sums["bytes"], known["bytes"])
     units = sorted({*sums["units"], *known["units"]}, key=str)
     return Totals(events=events, units=units, rows=rows, bytes=size)
 
 
 def _mark_rows(root: Path, texts: Iterable[str]) -> set[str]:
-    """Return keyed digests of private texts, which tell nothing to who has not the party's key.
+    """Return keyed digests of private texts, which tell nothing to who has not the client's key.
 
     A table that was only exported again, with other blanks or capitals, has the same.
     """
-    secret = noise_secret(root)
+    secret = load_noise_secret(root)
     marks = (
-        hmac.digest(secret, b"row\x1f" + normal_form(text).encode(), "sha256") for text in texts
+        hmac.digest(secret, b"row\x1f" + normalize_text(text).encode(), "sha256") for text in texts
     )
     return {mark.hex()[:32] for mark in marks}
 
@@ -283,28 +285,30 @@ def _known_rows(root: Path, but: str = "-") -> set[str]:
 
 def _refuse_per_run_ledgers(root: Path) -> None:
     """Refuse ledgers in run directories, whose spending the shared ledger does not include."""
-    for file in root.glob(f"*/*/{FILE}"):
+    for file in root.glob(f"*/*/{LEDGER_FILE}"):
         check_version(None, file.relative_to(root), LedgerError, INCOMPATIBLE_HINT)
 
 
 def _write_spent(ledger: Ledger) -> None:
-    number, entry_hash = ledger.newest
-    file = ledger.path.with_name(SPENT)
-    write_json(file, Spent(number=number, hash=entry_hash, totals=ledger.totals).model_dump())
-    sync(file)
+    number, entry_hash = ledger.head
+    file = ledger.path.with_name(SPENT_FILE)
+    write_json(
+        file, BudgetSnapshot(number=number, hash=entry_hash, totals=ledger.totals).model_dump()
+    )
+    fsync(file)
 
 
-def _read_spent(root: Path) -> Spent | None:
+def _read_spent(root: Path) -> BudgetSnapshot | None:
     """Return what the ledger held; raises :class:`LedgerError` for a file that does not say so."""
-    file = root / SPENT
+    file = root / SPENT_FILE
     if not file.is_file():
         return None
     values = read_json_or_none(file)
     if isinstance(values, dict) and "hash" in values:  # anything else is corrupt, not old
-        check_version(values.get(VERSION_KEY), SPENT, LedgerError, INCOMPATIBLE_HINT)
+        check_version(values.get(VERSION_KEY), SPENT_FILE, LedgerError, INCOMPATIBLE_HINT)
     try:
-        return Spent.model_validate(values)
+        return BudgetSnapshot.model_validate(values)
     except ValidationError as error:
         raise LedgerError(
-            expected(SPENT, "damaged", "be as fedkd wrote it", "removing it: the ledger stays")
+            expected(SPENT_FILE, "damaged", "be as fedkd wrote it", "removing it: the ledger stays")
         ) from error

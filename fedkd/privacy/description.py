@@ -6,15 +6,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedkd.privacy import laplace_threshold, statistics
-from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, mechanism_of
+from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism
 from fedkd.protocol.messages import REFUSED
 from fedkd.requests import REQUESTS
-from fedkd.scenario.privacy import MechanismSpec, Privacy, PrivacyPolicy
+from fedkd.scenario.privacy import MechanismSpec, PrivacyConfig, PrivacyPolicy
 
 _KINDS: dict[str, str] = {
-    **{kind: rules.reply for kind, rules in REQUESTS.items() if rules.reply},
+    **{
+        kind: rules.reply_description for kind, rules in REQUESTS.items() if rules.reply_description
+    },
     "probabilities": "label probabilities for public rows",
-    "statistic": "bias vector over random inputs: a statement about the party's label counts",
+    "statistic": "bias vector over random inputs: a statement about the client's label counts",
     "domain": "how much likelier each public row is among the private rows",
     "embeddings": "embeddings of public rows",
     "subclasses": "subclass probabilities of public rows",
@@ -22,8 +24,8 @@ _KINDS: dict[str, str] = {
     "masked": "weighted label probabilities for public rows, masked: only the sum can be opened",
 }
 _UNITS = {
-    "record": "one training record of a party, added or removed",
-    "party": "a whole party: any other data and any other model in its place",
+    "record": "one training record of a client, added or removed",
+    "client": "a whole client: any other data and any other model in its place",
     "document": "one private document, added or removed, in the words told alone",
 }
 
@@ -61,26 +63,26 @@ def mechanism_label(name: str) -> str:
 
 def describe_guarantee(policy: PrivacyPolicy) -> str:
     """Return in a sentence what a policy guarantees to whom."""
-    mechanism = mechanism_of(policy)
+    mechanism = get_mechanism(policy)
     if mechanism.unit is None:
         claim = "No formal privacy guarantee is claimed (mechanism: none, epsilon: none)."
         if mechanism.protection is None:
             return claim
         return (
-            f"{claim} Output perturbation {mechanism.name}: answers leave {mechanism.plain_words}."
+            f"{claim} Output perturbation {mechanism.name}: answers leave {mechanism.description}."
         )
     spent = None if policy.epsilon is None else f"epsilon {policy.epsilon:g}"
     budget = spent or "as much as its noise costs"
     return (
         f"{mechanism_label(mechanism.name)}, {budget} at delta {policy.delta:g}, "
-        f"for {_UNITS[mechanism.unit]}. How: {mechanism.proof}."
+        f"for {_UNITS[mechanism.unit]}. How: {mechanism.rationale}."
     )
 
 
-def disclaimers(privacy: Privacy | None) -> tuple[str, ...]:
+def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
     """Return what is not guaranteed, a sentence each."""
     lines = [
-        "A party's name, its number of private rows and its kind of teacher are sent exactly, and "
+        "A client's name, its number of private rows and its kind of teacher are sent exactly, and "
         "that it takes part at all is no secret.",
     ]
     specs: list[MechanismSpec | None] = []
@@ -102,7 +104,7 @@ def disclaimers(privacy: Privacy | None) -> tuple[str, ...]:
     )
     lines.append("Noise is drawn in floating point; the proofs speak of real numbers.")
     lines.append(
-        "Each seed and each configuration is accounted for alone in a simulation; a deployed party "
+        "Each seed and each configuration is accounted for alone in a simulation; a deployed client "
         "adds up all of its runs."
     )
     if "record" in units:
@@ -118,4 +120,4 @@ def _describe_mechanism(name: str) -> str:
     if name == statistics.NAME:
         return "with noise of its own"
     mechanism = MECHANISMS.find(name)
-    return name if mechanism is None else mechanism.plain_words
+    return name if mechanism is None else mechanism.description

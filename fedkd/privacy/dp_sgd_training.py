@@ -13,27 +13,27 @@ from opacus.grad_sample import GradSampleModuleFastGradientClipping
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.progress import Progress
 from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier, DenseClassifier, DenseNetwork
 from fedkd.models.inputs import Inputs
-from fedkd.privacy.accountant import Event
+from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseKey
-from fedkd.progress import Progress
 
 logging.getLogger("opacus").setLevel(logging.WARNING)
 
 
-def fit_privately(
+def fit_dp_sgd(
     classifier: Classifier,
     inputs: Inputs,
     label: Int64Array,
     *,
-    event: Event,
-    clip: float,
+    event: PrivacyEvent,
+    max_grad_norm: float,
     learning_rate: float | None,
     key: NoiseKey,
-    share: float = 1.0,
+    lr_scale: float = 1.0,
 ) -> None:
     """Train ``classifier`` in place with noisy gradients.
 
@@ -44,10 +44,10 @@ def fit_privately(
         inputs: its features of the private texts.
         label: their labels, (rows,) int64.
         event: what the training may cost: noise multiplier, sampling rate and number of steps.
-        clip: largest Euclidean norm of a record's gradient.
+        max_grad_norm: largest Euclidean norm of a record's gradient.
         learning_rate: step size; None takes the default of the kind of model.
         key: what the noise and the samples are drawn from.
-        share: how much of that default is taken.
+        lr_scale: how much of that default is taken.
 
     Raises:
         ModelError: the classifier is not made of linear layers.
@@ -56,12 +56,12 @@ def fit_privately(
         kind = type(classifier).__name__
         remedy = "model = 'bow', 'encoder', 'static' or 'mlp'"
         raise ModelError(expected("teacher.model", kind, "be trainable with 'dp-sgd'", remedy))
-    network = classifier.dense()
+    network = classifier.as_dense()
     wrapped = GradSampleModuleFastGradientClipping(
-        network.layers, max_grad_norm=clip, loss_reduction="sum", use_ghost_clipping=True
+        network.layers, max_grad_norm=max_grad_norm, loss_reduction="sum", use_ghost_clipping=True
     )
     parameters = list(network.layers.parameters())
-    optimizer = torch.optim.SGD(parameters, lr=learning_rate or share * network.learning_rate)
+    optimizer = torch.optim.SGD(parameters, lr=learning_rate or lr_scale * network.learning_rate)
     truth = torch.from_numpy(label)
     network.layers.train()
     with Progress("private teacher", event.count) as bar:
@@ -69,7 +69,7 @@ def fit_privately(
             chance = key.stream(f"step {step}", "dp-sgd sample").uniform((len(label),))
             rows = np.flatnonzero(chance < event.rate)
             _clipped_sum(wrapped, network, inputs, truth, rows)
-            _add_noise(parameters, event.noise * clip, key, step)
+            _add_noise(parameters, event.noise * max_grad_norm, key, step)
             for parameter in parameters:
                 assert parameter.grad is not None
                 parameter.grad /= event.rate * len(label)
@@ -86,7 +86,7 @@ def _clipped_sum(
     network: DenseNetwork,
     inputs: Inputs,
     truth: Tensor,
-    rows: Int64Array,
+    indices: Int64Array,
 ) -> None:
     """Leave in ``.grad`` the sum of the sampled rows' gradients, each at most the clipping norm.
 
@@ -94,19 +94,19 @@ def _clipped_sum(
     whose norm is not finite counts as 0: no weight would clip it.
     """
     wrapped.zero_grad()
-    if not len(rows):
+    if not len(indices):
         for parameter in network.layers.parameters():
             parameter.grad = torch.zeros_like(parameter)
         return
     # Opacus hangs its hooks on the gradient of the input.
-    logits = wrapped(network.features(inputs, rows).requires_grad_())
-    loss = F.cross_entropy(logits, truth[torch.from_numpy(rows)], reduction="none")
+    logits = wrapped(network.features(inputs, indices).requires_grad_())
+    loss = F.cross_entropy(logits, truth[torch.from_numpy(indices)], reduction="none")
     torch.autograd.backward(loss.sum(), retain_graph=True)
     weights = wrapped.get_clipping_coef()
     finite = torch.isfinite(wrapped.get_norm_sample()).numpy()
     if not finite.all():
         # Times 0 their gradients would still be NaN, so they leave the batch.
-        _clipped_sum(wrapped, network, inputs, truth, rows[finite])
+        _clipped_sum(wrapped, network, inputs, truth, indices[finite])
         return
     wrapped.zero_grad()
     wrapped.disable_hooks()

@@ -1,13 +1,13 @@
-"""What all that has left a party guarantees together: the one place that says so.
+"""What all that has left a client guarantees together: the one place that says so.
 
-Guarantees add up, but only for those whom all of them protect: noise for a whole party protects
-each record as well, noise for a record protects no party. And a single answer without a guarantee
+Guarantees add up, but only for those whom all of them protect: noise for a whole client protects
+each record as well, noise for a record protects no client. And a single answer without a guarantee
 leaves none for the rows behind it, whatever was paid for the others.
 
 >>> def entry(unit, epsilon):
 ...     account = {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": None}
 ...     return {"kind": "probabilities", "rows": [0, 9], "mechanism": "gaussian", **account}
->>> promised([entry("party", 2.0), entry("record", 5.625)])
+>>> promised([entry("client", 2.0), entry("record", 5.625)])
 Guarantee(unit='record', delta=1e-05, epsilon_rdp=5.625, epsilon_pld=None)
 >>> promised([entry(None, None), entry("record", 5.625)]).unit is None
 True
@@ -23,8 +23,13 @@ from typing import Any
 from fedkd.privacy import laplace_threshold
 from fedkd.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
 
-NOBODY = "nobody"
-UNITS = ("party", "record", "document", NOBODY)  # each protects all that stand behind it
+UNPROTECTED = "nobody"
+PRIVACY_UNITS = (
+    "client",
+    "record",
+    "document",
+    UNPROTECTED,
+)  # each protects all that stand behind it
 _TRAININGS = ("train", "digest")
 # Fields of a training reply that reveal nothing new: the sample count is reported anyway.
 _HARMLESS = {"rows", REFUSED, REFUSED_KEY, REFUSED_CODE}
@@ -32,10 +37,10 @@ _HARMLESS = {"rows", REFUSED, REFUSED_KEY, REFUSED_CODE}
 
 @dataclass(frozen=True)
 class Guarantee:
-    """A promise about everything that a party has let out.
+    """A promise about everything that a client has let out.
 
     Attributes:
-        unit: whom it protects: the whole "party", one "record" or one "document". None: nobody.
+        unit: whom it protects: the whole "client", one "record" or one "document". None: nobody.
         delta: the δ at which both epsilons hold.
         epsilon_rdp: by Renyi composition; 0 where nothing was told.
         epsilon_pld: by privacy loss distributions. None also where that was too dear.
@@ -52,8 +57,8 @@ class Guarantee:
         return self.epsilon_rdp if self.epsilon_pld is None else self.epsilon_pld
 
 
-def promised(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
-    """Return what the ledger entries of one party promise together.
+def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
+    """Return what the ledger entries of one client promise together.
 
     They count from the last budget that began with nothing spent, which is one for other rows.
     """
@@ -64,7 +69,7 @@ def promised(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
             units = set(entry["begins"]["units"])
             since = since if units else []
         since.append(entry)
-        units.add(protected_unit(entry))
+        units.add(get_privacy_unit(entry))
     unit = weakest_unit(units)
     if unit is None:
         return Guarantee()
@@ -79,18 +84,18 @@ def promised(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
     return Guarantee(unit, delta, rdp, None if math.isinf(pld) else pld)
 
 
-def promised_by_party(entries: Iterable[Mapping[str, Any]]) -> dict[str, Guarantee]:
-    """Return what each party's entries promise, by the party's name."""
-    by_party: dict[str, list[Mapping[str, Any]]] = {}
+def guarantees_by_client(entries: Iterable[Mapping[str, Any]]) -> dict[str, Guarantee]:
+    """Return what each client's entries promise, by the client's name."""
+    by_client: dict[str, list[Mapping[str, Any]]] = {}
     for entry in entries:
-        by_party.setdefault(str(entry["party"]), []).append(entry)
-    return {party: promised(own) for party, own in by_party.items()}
+        by_client.setdefault(str(entry["client"]), []).append(entry)
+    return {client: compose_guarantee(own) for client, own in by_client.items()}
 
 
 def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
-    """Return what holds for every party: for the weakest unit, with the largest epsilons."""
+    """Return what holds for every client: for the weakest unit, with the largest epsilons."""
     values = [vars(guarantee) for guarantee in guarantees]
-    unit = weakest_unit(value["unit"] or NOBODY for value in values)
+    unit = weakest_unit(value["unit"] or UNPROTECTED for value in values)
     if unit is None:
         return Guarantee()
     pld = _largest(values, "epsilon_pld")
@@ -102,20 +107,20 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
     )
 
 
-def protected_unit(entry: Mapping[str, Any]) -> str | None:
+def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     """Return whom an entry's guarantee protects; None for a reply that tells of no private row."""
     if entry["rows"] is not None:
-        bounded = entry["epsilon_rdp"] is not None and entry["unit"] in UNITS
-        return str(entry["unit"]) if bounded else NOBODY
+        bounded = entry["epsilon_rdp"] is not None and entry["unit"] in PRIVACY_UNITS
+        return str(entry["unit"]) if bounded else UNPROTECTED
     figures = set(entry["figures"])
     telling = entry["kind"] == "evaluate" or (entry["kind"] in _TRAININGS and figures - _HARMLESS)
-    return NOBODY if telling else None
+    return UNPROTECTED if telling else None
 
 
 def weakest_unit(units: Iterable[str | None]) -> str | None:
     """Return whom guarantees for all these units protect together; None for nobody."""
-    weakest = max((UNITS.index(unit) for unit in units if unit is not None), default=0)
-    return None if UNITS[weakest] == NOBODY else UNITS[weakest]
+    weakest = max((PRIVACY_UNITS.index(unit) for unit in units if unit is not None), default=0)
+    return None if PRIVACY_UNITS[weakest] == UNPROTECTED else PRIVACY_UNITS[weakest]
 
 
 def _largest(values: Iterable[Mapping[str, Any]], name: str) -> float:

@@ -13,9 +13,10 @@ from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from scipy import special
 
-from fedkd.arrays import Float64Array, UInt64Array
+from fedkd._utils.arrays import Float64Array, UInt64Array
+from fedkd._utils.files import write_secret
+from fedkd._utils.seeds import seed_material
 from fedkd.errors import PolicyError, expected
-from fedkd.files import write_secret
 
 KEY_FILE = "noise.key"
 _KEY_BYTES = 32
@@ -23,40 +24,40 @@ _KEY_BYTES = 32
 
 @dataclass(frozen=True)
 class NoiseKey:
-    """What a party's noise is drawn from.
+    """What a client's noise is drawn from.
 
     Attributes:
         seed: the run's seed.
-        party: the party's name.
-        secret: 32 bytes of the operating system's entropy that a deployed party keeps in
+        client: the client's name.
+        secret: 32 bytes of the operating system's entropy that a deployed client keeps in
             ``noise.key``. Empty in a simulation, so that a run can be repeated bit by bit; whoever
             knows the seed can then subtract the noise, and the guarantee is that of the method, not
             of that run.
     """
 
     seed: int
-    party: str
+    client: str
     secret: bytes = b""
 
-    def tied_to(self, *values: bytes) -> NoiseKey:
+    def bind(self, *values: bytes) -> NoiseKey:
         """Return the key for noise on these clean values alone.
 
         Two releases with one noise differ by what it should hide, so no other values ever meet it.
-        A simulation's key stays as it is: a party there has one teacher and one policy for ever.
+        A simulation's key stays as it is: a client there has one teacher and one policy for ever.
         """
         if not self.secret:
             return self
         digest = hashlib.sha256(b"".join(hashlib.sha256(value).digest() for value in values))
         return replace(self, secret=hmac.digest(self.secret, digest.digest(), "sha256"))
 
-    def stream(self, request: str, purpose: str) -> Stream:
+    def stream(self, request: str, purpose: str) -> NoiseStream:
         """Return the noise for one purpose of a request; the same names give the same again."""
-        text = "\x1f".join((str(self.seed), self.party, request, purpose))
-        return Stream(hashlib.sha256(self.secret + b"\x1f" + text.encode()).digest())
+        material = seed_material(str(self.seed), self.client, request, purpose)
+        return NoiseStream(hashlib.sha256(self.secret + b"\x1f" + material).digest())
 
 
 @dataclass(frozen=True)
-class Stream:
+class NoiseStream:
     """A ChaCha20 key stream read as numbers; every call reads it from its beginning.
 
     The draws are floating-point approximations of the real-valued noise that the proofs speak of
@@ -75,7 +76,7 @@ class Stream:
         count = int(np.prod(shape))
         encryptor = Cipher(ChaCha20(self.key, bytes(16)), mode=None).encryptor()
         bits = np.frombuffer(encryptor.update(bytes(8 * count)), dtype="<u8")
-        return unit_interval(bits).reshape(shape)
+        return bits_to_uniform(bits).reshape(shape)
 
     def normal(self, shape: tuple[int, ...]) -> Float64Array:
         """Return standard normal float64 numbers, by inversion."""
@@ -89,15 +90,15 @@ class Stream:
         return values
 
 
-def unit_interval(bits: UInt64Array) -> Float64Array:
+def bits_to_uniform(bits: UInt64Array) -> Float64Array:
     """Return the upper 53 of each 64 bits as a number strictly between 0 and 1."""
     values = ((bits >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53
     # All 53 bits set would round up to 1, whose noise is infinite.
     return np.minimum(values, 1 - 2.0**-53)
 
 
-def noise_secret(folder: Path) -> bytes:
-    """Return the secret at a deployed party's root, drawn on first use.
+def load_noise_secret(folder: Path) -> bytes:
+    """Return the secret at a deployed client's root, drawn on first use.
 
     Raises :class:`PolicyError` for a damaged one: whoever guesses it can subtract the noise.
     """

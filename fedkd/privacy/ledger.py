@@ -1,6 +1,6 @@
-"""The ledger: one entry for every reply that leaves a party, chained so that none can be changed.
+"""The ledger: one entry for every reply that leaves a client, chained so that none can be changed.
 
-The party writes its entry before the bytes go out and the server repeats it at intake. Each entry
+The client writes its entry before the bytes go out and the server repeats it at intake. Each entry
 carries the hash of the one before it, so that a changed, dropped or exchanged line breaks the
 chain at a line that can be named.
 """
@@ -21,17 +21,17 @@ from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
 from typing_extensions import TypedDict  # pydantic reads no other before Python 3.12
 
+from fedkd._utils.files import append_jsonl
 from fedkd.errors import LedgerError
-from fedkd.files import append_json
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
-from fedkd.privacy.accountant import Event, count_events
+from fedkd.privacy.accountant import PrivacyEvent, count_events
 from fedkd.privacy.description import describe_entry
-from fedkd.privacy.guarantee import UNITS, protected_unit
-from fedkd.protocol.receipts import RECEIPT, SignEntry
-from fedkd.protocol.release import Account, Release, RowRange
+from fedkd.privacy.guarantee import PRIVACY_UNITS, get_privacy_unit
+from fedkd.protocol.receipts import RECEIPT, EntrySigner
+from fedkd.protocol.release import PrivacyCost, Release, RowRange
 
-FILE = "ledger.jsonl"
-CHAIN = ("number", VERSION_KEY, "previous", "hash", RECEIPT)
+LEDGER_FILE = "ledger.jsonl"
+CHAIN_KEYS = ("number", VERSION_KEY, "previous", "hash", RECEIPT)
 _BEGIN = "0" * 64
 INCOMPATIBLE_HINT = (
     "`fedkd ledger` of the version that wrote it. Its privacy budget is still spent: subtract it "
@@ -39,7 +39,9 @@ INCOMPATIBLE_HINT = (
 )
 
 
-EventValues = Annotated[dict[str, Any], AfterValidator(lambda values: Event.of(values).values())]
+EventValues = Annotated[
+    dict[str, Any], AfterValidator(lambda values: PrivacyEvent.of(values).values())
+]
 
 
 class Totals(TypedDict):
@@ -49,7 +51,7 @@ class Totals(TypedDict):
     """
 
     events: list[EventValues]
-    units: list[Annotated[str, Field(pattern=f"^({'|'.join(UNITS)})$")] | None]
+    units: list[Annotated[str, Field(pattern=f"^({'|'.join(PRIVACY_UNITS)})$")] | None]
     rows: int
     bytes: int
 
@@ -58,7 +60,7 @@ class LedgerEntry(TypedDict):
     """One line of a ledger, in this order; ``number`` comes first, the last three at the end.
 
     Attributes:
-        party: who sent the reply.
+        client: who sent the reply.
         request: the server's name for the question.
         kind: kind of release, or of request where the reply is figures.
         arrays: shape and dtype of every array by name.
@@ -70,15 +72,15 @@ class LedgerEntry(TypedDict):
         sha256: digest of what left.
         made: what was done to the values, in words.
         epsilon_spent: running total of epsilon as the release itself tells it.
-        mechanism: the next seven are those of :class:`~fedkd.protocol.release.Account`.
+        mechanism: the next seven are those of :class:`~fedkd.protocol.release.PrivacyCost`.
         plain: all of this in a sentence.
-        receipt: the party's signature, on real machines; it covers the hash, and no hash covers it.
-        run: configuration and seed, where a deployed party's runs share one ledger.
+        receipt: the client's signature, on real machines; it covers the hash, and no hash covers it.
+        run: configuration and seed, where a deployed client's runs share one ledger.
         origin: names the noise in a release, or in the teacher behind it, there.
         begins: what a budget begins with; only the entry of no run that begins one has it.
     """
 
-    party: str
+    client: str
     request: str
     kind: str
     arrays: dict[str, dict[str, Any]]
@@ -111,11 +113,11 @@ class LedgerEntry(TypedDict):
 _ENTRY = TypeAdapter(LedgerEntry)
 
 
-def release_entry(party: str, request: str, release: Release, size: int) -> LedgerEntry:
+def release_entry(client: str, request: str, release: Release, size: int) -> LedgerEntry:
     """Return the entry of a release.
 
     Args:
-        party: who sends it.
+        client: who sends it.
         request: the server's name for the question.
         release: with its account filled in.
         size: bytes of the whole reply on the wire.
@@ -126,30 +128,30 @@ def release_entry(party: str, request: str, release: Release, size: int) -> Ledg
     }
     return _with_words(
         {
-            "party": party,
+            "client": client,
             "request": request,
             "kind": release.kind,
             "arrays": arrays,
             "figures": [],
             "set": release.transfer_id,
-            "rows": list(release.rows),
+            "rows": list(release.row_range),
             "payload_bytes": release.payload_bytes,
             "wire_bytes": size,
-            "sha256": release_digest(release),
+            "sha256": hash_release(release),
             "made": release.mechanism,
             "epsilon_spent": release.epsilon_spent,
-            **release.account.values(),
+            **release.privacy_cost.to_dict(),
         }
     )
 
 
-def figures_entry(
-    party: str, request: str, kind: str, names: list[str], content: bytes
+def metrics_entry(
+    client: str, request: str, kind: str, names: list[str], content: bytes
 ) -> LedgerEntry:
     """Return the entry of a reply of figures, which are exact: nothing covers them.
 
     Args:
-        party: who sends them.
+        client: who sends them.
         request: the server's name for the question.
         kind: kind of request.
         names: what the figures are called.
@@ -157,7 +159,7 @@ def figures_entry(
     """
     return _with_words(
         {
-            "party": party,
+            "client": client,
             "request": request,
             "kind": kind,
             "arrays": {},
@@ -169,21 +171,21 @@ def figures_entry(
             "sha256": hashlib.sha256(content).hexdigest(),
             "made": "exact",
             "epsilon_spent": None,
-            **Account().values(),
+            **PrivacyCost().to_dict(),
         }
     )
 
 
-def begin_entry(party: str, reason: str, totals: Totals, number: int) -> LedgerEntry:
+def new_budget_entry(client: str, reason: str, totals: Totals, number: int) -> LedgerEntry:
     """Return the entry with which another budget begins.
 
     Args:
-        party: whose budget it is.
+        client: whose budget it is.
         reason: why.
         totals: what it begins with.
         number: of the entry.
     """
-    entry = figures_entry(party, f"budget/{number}", "budget", [], b"")
+    entry = metrics_entry(client, f"budget/{number}", "budget", [], b"")
     plain = f"another budget begins: {reason}"
     place = {"run": "", "begins": totals, "number": number}
     return cast("LedgerEntry", {**entry, "made": reason, "plain": plain, **place})
@@ -193,7 +195,7 @@ def _with_words(entry: dict[str, Any]) -> LedgerEntry:
     return cast("LedgerEntry", entry | {"plain": describe_entry(entry)})
 
 
-def release_digest(release: Release) -> str:
+def hash_release(release: Release) -> str:
     """Return the sha256 of the arrays' names and bytes, in name order."""
     digest = hashlib.sha256()
     for name in sorted(release.arrays):
@@ -202,15 +204,15 @@ def release_digest(release: Release) -> str:
     return digest.hexdigest()
 
 
-def facts(entry: Mapping[str, Any]) -> dict[str, Any]:
+def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return what both sides must agree on: no place in a chain, and no words of a version."""
-    own = (*CHAIN, "run", "origin", "plain")
+    own = (*CHAIN_KEYS, "run", "origin", "plain")
     return {key: value for key, value in entry.items() if key not in own}
 
 
 def entry_key(entry: Mapping[str, Any]) -> tuple[str, str, str]:
-    """Return party, request and digest: a reply is entered once for each."""
-    return str(entry["party"]), str(entry["request"]), str(entry["sha256"])
+    """Return client, request and digest: a reply is entered once for each."""
+    return str(entry["client"]), str(entry["request"]), str(entry["sha256"])
 
 
 @dataclass
@@ -220,38 +222,38 @@ class Ledger:
     Attributes:
         path: the file, which may be still to come.
         spent: how often each privacy event has happened, its own ``count`` put to 1.
-        rows_out: rows answered, the same bytes once.
-        bytes_out: bytes of all replies on the wire.
-        blocks: for a run, a kind of release and a public set, the first entry of every block of
-            rows answered. The run is None but in a deployed party's ledger.
+        samples_released: rows answered, the same bytes once.
+        bytes_sent: bytes of all replies on the wire.
+        chunks: for a run, a kind of release and a public set, the first entry of every block of
+            rows answered. The run is None but in a deployed client's ledger.
         hashes: of all entries, by their numbers.
         units: whom the entries' guarantees protect; see :mod:`fedkd.privacy.guarantee`.
-        begun: number of the entry with which the budget began; 0 for a party's first.
-        paid: privacy events, their ``count`` put to 1, with the origin of what they were spent on.
+        budget_start: number of the entry with which the budget began; 0 for a client's first.
+        accounted: privacy events, their ``count`` put to 1, with the origin of what they were spent on.
     """
 
     path: Path
-    spent: Counter[Event] = field(default_factory=Counter)
-    rows_out: int = 0
-    bytes_out: int = 0
-    blocks: dict[tuple[str | None, str, str], dict[RowRange, LedgerEntry]] = field(
+    spent: Counter[PrivacyEvent] = field(default_factory=Counter)
+    samples_released: int = 0
+    bytes_sent: int = 0
+    chunks: dict[tuple[str | None, str, str], dict[RowRange, LedgerEntry]] = field(
         default_factory=dict
     )
     hashes: dict[int, str] = field(default_factory=dict)
     units: set[str | None] = field(default_factory=set)
-    begun: int = 0
-    paid: set[tuple[Event, str | None]] = field(default_factory=set)
+    budget_start: int = 0
+    accounted: set[tuple[PrivacyEvent, str | None]] = field(default_factory=set)
     _entries: dict[Hashable, LedgerEntry] = field(default_factory=dict)
     _releases: set[Hashable] = field(default_factory=set)
     _offset: int = 0
     _inode: int = 0
 
     @property
-    def newest(self) -> tuple[int, str]:
+    def head(self) -> tuple[int, str]:
         """Number and hash of the newest entry; -1 and zeros where there is none."""
         return next(reversed(self.hashes.items()), (-1, _BEGIN))
 
-    def follow(self) -> Ledger:
+    def refresh(self) -> Ledger:
         """Read what was written since; raises :class:`LedgerError` naming a changed entry."""
         stat = self.path.stat() if self.path.is_file() else None
         if self._offset and (
@@ -261,7 +263,7 @@ class Ledger:
         self._inode = 0 if stat is None else stat.st_ino
         if stat is None or stat.st_size == self._offset:
             return self
-        for entry, offset in _read(self.path, self._offset, *self.newest):
+        for entry, offset in _read(self.path, self._offset, *self.head):
             self._add(entry)
             self._offset = offset
         return self
@@ -270,20 +272,20 @@ class Ledger:
     def totals(self) -> Totals:
         """What this budget has spent so far."""
         return {
-            "events": [event.values() for event in self.events],
+            "events": [event.to_dict() for event in self.events],
             "units": sorted(self.units, key=str),
-            "rows": self.rows_out,
-            "bytes": self.bytes_out,
+            "rows": self.samples_released,
+            "bytes": self.bytes_sent,
         }
 
-    def append(self, entry: LedgerEntry, sign: SignEntry | None = None) -> LedgerEntry:
+    def append(self, entry: LedgerEntry, sign: EntrySigner | None = None) -> LedgerEntry:
         """Chain an entry on and return its line; the old one where these bytes left before.
 
         ``sign`` gives the receipt that stands in the line, on real machines.
         """
-        known = self.follow().find(entry)
+        known = self.refresh().find(entry)
         if known is None:
-            number, previous = self.newest
+            number, previous = self.head
             # An entry that begins a budget has its number: it counts on behind what was lost.
             chained = {
                 "number": number + 1,
@@ -295,11 +297,13 @@ class Ledger:
         else:
             line = dict(known)
         if sign is not None and RECEIPT not in line:
-            line[RECEIPT] = sign(facts(line), int(str(line["number"])), str(line["hash"]))
+            line[RECEIPT] = sign(
+                comparable_fields(line), int(str(line["number"])), str(line["hash"])
+            )
         if known is None:
             self._cut_torn_line()
-            append_json(self.path, line)
-            self.follow()
+            append_jsonl(self.path, line)
+            self.refresh()
         return cast("LedgerEntry", line)
 
     def find(self, entry: LedgerEntry) -> LedgerEntry | None:
@@ -311,7 +315,7 @@ class Ledger:
         return _release_identity(entry) in self._releases
 
     @property
-    def events(self) -> tuple[Event, ...]:
+    def events(self) -> tuple[PrivacyEvent, ...]:
         """Everything spent so far, equal events added up."""
         return tuple(replace(event, count=count) for event, count in self.spent.items())
 
@@ -328,28 +332,28 @@ class Ledger:
         self._entries[_identity(entry)] = entry
         self.hashes[entry["number"]] = entry["hash"]
         if "begins" in entry:
-            self.begun, totals = entry["number"], entry["begins"]
-            self.spent = count_events(map(Event.of, totals["events"]))
+            self.budget_start, totals = entry["number"], entry["begins"]
+            self.spent = count_events(map(PrivacyEvent.from_dict, totals["events"]))
             self.units = set(totals["units"])
-            self.rows_out, self.bytes_out = totals["rows"], totals["bytes"]
-        self.bytes_out += entry["wire_bytes"]
-        self.units.add(protected_unit(entry))
+            self.samples_released, self.bytes_sent = totals["rows"], totals["bytes"]
+        self.bytes_sent += entry["wire_bytes"]
+        self.units.add(get_privacy_unit(entry))
         if entry["event"] is not None:
-            events = count_events([Event.of(entry["event"])])
+            events = count_events([PrivacyEvent.from_dict(entry["event"])])
             self.spent += events
-            self.paid |= {(event, entry.get("origin")) for event in events}
+            self.accounted |= {(event, entry.get("origin")) for event in events}
         if entry["rows"] is not None:
             rows = (entry["rows"][0], entry["rows"][1])
-            self.rows_out += 0 if self.has_released(entry) else rows[1] - rows[0]
+            self.samples_released += 0 if self.has_released(entry) else rows[1] - rows[0]
             self._releases.add(_release_identity(entry))
             public_set = (entry.get("run"), entry["kind"], str(entry["set"]))
-            self.blocks.setdefault(public_set, {}).setdefault(rows, entry)
+            self.chunks.setdefault(public_set, {}).setdefault(rows, entry)
 
 
-def ledger_of(folder: Path) -> Path:
-    """Return the ledger of a party's folder; on real machines all runs share one above theirs."""
-    own, shared = folder / FILE, folder.resolve().parent.parent / FILE
-    simulated = folder.resolve().parent.name == "parties"
+def get_ledger_path(folder: Path) -> Path:
+    """Return the ledger of a client's folder; on real machines all runs share one above theirs."""
+    own, shared = folder / LEDGER_FILE, folder.resolve().parent.parent / LEDGER_FILE
+    simulated = folder.resolve().parent.name == "clients"
     return own if simulated or own.is_file() or not shared.is_file() else shared
 
 
@@ -364,7 +368,7 @@ def read_ledger(path: Path) -> list[LedgerEntry]:
     return [entry for entry, _ in _read(path, 0, -1, _BEGIN)]
 
 
-def read_lines(path: Path) -> Iterator[LedgerEntry]:
+def iter_entries(path: Path) -> Iterator[LedgerEntry]:
     """Yield every whole entry of a file; its place in the chain is not checked."""
     with path.open("rb") as file:
         yield from filter(None, map(_parse, file))
@@ -385,7 +389,7 @@ def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple
                 reply = (
                     ""
                     if entry is None
-                    else f" ({entry.get('request')!r} of {entry.get('party')!r})"
+                    else f" ({entry.get('request')!r} of {entry.get('client')!r})"
                 )
                 raise LedgerError(
                     f"Expected entry {number + 1} of {path.name}{reply} to continue the chain. "
@@ -400,7 +404,7 @@ def _parse(line: bytes) -> LedgerEntry | None:
     try:
         value = json.loads(line)
         if isinstance(value, dict) and "hash" in value:  # anything else is corrupt, not old
-            check_version(value.get(VERSION_KEY), FILE, LedgerError, INCOMPATIBLE_HINT)
+            check_version(value.get(VERSION_KEY), LEDGER_FILE, LedgerError, INCOMPATIBLE_HINT)
         _ENTRY.validate_python(value)
         json.dumps(value, ensure_ascii=False).encode()  # half a character cannot be printed
     except (ValueError, RecursionError):

@@ -10,12 +10,12 @@ import numpy as np
 from scipy import sparse
 from sklearn.feature_extraction.text import HashingVectorizer
 
+from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.errors import PolicyError, expected
-from fedkd.files import read_json, read_rows, write_json
 from fedkd.protocol.release import fingerprint
 from fedkd.scenario.privacy import PrivacyPolicy
 
-SIMILARITY = 0.8
+SIMILARITY_THRESHOLD = 0.8
 _BLOCK = 1024
 
 
@@ -37,7 +37,7 @@ def count_near_duplicates(public: Sequence[str], private: Sequence[str]) -> int:
         common = (block @ private_sets.T).tocoo()
         sizes = np.asarray(block.sum(axis=1)).ravel()
         union = sizes[common.row] + private_sizes[common.col] - common.data
-        count += len(np.unique(common.row[common.data >= SIMILARITY * union]))
+        count += len(np.unique(common.row[common.data >= SIMILARITY_THRESHOLD * union]))
     return count
 
 
@@ -45,26 +45,26 @@ def check_near_duplicates(policy: PrivacyPolicy, folder: Path, public: Sequence[
     """Raise :class:`PolicyError` where more public texts than allowed nearly repeat private ones.
 
     Args:
-        policy: the party's.
-        folder: the party's own.
+        policy: the client's.
+        folder: the client's own.
         public: texts of the transfer set.
     """
-    most = policy.near_duplicates
-    if most is not None and near_duplicate_share(folder, public) > most:
+    most = policy.max_near_duplicate_fraction
+    if most is not None and near_duplicate_fraction(folder, public) > most:
         raise PolicyError(
             expected(
                 "transfer set",
                 "rows that nearly repeat private ones",
-                f"hold at most a share of near_duplicates={most:g} of them",
+                f"hold at most a share of max_near_duplicate_fraction={most:g} of them",
                 "another transfer set",
             )
         )
 
 
-def near_duplicate_share(folder: Path, public: Sequence[str]) -> float:
-    """Return the share of public texts that nearly repeat a row of the party in ``folder``.
+def near_duplicate_fraction(folder: Path, public: Sequence[str]) -> float:
+    """Return the share of public texts that nearly repeat a row of the client in ``folder``.
 
-    It is computed once for a public set and kept in the party's cache.
+    It is computed once for a public set and kept in the client's cache.
     """
     private = read_rows(folder / "private.jsonl")["text"]
     name = hashlib.sha256((fingerprint(public) + fingerprint(private)).encode()).hexdigest()[:16]

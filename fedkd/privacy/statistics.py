@@ -3,7 +3,7 @@
 The ratios are exact unless the teacher is trained with differential privacy. In that case they get
 Gaussian noise, charged to the same privacy budget.
 
-How much likelier a public row is among the party's rows than among the public ones,
+How much likelier a public row is among the client's rows than among the public ones,
 by a logistic regression that tells them apart (FedAUX, Sattler et al. 2021): with such weights a
 mixture of teachers is the best one for a mixture of domains (Mansour et al., NeurIPS 2008). Proof:
 words and their weights come from public texts alone and a text has norm 1 at most, so one row more
@@ -25,35 +25,37 @@ from scipy import sparse
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
 
-from fedkd.arrays import Float64Array
-from fedkd.models.ngrams import WORD
-from fedkd.privacy.accountant import Event, calibrate
-from fedkd.privacy.keystream import Stream
-from fedkd.privacy.mechanisms import mechanism_of
+from fedkd._utils.arrays import Float64Array
+from fedkd.models.bow.ngrams import WORD_PATTERN
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
+from fedkd.privacy.keystream import NoiseStream
+from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.scenario.privacy import PrivacyPolicy
 
 NAME: Final = "noisy-statistic"
 LOG_RATIO_NOISE = 0.1  # deviation σ/λ; λ is 1 without noise
 # Noise adds up as 1/σ²: a statistic with four times the noise that would spend the whole budget
 # takes a sixteenth of what the training could have had.
-TIMES_THE_BUDGET = 4.0
-NOISE_WITHOUT_BUDGET = 8.0
+NOISE_FACTOR = 4.0
+DEFAULT_NOISE = 8.0
 
 
 def statistic_noise(policy: PrivacyPolicy) -> float | None:
     """Return σ for the ratios under a policy; None where they leave as they are."""
-    if mechanism_of(policy).protection != "private teacher":
+    if get_mechanism(policy).protection != "private teacher":
         return None
     if policy.epsilon is None:
-        return NOISE_WITHOUT_BUDGET
-    whole = calibrate(lambda noise: Event("gaussian", noise), policy.epsilon, policy.delta)
-    return TIMES_THE_BUDGET * whole
+        return DEFAULT_NOISE
+    whole = calibrate_noise(
+        lambda noise: PrivacyEvent("gaussian", noise), policy.epsilon, policy.delta
+    )
+    return NOISE_FACTOR * whole
 
 
-def statistic_events(policy: PrivacyPolicy) -> tuple[Event, ...]:
+def statistic_events(policy: PrivacyPolicy) -> tuple[PrivacyEvent, ...]:
     """Return the privacy events of releasing the ratios; empty if no noise is added."""
     noise = statistic_noise(policy)
-    return () if noise is None else (Event("gaussian", noise),)
+    return () if noise is None else (PrivacyEvent("gaussian", noise),)
 
 
 def density_ratios(
@@ -61,18 +63,18 @@ def density_ratios(
     public: Sequence[str],
     test: Sequence[str],
     noise: float | None,
-    stream: Stream,
+    stream: NoiseStream,
 ) -> Float64Array:
     """Return how much likelier public texts are among private ones, (public + test,).
 
     Args:
-        private: the party's texts.
+        private: the client's texts.
         public: the transfer set, over which the ratios have the mean 1.
         test: other public texts.
         noise: σ; None for none.
         stream: what the noise is drawn from.
     """
-    if not any(map(WORD.search, public)):  # nothing to go by, for any party
+    if not any(map(WORD_PATTERN.search, public)):  # nothing to go by, for any client
         return np.ones(len(public) + len(test))
     # Both take seconds to import.
     words = TfidfVectorizer(sublinear_tf=True).fit(public)  # rows of norm 1, or 0

@@ -1,7 +1,7 @@
 """Everything that crosses the boundary, as Flower records.
 
 A request is a record of plain scalars. A reply is one of four: a release (arrays and facts about
-them), figures about the whole party, a description of plain scalars, or a refusal with its reason.
+them), figures about the whole client, a description of plain scalars, or a refusal with its reason.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
 from fedkd.errors import FedkdError, rejected
-from fedkd.protocol.release import Account, Release, ReleaseKind
+from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind
 
 Scalar = int | float | str
 Fields = Mapping[str, Scalar]
-Figures = dict[str, float]
+Metrics = dict[str, float]
 REQUEST = "request"
 REFUSAL = "refusal"
 METRICS = "metrics"
 ROUND = "round_number"  # field of a request, in all rounds but the first
-REFUSED = "refused"  # why a party learns nothing from a digest
+REFUSED = "refused"  # why a client learns nothing from a digest
 REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
 DESCRIPTION = "description"
 ARRAYS = "release.arrays"
-FACTS = "release.facts"
+METADATA = "release.facts"
 _NO_EPSILON = "none"
-_ACCOUNT = TypeAdapter(Account)
+_ACCOUNT = TypeAdapter(PrivacyCost)
 _FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
 # What numpy writes before numbers; nothing else is ever read, and no Python expression evaluated.
 _NPY_HEADER = re.compile(
@@ -47,14 +47,14 @@ def request_content(fields: Fields) -> RecordDict:
     return RecordDict({REQUEST: ConfigRecord(dict(fields))})
 
 
-def request_fields(content: RecordDict) -> dict[str, Scalar]:
+def parse_request(content: RecordDict) -> dict[str, Scalar]:
     """Return the scalars of a request."""
     return _scalars(_config(content, REQUEST))
 
 
-def reply_limit(content: RecordDict) -> float:
+def max_reply_bytes(content: RecordDict) -> float:
     """Return the maximum size in bytes of the reply to a request."""
-    return float(request_fields(content)["limit"])
+    return float(parse_request(content)["limit"])
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ def check_reply(content: RecordDict) -> None:
     forms: tuple[dict[str, type], ...] = (
         {METRICS: MetricRecord},
         {DESCRIPTION: ConfigRecord},
-        {ARRAYS: ArrayRecord, FACTS: ConfigRecord},
+        {ARRAYS: ArrayRecord, METADATA: ConfigRecord},
     )
     if {name: type(record) for name, record in content.items()} not in forms:
         raise rejected("records", sorted(content)[:5], "be figures, a description or a release")
@@ -142,18 +142,18 @@ def _check_array(name: str, array: Array) -> None:
         raise rejected(f"{name}: dtype, shape and bytes", form, f"equal {due}, as in its header")
 
 
-def release_facts(release: Release, request_id: str) -> dict[str, Scalar]:
+def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
     """Return what travels beside the arrays of a release, tied to the request that it answers."""
     epsilon = _NO_EPSILON if release.epsilon_spent is None else repr(release.epsilon_spent)
     return {
         "kind": release.kind,
         "transfer_id": release.transfer_id,
         "label_id": release.label_id,
-        "start": release.rows[0],
-        "stop": release.rows[1],
+        "start": release.row_range[0],
+        "stop": release.row_range[1],
         "mechanism": release.mechanism,
         "epsilon_spent": epsilon,
-        "account": _account_text(release.account),
+        "account": _account_text(release.privacy_cost),
         "schema": release.schema,
         "request_id": request_id,
     }
@@ -161,22 +161,22 @@ def release_facts(release: Release, request_id: str) -> dict[str, Scalar]:
 
 def release_content(release: Release, request_id: str) -> RecordDict:
     """Return a release as Flower records."""
-    facts = release_facts(release, request_id)
+    facts = release_metadata(release, request_id)
     arrays = {name: Array(array) for name, array in release.arrays.items()}
-    return RecordDict({ARRAYS: ArrayRecord(arrays), FACTS: ConfigRecord(dict(facts))})
+    return RecordDict({ARRAYS: ArrayRecord(arrays), METADATA: ConfigRecord(dict(facts))})
 
 
-def content_release(content: RecordDict, request_id: str) -> Release:
+def parse_release(content: RecordDict, request_id: str) -> Release:
     """Return the release in a reply.
 
     Raises :class:`~fedkd.errors.ReleaseError` where records are missing, unknown or answer another
     request.
     """
     names = sorted(content.keys())
-    if names != sorted((ARRAYS, FACTS)):
+    if names != sorted((ARRAYS, METADATA)):
         raise rejected("records", names, "be a release")
     try:
-        facts = _config(content, FACTS)
+        facts = _config(content, METADATA)
         epsilon = str(facts["epsilon_spent"])
         answered_id = str(facts["request_id"])
         kind: ReleaseKind = str(facts["kind"])  # type: ignore[assignment]  # intakes check it
@@ -185,11 +185,11 @@ def content_release(content: RecordDict, request_id: str) -> Release:
             arrays={name: array.numpy() for name, array in content.array_records[ARRAYS].items()},
             transfer_id=str(facts["transfer_id"]),
             label_id=str(facts["label_id"]),
-            rows=(int(str(facts["start"])), int(str(facts["stop"]))),
+            row_range=(int(str(facts["start"])), int(str(facts["stop"]))),
             mechanism=str(facts["mechanism"]),
             epsilon_spent=None if epsilon == _NO_EPSILON else float(epsilon),
             schema=int(str(facts["schema"])),
-            account=_account(str(facts["account"])),
+            privacy_cost=_account(str(facts["account"])),
         )
     except (KeyError, ValueError, TypeError) as error:
         raise rejected("release", type(error).__name__, "decode") from error
@@ -200,42 +200,42 @@ def content_release(content: RecordDict, request_id: str) -> Release:
     return release
 
 
-def _account_text(account: Account) -> str:
+def _account_text(account: PrivacyCost) -> str:
     """Return a cost as JSON, without what is as in a release that costs and guarantees nothing."""
-    usual = Account().values()
-    unusual = {key: value for key, value in account.values().items() if value != usual[key]}
+    usual = PrivacyCost().to_dict()
+    unusual = {key: value for key, value in account.to_dict().items() if value != usual[key]}
     return json.dumps(unusual, sort_keys=True)
 
 
-def _account(text: str) -> Account:
-    """Return what a release costs; raises a ReleaseError for what no party writes."""
+def _account(text: str) -> PrivacyCost:
+    """Return what a release costs; raises a ReleaseError for what no client writes."""
     try:
         values = json.loads(text)
         json.dumps(values, allow_nan=False)
         _ACCOUNT.validate_python(values)
-        return Account(**values)
+        return PrivacyCost(**values)
     except (TypeError, ValueError, RecursionError) as error:
-        raise rejected("account", type(error).__name__, "be one that a party writes") from error
+        raise rejected("account", type(error).__name__, "be one that a client writes") from error
 
 
-def description_content(facts: Fields) -> RecordDict:
-    """Return a reply in which a party describes itself."""
-    return RecordDict({DESCRIPTION: ConfigRecord(dict(facts))})
+def description_content(fields: Fields) -> RecordDict:
+    """Return a reply in which a client describes itself."""
+    return RecordDict({DESCRIPTION: ConfigRecord(dict(fields))})
 
 
-def description_facts(content: RecordDict) -> dict[str, Scalar]:
-    """Return what a party said of itself; empty where the reply is no description."""
+def parse_description(content: RecordDict) -> dict[str, Scalar]:
+    """Return what a client said of itself; empty where the reply is no description."""
     if DESCRIPTION not in content.config_records:
         return {}
     return _scalars(_config(content, DESCRIPTION))
 
 
-def metrics_content(figures: Figures) -> RecordDict:
-    """Return a reply of figures about the whole party."""
-    return RecordDict({METRICS: MetricRecord(dict(figures))})
+def metrics_content(metrics: Metrics) -> RecordDict:
+    """Return a reply of figures about the whole client."""
+    return RecordDict({METRICS: MetricRecord(dict(metrics))})
 
 
-def metrics_figures(content: RecordDict) -> Figures:
+def parse_metrics(content: RecordDict) -> Metrics:
     """Return the figures of a reply; raises a ReleaseError where it holds none."""
     if list(content.keys()) != [METRICS]:
         raise rejected("reply", sorted(content), "be figures")
@@ -245,7 +245,7 @@ def metrics_figures(content: RecordDict) -> Figures:
         raise rejected("figures", type(error).__name__, "decode") from error
 
 
-def figure_names(content: RecordDict) -> list[str]:
+def get_metric_names(content: RecordDict) -> list[str]:
     """Return the names of the figures in a reply that holds no release."""
     return sorted(
         name

@@ -1,4 +1,4 @@
-"""The release: the only value that leaves a party about its data, and the contract of its arrays.
+"""The release: the only value that leaves a client about its data, and the contract of its arrays.
 
 A release answers for a slice of n rows of a public set, in their order. With C labels, its kind
 decides which arrays it holds:
@@ -13,13 +13,13 @@ statistic      bias (C,)                 float16, float32  label distribution wi
 domain         ratios (n,)               float16, float32  how much likelier rows are among its own
 subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses of a label
 embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer, finite
-masked         masked (n, C + 1)         uint32            nothing, before all parties' are summed
+masked         masked (n, C + 1)         uint32            nothing, before all clients' are summed
 topics         see :mod:`fedkd.topics.protocol.release`, also for its kinds of statistic
 =============  ========================  ================  =====================================
 
 Distributions are finite, not negative, and sum to 1 within :data:`SIMPLEX_TOLERANCE`; a row of
 zeros among probabilities is one that the teacher has no answer for. Codes are
-those of :mod:`fedkd.protocol.encoding`. The party's gate (``clients/gate.py``) applies its policy
+those of :mod:`fedkd.protocol.encoding`. The client's gate (``clients/gate.py``) applies its policy
 and fills in what the release costs; the server's stores check it again with :func:`check_release`.
 """
 
@@ -33,9 +33,9 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import ConfigDict, Field
 
-from fedkd.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd.errors import rejected
-from fedkd.protocol.encoding import answered_rows, check_codes, is_coded
+from fedkd.protocol.encoding import check_quantized, is_quantized, prediction_mask
 
 ReleaseKind = Literal[
     "probabilities",
@@ -47,23 +47,23 @@ ReleaseKind = Literal[
     "masked",
 ]
 RowRange = tuple[int, int]
-Bounded = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=True)]
-Plain = bool | int | float | str | None
+NonNegativeFloat = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=True)]
+JsonScalar = bool | int | float | str | None
 
-SCHEMA = 1
-WIDEST_EMBEDDING = 4096
+SCHEMA_VERSION = 1
+MAX_EMBEDDING_DIM = 4096
 SIMPLEX_TOLERANCE = {"float32": 1e-4, "float16": 4e-3}
 _DISTRIBUTIONS = ("probs", "bias", "subclasses")
 
 
 @dataclass(frozen=True)
-class Account:
-    """What a reply costs in privacy, and what all replies of the party have cost with it.
+class PrivacyCost:
+    """What a reply costs in privacy, and what all replies of the client have cost with it.
 
     Attributes:
         mechanism: what protects the values; "none" where nothing does.
         parameters: the mechanism's settings by name.
-        unit: whom the guarantee protects: "record", "party" or "document".
+        unit: whom the guarantee protects: "record", "client" or "document".
         delta: the δ at which the two epsilons hold.
         event: the privacy event that this reply newly spends, as plain values. None for nothing.
         epsilon_rdp: running total by Renyi composition. None where nothing is guaranteed.
@@ -72,52 +72,52 @@ class Account:
 
     mechanism: Annotated[str, Field(max_length=100)] = "none"
     # Flat, for a peer's text that nests too deeply would stand in a ledger and never be read again.
-    parameters: Mapping[str, Plain | Sequence[Plain]] = field(default_factory=dict)
-    unit: Annotated[str, Field(pattern="^(record|party|document)$")] | None = None
-    delta: Bounded | None = None
+    parameters: Mapping[str, JsonScalar | Sequence[JsonScalar]] = field(default_factory=dict)
+    unit: Annotated[str, Field(pattern="^(record|client|document)$")] | None = None
+    delta: NonNegativeFloat | None = None
     event: Mapping[str, Any] | None = None
-    epsilon_rdp: Bounded | None = None
-    epsilon_pld: Bounded | None = None
+    epsilon_rdp: NonNegativeFloat | None = None
+    epsilon_pld: NonNegativeFloat | None = None
     # What a peer writes is held against these types.
     __pydantic_config__: ClassVar = ConfigDict(extra="forbid")
 
-    def values(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the account as plain values, in one order."""
         return {item.name: getattr(self, item.name) for item in fields(self)}
 
     @classmethod
-    def of(cls, entry: Mapping[str, Any]) -> Account:
+    def from_entry(cls, entry: Mapping[str, Any]) -> PrivacyCost:
         """Return the account that stands in a ledger's entry."""
         return cls(**{item.name: entry[item.name] for item in fields(cls)})
 
 
 @dataclass(frozen=True)
 class Release:
-    """What a party returns for a slice of a public set.
+    """What a client returns for a slice of a public set.
 
     Attributes:
         kind: decides names, shapes and dtypes of the arrays.
         arrays: the values, by the names in the table above.
         transfer_id: fingerprint of the whole public set, its texts in order.
         label_id: fingerprint of the label list, or of the vocabulary of topic models.
-        rows: the slice answered, from its first row up to, not including, its second number.
+        row_range: the slice answered, from its first row up to, not including, its second number.
         mechanism: what was done to the values before they left, in words.
         epsilon_spent: what all releases so far guarantee. None: nothing.
         schema: version of this contract.
-        account: the cost in full.
+        privacy_cost: the cost in full.
         origin: names the noise in the values, or the teacher that was trained with noise: what has
-            the same origin is paid for once. It never leaves the party.
+            the same origin is paid for once. It never leaves the client.
     """
 
     kind: ReleaseKind
     arrays: Mapping[str, GenericArray]
     transfer_id: str
     label_id: str
-    rows: RowRange
+    row_range: RowRange
     mechanism: str = "none"
     epsilon_spent: float | None = None
-    schema: int = SCHEMA
-    account: Account = Account()
+    schema: int = SCHEMA_VERSION
+    privacy_cost: PrivacyCost = PrivacyCost()
     origin: str = ""
 
     @property
@@ -142,8 +142,8 @@ def check_release(
     kind: ReleaseKind,
     transfer_id: str,
     label_id: str,
-    rows: RowRange,
-    labels: int,
+    row_range: RowRange,
+    num_classes: int,
     columns: int = 0,
 ) -> None:
     """Check that a release is what was asked for, down to its values.
@@ -153,30 +153,35 @@ def check_release(
         kind: the kind asked for, any but "topics".
         transfer_id: fingerprint of the public set asked about.
         label_id: fingerprint of the label list.
-        rows: the slice asked for.
-        labels: number of labels, C.
+        row_range: the slice asked for.
+        num_classes: number of labels, C.
         columns: number of subclasses per label, S.
     Raises:
         ReleaseError: naming the first thing that is otherwise.
     """
-    count = rows[1] - rows[0]
+    count = row_range[1] - row_range[0]
     shapes: dict[str, dict[str, tuple[int, ...]]] = {
-        "probabilities": {"probs": (count, labels)},
-        "statistic": {"bias": (labels,)},
+        "probabilities": {"probs": (count, num_classes)},
+        "statistic": {"bias": (num_classes,)},
         "domain": {"ratios": (count,)},
-        "subclasses": {"subclasses": (count, labels, columns)},
-        "embeddings": {"embeddings": (count, _width(release)), "probs": (count, labels)},
-        "masked": {"masked": (count, labels + 1)},
+        "subclasses": {"subclasses": (count, num_classes, columns)},
+        "embeddings": {"embeddings": (count, _width(release)), "probs": (count, num_classes)},
+        "masked": {"masked": (count, num_classes + 1)},
     }
     names = set(shapes[kind])
-    coded = kind == "probabilities" and is_coded(release.arrays)
+    coded = kind == "probabilities" and is_quantized(release.arrays)
     if coded:
         names |= {"top"} & set(release.arrays)
     check_header(
-        release, kind=kind, transfer_id=transfer_id, label_id=label_id, rows=rows, arrays=names
+        release,
+        kind=kind,
+        transfer_id=transfer_id,
+        label_id=label_id,
+        row_range=row_range,
+        arrays=names,
     )
     if coded:
-        check_codes(release.arrays, count, labels)
+        check_quantized(release.arrays, count, num_classes)
         return
     for name, shape in shapes[kind].items():
         array = release.arrays[name]
@@ -186,7 +191,7 @@ def check_release(
         if array.shape != shape:
             raise rejected(f"{name}.shape", array.shape, f"equal {shape}")
         if kind == "probabilities":
-            array = array[answered_rows(array)]
+            array = array[prediction_mask(array)]
         if kind != "masked":
             _check_values(name, array)
 
@@ -197,7 +202,7 @@ def check_header(
     kind: ReleaseKind,
     transfer_id: str,
     label_id: str,
-    rows: RowRange,
+    row_range: RowRange,
     arrays: Set[str],
 ) -> None:
     """Check everything about a release but the values of its arrays.
@@ -207,18 +212,18 @@ def check_header(
         kind: the kind asked for.
         transfer_id: fingerprint of the public set asked about.
         label_id: fingerprint of the label list, or of the vocabulary.
-        rows: the slice asked for.
+        row_range: the slice asked for.
         arrays: names of the arrays that it must hold.
 
     Raises:
         ReleaseError: naming the first thing that is otherwise.
     """
     for name, value, due in (
-        ("schema", release.schema, SCHEMA),
+        ("schema", release.schema, SCHEMA_VERSION),
         ("kind", release.kind, kind),
         ("transfer_id", release.transfer_id, transfer_id),
         ("label_id", release.label_id, label_id),
-        ("rows", tuple(release.rows), tuple(rows)),
+        ("rows", tuple(release.row_range), tuple(row_range)),
         ("arrays", sorted(release.arrays), sorted(arrays)),
     ):
         if value != due:
@@ -229,7 +234,7 @@ def _width(release: Release) -> int:
     """Return the width that the embeddings have, kept within bounds: the server knows no other."""
     array = release.arrays.get("embeddings")
     width = array.shape[1] if array is not None and array.ndim == 2 else 0
-    return min(max(width, 1), WIDEST_EMBEDDING)
+    return min(max(width, 1), MAX_EMBEDDING_DIM)
 
 
 def _check_values(name: str, array: GenericArray) -> None:

@@ -1,7 +1,7 @@
 """Signatures with a node's own key (ECDSA over P-384 with SHA-384), which all others can check.
 
 Every node of a deployment has such a key, by which Flower knows it too: ``node.key`` with itself,
-``NAME.pub`` with the server and, in the folder ``peers``, with every party.
+``NAME.pub`` with the server and, in the folder ``peers``, with every client.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_private_key, l
 
 from fedkd.errors import DeployError, expected
 
-PEERS = "peers"
+PEERS_DIR = "peers"
 
 
 def sign(key: Path, data: bytes) -> str:
@@ -36,17 +36,17 @@ def sign(key: Path, data: bytes) -> str:
     return private.sign(data, ECDSA(SHA384())).hex()
 
 
-def is_signed(public: Path, data: bytes, signature: str) -> bool:
+def verify_signature(public_key: Path, data: bytes, signature: str) -> bool:
     """Whether ``signature`` is that of ``data`` by the owner of a public key.
 
     Raises :class:`DeployError` where the file holds no such key.
     """
     try:
-        key = load_ssh_public_key(public.read_bytes())
+        key = load_ssh_public_key(public_key.read_bytes())
     except (OSError, ValueError, UnsupportedAlgorithm) as error:
-        raise _no_key(public) from error
+        raise _no_key(public_key) from error
     if not isinstance(key, EllipticCurvePublicKey):
-        raise _no_key(public)
+        raise _no_key(public_key)
     try:
         key.verify(bytes.fromhex(signature), data, ECDSA(SHA384()))
     except (InvalidSignature, ValueError):

@@ -9,13 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import FloatArray, Int64Array
-from fedkd.files import read_arrays, read_rows
-from fedkd.metrics.intervals import LEVEL, PairedDifference, holm
-from fedkd.metrics.row_sampling import RowSampling, difference_errors, sample_rows
-from fedkd.report.measures import Measure, Measured, compare_rows
+from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd._utils.files import read_arrays, read_rows
+from fedkd.metrics.bootstrap import BayesianBootstrap, make_bootstrap, paired_bootstrap_errors
+from fedkd.metrics.intervals import CONFIDENCE_LEVEL, PairedDifference, holm_correction
+from fedkd.report.metrics import Metric, MetricStats, compare_rows
 from fedkd.report.results import SeedResult, load_labels
-from fedkd.report.summary import Row, Summary
+from fedkd.report.summary import Summary, SummaryRow
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class ComparedRun:
     """A finished run: a short name for it, its figures, and the seeds that these are of."""
 
     name: str
-    figures: Summary
+    metrics: Summary
     results: tuple[SeedResult, ...]
 
 
@@ -34,25 +34,25 @@ class ComparedStudent:
     Attributes:
         run: the name of its run.
         name: as that run's results call it.
-        against: the student of the first run that it is compared with; empty in that run itself.
-        measures: over the run's own seeds.
+        compared_to: the student of the first run that it is compared with; empty in that run itself.
+        metrics: over the run's own seeds.
         differences: over the seeds that both runs have; empty where there is none.
         p_values: of the differences by Holm's method, over all students that were compared.
     """
 
     run: str
     name: str
-    against: str
-    measures: Mapping[str, Measured]
+    compared_to: str
+    metrics: Mapping[str, MetricStats]
     differences: Mapping[str, PairedDifference]
     p_values: Mapping[str, float]
 
-    def verdict(self, name: str, measure: Measure) -> bool | None:
+    def is_better(self, name: str, metric: Metric) -> bool | None:
         """Whether a measure is better than in the first run; None where that may be chance."""
         difference = self.differences.get(name)
-        if difference is None or self.p_values[name] > 1 - LEVEL:
+        if difference is None or self.p_values[name] > 1 - CONFIDENCE_LEVEL:
             return None
-        return measure.improves(difference)
+        return metric.improves(difference)
 
 
 def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
@@ -66,58 +66,58 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
     """
     first, *others = runs
     students = [
-        ComparedStudent(first.name, model.name, "", model.measures, {}, {})
-        for model in first.figures.students
+        ComparedStudent(first.name, model.name, "", model.metrics, {}, {})
+        for model in first.metrics.students
     ]
-    known = {model.name: model for model in first.figures.students}
+    known = {model.name: model for model in first.metrics.students}
     for run in others:
-        own = run.figures.students
-        like = {m.name: m.name if m.name in known else first.figures.baseline for m in own}
+        own = run.metrics.students
+        like = {m.name: m.name if m.name in known else first.metrics.baseline for m in own}
         errors = _row_errors(first.results, run.results, like)
         students += [
-            _compare(run, model, first.figures, known[like[model.name]], errors.get(model.name, {}))
+            _compare(run, model, first.metrics, known[like[model.name]], errors.get(model.name, {}))
             for model in own
         ]
     return _corrected(students)
 
 
-def merge_figures(runs: Sequence[ComparedRun]) -> Summary:
+def merge_metrics(runs: Sequence[ComparedRun]) -> Summary:
     """Return the students of all runs as those of one, each with the name of its run behind."""
-    figures = [run.figures for run in runs]
+    figures = [run.metrics for run in runs]
     return replace(
         figures[0],
         scenario=" and ".join(dict.fromkeys(own.scenario for own in figures)),
         seeds=tuple(sorted({seed for own in figures for seed in own.seeds})),
-        references=(),
+        baselines=(),
         methods=tuple(
             replace(model, name=f"{model.name} ({run.name})")
             for run in runs
-            for model in run.figures.students
+            for model in run.metrics.students
         ),
     )
 
 
 def _compare(
     run: ComparedRun,
-    model: Row,
+    model: SummaryRow,
     first: Summary,
-    like: Row,
+    like: SummaryRow,
     errors: Mapping[str, float],
 ) -> ComparedStudent:
     """Return a student with its differences, over test rows too where ``errors`` are known."""
-    seeds = sorted({*run.figures.seeds, *first.seeds})
+    seeds = sorted({*run.metrics.seeds, *first.seeds})
     differences = compare_rows(
-        {m: _align(v, run.figures.seeds, seeds) for m, v in model.measures.items()},
-        {m: _align(v, first.seeds, seeds) for m, v in like.measures.items()},
+        {m: _align(v, run.metrics.seeds, seeds) for m, v in model.metrics.items()},
+        {m: _align(v, first.seeds, seeds) for m, v in like.metrics.items()},
         errors,
     )
-    return ComparedStudent(run.name, model.name, like.name, model.measures, differences, {})
+    return ComparedStudent(run.name, model.name, like.name, model.metrics, differences, {})
 
 
-def _align(measured: Measured, seeds: Sequence[int], all_seeds: Sequence[int]) -> Measured:
+def _align(stats: MetricStats, seeds: Sequence[int], all_seeds: Sequence[int]) -> MetricStats:
     """Return the same measurements with a place for every seed of both runs."""
-    values = dict(zip(seeds, measured.values, strict=True))
-    return Measured(tuple(values.get(seed) for seed in all_seeds), measured.interval)
+    values = dict(zip(seeds, stats.values, strict=True))
+    return MetricStats(tuple(values.get(seed) for seed in all_seeds), stats.interval)
 
 
 def _corrected(students: Sequence[ComparedStudent]) -> tuple[ComparedStudent, ...]:
@@ -125,7 +125,7 @@ def _corrected(students: Sequence[ComparedStudent]) -> tuple[ComparedStudent, ..
     p_values: list[dict[str, float]] = [{} for _ in students]
     for name in dict.fromkeys(name for student in students for name in student.differences):
         places = [place for place, s in enumerate(students) if name in s.differences]
-        corrected = holm([students[place].differences[name].p_value for place in places])
+        corrected = holm_correction([students[place].differences[name].p_value for place in places])
         for place, p_value in zip(places, corrected, strict=True):
             p_values[place][name] = p_value
     return tuple(replace(s, p_values=p) for s, p in zip(students, p_values, strict=True))
@@ -152,9 +152,9 @@ def _row_errors(
         if labels is None or before is None:
             continue
         own, theirs = _test_rows(result), _test_rows(before)
-        if own is None or theirs is None or not np.array_equal(own.truth, theirs.truth):
+        if own is None or theirs is None or not np.array_equal(own.y_true, theirs.y_true):
             continue
-        sampling = sample_rows(own.truth, labels.cost, labels.coordinates)
+        sampling = make_bootstrap(own.y_true, labels.cost, labels.coordinates)
         for name, reference in like.items():
             if name in own.probs and reference in theirs.probs:
                 errors[name].append(
@@ -168,28 +168,28 @@ def _row_errors(
 
 
 def _difference_errors(
-    sampling: RowSampling, probs: FloatArray, reference: FloatArray
+    sampling: BayesianBootstrap, probs: FloatArray, reference: FloatArray
 ) -> dict[str, float]:
-    return difference_errors(sampling.replicate(probs), sampling.replicate(reference))
+    return paired_bootstrap_errors(sampling.replicate(probs), sampling.replicate(reference))
 
 
 @dataclass(frozen=True)
-class OrderedTestRows:
+class SortedTestSet:
     """A seed's test rows in an order that does not depend on who holds them.
 
-    ``truth`` (rows,), ``probs`` (rows, labels) by student.
+    ``y_true`` (rows,), ``probs`` (rows, labels) by student.
     """
 
-    truth: Int64Array
+    y_true: Int64Array
     probs: Mapping[str, Any]
 
 
-def _test_rows(result: SeedResult) -> OrderedTestRows | None:
+def _test_rows(result: SeedResult) -> SortedTestSet | None:
     """Read the predictions of a seed, sorted by text; None where the run keeps none."""
     texts = result.folder.public / "test.jsonl"
-    if not texts.is_file() or not result.folder.predictions.is_file():
+    if not texts.is_file() or not result.folder.predictions_file.is_file():
         return None
-    arrays = read_arrays(result.folder.predictions)
+    arrays = read_arrays(result.folder.predictions_file)
     truth = arrays["truth"].astype(np.int64)
     rows = read_rows(texts)["text"]
     order = sorted(range(len(rows)), key=lambda row: (str(rows[row]), truth[row]))
@@ -198,4 +198,4 @@ def _test_rows(result: SeedResult) -> OrderedTestRows | None:
         for name, values in arrays.items()
         if name.startswith("probs/")
     }
-    return OrderedTestRows(truth[order], probs)
+    return SortedTestSet(truth[order], probs)

@@ -12,13 +12,13 @@ from fedkd.metrics.intervals import Interval
 
 MINUS = "\N{MINUS SIGN}"
 DASH = "\N{EN DASH}"
-CUT = "\N{HORIZONTAL ELLIPSIS}"
+ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
 # Line breaks, terminal commands, and marks that turn the rest of a line round.
 _UNPRINTED = ("Cc", "Zl", "Zp")
 _TURNING = range(0x202A, 0x202F), range(0x2066, 0x206A)
 
 
-def number(value: float, decimals: int = 3, *, signed: bool = False) -> str:
+def format_number(value: float, decimals: int = 3, *, signed: bool = False) -> str:
     """Return a number with a true minus sign, never a negative zero; a dash for NaN."""
     if math.isnan(value):
         return DASH
@@ -28,20 +28,24 @@ def number(value: float, decimals: int = 3, *, signed: bool = False) -> str:
     return text.replace("-", MINUS)
 
 
-def interval_text(
-    interval: Interval | None, decimals: int = 3, *, signed: bool = False, rows: bool = False
+def format_interval(
+    interval: Interval | None,
+    decimals: int = 3,
+    *,
+    signed: bool = False,
+    with_bootstrap: bool = False,
 ) -> str:
     """Return ``mean ± half width``, the mean alone for one seed, or a dash for no measurement.
 
-    With ``rows`` the half width for the test rows follows in parentheses, where it is known.
+    With ``with_bootstrap`` the half width for the test rows follows in parentheses, where it is known.
     """
     if interval is None:
         return DASH
-    text = number(interval.mean, decimals, signed=signed)
+    text = format_number(interval.mean, decimals, signed=signed)
     if interval.half_width is not None:
-        text += f" ± {number(interval.half_width, decimals)}"
-    if rows and interval.row_error is not None:
-        text += f" (± {number(interval.row_error, decimals)})"
+        text += f" ± {format_number(interval.half_width, decimals)}"
+    if with_bootstrap and interval.bootstrap_error is not None:
+        text += f" (± {format_number(interval.bootstrap_error, decimals)})"
     return text
 
 
@@ -51,7 +55,7 @@ def join_words(items: Iterable[object]) -> str:
     return f"{', '.join(head)} and {last}" if head else last
 
 
-def byte_text(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Return a number of bytes with a decimal unit."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
@@ -60,7 +64,7 @@ def byte_text(count: float) -> str:
     return f"{count:.1f} TB"
 
 
-def printable(text: str) -> str:
+def sanitize(text: str) -> str:
     """Return a name from data as one line that does nothing to a terminal."""
     return "".join(
         ascii(sign)[1:-1]
@@ -70,17 +74,17 @@ def printable(text: str) -> str:
     )
 
 
-def shorten(text: str, longest: int) -> str:
-    """Return a text on one line, cut in its middle where it takes more than ``longest`` columns."""
+def shorten(text: str, max_width: int) -> str:
+    """Return a text on one line, cut in its middle where it takes more than ``max_width`` columns."""
     line = " ".join(text.split())
-    if cell_len(line) <= longest:
+    if cell_len(line) <= max_width:
         return line
     head, tail = line, line
-    while cell_len(head) > (longest - 1) // 2:
+    while cell_len(head) > (max_width - 1) // 2:
         head = head[:-1]
-    while cell_len(tail) > longest - 1 - cell_len(head):
+    while cell_len(tail) > max_width - 1 - cell_len(head):
         tail = tail[1:]
-    return f"{head}{CUT}{tail}"
+    return f"{head}{ELLIPSIS}{tail}"
 
 
 def pad(text: str, width: int, *, right: bool = False) -> str:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from fedkd.files import write_text
-from fedkd.models.base import LABEL_NAMES
-from fedkd.models.onnx_export import OPSET, Export
+from fedkd._utils.files import write_text
+from fedkd.models.base import CLASS_NAMES_KEY
+from fedkd.models.onnx_export import OPSET, ExportResult
 from fedkd.report.parts import render_template
 
 
-def write_onnx_readme(export: Export) -> None:
+def write_onnx_readme(export: ExportResult) -> None:
     """Write a Markdown file with a runnable example next to the exported graph."""
     text = render_template(
-        "onnx_readme.md.jinja", export=export, opset=OPSET, metadata_key=LABEL_NAMES
+        "onnx_readme.md.jinja", export=export, opset=OPSET, metadata_key=CLASS_NAMES_KEY
     )
     write_text(export.file.with_suffix(".md"), text)

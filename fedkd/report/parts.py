@@ -18,7 +18,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, select_autoescap
 from markupsafe import Markup, escape
 
 from fedkd.report.formatting import MINUS
-from fedkd.report.measures import Measure, ScoreGroup
+from fedkd.report.metrics import Metric, ScoreGroup
 
 _LONGEST_WORD = 24
 _FIGURES = ("", " ±", " difference", " difference ±")
@@ -42,12 +42,12 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         keep_trailing_newline=True,
     )
-    environment.filters["breakable"] = breakable
-    environment.globals.update(csv_address=csv_address, score_rows=score_rows)
+    environment.filters["breakable"] = add_word_breaks
+    environment.globals.update(csv_address=csv_data_uri, score_rows=score_rows)
     return environment
 
 
-def breakable(text: object) -> Markup:
+def add_word_breaks(text: object) -> Markup:
     """Return a name that a column can break at its joints, escaped; markup stays as it is."""
     if isinstance(text, Markup):
         return text
@@ -58,16 +58,16 @@ def breakable(text: object) -> Markup:
     return Markup("<wbr>").join([*pieces, escape(str(text)[end:])])
 
 
-def csv_address(rows: Iterable[Sequence[object]]) -> str:
+def csv_data_uri(rows: Iterable[Sequence[object]]) -> str:
     """Return a table as the address of a csv file that the page itself holds."""
     buffer = StringIO()
     csv.writer(buffer, lineterminator="\n").writerows([_cell(cell) for cell in row] for row in rows)
     return f"data:text/csv;charset=utf-8,{quote(buffer.getvalue(), safe=',.:;/()')}"
 
 
-def score_rows(measures: Sequence[Measure], groups: Sequence[ScoreGroup]) -> Iterator[list[object]]:
+def score_rows(metrics: Sequence[Metric], groups: Sequence[ScoreGroup]) -> Iterator[list[object]]:
     """Yield the heading and the rows of a table of scores, every figure in a cell of its own."""
-    yield ["group", "name", *(f"{m.title}{kind}" for m in measures for kind in _FIGURES)]
+    yield ["group", "name", *(f"{m.title}{kind}" for m in metrics for kind in _FIGURES)]
     for group in groups:
         for row in group.rows:
             cells = (cell.numbers or (cell.value, None, None, None) for cell in row.cells)

@@ -12,13 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
 from fedkd.errors import DataError, expected
-from fedkd.files import read_json_lines, read_json_or_none, write_json
 from fedkd.format_version import FORMAT_VERSION
 from fedkd.metrics.checks import check_predictions
-from fedkd.privacy.guarantee import Guarantee, promised_by_party, weakest_guarantee
-from fedkd.run_folder import RunFolder, finished_seeds
+from fedkd.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
+from fedkd.run_directory import RunDirectory, completed_seeds
 
 
 @dataclass(frozen=True)
@@ -26,37 +26,37 @@ class SeedResult:
     """The result of one seed, for either task. All fields but ``folder`` form ``result.json``.
 
     Attributes:
-        methods: Test metrics of each student; the "parties" entry breaks them down by client.
-        references: The same for teachers and baselines.
-        parties: Dataset statistics and self-reported metrics of each client.
+        methods: Test metrics of each student; the "clients" entry breaks them down by client.
+        baselines: The same for teachers and baselines.
+        clients: Dataset statistics and self-reported metrics of each client.
         bytes: Traffic of each client, "up" and "down".
         seconds: Duration of each stage.
         epoch_seconds: Duration of the phases of a training epoch, by method.
         hashes: Hashes of the stored predictions and, under "student", of each student.
         rounds: Metrics of each round. Empty for a single round.
-        by_label: Per-class precision, recall, F1 and support of each classifier.
-        student_at_parties: The student that clients evaluated, and those that reported nothing.
-        words: Vocabulary size of a topic model.
+        per_class: Per-class precision, recall, F1 and support of each classifier.
+        student_at_clients: The student that clients evaluated, and those that reported nothing.
+        vocab_size: Vocabulary size of a topic model.
     """
 
-    folder: RunFolder
+    folder: RunDirectory
     seed: int
     methods: Mapping[str, Mapping[str, Any]]
-    references: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    baselines: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     format_version: int = FORMAT_VERSION
     scenario: str = ""
-    labels: Sequence[str] = ()
-    transfer_rows: int | None = None
-    parties: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    class_names: Sequence[str] = ()
+    num_transfer: int | None = None
+    clients: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     bytes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     seconds: Mapping[str, float] = field(default_factory=dict)
     epoch_seconds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     hashes: Mapping[str, Any] = field(default_factory=dict)
     warnings: Sequence[str] = ()
     rounds: Sequence[Mapping[str, Any]] = ()
-    by_label: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
-    student_at_parties: Mapping[str, Any] = field(default_factory=dict)
-    words: int | None = None
+    per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
+    student_at_clients: Mapping[str, Any] = field(default_factory=dict)
+    vocab_size: int | None = None
 
     def write(self) -> None:
         """Write ``result.json``."""
@@ -65,7 +65,7 @@ class SeedResult:
     @property
     def traffic(self) -> dict[str, tuple[int, int]]:
         """Bytes (sent, received) by each client."""
-        return {party: (n.get("up", 0), n.get("down", 0)) for party, n in self.bytes.items()}
+        return {client: (n.get("up", 0), n.get("down", 0)) for client, n in self.bytes.items()}
 
     @property
     def fingerprints(self) -> dict[str, str]:
@@ -96,10 +96,10 @@ class LabelGeometry:
 
 @dataclass(frozen=True)
 class Predictions:
-    """One row's predictions pooled over seeds: ``probs`` (n, labels), ``truth`` (n,)."""
+    """One row's predictions pooled over seeds: ``probs`` (n, labels), ``y_true`` (n,)."""
 
     probs: Float64Array
-    truth: Int64Array
+    y_true: Int64Array
 
 
 def load_results(run: Path) -> tuple[SeedResult, ...]:
@@ -108,7 +108,7 @@ def load_results(run: Path) -> tuple[SeedResult, ...]:
     Raises:
         DataError: no seed has finished, or a result cannot be read.
     """
-    return tuple(read_result(folder) for folder in finished_seeds(run))
+    return tuple(read_result(folder) for folder in completed_seeds(run))
 
 
 def load_labels(results: Iterable[SeedResult]) -> LabelGeometry | None:
@@ -130,7 +130,7 @@ def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | N
     probs, truth = [], []
     for result in results:
         try:
-            with np.load(result.folder.predictions) as file:
+            with np.load(result.folder.predictions_file) as file:
                 stored = np.asarray(file[f"probs/{key}"], np.float64)
                 labels = np.asarray(file["truth"]).astype(np.int64)
             check_predictions(stored, labels)
@@ -144,14 +144,14 @@ def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | N
 
 
 def mean_traffic(results: Iterable[SeedResult]) -> dict[str, tuple[float, float]]:
-    """Return the bytes that each party (sent, received), mean over the seeds that counted them."""
+    """Return the bytes that each client (sent, received), mean over the seeds that counted them."""
     counts: dict[str, list[tuple[int, int]]] = {}
     for result in results:
-        for party, counted_bytes in result.traffic.items():
-            counts.setdefault(party, []).append(counted_bytes)
+        for client, counted_bytes in result.traffic.items():
+            counts.setdefault(client, []).append(counted_bytes)
     return {
-        party: (fmean(sent for sent, _ in pairs), fmean(received for _, received in pairs))
-        for party, pairs in counts.items()
+        client: (fmean(sent for sent, _ in pairs), fmean(received for _, received in pairs))
+        for client, pairs in counts.items()
     }
 
 
@@ -161,13 +161,13 @@ def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
     return fmean(totals) if totals else 0.0
 
 
-def seed_guarantee(folder: RunFolder) -> Guarantee:
-    """Return what all that left the parties of a seed promises to each of them."""
-    entries = read_json_lines(folder.root / "ledger.jsonl")
-    return weakest_guarantee(promised_by_party(entries).values())
+def seed_guarantee(folder: RunDirectory) -> Guarantee:
+    """Return what all that left the clients of a seed promises to each of them."""
+    entries = read_jsonl(folder.root / "ledger.jsonl")
+    return weakest_guarantee(guarantees_by_client(entries).values())
 
 
-def read_result(folder: RunFolder) -> SeedResult:
+def read_result(folder: RunDirectory) -> SeedResult:
     """Read the result of one seed; raise :class:`DataError` if it is missing or corrupt."""
     values = read_json_or_none(folder.result)
     if not isinstance(values, dict) or not {"seed", "methods"} <= set(values):
@@ -176,7 +176,7 @@ def read_result(folder: RunFolder) -> SeedResult:
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
 
 
-def _read_labels(folder: RunFolder) -> LabelGeometry | None:
+def _read_labels(folder: RunDirectory) -> LabelGeometry | None:
     values = read_json_or_none(folder.root / "labels.json")
     try:
         names = tuple(str(name) for name in values["names"])

@@ -14,18 +14,18 @@ from pydantic import (
     field_validator,
 )
 
+from fedkd._utils.files import MAX_NAME_LENGTH
 from fedkd.errors import expected
-from fedkd.files import LONGEST_NAME
 from fedkd.validation import NAME_PATTERN
 
-Count = Annotated[int, Field(ge=1)]
-Positive = Annotated[float, Field(gt=0)]
-FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=LONGEST_NAME)]
+PositiveInt = Annotated[int, Field(ge=1)]
+PositiveFloat = Annotated[float, Field(gt=0)]
+FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
-PartyKeys = tuple[StrictInt | str, ...]  # numbers or names of parties
+ClientKeys = tuple[StrictInt | str, ...]  # numbers or names of clients
 
 
-class Frozen(BaseModel):
+class BaseConfig(BaseModel):
     """Values that refuse unknown keys and never change after they were read."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
@@ -42,53 +42,53 @@ class Frozen(BaseModel):
         return value
 
 
-class OverrideTable(BaseModel):
-    """Settings that replace the common ones for some parties."""
+class OverrideConfig(BaseModel):
+    """Settings that replace the common ones for some clients."""
 
-    parties: PartyKeys = Field(min_length=1, description="names of parties, or numbers from 0")
+    clients: ClientKeys = Field(min_length=1, description="names of clients, or numbers from 0")
 
-    def holds_for(self, index: int, name: str) -> bool:
-        """Return whether a party is among those that differ."""
-        return index in self.parties or name in self.parties
+    def applies_to(self, index: int, name: str) -> bool:
+        """Return whether a client is among those that differ."""
+        return index in self.clients or name in self.clients
 
 
-def lay_over(
-    settings: Mapping[str, Any], overrides: Iterable[OverrideTable], index: int, name: str
+def apply_overrides(
+    settings: Mapping[str, Any], overrides: Iterable[OverrideConfig], index: int, name: str
 ) -> dict[str, Any]:
-    """Return the settings of one party.
+    """Return the settings of one client.
 
     Args:
-        settings: those that all parties share.
-        overrides: replace some of them for some parties; the last one wins.
-        index: the party's number, from 0.
-        name: the party's name.
+        settings: those that all clients share.
+        overrides: replace some of them for some clients; the last one wins.
+        index: the client's number, from 0.
+        name: the client's name.
     """
     values = dict(settings)
     for override in overrides:
-        if override.holds_for(index, name):
-            values |= override.model_dump(exclude={"parties"}, exclude_none=True)
+        if override.applies_to(index, name):
+            values |= override.model_dump(exclude={"clients"}, exclude_none=True)
     return values
 
 
-def path_for_party(
+def client_key_path(
     path: str,
     common: BaseModel,
-    overrides: Iterable[OverrideTable],
+    overrides: Iterable[OverrideConfig],
     keys: Sequence[str],
-    party: tuple[int, str],
+    client: tuple[int, str],
 ) -> str:
-    """Return the path of a key as it holds for one party, for errors that have to name its table.
+    """Return the path of a key as it holds for one client, for errors that have to name its table.
 
     Args:
-        path: of the table that all parties share.
+        path: of the table that all clients share.
         common: that table.
-        overrides: those that replace some of it for some parties.
+        overrides: those that replace some of it for some clients.
         keys: the key, then others beside which it would have to be given where it is absent.
-        party: its number, from 0, and name.
+        client: its number, from 0, and name.
     """
     tables = [(path, common)]
     for number, override in enumerate(overrides):
-        if override.holds_for(*party):
+        if override.applies_to(*client):
             tables.append((f"{path}.override.{number}", override))
     for key in keys:
         for table, settings in reversed(tables):
@@ -97,7 +97,7 @@ def path_for_party(
     return f"{path}.{keys[0]}"
 
 
-class OpenTable(BaseModel):
+class ExtensibleConfig(BaseModel):
     """A table that names a class and holds its settings; that class validates them.
 
     So whoever adds a method, a mechanism or a kind of model changes no other file.

@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from fedkd.format_version import FORMAT_VERSION
-from fedkd.registry import registry_of
+from fedkd.registry import get_registry
 
 
 def config_hash(config: Mapping[str, Any]) -> str:
@@ -27,7 +27,7 @@ def with_defaults(table: dict[str, Any], package: str) -> dict[str, Any]:
             validation reports it elsewhere.
         package: The package whose registry holds the class.
     """
-    registry = registry_of(package)
+    registry = get_registry(package)
     kind = registry.find(table[registry.key])
     if kind is None:
         return table

@@ -1,4 +1,4 @@
-"""The scenario's ``[faults]`` table: what parties do wrong on purpose."""
+"""The scenario's ``[faults]`` table: what clients do wrong on purpose."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated, Literal, get_args
 from pydantic import Field
 
 from fedkd.requests import FaultStage
-from fedkd.scenario.base import Frozen
+from fedkd.scenario.base import BaseConfig
 
 FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
@@ -17,8 +17,8 @@ FaultKind = Literal[
 _USUAL: tuple[FaultStage, ...] = ("describe", "train", "answer", "bias", "evaluate")
 
 
-class Faults(Frozen):
-    """Faults that simulated parties commit on purpose, drawn at random."""
+class FaultsConfig(BaseConfig):
+    """Faults that simulated clients commit on purpose, drawn at random."""
 
     seed: Annotated[int, Field(ge=0)] = Field(0, description="another seed draws other faults")
     rate: Annotated[float, Field(ge=0, le=1)] = Field(
@@ -30,16 +30,16 @@ class Faults(Frozen):
     stages: tuple[FaultStage, ...] = Field(
         _USUAL, description="kinds of request whose replies may be faulty"
     )
-    parties: tuple[str, ...] | None = Field(
-        None, description="names of faulty parties; all when absent"
+    clients: tuple[str, ...] | None = Field(
+        None, description="names of faulty clients; all when absent"
     )
     delay: Annotated[float, Field(ge=0)] = Field(
         0.5, description="seconds that a delayed reply waits"
     )
 
     @property
-    def spoils_all(self) -> bool:
-        """Whether a faulty party gives no usable reply, however often it is asked."""
+    def always_fails(self) -> bool:
+        """Whether a faulty client gives no usable reply, however often it is asked."""
         harmless = {"delay", "replay"}  # a late reply may still come in time
         asked = {"describe", "train", "answer"}
         return self.rate == 1 and not harmless & set(self.kinds) and bool(asked & set(self.stages))

@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import tomli_w
 from pydantic import BaseModel, ValidationError
 
+from fedkd._utils.files import bundled_path, suggest_path
 from fedkd.errors import FedkdError, ScenarioError, expected, one_of
-from fedkd.files import bundled, similar_path
-from fedkd.registry import plugin_digest, use_plugins
-from fedkd.scenario.tables import Scenario
+from fedkd.registry import load_plugins, plugin_hash
+from fedkd.scenario.config import Scenario
 from fedkd.validation import translate_errors
 
 Config = TypeVar("Config", bound=BaseModel)
@@ -54,7 +54,7 @@ def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
     return _load(path, overrides, import_plugins=False)
 
 
-def configured_scenario(config: Mapping[str, object]) -> Scenario:
+def scenario_from_run_config(config: Mapping[str, object]) -> Scenario:
     """Return the scenario that a Flower run configuration names, which has no folder for it.
 
     Args:
@@ -64,9 +64,9 @@ def configured_scenario(config: Mapping[str, object]) -> Scenario:
     return read_scenario(str(config["scenario"]), overrides)
 
 
-def configured_folder(config: Mapping[str, object]) -> Path:
+def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
     """Return the run folder that the server's app makes for such a configuration."""
-    return configured_scenario(config).folder(int(str(config["seed"])))
+    return scenario_from_run_config(config).folder(int(str(config["seed"])))
 
 
 def _load(path: str | Path, overrides: Sequence[str], *, import_plugins: bool) -> Scenario:
@@ -96,7 +96,7 @@ def scenario_path(path: str | Path) -> Path:
         file = example_scenarios().get(str(path), file)
     if not file.is_file():
         named = f"{path}.toml"
-        similar = named if Path(named).is_file() else similar_path(file)
+        similar = named if Path(named).is_file() else suggest_path(file)
         is_scenario = similar is not None and similar.endswith(".toml")
         remedy = repr(similar) if is_scenario else one_of(str(path), example_scenarios())
         relation = "be a file or the name of an example"
@@ -105,7 +105,7 @@ def scenario_path(path: str | Path) -> Path:
 
 
 @contextmanager
-def naming_lines(path: str | Path, overrides: Sequence[str] = ()) -> Iterator[None]:
+def add_error_locations(path: str | Path, overrides: Sequence[str] = ()) -> Iterator[None]:
     """Add file and line to mistakes that show only when a loaded scenario is put to work.
 
     Methods and models check their own keys then, and know the keys' paths alone.
@@ -122,7 +122,7 @@ def naming_lines(path: str | Path, overrides: Sequence[str] = ()) -> Iterator[No
         for leaf in error.flatten():
             location = (leaf.key or "").split(".")
             if leaf.file is None and len(location) > 1 and not _is_overridden(location, overrides):
-                leaf.line = line_of(text, location)
+                leaf.line = find_line(text, location)
                 leaf.file = str(file) if leaf.line else None
         raise
 
@@ -133,16 +133,16 @@ def _open_plugins(values: dict[str, Any], import_plugins: bool) -> None:
     if not isinstance(files, list) or not all(isinstance(file, str) for file in files):
         return  # absent, or a mistake that validation explains
     if import_plugins and not (isinstance(run, dict) and run.get("backend") == "remote"):
-        values["plugins"] = list(use_plugins(files))
-    elif any(plugin_digest(file) is None for file in files):
+        values["plugins"] = list(load_plugins(files))
+    elif any(plugin_hash(file) is None for file in files):
         relation = "be absent on real machines, which run no code that a scenario names"
-        remedy = "installing them as a package with entry points, or `plugins` in party.toml"
+        remedy = "installing them as a package with entry points, or `plugins` in client.toml"
         raise ScenarioError(expected("plugins", files, relation, remedy))
 
 
 def example_scenarios() -> dict[str, Path]:
     """Return the scenario files that come with fedkd by their names, in order."""
-    return dict(sorted((file.stem, file) for file in bundled("scenarios").glob("*.toml")))
+    return dict(sorted((file.stem, file) for file in bundled_path("scenarios").glob("*.toml")))
 
 
 def dump_scenario(scenario: Scenario) -> str:
@@ -262,7 +262,7 @@ def _locate(error: FedkdError, origin: str, text: str, overrides: Sequence[str])
     for leaf in error.flatten():
         location = leaf.key.split(".") if leaf.key else []
         if not _is_overridden(location, overrides):
-            leaf.file, leaf.line = origin, line_of(text, location)
+            leaf.file, leaf.line = origin, find_line(text, location)
     return error
 
 
@@ -271,7 +271,7 @@ def _is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:
     return any(list(location[: len(key)]) == key for key in keys)
 
 
-def line_of(text: str, location: Sequence[str]) -> int | None:
+def find_line(text: str, location: Sequence[str]) -> int | None:
     """Return the number of the line that a location in TOML text leads to, as far as it is there.
 
     ``["method", "1", "weights"]`` is looked for below the second ``[[method]]``.

@@ -7,24 +7,26 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, field_validator, model_validator
 
 from fedkd.errors import expected
-from fedkd.registry import registry_of
+from fedkd.registry import get_registry
 from fedkd.requests import REQUESTS, RequestKind
 from fedkd.scenario.base import (
-    Count,
+    BaseConfig,
+    ExtensibleConfig,
     Fraction,
-    Frozen,
-    OpenTable,
-    OverrideTable,
-    Positive,
-    lay_over,
+    OverrideConfig,
+    PositiveFloat,
+    PositiveInt,
+    apply_overrides,
 )
 
-Unit = Literal["record", "party"]
-Acceptance = Literal["accepts_digest", "accepts_rows", "accepts_student"]  # keys of a policy
-MECHANISMS = "fedkd.privacy.mechanisms"
+PrivacyUnit = Literal["record", "client"]
+ConsentKey = Literal[
+    "allow_codistillation", "allow_pretraining", "allow_student_evaluation"
+]  # keys of a policy
+MECHANISMS_PACKAGE = "fedkd.privacy.mechanisms"
 
 
-class MechanismSpec(OpenTable):
+class MechanismSpec(ExtensibleConfig):
     """What is done to a teacher, or to each of its answers, before anything leaves."""
 
     name: str = Field(
@@ -38,36 +40,36 @@ class MechanismSpec(OpenTable):
 
     def resolve(self) -> Any:
         """Return the :class:`~fedkd.privacy.mechanisms.base.Mechanism` that this names."""
-        return registry_of(MECHANISMS).parse(self.model_dump(), "mechanism")
+        return get_registry(MECHANISMS_PACKAGE).parse(self.model_dump(), "mechanism")
 
 
-class PrivacyPolicy(Frozen):
-    """What a party allows: in its own ``policy.toml``, or in a scenario for simulated parties."""
+class PrivacyPolicy(BaseConfig):
+    """What a client allows: in its own ``policy.toml``, or in a scenario for simulated clients."""
 
-    unit: Unit | None = Field(
+    unit: PrivacyUnit | None = Field(
         None,
-        description="whom epsilon protects, a training record or the whole party; what the "
+        description="whom epsilon protects, a training record or the whole client; what the "
         "mechanism protects when absent",
     )
-    epsilon: Positive | None = Field(
+    epsilon: PositiveFloat | None = Field(
         None, description="privacy budget: the most that all releases together may spend"
     )
     delta: Fraction = Field(
-        1e-5, description="the δ of the guarantee; it must lie below 1 / rows of the party"
+        1e-5, description="the δ of the guarantee; it must lie below 1 / rows of the client"
     )
-    words_epsilon: Positive | None = Field(
+    vocabulary_epsilon: PositiveFloat | None = Field(
         None,
         description="budget of the word counts that topic models release, over all runs; it does "
         "not cover what topics answer",
     )
     mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
     # Only the built-in ones: a plugin must be accepted explicitly.
-    accepts: tuple[str, ...] = Field(
+    allowed_mechanisms: tuple[str, ...] = Field(
         (
             "none",
             "dp-sgd",
             "pate",
-            "randomised-response",
+            "randomized-response",
             "laplace",
             "gaussian",
             "temperature",
@@ -75,45 +77,48 @@ class PrivacyPolicy(Frozen):
             "rounding",
             "argmax",
         ),
-        description="mechanisms that a scenario may ask this party for instead",
+        description="mechanisms that a scenario may ask this client for instead",
     )
-    requests: tuple[RequestKind, ...] | None = Field(
+    allowed_requests: tuple[RequestKind, ...] | None = Field(
         None,
         description="kinds of request that are answered; all that keep the guarantee when absent",
     )
-    most_rows: Count | None = Field(
+    max_queries: PositiveInt | None = Field(
         None, description="number of public rows answered at most, over all requests"
     )
-    most_bytes: Count | None = Field(
+    max_bytes: PositiveInt | None = Field(
         None, description="number of bytes sent at most, over all replies"
     )
-    minimum_rows: Count = Field(1, description="private rows that the party must have to take part")
-    least_parties: Annotated[int, Field(ge=3)] | None = Field(
-        None, description="parties that must be in a secure sum; more than two in three when absent"
+    min_train_samples: PositiveInt = Field(
+        1, description="private rows that the client must have to take part"
     )
-    near_duplicates: Annotated[float, Field(ge=0, le=1)] | None = Field(
+    min_clients: Annotated[int, Field(ge=3)] | None = Field(
+        None,
+        description="clients that must be in a secure aggregation; more than two in three when absent",
+    )
+    max_near_duplicate_fraction: Annotated[float, Field(ge=0, le=1)] | None = Field(
         None, description="share of transfer rows that may nearly repeat a private row"
     )
-    accepts_digest: bool | None = Field(
+    allow_codistillation: bool | None = Field(
         None,
-        description="the teacher learns from what all parties answered ([rounds]); when absent "
+        description="the teacher learns from what all clients answered ([rounds]); when absent "
         "only in a simulation",
     )
-    accepts_rows: bool | None = Field(
+    allow_pretraining: bool | None = Field(
         None,
-        description="the teacher learns labelled rows of the server's before its own "
+        description="the teacher learns labeled rows of the server's before its own "
         "(server.pretrain_teachers); when absent only in a simulation",
     )
-    accepts_student: bool | None = Field(
+    allow_student_evaluation: bool | None = Field(
         None,
-        description="the finished student may come, to be measured on the party's own test rows "
-        "(parties.measure_student); when absent only in a simulation",
+        description="the finished student may come, to be measured on the client's own test rows "
+        "(clients.evaluate_student); when absent only in a simulation",
     )
 
     @field_validator("accepts")
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
-        registry = registry_of(MECHANISMS)
+        registry = get_registry(MECHANISMS_PACKAGE)
         for name in names:
             if registry.find(name) is None:
                 mechanisms = ", ".join(registry.names())
@@ -134,7 +139,9 @@ class PrivacyPolicy(Frozen):
                     f"unit = {unit!r}, or leaving it out",
                 )
             )
-        accepted = (registry_of(MECHANISMS).find(other) for other in self.accepts)
+        accepted = (
+            get_registry(MECHANISMS_PACKAGE).find(other) for other in self.allowed_mechanisms
+        )
         bounded = unit is not None or any(kind and kind.unit for kind in accepted)
         if self.epsilon is not None and not bounded:
             raise ValueError(
@@ -145,7 +152,7 @@ class PrivacyPolicy(Frozen):
                     "mechanism = { name = 'dp-sgd' }",
                 )
             )
-        uncovered = sorted(set(self.requests or ()) - set(self.covered_requests))
+        uncovered = sorted(set(self.allowed_requests or ()) - set(self.covered_requests))
         if uncovered:
             raise ValueError(
                 expected(
@@ -161,42 +168,42 @@ class PrivacyPolicy(Frozen):
     def covered_requests(self) -> tuple[RequestKind, ...]:
         """The kinds of request whose answers keep the mechanism's guarantee."""
         protection = self.mechanism.resolve().protection
-        return tuple(kind for kind, r in REQUESTS.items() if protection not in r.uncovered_by)
+        return tuple(kind for kind, r in REQUESTS.items() if protection not in r.not_covered_by)
 
     @property
-    def allowed_requests(self) -> tuple[RequestKind, ...]:
+    def effective_requests(self) -> tuple[RequestKind, ...]:
         """The kinds of request that are answered."""
-        return self.covered_requests if self.requests is None else self.requests
+        return self.covered_requests if self.allowed_requests is None else self.allowed_requests
 
 
-class PrivacyOverride(OverrideTable, Frozen):
-    """Another policy for some parties; an absent key keeps the common value."""
+class PrivacyOverride(OverrideConfig, BaseConfig):
+    """Another policy for some clients; an absent key keeps the common value."""
 
-    epsilon: Positive | None = Field(None, description="their privacy budget")
+    epsilon: PositiveFloat | None = Field(None, description="their privacy budget")
     delta: Fraction | None = Field(None, description="the δ of their guarantee")
     mechanism: MechanismSpec | None = Field(None, description="What protects them instead.")
-    most_rows: Count | None = Field(
+    max_queries: PositiveInt | None = Field(
         None, description="number of public rows that they answer at most"
     )
-    minimum_rows: Count | None = Field(
+    min_train_samples: PositiveInt | None = Field(
         None, description="private rows that they must have to take part"
     )
-    accepts_digest: bool | None = Field(
+    allow_codistillation: bool | None = Field(
         None, description="whether their teachers learn from digests ([rounds])"
     )
-    accepts_rows: bool | None = Field(
+    allow_pretraining: bool | None = Field(
         None, description="whether their teachers learn the server's rows too"
     )
-    accepts_student: bool | None = Field(
-        None, description="whether they measure the finished student (parties.measure_student)"
+    allow_student_evaluation: bool | None = Field(
+        None, description="whether they measure the finished student (clients.evaluate_student)"
     )
 
 
-class Privacy(PrivacyPolicy):
-    """What leaves the parties and at what price; in a simulation it becomes their policies."""
+class PrivacyConfig(PrivacyPolicy):
+    """What leaves the clients and at what price; in a simulation it becomes their policies."""
 
-    secure_sum: bool = Field(
-        False, description="the server gets the weighted sum over parties and no single answer"
+    secure_aggregation: bool = Field(
+        False, description="the server gets the weighted sum over clients and no single answer"
     )
     override: tuple[PrivacyOverride, ...] = ()
 
@@ -209,18 +216,18 @@ class Privacy(PrivacyPolicy):
                 raise ValueError(expected("unit", self.unit, relation, "leaving it out"))
         return self
 
-    def for_party(self, index: int, name: str) -> PrivacyPolicy:
-        """Return the policy of one party.
+    def for_client(self, index: int, name: str) -> PrivacyPolicy:
+        """Return the policy of one client.
 
         One whose own table names a mechanism that bounds nothing has no use for the common epsilon,
         and of the common requests it answers those that its mechanism covers.
         """
-        values = self.model_dump(exclude={"override", "secure_sum"}, exclude_unset=True)
-        own = [override for override in self.override if override.holds_for(index, name)]
+        values = self.model_dump(exclude={"override", "secure_aggregation"}, exclude_unset=True)
+        own = [override for override in self.override if override.applies_to(index, name)]
         named = [override.mechanism for override in own if override.mechanism is not None]
         if named and named[-1].resolve().unit is None:
             values.pop("epsilon", None)
-        if named and self.requests is not None:
+        if named and self.allowed_requests is not None:
             covered = PrivacyPolicy(mechanism=named[-1]).covered_requests
-            values["requests"] = [kind for kind in self.requests if kind in covered]
-        return PrivacyPolicy(**lay_over(values, own, index, name))
+            values["requests"] = [kind for kind in self.allowed_requests if kind in covered]
+        return PrivacyPolicy(**apply_overrides(values, own, index, name))

@@ -13,24 +13,24 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from fedkd.validation import table_in
+from fedkd.validation import nested_config_type
 
 WIDTH, COLUMN = 80, 30
 
 
-def schema_lines(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
+def format_schema(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
     """Yield ``key = default  # type: meaning`` for every key, tables after plain keys.
 
     Args:
-        model: a table's type, such as :class:`~fedkd.scenario.tables.Scenario`.
+        model: a table's type, such as :class:`~fedkd.scenario.config.Scenario`.
         prefix: the path of the table that holds it, with a dot at the end.
     """
     tables: list[tuple[str, type[BaseModel], FieldInfo]] = []
     for name, field in model.model_fields.items():
         key = field.alias or name
-        table = table_in(field.annotation)
+        table = nested_config_type(field.annotation)
         if table is None:
-            yield from key_lines(key, field)
+            yield from format_key(key, field)
         else:
             tables.append((f"{prefix}{key}", table, field))
     for path, table, field in tables:
@@ -38,12 +38,12 @@ def schema_lines(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
         yield f"[[{path}]]" if is_list(field.annotation) else f"[{path}]"
         meaning = field.description or (table.__doc__ or "").strip().splitlines()[0]
         yield from textwrap.wrap(meaning, WIDTH, initial_indent="# ", subsequent_indent="# ")
-        yield from schema_lines(table, f"{path}.")
+        yield from format_schema(table, f"{path}.")
 
 
-def key_lines(key: str, field: FieldInfo) -> Iterator[str]:
+def format_key(key: str, field: FieldInfo) -> Iterator[str]:
     """Yield a key with its default, and beside it in a narrow column what it means."""
-    head = f"{key} = {'(required)' if field.is_required() else default_text(field)}"
+    head = f"{key} = {'(required)' if field.is_required() else format_default(field)}"
     meaning = f"{type_name(field.annotation)}: {field.description or key}"
     lines = textwrap.wrap(meaning, WIDTH - COLUMN - 2, break_on_hyphens=False)
     if len(head) >= COLUMN:
@@ -54,7 +54,7 @@ def key_lines(key: str, field: FieldInfo) -> Iterator[str]:
         head = ""
 
 
-def default_text(field: FieldInfo) -> str:
+def format_default(field: FieldInfo) -> str:
     """Return a key's default as a file would give it, or ``(absent)``."""
     value = field.get_default(call_default_factory=False)
     if value is PydanticUndefined or value is None:

@@ -15,13 +15,13 @@ from pydantic import (
 )
 
 from fedkd.errors import ScenarioError, expected
-from fedkd.scenario.base import Count, FolderName, Frozen
+from fedkd.scenario.base import BaseConfig, FolderName, PositiveInt
 from fedkd.validation import translate_errors
 
 _NO_AXES = ("name", "seeds", "run", "plugins", "sweep")  # keys that differ in no setting
 
 
-class SearchRange(Frozen):
+class SearchRange(BaseConfig):
     """Numbers from one to another, which are whole where both ends are."""
 
     low: StrictInt | StrictFloat = Field(description="the smallest value")
@@ -37,7 +37,7 @@ class SearchRange(Frozen):
         return self
 
 
-class SweepSettings(Frozen):
+class SweepConfig(BaseConfig):
     """What ``fedkd sweep`` runs beside the scenario itself, which ``fedkd run`` runs as it is."""
 
     grid: dict[str, Any] = Field(
@@ -50,11 +50,11 @@ class SweepSettings(Frozen):
         description="instead of a grid, what a search draws from: lists, or { low = 1, high = 100, "
         "log = true }",
     )
-    search: Literal["tpe", "random"] = Field(
+    sampler: Literal["tpe", "random"] = Field(
         "tpe", description="how it draws: near the best so far (tpe, by optuna), or anywhere"
     )
-    trials: Count = Field(20, description="settings that a search tries")
-    batch: Count = Field(
+    num_trials: PositiveInt = Field(20, description="settings that a search tries")
+    parallel_trials: PositiveInt = Field(
         4, description="settings that it draws at a time, which run.workers can run side by side"
     )
     prune: bool = Field(
@@ -66,13 +66,13 @@ class SweepSettings(Frozen):
         description="measure that is best at the best setting, such as 'transfer/agreement', "
         "'server/accuracy' or 'test/accuracy'; one without labels when absent",
     )
-    against: str | None = Field(
+    tradeoff_metric: str | None = Field(
         None,
-        description="measure that it is weighed against: 'epsilon', 'bytes' that parties send, "
+        description="measure that it is weighed against: 'epsilon', 'bytes' that clients send, "
         "'size' of the student, 'seconds', or another one; the first in which settings differ when "
         "absent",
     )
-    method: Annotated[int, Field(ge=0)] = Field(
+    method_index: Annotated[int, Field(ge=0)] = Field(
         0, description="number of the [[method]] whose student is measured"
     )
     name: FolderName = Field("sweep", description="folder of its page, beside those of the runs")

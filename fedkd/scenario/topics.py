@@ -1,4 +1,4 @@
-"""The scenario's ``[topics]`` table: parties with topic models, and a topic model as student."""
+"""The scenario's ``[topics]`` table: clients with topic models, and a topic model as student."""
 
 from __future__ import annotations
 
@@ -7,18 +7,25 @@ from typing import Annotated, Literal, Self
 from pydantic import Field, model_validator
 
 from fedkd.errors import expected
-from fedkd.scenario.base import Count, Fraction, Frozen, OverrideTable, Positive, lay_over
+from fedkd.scenario.base import (
+    BaseConfig,
+    Fraction,
+    OverrideConfig,
+    PositiveFloat,
+    PositiveInt,
+    apply_overrides,
+)
 
-Companion = Literal["lda", "prodlda", "neural-lda", "etm", "teacher-pooled", "student-pooled"]
+TopicBaseline = Literal["lda", "prodlda", "neural-lda", "etm", "teacher-pooled", "student-pooled"]
 # 1 is one document and 1.0 all of them, so neither may turn into the other.
 _Number = Annotated[int, Field(ge=1, strict=True)]
 _Words = Annotated[int, Field(ge=10)]  # as many as each topic is shown by
 _Share = Annotated[float, Field(gt=0, le=1, strict=True)]
 TopicInputs = Literal["bag", "combined", "zero-shot"]
-Widths = Annotated[tuple[Count, ...], Field(min_length=1)] | Literal["vocabulary"]
+HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
 
 
-class TopicFields(Frozen):
+class TopicModelConfig(BaseConfig):
     """What describes a topic model; an absent value takes the default of its role."""
 
     inputs: TopicInputs | None = Field(
@@ -27,8 +34,8 @@ class TopicFields(Frozen):
         "embedding (zero-shot, as ZeroShotTM; default of the student) or both (combined, as "
         "CombinedTM; default of teachers)",
     )
-    topics: int | None = Field(None, description="number of topics; 20 when absent")
-    hidden: Widths | None = Field(
+    num_topics: int | None = Field(None, description="number of topics; 20 when absent")
+    hidden_sizes: HiddenSizes | None = Field(
         None,
         description="widths of the hidden layers; 'vocabulary' is one layer as wide as the "
         "vocabulary",
@@ -44,7 +51,7 @@ class TopicFields(Frozen):
     dropout: Annotated[float, Field(ge=0, lt=1)] | None = Field(
         None, description="dropout rate; 0.2 when absent"
     )
-    epochs: Count | None = Field(
+    epochs: PositiveInt | None = Field(
         None,
         description="passes over the documents in training; when absent 100, or as many as make "
         "6000 steps (a teacher: 500) where documents are few",
@@ -52,8 +59,10 @@ class TopicFields(Frozen):
     batch_size: Annotated[int, Field(ge=2)] | None = Field(
         None, description="documents in a training step; 64 when absent"
     )
-    learning_rate: Positive | None = Field(None, description="step size of Adam; 0.002 when absent")
-    patience: Count | None = Field(
+    learning_rate: PositiveFloat | None = Field(
+        None, description="step size of Adam; 0.002 when absent"
+    )
+    patience: PositiveInt | None = Field(
         None,
         description="epochs without a lower loss on a tenth of the documents, then held out, "
         "before stopping; none are held out when absent",
@@ -61,33 +70,33 @@ class TopicFields(Frozen):
 
     @model_validator(mode="after")
     def _check_topics(self) -> Self:
-        if self.topics is not None and self.topics < 2:
-            raise ValueError(expected("topics", self.topics, "be at least 2", "topics = 20"))
+        if self.num_topics is not None and self.num_topics < 2:
+            raise ValueError(expected("topics", self.num_topics, "be at least 2", "topics = 20"))
         return self
 
 
-class TopicOverride(OverrideTable, TopicFields):
-    """Other settings for the teachers of some parties."""
+class TopicOverride(OverrideConfig, TopicModelConfig):
+    """Other settings for the teachers of some clients."""
 
 
-class TopicTeacher(TopicFields):
-    """The parties' topic models, which are alike but for overrides."""
+class TopicTeacherConfig(TopicModelConfig):
+    """The clients' topic models, which are alike but for overrides."""
 
     override: tuple[TopicOverride, ...] = ()
 
-    def for_party(self, index: int, name: str) -> TopicFields:
-        """Return the settings of one party's topic model."""
+    def for_client(self, index: int, name: str) -> TopicModelConfig:
+        """Return the settings of one client's topic model."""
         common = self.model_dump(exclude={"override"})
-        return TopicFields(**lay_over(common, self.override, index, name))
+        return TopicModelConfig(**apply_overrides(common, self.override, index, name))
 
 
-class Preprocessing(Frozen):
+class PreprocessingConfig(BaseConfig):
     """How raw texts become words: scikit-learn's CountVectorizer with these settings.
 
-    Lower case, accents stripped, runs of ``min_letters`` letters or more; scikit-learn's English
+    Lower case, accents stripped, runs of ``min_word_length`` letters or more; scikit-learn's English
     stop words left out where ``stop_words``; words in at least ``min_df`` and at most ``max_df``
-    training documents (whole numbers count, fractions are shares); of those the ``max_words`` most
-    frequent; documents of fewer than ``min_words`` such words dropped. Nothing is lemmatised. OCTIS
+    training documents (whole numbers count, fractions are shares); of those the ``max_features`` most
+    frequent; documents of fewer than ``min_doc_length`` such words dropped. Nothing is lemmatised. OCTIS
     folders and generated corpora are preprocessed already.
     """
 
@@ -97,11 +106,13 @@ class Preprocessing(Frozen):
     max_df: _Number | _Share = Field(
         0.5, description="training documents that may hold a word: a number, or a share such as 0.5"
     )
-    max_words: _Words = Field(
+    max_features: _Words = Field(
         2000, description="number of words at most; the most frequent are kept"
     )
-    min_words: Count = Field(1, description="words that a document must hold; others are dropped")
-    min_letters: Count = Field(
+    min_doc_length: PositiveInt = Field(
+        1, description="words that a document must hold; others are dropped"
+    )
+    min_word_length: PositiveInt = Field(
         3,
         description="letters that a word must have; 2 for languages such as Chinese, in texts with "
         "blanks between the words",
@@ -109,67 +120,73 @@ class Preprocessing(Frozen):
     stop_words: bool = Field(True, description="leave out scikit-learn's English stop words")
 
 
-class TopicVocabulary(Frozen):
-    """How parties and server agree on the words that topic models count."""
+class VocabularyConfig(BaseConfig):
+    """How clients and server agree on the words that topic models count."""
 
-    how: Literal["threshold", "union", "public"] = Field(
+    strategy: Literal["threshold", "union", "public"] = Field(
         "threshold",
-        description="words that enough documents of all parties hold (threshold), every word that "
-        "a party released (union), or those of the public documents alone (public)",
+        description="words that enough documents of all clients hold (threshold), every word that "
+        "a client released (union), or those of the public documents alone (public)",
     )
-    least: Count = Field(
+    min_df: PositiveInt = Field(
         5,
-        description="documents of all parties that must hold a word (threshold), or public ones "
+        description="documents of all clients that must hold a word (threshold), or public ones "
         "(public)",
     )
-    most: Annotated[float, Field(gt=0, le=1)] = Field(
+    max_df: Annotated[float, Field(gt=0, le=1)] = Field(
         1.0, description="share of these documents that may hold a word"
     )
-    size: _Words | None = Field(None, description="number of words at most; all when absent")
-    anonymous: Count = Field(
-        5, description="documents of a party that must hold a word before the party releases it"
+    max_size: _Words | None = Field(None, description="number of words at most; all when absent")
+    min_client_df: PositiveInt = Field(
+        5, description="documents of a client that must hold a word before the client releases it"
     )
-    epsilon: Positive | None = Field(
+    epsilon: PositiveFloat | None = Field(
         None,
-        description="differential privacy of the word counts that a party releases, for one of its "
+        description="differential privacy of the word counts that a client releases, for one of its "
         "documents; nothing is guaranteed when absent",
     )
     delta: Fraction = Field(
         1e-6,
         description="with epsilon: probability that a word of a single document is released",
     )
-    cap: Count = Field(50, description="with epsilon: words that a document may count for")
+    max_words_per_doc: PositiveInt = Field(
+        50, description="with epsilon: words that a document may count for"
+    )
 
 
-class TopicUpload(Frozen):
-    """The word distributions that a party sends for public documents."""
+class TopicUploadConfig(BaseConfig):
+    """The word distributions that a client sends for public documents."""
 
-    form: Literal["top", "dense"] = Field(
+    encoding: Literal["top", "dense"] = Field(
         "top",
-        description="only the words that differ most from the party's average (top), or all words "
+        description="only the words that differ most from the client's average (top), or all words "
         "as float16 (dense)",
     )
-    keep: Count = Field(64, description="words that are sent for each document (top)")
-    samples: Count = Field(10, description="draws of topic shares that a distribution averages")
+    top_k: PositiveInt = Field(64, description="words that are sent for each document (top)")
+    num_posterior_samples: PositiveInt = Field(
+        10, description="draws of topic shares that a distribution averages"
+    )
 
 
-class Topics(Frozen):
-    """The parties' topic models are distilled into one small topic model."""
+class TopicsConfig(BaseConfig):
+    """The clients' topic models are distilled into one small topic model."""
 
     encoder: str = Field(
         "lsa:384",
         description="what embeds documents: 'lsa:384' (latent semantic analysis, 384 dimensions), "
         "or the hub name or folder of a sentence encoder",
     )
-    public: Fraction = Field(0.4, description="share of all documents that are public")
-    whole: bool = Field(
-        False, description="one party holds all documents, and all are public, as in the paper"
+    public_fraction: Fraction = Field(0.4, description="share of all documents that are public")
+    centralized: bool = Field(
+        False, description="one client holds all documents, and all are public, as in the paper"
     )
-    preprocessing: Preprocessing = Field(Preprocessing(), description="How raw texts become words.")
-    vocabulary: TopicVocabulary = TopicVocabulary()
-    teacher: TopicTeacher = TopicTeacher()
-    student: TopicFields = TopicFields()
-    upload: TopicUpload = TopicUpload()
-    companions: tuple[Companion, ...] = Field(
+    preprocessing: PreprocessingConfig = Field(
+        PreprocessingConfig(), description="How raw texts become words."
+    )
+    vocabulary: VocabularyConfig = VocabularyConfig()
+    teacher: TopicTeacherConfig = TopicTeacherConfig()
+    student: TopicModelConfig = TopicModelConfig()
+    upload: TopicUploadConfig = TopicUploadConfig()
+    baselines: tuple[TopicBaseline, ...] = Field(
         (), description="models that are trained beside the students, to compare with"
     )

@@ -15,29 +15,29 @@ from typing import Any, Literal
 import numpy as np
 from sklearn.cluster import KMeans
 
-from fedkd.arrays import Float64Array, FloatArray, softmax
+from fedkd._utils.arrays import Float64Array, FloatArray, softmax
+from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ReleaseError, ScenarioError, expected
-from fedkd.seeds import numpy_generator, seed_for
 from fedkd.subclass.basis import (
-    WIDEST_EXACT,
+    MAX_EXACT_PCA_DIM,
     Basis,
     Rotation,
     head_directions,
-    low_rank_basis,
-    principal_basis,
+    pca_basis,
     project_out,
     random_basis,
+    randomized_pca_basis,
     rotate,
 )
 from fedkd.subclass.statistics import Moments, class_moments
 
 Splitter = Literal["pca", "random-projection", "k-means", "random", "uniform", "learned"]
-K_MEANS_STARTS = 4
+KMEANS_N_INIT = 4
 
 
 @dataclass(frozen=True)
-class Split:
-    """How subclasses are made; the same for every party of a federation.
+class SubclassConfig:
+    """How subclasses are made; the same for every client of a federation.
 
     Attributes:
         subclasses: S ≥ 1, subclasses of a label.
@@ -56,19 +56,19 @@ class Split:
     rotation: Rotation = "random"
     seed: int = 0
 
-    def least_width(self, labels: int) -> int:
+    def min_embedding_dim(self, num_classes: int) -> int:
         """Return how wide embeddings must be to have so many principal axes."""
         if self.splitter != "pca":
             return 1
-        return self.subclasses + (labels if self.null_projection else 0)
+        return self.subclasses + (num_classes if self.null_projection else 0)
 
-    def fields(self) -> dict[str, int | float | str]:
+    def to_fields(self) -> dict[str, int | float | str]:
         """Return the settings as plain scalars, for a request."""
         settings = {name: value for name, value in asdict(self).items() if name != "seed"}
         return settings | {"null_projection": int(self.null_projection)}
 
     @classmethod
-    def of(cls, fields: dict[str, Any]) -> Split:
+    def from_fields(cls, fields: dict[str, Any]) -> SubclassConfig:
         """Read what :meth:`fields` gave; raises :class:`ReleaseError` for what cannot be."""
         split = cls(
             int(fields["subclasses"]),
@@ -89,8 +89,12 @@ class Split:
         return split
 
 
-def conditionals(
-    embeddings: FloatArray, head: FloatArray, membership: Float64Array, split: Split, teacher: str
+def subclass_conditionals(
+    embeddings: FloatArray,
+    head: FloatArray,
+    membership: Float64Array,
+    split: SubclassConfig,
+    teacher: str,
 ) -> Float64Array:
     """Return each row's distribution over the subclasses of each label.
 
@@ -116,9 +120,13 @@ def conditionals(
 
 
 def subclass_scores(
-    embeddings: FloatArray, head: FloatArray, membership: Float64Array, split: Split, teacher: str
+    embeddings: FloatArray,
+    head: FloatArray,
+    membership: Float64Array,
+    split: SubclassConfig,
+    teacher: str,
 ) -> Float64Array:
-    """Return z (rows, labels, S) float64, of which :func:`conditionals` are the softmax.
+    """Return z (rows, labels, S) float64, of which :func:`subclass_conditionals` are the softmax.
 
     It is −∞ for a subclass that a label does not have. Arguments as there.
     """
@@ -126,13 +134,13 @@ def subclass_scores(
     scores = np.full((*membership.shape, split.subclasses), -np.inf)
     rows_of_label = membership.sum(axis=0)
     moments: tuple[Moments | None, ...] = (None,) * membership.shape[1]
-    if rows.shape[1] <= WIDEST_EXACT:
+    if rows.shape[1] <= MAX_EXACT_PCA_DIM:
         moments = class_moments(rows, membership)
     for label, weights in enumerate(membership.T):
         count = supported_subclasses(split.subclasses, float(rows_of_label[label]))
-        generator = numpy_generator(split.seed, teacher, 0, f"subclasses of label {label}")
+        generator = make_rng(split.seed, teacher, 0, f"subclasses of label {label}")
         if split.splitter == "k-means":
-            values = cluster_scores(rows, weights, count, generator)
+            values = kmeans_scores(rows, weights, count, generator)
         else:
             fewer = replace(split, subclasses=count)
             values = _basis(rows, weights, moments[label], fewer, generator).scores(rows)
@@ -140,7 +148,9 @@ def subclass_scores(
     return scores
 
 
-def project_embeddings(embeddings: FloatArray, head: FloatArray, split: Split) -> Float64Array:
+def project_embeddings(
+    embeddings: FloatArray, head: FloatArray, split: SubclassConfig
+) -> Float64Array:
     """Return the embeddings (rows, D) float64, null-projected where the split says so."""
     values = np.asarray(embeddings, np.float64)
     bad = int((~np.isfinite(values)).sum())
@@ -149,7 +159,7 @@ def project_embeddings(embeddings: FloatArray, head: FloatArray, split: Split) -
             expected("count of non-finite embeddings", bad, "equal 0", "another teacher")
         )
     width, labels = values.shape[1], len(head)
-    if width < split.least_width(labels):
+    if width < split.min_embedding_dim(labels):
         raise ScenarioError(
             expected(
                 "width of the embedding",
@@ -161,13 +171,16 @@ def project_embeddings(embeddings: FloatArray, head: FloatArray, split: Split) -
     return project_out(values, head_directions(head)) if split.null_projection else values
 
 
-def supported_subclasses(subclasses: int, rows: float) -> int:
+def supported_subclasses(num_subclasses: int, num_samples: float) -> int:
     """Return how many subclasses so many rows carry: S needs 2S + 2 of them, and 1 is always."""
-    return max(1, min(subclasses, int((rows - 2) // 2)))
+    return max(1, min(num_subclasses, int((num_samples - 2) // 2)))
 
 
-def cluster_scores(
-    rows: Float64Array, weights: Float64Array, count: int, generator: np.random.Generator
+def kmeans_scores(
+    embeddings: Float64Array,
+    weights: Float64Array,
+    num_clusters: int,
+    generator: np.random.Generator,
 ) -> Float64Array:
     """Return scores by k-means in place of principal axes.
 
@@ -175,18 +188,18 @@ def cluster_scores(
     Gaussians.
 
     Args:
-        rows: embeddings, (n, D).
+        embeddings: embeddings, (n, D).
         weights: how much each counts, (n,).
-        count: number of clusters.
+        num_clusters: number of clusters.
         generator: draws the starts of Lloyd's iterations.
 
     Returns:
-        −d²/2 to each centre, (n, count), in units of the mean square distance to the nearest.
+        −d²/2 to each center, (n, count), in units of the mean square distance to the nearest.
     """
     seed = int(generator.integers(2**31))
-    clusters = KMeans(count, n_init=K_MEANS_STARTS, random_state=seed)
-    clusters.fit(rows, sample_weight=weights)
-    distance = clusters.transform(rows) ** 2
+    clusters = KMeans(num_clusters, n_init=KMEANS_N_INIT, random_state=seed)
+    clusters.fit(embeddings, sample_weight=weights)
+    distance = clusters.transform(embeddings) ** 2
     unit = float(np.average(distance.min(axis=1), weights=weights)) or 1.0
     return np.asarray(-distance / (2 * unit))
 
@@ -195,24 +208,26 @@ def _basis(
     rows: Float64Array,
     weights: Float64Array,
     moments: Moments | None,
-    split: Split,
+    split: SubclassConfig,
     generator: np.random.Generator,
 ) -> Basis:
     """Return the directions of one label; ``moments`` are None where embeddings are too wide."""
     if split.splitter == "random-projection" and moments is not None:
         return random_basis(moments, split.subclasses, generator)
     if moments is not None:
-        basis = principal_basis(moments, split.subclasses)
+        basis = pca_basis(moments, split.subclasses)
     else:
-        seed = seed_for(split.seed, "", 0, "low rank")
-        basis = low_rank_basis(rows, weights, split.subclasses, seed)
+        seed = derive_seed(split.seed, "", 0, "low rank")
+        basis = randomized_pca_basis(rows, weights, split.subclasses, seed)
     return rotate(basis, generator) if split.rotation == "random" else basis
 
 
-def _control_conditionals(shape: tuple[int, ...], split: Split, teacher: str) -> Float64Array:
+def _control_conditionals(
+    shape: tuple[int, ...], split: SubclassConfig, teacher: str
+) -> Float64Array:
     """Return conditionals that know nothing of the embeddings."""
     rows, labels = shape
     if split.splitter == "uniform":
         return np.full((rows, labels, split.subclasses), 1 / split.subclasses)
-    generator = numpy_generator(split.seed, teacher, 0, "random subclasses")
+    generator = make_rng(split.seed, teacher, 0, "random subclasses")
     return np.eye(split.subclasses)[generator.integers(split.subclasses, size=(rows, labels))]

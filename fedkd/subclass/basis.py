@@ -13,12 +13,12 @@ import numpy as np
 from scipy import linalg
 from sklearn.utils.extmath import randomized_svd
 
-from fedkd.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ModelError, expected
 from fedkd.subclass.statistics import Moments
 
 Rotation = Literal["random", "none"]
-WIDEST_EXACT = 2048
+MAX_EXACT_PCA_DIM = 2048
 RANK_TOLERANCE = 1e-10
 
 
@@ -66,7 +66,7 @@ class Basis:
     radius: float
 
     @property
-    def subclasses(self) -> int:
+    def num_subclasses(self) -> int:
         """Number of directions S."""
         return int(self.directions.shape[1])
 
@@ -77,46 +77,52 @@ class Basis:
         )
 
 
-def principal_basis(moments: Moments, count: int) -> Basis:
-    """Return the ``count`` leading principal axes of a label; fewer where its rank is less.
+def pca_basis(moments: Moments, num_components: int) -> Basis:
+    """Return the ``num_components`` leading principal axes of a label; fewer where its rank is less.
 
     Axes are ordered by variance; in each the component of largest size is positive, so two fits
     of the same rows agree. Where eigenvalues are tied only the span is determined. Embeddings
-    wider than D = 2048 go through :func:`low_rank_basis`.
+    wider than D = 2048 go through :func:`randomized_pca_basis`.
     """
     width = len(moments.mean)
-    count = min(count, width)
-    values, vectors = linalg.eigh(moments.covariance, subset_by_index=(width - count, width - 1))
+    num_components = min(num_components, width)
+    values, vectors = linalg.eigh(
+        moments.covariance, subset_by_index=(width - num_components, width - 1)
+    )
     return _principal(moments.mean, values[::-1], vectors[:, ::-1])
 
 
-def low_rank_basis(embeddings: FloatArray, weights: FloatArray, count: int, seed: int) -> Basis:
+def randomized_pca_basis(
+    embeddings: FloatArray, weights: FloatArray, num_components: int, seed: int
+) -> Basis:
     """Return the leading principal axes by randomized SVD, without a (D, D) covariance matrix.
 
     Args:
         embeddings: (rows, D).
         weights: how much each row belongs to the label, (rows,).
-        count: number of axes.
+        num_components: number of axes.
         seed: what the first directions are drawn from.
     """
     normalized = np.asarray(weights, np.float64) / (float(weights.sum()) or 1.0)
     mean = normalized @ embeddings
     centered = (embeddings - mean) * np.sqrt(normalized)[:, None]
-    _, singular_values, axes = randomized_svd(centered, count, random_state=seed % 2**32)
+    _, singular_values, axes = randomized_svd(centered, num_components, random_state=seed % 2**32)
     return _principal(mean, singular_values**2, axes.T)
 
 
-def random_basis(moments: Moments, count: int, generator: np.random.Generator) -> Basis:
+def random_basis(moments: Moments, num_components: int, generator: np.random.Generator) -> Basis:
     """Return random orthonormal directions in place of principal axes: a control."""
     width = len(moments.mean)
-    directions = np.linalg.qr(generator.normal(size=(width, min(count, width))))[0]
+    directions = np.linalg.qr(generator.normal(size=(width, min(num_components, width))))[0]
     variances = np.einsum("ds,de,es->s", directions, moments.covariance, directions)
     return Basis(moments.mean, directions, _radius(variances))
 
 
 def rotate(basis: Basis, generator: np.random.Generator) -> Basis:
     """Rotate the axes at random, which makes their variances equal in expectation."""
-    matrix, upper = np.linalg.qr(generator.normal(size=(basis.subclasses, basis.subclasses)))
+    matrix, upper = np.linalg.qr(
+        generator.normal(size=(basis.num_subclasses, basis.num_subclasses))
+    )
     # The signs make it uniform over all rotations (Mezzadri 2007).
     return Basis(basis.mean, basis.directions @ (matrix * np.sign(np.diag(upper))), basis.radius)
 

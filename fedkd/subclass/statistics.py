@@ -9,9 +9,9 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import linalg
 
-from fedkd.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray
 
-BLOCK_ROWS = 8192
+CHUNK_SIZE = 8192
 
 
 @dataclass(frozen=True)
@@ -29,9 +29,9 @@ class Moments:
     scatter: Float64Array
 
     @classmethod
-    def of_no_rows(cls, width: int) -> Moments:
+    def empty(cls, dim: int) -> Moments:
         """Return the moments of no rows of this width."""
-        return cls(0.0, np.zeros(width), np.zeros((width, width)))
+        return cls(0.0, np.zeros(dim), np.zeros((dim, dim)))
 
     @property
     def covariance(self) -> Float64Array:
@@ -49,7 +49,7 @@ class Moments:
         return Moments(total, self.mean + step * (other.weight / total), scatter)
 
 
-def block_moments(block: FloatArray, weights: FloatArray) -> Moments:
+def chunk_moments(chunk: FloatArray, weights: FloatArray) -> Moments:
     """Return the moments of one block (rows, D) with weights (rows,) ≥ 0.
 
     Rows of float16 and float32 are multiplied in float32 and added up over blocks in float64:
@@ -57,10 +57,10 @@ def block_moments(block: FloatArray, weights: FloatArray) -> Moments:
     """
     members = np.flatnonzero(weights > 0)
     if not len(members):
-        return Moments.of_no_rows(block.shape[1])
-    exact = block.dtype.itemsize > 4
+        return Moments.empty(chunk.shape[1])
+    exact = chunk.dtype.itemsize > 4
     weights = np.asarray(weights, np.float64)[members]
-    rows = block if len(members) == len(block) else block[members]
+    rows = chunk if len(members) == len(chunk) else chunk[members]
     rows = np.asarray(rows, np.float64 if exact else np.float32)
     weight = float(weights.sum())
     mean = (weights.astype(rows.dtype) @ rows).astype(np.float64) / weight
@@ -75,27 +75,27 @@ def block_moments(block: FloatArray, weights: FloatArray) -> Moments:
 
 
 def class_moments(
-    embeddings: FloatArray, weights: FloatArray, block_rows: int = BLOCK_ROWS
+    embeddings: FloatArray, weights: FloatArray, chunk_size: int = CHUNK_SIZE
 ) -> tuple[Moments, ...]:
     """Return the moments of each label from embeddings (rows, D) and weights (rows, labels).
 
     Reads ``embeddings`` in blocks and keeps none of them: a memory-mapped file of any length takes
-    O(block_rows · D + labels · D²) bytes.
+    O(chunk_size · D + labels · D²) bytes.
     """
-    moments = [Moments.of_no_rows(embeddings.shape[1]) for _ in range(weights.shape[1])]
-    for start, block in blocks(embeddings, block_rows):
+    moments = [Moments.empty(embeddings.shape[1]) for _ in range(weights.shape[1])]
+    for start, block in iter_chunks(embeddings, chunk_size):
         block_weights = weights[start : start + len(block)]
         for label in range(len(moments)):
-            moments[label] = moments[label].merge(block_moments(block, block_weights[:, label]))
+            moments[label] = moments[label].merge(chunk_moments(block, block_weights[:, label]))
     return tuple(moments)
 
 
-def blocks(
-    embeddings: FloatArray, block_rows: int = BLOCK_ROWS
+def iter_chunks(
+    embeddings: FloatArray, chunk_size: int = CHUNK_SIZE
 ) -> Iterator[tuple[int, FloatArray]]:
     """Yield (first row, block) over all rows; pages of a memory-mapped file are let go."""
     mapping = getattr(embeddings, "_mmap", None)
-    for start in range(0, len(embeddings), block_rows):
-        yield start, np.asarray(embeddings[start : start + block_rows])
+    for start in range(0, len(embeddings), chunk_size):
+        yield start, np.asarray(embeddings[start : start + chunk_size])
         if isinstance(mapping, mmap.mmap) and hasattr(mmap, "MADV_DONTNEED"):
             mapping.madvise(mmap.MADV_DONTNEED)

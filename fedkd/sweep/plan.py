@@ -7,27 +7,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import ScenarioError, expected, one_of
-from fedkd.experiment.settings import flat_keys
-from fedkd.files import read_json_or_none, write_json
-from fedkd.report.measures import Measure
+from fedkd.experiment.settings import flatten_keys
+from fedkd.report.metrics import Metric
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
-from fedkd.scenario.sweep import SweepSettings
-from fedkd.scenario.tables import Scenario
-from fedkd.sweep.measuring import COSTS
+from fedkd.scenario.sweep import SweepConfig
+from fedkd.sweep.evaluation import COST_METRICS
 from fedkd.sweep.points import (
     SweepFile,
-    SweepPoint,
-    corner_values,
-    count_points,
+    Trial,
+    check_unique,
+    count_trials,
     describe_size,
-    grid_values,
-    require_different,
+    iter_boundary_params,
+    iter_grid,
 )
-from fedkd.task import task_of
+from fedkd.task import get_task
 
-MOST_RUNS = 500  # that are started without being asked twice
-BEGAN = "began.json"
+MAX_RUNS = 500  # that are started without being asked twice
+MANIFEST_FILE = "began.json"
 # Settings of a search that may change while it goes on.
 _FREE = {"trials", "against", "name", "grid"}
 
@@ -40,36 +40,36 @@ class SweepPlan:
         source: gives the scenario of any setting.
         scenario: the file's own.
         settings: its ``[sweep]``, with what the command line adds.
-        points: all settings of a grid; those at the ends of the space of a search.
-        measures: the objective, and then the costs that it may be weighed against, by name.
+        trials: all settings of a grid; those at the ends of the space of a search.
+        metrics: the objective, and then the costs that it may be weighed against, by name.
     """
 
     source: SweepFile
     scenario: Scenario
-    settings: SweepSettings
-    points: tuple[SweepPoint, ...]
-    measures: Mapping[str, Measure]
+    settings: SweepConfig
+    trials: tuple[Trial, ...]
+    metrics: Mapping[str, Metric]
 
     @property
     def folder(self) -> Path:
         """Where the page goes, beside the folders of the runs."""
-        return Path(self.scenario.run.out) / self.scenario.name / self.settings.name
+        return Path(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
 
     @property
     def size(self) -> str:
         """How many settings, seeds and runs there are."""
         return describe_size(self.settings, len(self.scenario.seeds))
 
-    def begin(self) -> list[str]:
+    def write_manifest(self) -> list[str]:
         """Write down what the sweep is of, and return the keys that changed since the last one.
 
         More values, more seeds and other ways to show them leave all runs as they are, and are no
         change.
         """
         now = self._signature()
-        before = read_json_or_none(self.folder / BEGAN) or now
+        before = read_json_or_none(self.folder / MANIFEST_FILE) or now
         self.folder.mkdir(parents=True, exist_ok=True)
-        write_json(self.folder / BEGAN, now)
+        write_json(self.folder / MANIFEST_FILE, now)
         return sorted(key for key in before | now if before.get(key) != now.get(key))
 
     def _signature(self) -> dict[str, Any]:
@@ -77,11 +77,14 @@ class SweepPlan:
         values = self.scenario.model_dump(
             mode="json", by_alias=True, exclude_unset=True, exclude={"seeds", "run", "sweep"}
         )
-        keys = dict(flat_keys(values))
-        keys |= {"sweep.objective": next(iter(self.measures)), "sweep.method": self.settings.method}
+        keys = dict(flatten_keys(values))
+        keys |= {
+            "sweep.objective": next(iter(self.metrics)),
+            "sweep.method_index": self.settings.method_index,
+        }
         if self.settings.space:
             search = self.settings.model_dump(mode="json", exclude=_FREE)
-            keys |= flat_keys({"sweep": search})
+            keys |= flatten_keys({"sweep": search})
         swept = tuple(f"{key}." for key in self.settings.axes)
         return {key: value for key, value in keys.items() if not f"{key}.".startswith(swept)}
 
@@ -92,7 +95,7 @@ def plan_sweep(
     *,
     grid: Sequence[str] = (),
     workers: int | None = None,
-    many: bool = False,
+    allow_large: bool = False,
 ) -> SweepPlan:
     """Read a scenario's sweep and check all of its settings; arguments as for ``run_sweep``.
 
@@ -105,22 +108,22 @@ def plan_sweep(
             raise ScenarioError(expected("--grid", axis, "read key=[value, …]", remedy))
     changes = [f"sweep.grid.{axis.strip()}" for axis in grid]
     if workers is not None:
-        changes.append(f"run.workers={workers}")
+        changes.append(f"run.num_workers={workers}")
     scenario = load_scenario(file, [*overrides, *changes])
-    settings = scenario.sweep or SweepSettings()
+    settings = scenario.sweep or SweepConfig()
     if not settings.axes:
         relation = "name keys and their values"
         remedy = "--grid 'student.hidden=[32,64]', or grid = { … } under [sweep]"
         raise ScenarioError(expected("sweep.grid", {}, relation, remedy))
-    runs = count_points(settings) * len(scenario.seeds)
-    if runs > MOST_RUNS and not many:
-        relation = f"be at most {MOST_RUNS} runs, unless so many are meant"
+    runs = count_trials(settings) * len(scenario.seeds)
+    if runs > MAX_RUNS and not allow_large:
+        relation = f"be at most {MAX_RUNS} runs, unless so many are meant"
         raise ScenarioError(expected("sweep", runs, relation, "fewer values, or --yes"))
     return check_sweep(SweepFile(file, tuple(overrides)), scenario, settings)
 
 
 def check_sweep(
-    source: SweepFile, scenario: Scenario, settings: SweepSettings, most: int | None = None
+    source: SweepFile, scenario: Scenario, settings: SweepConfig, max_runs: int | None = None
 ) -> SweepPlan:
     """Return the sweep of a scenario once all of its settings are checked.
 
@@ -128,34 +131,36 @@ def check_sweep(
         source: gives the scenario of any setting.
         scenario: the file's own.
         settings: its ``[sweep]``, with what the command line adds.
-        most: settings of a grid that are looked at one by one; of a larger one those that show each
+        max_runs: settings of a grid that are looked at one by one; of a larger one those that show each
             value. None: all.
 
     Raises:
         FedkdError: it names every setting that no run could have.
     """
     if scenario.run.backend == "remote":
-        relation = "be another one for a sweep: real parties pay for every setting anew"
+        relation = "be another one for a sweep: real clients pay for every setting anew"
         raise ScenarioError(expected("run.backend", "remote", relation, "backend = 'inline'"))
-    points = source.check(corner_values(settings), data=True)
-    if not settings.space and (most is None or count_points(settings) <= most):
-        points = source.check(grid_values(settings.grid))
-        require_different(points)
+    points = source.check(iter_boundary_params(settings), data=True)
+    if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
+        points = source.check(iter_grid(settings.grid))
+        check_unique(points)
     measures = _choose_measures([point.scenario for point in points], settings)
     return SweepPlan(source, scenario, settings, points, measures)
 
 
-def _choose_measures(scenarios: Sequence[Scenario], settings: SweepSettings) -> dict[str, Measure]:
+def _choose_measures(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
     """Return the objective and the costs that it may be weighed against, by name.
 
     Raises :class:`ScenarioError` for a measure or a method that some of the scenarios lack.
     """
     methods = min(len(scenario.method) for scenario in scenarios)
-    if settings.method >= methods:
+    if settings.method_index >= methods:
         relation = f"be below {methods}, the number of methods"
-        raise ScenarioError(expected("sweep.method", settings.method, relation, "method = 0"))
-    first, *others = (task_of(scenario).measures(scenario) for scenario in scenarios)
-    costs = dict(COSTS)
+        raise ScenarioError(
+            expected("sweep.method_index", settings.method_index, relation, "method = 0")
+        )
+    first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
+    costs = dict(COST_METRICS)
     if any(scenario.topics for scenario in scenarios):
         del costs["epsilon"]  # nothing is guaranteed of what topics answer
     offered = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
@@ -164,12 +169,16 @@ def _choose_measures(scenarios: Sequence[Scenario], settings: SweepSettings) -> 
         relation = "be given where no public row is left to judge students by"
         remedy = "[server] rows, or objective = 'test/accuracy'"
         raise ScenarioError(expected("sweep.objective", None, relation, remedy))
-    against = [settings.against] if settings.against else [n for n in costs if n != "seconds"]
+    against = (
+        [settings.tradeoff_metric]
+        if settings.tradeoff_metric
+        else [n for n in costs if n != "seconds"]
+    )
     for key, name in (("objective", objective), *(("against", name) for name in against)):
         if name not in offered:
             relation = "be a measure that every setting has"
             raise ScenarioError(expected(f"sweep.{key}", name, relation, one_of(name, offered)))
-    if objective == settings.against:
+    if objective == settings.tradeoff_metric:
         relation, remedy = "be another measure than the objective", "leaving it out"
-        raise ScenarioError(expected("sweep.against", objective, relation, remedy))
+        raise ScenarioError(expected("sweep.tradeoff_metric", objective, relation, remedy))
     return {name: offered[name] for name in dict.fromkeys((objective, *against))}

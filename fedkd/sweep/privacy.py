@@ -10,12 +10,12 @@ from typing import Any
 from fedkd.metrics.intervals import Interval
 from fedkd.privacy.description import mechanism_label
 from fedkd.privacy.guarantee import weakest_guarantee
-from fedkd.report.formatting import interval_text
-from fedkd.report.measures import over_seeds
+from fedkd.report.charts.scatter import Point, draw_scatter
+from fedkd.report.charts.svg import BLUE, GREY, ORANGE
+from fedkd.report.formatting import format_interval
+from fedkd.report.layout import SvgFigure
+from fedkd.report.metrics import aggregate_seeds
 from fedkd.report.results import SeedResult, load_results, seed_guarantee
-from fedkd.report.scatter import Point, draw_scatter
-from fedkd.report.skeleton import Drawing
-from fedkd.report.svg import BLUE, GREY, ORANGE
 from fedkd.sweep.results import SweepResults
 
 METRIC_TITLES = {
@@ -26,7 +26,7 @@ METRIC_TITLES = {
     "label_tv": "Label inference TV",
     "member_auc": "Membership AUC",
 }
-_COLORS = {"record": BLUE, "party": ORANGE, None: GREY}
+_COLORS = {"record": BLUE, "client": ORANGE, None: GREY}
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class PrivacyUtility:
     """Test metrics, privacy cost and audited leakage of one sweep point.
 
     Attributes:
-        unit: The privacy unit that holds for every party and seed; None without a guarantee.
+        unit: The privacy unit that holds for every client and seed; None without a guarantee.
         metrics: An interval over seeds, or None, for each key of ``METRIC_TITLES``.
     """
 
@@ -43,7 +43,7 @@ class PrivacyUtility:
 
     def cells(self) -> list[str]:
         """Format the unit and the metrics as table cells."""
-        cells = {name: interval_text(interval) for name, interval in self.metrics.items()}
+        cells = {name: format_interval(interval) for name, interval in self.metrics.items()}
         for name in ("epsilon_rdp", "epsilon_pld"):
             if self.unit is None:
                 cells[name] = "none"
@@ -60,13 +60,15 @@ def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUt
         {**list(result.methods.values())[method], **_leakage(result), **(vars(own) if unit else {})}
         for result, own in zip(results, guarantees, strict=True)
     ]
-    metrics = {name: over_seeds([s.get(name) for s in seeds]).interval for name in METRIC_TITLES}
+    metrics = {
+        name: aggregate_seeds([s.get(name) for s in seeds]).interval for name in METRIC_TITLES
+    }
     return PrivacyUtility(unit, metrics)
 
 
 def privacy_section(results: SweepResults) -> dict[str, Any] | None:
     """Build the report section, or return None unless classifiers differ in privacy settings."""
-    scenarios = {n + 1: results.points[n].point.scenario for n in sorted(results.ranking)}
+    scenarios = {n + 1: results.trials[n].trial.scenario for n in sorted(results.ranking)}
     first = next(iter(scenarios.values()))
     if first.topics or all(other.privacy == first.privacy for other in scenarios.values()):
         return None
@@ -83,11 +85,11 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
         for score in ("accuracy", "semantic_distance")
         for cost in (("epsilon_rdp", "member_auc") if audited else ("epsilon_rdp",))
     ]
-    caption = "Filled circles: record-level DP. Squares: party-level DP. Hollow: no guarantee."
+    caption = "Filled circles: record-level DP. Squares: client-level DP. Hollow: no guarantee."
     return {
         "header": ["Setting", "Mechanism", "Unit", *METRIC_TITLES.values()],
         "rows": rows,
-        "chart": Drawing(caption, "".join(panels)),
+        "chart": SvgFigure(caption, "".join(panels)),
         "audited": audited,
     }
 
@@ -99,31 +101,31 @@ def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> 
             name,
             x.mean if x else None,
             y.mean,
-            text=f"{name}: {interval_text(y)} at {interval_text(x)}",
-            colour=_COLORS[point.unit],
-            marker="s" if point.unit == "party" else "o",
+            tooltip=f"{name}: {format_interval(y)} at {format_interval(x)}",
+            color=_COLORS[point.unit],
+            marker="s" if point.unit == "client" else "o",
             filled=point.unit is not None,
-            x_ends=x.bounds if x else None,
-            y_ends=y.bounds,
+            x_bounds=x.bounds if x else None,
+            y_bounds=y.bounds,
         )
         for name, point in points.items()
         if (y := point.metrics[score]) and ((x := point.metrics[cost]) or beyond)
     ]
     titles = METRIC_TITLES[cost], METRIC_TITLES[score]
-    return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, beyond=beyond)
+    return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, overflow_label=beyond)
 
 
 def _leakage(result: SeedResult) -> dict[str, float | None]:
-    """Average label inference and the strongest membership attack over parties, if audited."""
+    """Average label inference and the strongest membership attack over clients, if audited."""
     members = list((result.audit.get("membership") or {}).values())
-    attacks = {attack for party in members for attack in party}
-    aucs = (_mean("auc", [party.get(attack) for party in members]) for attack in attacks)
+    attacks = {attack for client in members for attack in client}
+    aucs = (_mean("auc", [client.get(attack) for client in members]) for attack in attacks)
     return {
         "label_tv": _mean("tv", (result.audit.get("label_inference") or {}).values()),
         "member_auc": max((auc for auc in aucs if auc is not None), default=None),
     }
 
 
-def _mean(name: str, parties: Iterable[Mapping[str, Any] | None]) -> float | None:
-    values = [party[name] for party in parties if party and party.get(name) is not None]
+def _mean(name: str, clients: Iterable[Mapping[str, Any] | None]) -> float | None:
+    values = [client[name] for client in clients if client and client.get(name) is not None]
     return fmean(values) if values else None

@@ -13,45 +13,47 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ScenarioError, expected
-from fedkd.scenario.sweep import SearchRange, SweepSettings
-from fedkd.seeds import seed_for
-from fedkd.sweep.points import PointValues, toml_text
+from fedkd.scenario.sweep import SearchRange, SweepConfig
+from fedkd.sweep.points import TrialParams, to_toml
 
 if TYPE_CHECKING:
     import optuna
 
-FIRST_RANDOM = 8  # settings that are drawn anywhere before any is near another
+NUM_STARTUP_TRIALS = 8  # settings that are drawn anywhere before any is near another
 
 # Given trials by number and how many seeds to run, returns the mean objective of each; None where
 # it could not be measured.
-Evaluate = Callable[[Mapping[int, PointValues], int], Mapping[int, float | None]]
+Evaluate = Callable[[Mapping[int, TrialParams], int], Mapping[int, float | None]]
 
 
 @dataclass(frozen=True)
-class Search:
+class OptunaSearch:
     """A search over the space of a sweep.
 
     Attributes:
         settings: the scenario's ``[sweep]``.
-        seeds: how many seeds each setting has.
+        num_seeds: how many seeds each setting has.
         seed: what the settings are drawn from.
-        maximise: whether a larger objective is better.
+        maximize: whether a larger objective is better.
         folder: where the study is written.
     """
 
-    settings: SweepSettings
-    seeds: int
+    settings: SweepConfig
+    num_seeds: int
     seed: int
-    maximise: bool
+    maximize: bool
     folder: Path
     _labels: dict[str, dict[str, Any]] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, evaluate: Evaluate) -> None:
         """Draw all settings, a batch at a time, and have them measured."""
         study, space = self._open(), self._distributions()
-        for start in range(0, self.settings.trials, self.settings.batch):
-            numbers = range(start, min(start + self.settings.batch, self.settings.trials))
+        for start in range(0, self.settings.num_trials, self.settings.parallel_trials):
+            numbers = range(
+                start, min(start + self.settings.parallel_trials, self.settings.num_trials)
+            )
             trials = {}
             for number in numbers:
                 study.sampler = self._sampler(number)
@@ -74,7 +76,7 @@ class Search:
                 trial, value = trials[number], scores[number]
                 if value is None:
                     study.tell(trial, state=TrialState.FAIL)
-                elif seeds == self.seeds:
+                elif seeds == self.num_seeds:
                     study.tell(trial, value)
                 else:
                     trial.report(value, seeds)
@@ -85,7 +87,7 @@ class Search:
 
     def _stages(self) -> Iterator[int]:
         """Yield after how many seeds the settings are looked at."""
-        yield from range(1 if self.settings.prune else self.seeds, self.seeds + 1)
+        yield from range(1 if self.settings.prune else self.num_seeds, self.num_seeds + 1)
 
     def _open(self) -> optuna.Study:
         from optuna import create_study, pruners  # noqa: PLC0415  # an extra
@@ -95,20 +97,22 @@ class Search:
         return create_study(
             storage=f"sqlite:///{file}",
             study_name=self.folder.resolve().parent.name,
-            direction="maximize" if self.maximise else "minimize",
-            pruner=pruners.MedianPruner(n_startup_trials=self.settings.batch),
+            direction="maximize" if self.maximize else "minimize",
+            pruner=pruners.MedianPruner(n_startup_trials=self.settings.parallel_trials),
         )
 
     def _sampler(self, number: int) -> optuna.samplers.BaseSampler:
         """Return what draws one setting, by its number: no draw depends on when it is made."""
         from optuna import samplers  # noqa: PLC0415  # an extra
 
-        seed = seed_for(self.seed, "", number, "sweep") % 2**32
-        if self.settings.search == "random":
+        seed = derive_seed(self.seed, "", number, "sweep") % 2**32
+        if self.settings.sampler == "random":
             return samplers.RandomSampler(seed=seed)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # keeping a batch apart is called experimental
-            return samplers.TPESampler(seed=seed, n_startup_trials=FIRST_RANDOM, constant_liar=True)
+            return samplers.TPESampler(
+                seed=seed, n_startup_trials=NUM_STARTUP_TRIALS, constant_liar=True
+            )
 
     def _distributions(self) -> dict[str, optuna.distributions.BaseDistribution]:
         """Return the space as optuna has it; listed values go by their TOML, whatever they are."""
@@ -117,7 +121,7 @@ class Search:
         space: dict[str, Any] = {}
         for key, values in self.settings.space.items():
             if not isinstance(values, SearchRange):
-                self._labels[key] = {toml_text(value): value for value in values}
+                self._labels[key] = {to_toml(value): value for value in values}
                 space[key] = kinds.CategoricalDistribution(tuple(self._labels[key]))
             elif isinstance(values.low, int) and isinstance(values.high, int):
                 space[key] = kinds.IntDistribution(values.low, values.high, log=values.log)
@@ -125,7 +129,7 @@ class Search:
                 space[key] = kinds.FloatDistribution(values.low, values.high, log=values.log)
         return space
 
-    def _values(self, drawn: Mapping[str, Any]) -> PointValues:
+    def _values(self, drawn: Mapping[str, Any]) -> TrialParams:
         """Return what was drawn as a scenario has it; numbers are short enough to be read."""
         values = {}
         for key, value in drawn.items():

@@ -7,50 +7,50 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy.sparse import csr_array
 
-from fedkd.arrays import BoolArray, Float64Array, FloatArray
+from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
 from fedkd.errors import QuorumError, expected
 from fedkd.topics.method import TopicWeights
-from fedkd.topics.model.inference import SAMPLES, expected_proportions, log_likelihoods
+from fedkd.topics.model.inference import NUM_DRAWS, expected_proportions, log_likelihoods
 
-TINY, SMALL, FLOOR = 1e-300, 1e-12, 1e-9
-LEAST_EXPONENT = -600.0  # exp of less is 0, and a document must keep a weight
+TINY, EPS, PROB_FLOOR = 1e-300, 1e-12, 1e-9
+MIN_EXPONENT = -600.0  # exp of less is 0, and a document must keep a weight
 
 
 @dataclass(frozen=True)
-class Consensus:
+class TopicConsensus:
     """What all teachers together say of each document.
 
     Attributes:
-        words: mean word distribution Σ w_n q_n, (documents, words).
-        mean: of the Wasserstein barycentre of the Gaussian posteriors, Σ w_n μ_n, (documents,
+        word_probs: mean word distribution Σ w_n q_n, (documents, words).
+        mean: of the Wasserstein barycenter of the Gaussian posteriors, Σ w_n μ_n, (documents,
             topics).
-        std: of the barycentre, Σ w_n σ_n, (documents, topics).
+        std: of the barycenter, Σ w_n σ_n, (documents, topics).
         covered: topics that at least one teacher has, (topics,).
     """
 
-    words: Float64Array
+    word_probs: Float64Array
     mean: Float64Array
     std: Float64Array
     covered: BoolArray
 
-    def standardised(self) -> Consensus:
+    def standardized(self) -> TopicConsensus:
         """Return it with latents of mean 0 and deviation 1, and log deviations of mean 0, a topic.
 
         Averages of latents vary less than each did, and the student's batch norm cannot follow
         them there: the part of W₂² that stays then pulls on its topics for nothing.
         """
-        log_std = np.log(np.maximum(self.std, SMALL))
+        log_std = np.log(np.maximum(self.std, EPS))
         return replace(
             self,
-            mean=(self.mean - self.mean.mean(axis=0)) / np.maximum(self.mean.std(axis=0), SMALL),
+            mean=(self.mean - self.mean.mean(axis=0)) / np.maximum(self.mean.std(axis=0), EPS),
             std=np.exp(log_std - log_std.mean(axis=0)),
         )
 
     def proportions(self, temperature: float, seed: int) -> Float64Array:
-        """Return E softmax(z/T) for z from the barycentre, over 10 draws, (documents, topics)."""
+        """Return E softmax(z/T) for z from the barycenter, over 10 draws, (documents, topics)."""
         generator = np.random.default_rng(seed)
-        noise = (generator.standard_normal(self.mean.shape) for _ in range(SAMPLES))
-        log_variance = 2 * np.log(np.maximum(self.std, SMALL) / temperature)
+        noise = (generator.standard_normal(self.mean.shape) for _ in range(NUM_DRAWS))
+        log_variance = 2 * np.log(np.maximum(self.std, EPS) / temperature)
         return expected_proportions(self.mean / temperature, log_variance, noise)
 
 
@@ -58,14 +58,14 @@ class TopicAggregator:
     """Running sums over the teachers; O(words + 3·topics) numbers a document, however many answer.
 
     It rests on two identities: Σ w_n CE(q_n, p) = CE(Σ w_n q_n, p), and Σ w_n W₂²(N_n, S) =
-    W₂²(barycentre, S) + a constant, with weights that sum to one over the teachers that answered
+    W₂²(barycenter, S) + a constant, with weights that sum to one over the teachers that answered
     (for latents: over those that have the topic).
     """
 
-    def __init__(self, documents: int, words: int, topics: int = 0) -> None:
-        self._weight = np.zeros(documents)
-        self._words = np.zeros((documents, words))
-        self._coverage, self._mean, self._std = np.zeros((3, documents, topics))
+    def __init__(self, num_documents: int, vocab_size: int, num_topics: int = 0) -> None:
+        self._weight = np.zeros(num_documents)
+        self._words = np.zeros((num_documents, vocab_size))
+        self._coverage, self._mean, self._std = np.zeros((3, num_documents, num_topics))
 
     def add(
         self,
@@ -94,7 +94,7 @@ class TopicAggregator:
         self._mean += w * np.where(present, mean, 0)
         self._std += w * np.where(present, std, 0)
 
-    def consensus(self) -> Consensus:
+    def consensus(self) -> TopicConsensus:
         """Return the weighted means; raises :class:`QuorumError` for an unanswered document."""
         unanswered = int((self._weight <= 0).sum())
         if unanswered:
@@ -103,8 +103,8 @@ class TopicAggregator:
             )
         coverage = np.maximum(self._coverage, TINY)
         mean, std = self._mean / coverage, self._std / coverage
-        return Consensus(
-            words=self._words / self._weight[:, None],
+        return TopicConsensus(
+            word_probs=self._words / self._weight[:, None],
             mean=mean,
             std=std,
             covered=self._coverage.sum(axis=0) > 0,
@@ -114,14 +114,14 @@ class TopicAggregator:
 def document_weights(
     kind: TopicWeights, words: FloatArray, bags: csr_array, *, size: float
 ) -> Float64Array:
-    """Return how much one teacher counts on each public document, (documents,), not normalised.
+    """Return how much one teacher counts on each public document, (documents,), not normalized.
 
     Args:
-        kind: ``uniform``: 1. ``size``: documents of the party. ``likelihood``: size times
+        kind: ``uniform``: 1. ``size``: documents of the client. ``likelihood``: size times
             exp(mean log-likelihood per word of the public text under q).
         words: the teacher's word distributions q, (documents, words).
         bags: word counts of the public documents, (documents, words).
-        size: private documents of the party.
+        size: private documents of the client.
     """
     ones = np.ones(len(words))
     match kind:
@@ -130,7 +130,7 @@ def document_weights(
         case "size":
             return size * ones
         case "likelihood":
-            total = log_likelihoods(np.maximum(words, FLOOR), bags)
+            total = log_likelihoods(np.maximum(words, PROB_FLOOR), bags)
             length = np.maximum(np.asarray(bags.sum(axis=1)), 1)
-            fit: Float64Array = np.exp(np.maximum(total / length, LEAST_EXPONENT))
+            fit: Float64Array = np.exp(np.maximum(total / length, MIN_EXPONENT))
             return size * fit

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from fedkd.topics.method import LatentLoss
-from fedkd.topics.model.inputs import BagTensors
+from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import ForwardOutput, TopicNetwork
 from fedkd.topics.model.training import LossTerms, Objective, negative_elbo
 
@@ -23,14 +23,14 @@ class TopicTargets:
     """What the teachers together say of each document.
 
     Attributes:
-        words: soft labels q at the temperature of the distillation, (documents, words).
+        word_probs: soft labels q at the temperature of the distillation, (documents, words).
         mean: of the Gaussian posteriors, (documents, topics), None without latents.
         std: deviations of the posteriors, (documents, topics).
         covered: the student's topics that a teacher has, (topics,) bool; all of them where None.
         proportions: topic proportions, (documents, topics).
     """
 
-    words: Tensor
+    word_probs: Tensor
     mean: Tensor | None = None
     std: Tensor | None = None
     covered: Tensor | None = None
@@ -38,7 +38,7 @@ class TopicTargets:
 
 
 @dataclass(frozen=True)
-class Distillation:
+class TopicDistillationLoss:
     """L = (1 − α)(RL + KL) + α Σ_d (λ D + T² CE + γ P), summed over the batch.
 
     RL + KL is the negative ELBO and CE = −Σ_v q_v log softmax(l_S/T)_v. The squared
@@ -53,37 +53,37 @@ class Distillation:
         targets: what the teachers say.
         alpha: α, the teachers' share of the loss.
         temperature: T of the soft labels.
-        latent: λ, 1 in the paper; without latents in the targets it changes nothing.
+        latent_weight: λ, 1 in the paper; without latents in the targets it changes nothing.
         latent_loss: the form of D.
-        proportions: γ, 0 in the paper.
-        words: whether the cross-entropy of words counts.
+        proportions_weight: γ, 0 in the paper.
+        use_word_loss: whether the cross-entropy of words counts.
     """
 
     targets: TopicTargets
     alpha: float = 0.5
     temperature: float = 1.0
-    latent: float = 1.0
+    latent_weight: float = 1.0
     latent_loss: LatentLoss = "w2"
-    proportions: float = 0.0
-    words: bool = True
+    proportions_weight: float = 0.0
+    use_word_loss: bool = True
 
     def __call__(
-        self, network: TopicNetwork, output: ForwardOutput, bags: BagTensors, rows: Tensor
+        self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
-        """Return the loss of the documents ``rows`` and its terms, each summed over them."""
-        elbo_loss, terms = negative_elbo(network, output, bags, rows)
+        """Return the loss of the documents ``indices`` and its terms, each summed over them."""
+        elbo_loss, terms = negative_elbo(network, output, bags, indices)
         targets = self.targets
-        terms["cross_entropy"] = self._cross_entropy(output.logits, targets.words[rows])
-        distillation = self.temperature**2 * terms["cross_entropy"] * self.words
-        if self.latent and targets.mean is not None and targets.std is not None:
-            distance = self._latent_distance(output, targets.mean[rows], targets.std[rows])
+        terms["cross_entropy"] = self._cross_entropy(output.logits, targets.word_probs[indices])
+        distillation = self.temperature**2 * terms["cross_entropy"] * self.use_word_loss
+        if self.latent_weight and targets.mean is not None and targets.std is not None:
+            distance = self._latent_distance(output, targets.mean[indices], targets.std[indices])
             name = "transport" if self.latent_loss == "w2" else "squared_error"
             terms[name] = distance.sum()
-            distillation = distillation + self.latent * terms[name]
-        if self.proportions and targets.proportions is not None:
-            loss = self._cross_entropy(output.draw, targets.proportions[rows])
+            distillation = distillation + self.latent_weight * terms[name]
+        if self.proportions_weight and targets.proportions is not None:
+            loss = self._cross_entropy(output.z, targets.proportions[indices])
             terms["proportions"] = self.temperature**2 * loss
-            distillation = distillation + self.proportions * terms["proportions"]
+            distillation = distillation + self.proportions_weight * terms["proportions"]
         return (1 - self.alpha) * elbo_loss + self.alpha * distillation, terms
 
     def _cross_entropy(self, logits: Tensor, probs: Tensor) -> Tensor:
@@ -101,8 +101,8 @@ class Distillation:
 
 
 @dataclass
-class FirstEpochs:
-    """Distils in the first epochs; then the student learns from its documents alone.
+class DistillationSchedule:
+    """Distills in the first epochs; then the student learns from its documents alone.
 
     ``KD_epochs`` of the paper's code.
 
@@ -116,13 +116,13 @@ class FirstEpochs:
     _over: bool = field(default=False, init=False)
 
     def __call__(
-        self, network: TopicNetwork, output: ForwardOutput, bags: BagTensors, rows: Tensor
+        self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
         """Return the loss of this epoch."""
         objective = negative_elbo if self._over else self.distillation
-        return objective(network, output, bags, rows)
+        return objective(network, output, bags, indices)
 
-    def each_epoch(self, epoch: int, network: TopicNetwork) -> None:
+    def on_epoch_start(self, epoch: int, network: TopicNetwork) -> None:
         """Note which epoch begins."""
         self._over = epoch >= self.epochs
 

@@ -10,7 +10,7 @@ from numpy.typing import ArrayLike
 from scipy.optimize import linear_sum_assignment
 from scipy.sparse import issparse, sparray, spmatrix
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import expected
 from fedkd.topics.alignment import hellinger
 
@@ -21,43 +21,43 @@ class MergedTopics:
 
     Attributes:
         vocabulary: the words of all models, in alphabetical order.
-        words: word distributions, (topics, vocabulary) float64; rows sum to one.
+        word_probs: word distributions, (topics, vocabulary) float64; rows sum to one.
         sizes: how much stands behind each topic, in the unit of the sizes given, (topics,) float64.
-        places: which merged topic each topic of a model has become, (its topics,) int64 a model.
+        mapping: which merged topic each topic of a model has become, (its topics,) int64 a model.
     """
 
     vocabulary: tuple[str, ...]
-    words: Float64Array
+    word_probs: Float64Array
     sizes: Float64Array
-    places: tuple[Int64Array, ...]
+    mapping: tuple[Int64Array, ...]
 
-    def top_words(self, count: int = 10) -> list[list[str]]:
+    def top_words(self, top_k: int = 10) -> list[list[str]]:
         """Return the most probable words of each topic, the first one first."""
-        order = np.argsort(-self.words, axis=1, kind="stable")[:, :count]
+        order = np.argsort(-self.word_probs, axis=1, kind="stable")[:, :top_k]
         return [[self.vocabulary[word] for word in topic] for topic in order]
 
 
 def merge_topics(
-    words: Sequence[ArrayLike | spmatrix | sparray],
+    word_probs: Sequence[ArrayLike | spmatrix | sparray],
     vocabularies: Sequence[Iterable[str]],
     *,
     sizes: Sequence[ArrayLike] | None = None,
-    distance: float = 0.7,
+    distance_threshold: float = 0.7,
 ) -> MergedTopics:
     """Merge the topics of several fitted models by their words; no documents are needed.
 
     Models are added one by one, the largest first. Each one's topics are matched one to one with
     those that are there, by the Hungarian method on squared Hellinger distances of words. A pair
-    within ``distance`` becomes one topic, the mean by sizes; what is left stands alone. So what one
+    within ``distance_threshold`` becomes one topic, the mean by sizes; what is left stands alone. So what one
     model tells apart stays apart.
 
     Args:
-        words: a matrix for each model, (its topics, its vocabulary), dense or sparse: word
+        word_probs: a matrix for each model, (its topics, its vocabulary), dense or sparse: word
             probabilities, counts or c-TF-IDF, not negative. Rows are scaled to sum to one.
         vocabularies: the words of each model's columns; models may have different ones.
         sizes: how much each topic counts, such as its documents, (its topics,) a model, above 0;
             all alike when None.
-        distance: Hellinger distance up to which two topics are one, from 0 (only equal ones) to 1.
+        distance_threshold: Hellinger distance up to which two topics are one, from 0 (only equal ones) to 1.
 
     Returns:
         The merged topics, and which of them each topic has become.
@@ -66,14 +66,16 @@ def merge_topics(
         ValueError: no model, shapes that do not fit, a word twice, a dict as vocabulary, values
             that are negative or not finite, or a topic without words or of size 0.
     """
-    listed, given = [_listed(vocabulary) for vocabulary in vocabularies], list(words)
+    listed, given = [_listed(vocabulary) for vocabulary in vocabularies], list(word_probs)
     if not given:
         raise ValueError(expected("models", 0, "be at least 1", "word distributions of two"))
     if len(listed) != len(given):
         relation = f"be {len(given)}, as there are models"
         raise ValueError(expected("vocabularies", len(listed), relation, "one a model"))
-    if not 0 <= distance <= 1:
-        raise ValueError(expected("distance", distance, "lie between 0 and 1", "distance = 0.7"))
+    if not 0 <= distance_threshold <= 1:
+        raise ValueError(
+            expected("distance", distance_threshold, "lie between 0 and 1", "distance = 0.7")
+        )
     matrices = [_distributions(matrix, own) for matrix, own in zip(given, listed, strict=True)]
     weights = [np.ones(len(matrix)) for matrix in matrices]
     if sizes is not None:
@@ -93,7 +95,7 @@ def merge_topics(
     for model in sorted(range(len(matrices)), key=lambda model: -weights[model].sum()):
         spread = np.zeros((len(matrices[model]), len(vocabulary)))
         spread[:, [columns[word] for word in listed[model]]] = matrices[model]
-        place = _match(spread, merged, distance)
+        place = _match(spread, merged, distance_threshold)
         added = int(place.max(initial=-1)) + 1 - len(merged)
         merged = np.pad(merged, ((0, max(0, added)), (0, 0)))
         total = np.pad(total, (0, max(0, added)))

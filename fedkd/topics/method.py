@@ -8,20 +8,20 @@ from typing import Literal, Self
 from pydantic import Field, model_validator
 
 from fedkd.errors import PolicyError, ScenarioError, expected
-from fedkd.registry import parse_table
-from fedkd.run_folder import check_student_names
-from fedkd.scenario.base import Count, Frozen, Positive
+from fedkd.registry import parse_config
+from fedkd.run_directory import check_student_names
+from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.scenario.config import MethodSpec
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.tables import MethodSpec
-from fedkd.scenario.topics import Widths
+from fedkd.scenario.topics import HiddenSizes
 
-PlanKind = Literal["index", "permutation", "soft", "unbalanced"]
+TransportPlanKind = Literal["index", "permutation", "soft", "unbalanced"]
 SoftLabel = Literal["bn", "repo"]
 TopicWeights = Literal["uniform", "size", "likelihood"]
 LatentLoss = Literal["w2", "squared-error"]
 
 
-class TopicQuery(Frozen):
+class TopicQuery(BaseConfig):
     """What every teacher is asked for: word distributions of one kind at a temperature."""
 
     temperature: float
@@ -33,44 +33,52 @@ class TopicQuery(Frozen):
         return f"{self.soft_label}-{self.temperature:g}"
 
 
-class TopicMethod(Frozen):
+class TopicMethod(BaseConfig):
     """A student and its loss; with ``alpha`` 0 it learns from the public documents alone."""
 
     name: Literal["topics"] = "topics"
-    label: str | None = Field(None, description="name in results, instead of one made from keys")
+    display_name: str | None = Field(
+        None, description="name in results, instead of one made from keys"
+    )
     alpha: float = Field(
         0.9, ge=0, le=1, description="share of what teachers say in the loss, 0 to 1"
     )
-    temperature: Positive = Field(2.0, description="T of the soft word distributions")
+    temperature: PositiveFloat = Field(2.0, description="T of the soft word distributions")
     soft_label: SoftLabel = Field(
         "bn", description="teachers' words with the decoder's batch norm, or as published without"
     )
-    words: bool = Field(True, description="the cross-entropy of word distributions is on")
+    word_loss: bool = Field(True, description="the cross-entropy of word distributions is on")
     weights: TopicWeights = Field("size", description="how much each teacher counts on a document")
-    latent: float = Field(0.0, ge=0, description="weight of W2² between latents (the paper: 1)")
+    latent_weight: float = Field(
+        0.0, ge=0, description="weight of W2² between latents (the paper: 1)"
+    )
     latent_loss: LatentLoss = Field(
         "w2",
         description="how latents are compared: W2² (w2), or the squared error of means and log "
         "variances, the mean over topics (squared-error)",
     )
-    align: PlanKind = Field("permutation", description="method for matching topics across teachers")
-    standardise: bool = Field(True, description="latents get mean 0 and deviation 1 first")
-    proportions: float = Field(
+    align: TransportPlanKind = Field(
+        "permutation", description="method for matching topics across teachers"
+    )
+    standardize: bool = Field(True, description="latents get mean 0 and deviation 1 first")
+    proportions_weight: float = Field(
         0.0, ge=0, description="weight of the cross-entropy between topic proportions"
     )
     control: Literal["uniform", "shuffled"] | None = Field(
         None, description="no knowledge in the words: all alike, or another document's answer"
     )
-    distil_epochs: Count | None = Field(
+    distill_epochs: PositiveInt | None = Field(
         None,
         description="epochs that learn from teachers; the others from documents alone; all when "
         "absent",
     )
-    hidden: Widths | None = Field(None, description="another width of the student's encoder")
+    hidden_sizes: HiddenSizes | None = Field(
+        None, description="another width of the student's encoder"
+    )
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
-        if self.alpha and not (self.words or self.latent or self.proportions):
+        if self.alpha and not (self.word_loss or self.latent_weight or self.proportions_weight):
             relation = "be true where latent and proportions are 0, and teachers would say nothing"
             raise ValueError(expected("words", False, relation, "words = true, or alpha = 0"))
         return self
@@ -78,13 +86,13 @@ class TopicMethod(Frozen):
     @property
     def key(self) -> str:
         """The name under which results are kept, unique within a scenario."""
-        if self.label:
-            return self.label
+        if self.display_name:
+            return self.display_name
         if self.alpha == 0:
             return "student-alone"
         parts = ["topics", self.weights, *filter(None, (self.control,))]
-        if self.latent:
-            parts += [self.align, f"w2-{self.latent:g}"]
+        if self.latent_weight:
+            parts += [self.align, f"w2-{self.latent_weight:g}"]
         return "/".join(parts)
 
     @property
@@ -95,7 +103,7 @@ class TopicMethod(Frozen):
     @property
     def needs_alignment(self) -> bool:
         """Whether it compares latents, and so needs topics that correspond."""
-        return bool(self.alpha and (self.latent or self.proportions))
+        return bool(self.alpha and (self.latent_weight or self.proportions_weight))
 
 
 def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:
@@ -112,7 +120,7 @@ def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:
             raise ScenarioError(
                 expected(f"{path}.name", spec.name, relation, "name = 'topics', or no [topics]")
             )
-        methods.append(parse_table(TopicMethod, spec.model_dump(), path))
+        methods.append(parse_config(TopicMethod, spec.model_dump(), path))
     check_student_names([method.key for method in methods])
     return tuple(methods)
 
@@ -128,7 +136,7 @@ def distinct_queries(methods: Sequence[TopicMethod]) -> tuple[TopicQuery, ...]:
 
 
 def check_topic_policy(policy: PrivacyPolicy) -> None:
-    """Raise :class:`PolicyError` where a party's policy names a mechanism.
+    """Raise :class:`PolicyError` where a client's policy names a mechanism.
 
     Mechanisms change label probabilities, and a topic model's answers would leave as they are.
     """

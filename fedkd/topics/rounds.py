@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from fedkd.errors import ScenarioError, expected
-from fedkd.scenario.rounds import Rounds
-from fedkd.scenario.tables import Parties
+from fedkd.scenario.config import ClientsConfig
+from fedkd.scenario.rounds import RoundsConfig
 
-_READ = {"count", "participate", "keep_answers", "until"}
+_READ = {"count", "participate", "reuse_stale_predictions", "until"}
 
 
-def check_rounds(rounds: Rounds | None, parties: Parties) -> None:
+def check_rounds(rounds: RoundsConfig | None, clients: ClientsConfig) -> None:
     """Refuse keys that mean nothing for topic models, before any data is read.
 
     Args:
         rounds: the scenario's table; None where there is none.
-        parties: how many there are, and how many must answer.
+        clients: how many there are, and how many must answer.
     Raises:
         ScenarioError: naming the key.
     """
@@ -24,9 +24,9 @@ def check_rounds(rounds: Rounds | None, parties: Parties) -> None:
         relation = "be absent beside [topics], whose teachers start from the student's topics"
         value = getattr(rounds, key)
         raise ScenarioError(expected(f"rounds.{key}", value, relation, f"removing {key}"))
-    if rounds.until is not None and rounds.until.measure != "coherence":
+    if rounds.early_stopping is not None and rounds.early_stopping.metric != "coherence":
         relation = "be 'coherence' beside [topics], whose answers are no labels"
-        measure, remedy = rounds.until.measure, "measure = 'coherence'"
-        raise ScenarioError(expected("rounds.until.measure", measure, relation, remedy))
+        measure, remedy = rounds.early_stopping.metric, "measure = 'coherence'"
+        raise ScenarioError(expected("rounds.early_stopping.metric", measure, relation, remedy))
     if rounds.count > 1:  # a single one asks everybody
-        rounds.check_quorum(parties.count, parties.quorum)
+        rounds.check_quorum(clients.count, clients.quorum)

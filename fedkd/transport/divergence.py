@@ -1,6 +1,6 @@
 """Debiased and unbalanced transport between label distributions.
 
-Entropic transport pulls its minimiser away from the target. The Sinkhorn divergence does not, and
+Entropic transport pulls its minimizer away from the target. The Sinkhorn divergence does not, and
 is 0 where both are alike (Feydy et al., AISTATS 2019)::
 
     S(a, b) = OT(a, b) − ½ OT(a, a) − ½ OT(b, b)
@@ -22,15 +22,15 @@ import torch
 from torch import Tensor
 
 from fedkd.transport.kernel import GibbsKernel
-from fedkd.transport.log_domain import soft_minimum
+from fedkd.transport.log_domain import softmin
 from fedkd.transport.sinkhorn import solve, weighted_total
 
 Gradients = tuple[Tensor, Tensor, Tensor]  # the value of pairs, and its gradients in both sides
-LEAST_MASS = 1e-30
+MIN_MASS = 1e-30
 
 
 @dataclass(frozen=True)
-class Divergence:
+class SinkhornDivergence:
     """Transport that is debiased, unbalanced or both.
 
     Attributes:
@@ -53,10 +53,12 @@ class Divergence:
         own = self._solve(flat, flat)[0] / 2 if self.debias else flat.new_zeros(len(flat))
         return torch.cat([targets, own.view(*targets.shape[:-1], 1).to(targets.dtype)], dim=-1)
 
-    def total(self, student: Tensor, prepared: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
+    def total_cost(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
         """Return the sum of w_k S(s, p_k), with the envelope gradient."""
         labels, fixed = student.shape[1], student.detach()
-        chosen = prepared[rows].to(student)
+        chosen = prepared[indices].to(student)
         teachers = chosen.shape[1]
         value, gradient, _ = self._solve(fixed, chosen[..., :labels].reshape(-1, labels))
         value = value - chosen[..., labels].reshape(-1)
@@ -64,7 +66,7 @@ class Divergence:
             own, first, second = self._solve(fixed, fixed)
             value = value - own.repeat_interleave(teachers) / 2
             gradient = gradient - (first + second).repeat_interleave(teachers, dim=0) / 2
-        return weighted_total(student, gradient, value, weights[rows])
+        return weighted_total(student, gradient, value, weights[indices])
 
     def _solve(self, a: Tensor, b: Tensor) -> Gradients:
         """Return OT(a, b), (pairs,), and its gradients in a and in b, (pairs, labels).
@@ -79,16 +81,16 @@ class Divergence:
 
     def _solve_unbalanced(self, a: Tensor, b: Tensor, reach: float) -> Gradients:
         epsilon, cost = self.gibbs.epsilon, self.gibbs.cost.to(a)
-        log_a, log_b = (rows.clamp(min=LEAST_MASS).log() for rows in (a, b))
+        log_a, log_b = (rows.clamp(min=MIN_MASS).log() for rows in (a, b))
         damping = reach / (reach + epsilon)
         f, g = torch.zeros_like(a), torch.zeros_like(b)
         for _ in range(self.iterations):
             before = f
-            f = damping * soft_minimum(log_b + g / epsilon, cost, epsilon)
-            g = damping * soft_minimum(log_a + f / epsilon, cost.T, epsilon)
+            f = damping * softmin(log_b + g / epsilon, cost, epsilon)
+            g = damping * softmin(log_a + f / epsilon, cost.T, epsilon)
             if float((f - before).abs().max()) <= self.tolerance * epsilon:
                 break
-        f = damping * soft_minimum(log_b + g / epsilon, cost, epsilon)
+        f = damping * softmin(log_b + g / epsilon, cost, epsilon)
         lost_a, lost_b = 1 - (-f / reach).exp(), 1 - (-g / reach).exp()
         mass = (a * (1 - lost_a)).sum(dim=1)  # of the plan
         value = reach * ((a * lost_a).sum(dim=1) + (b * lost_b).sum(dim=1)) - epsilon * (mass - 1)

@@ -12,17 +12,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.transport.log_domain import soft_minimum
+from fedkd.transport.log_domain import softmin
 from fedkd.transport.sinkhorn import dual_value
 
 BLUR = 1e-3
 LOG_OF_ZERO = -100_000.0
-SMALLEST_DISTANCE = 1e-4
+MIN_DISTANCE = 1e-4
 
 
 def geomloss_cost(points: Tensor) -> Tensor:
     """Return Euclidean distances of ``points`` (labels, d), never below 1e-4, diagonal included."""
-    return torch.cdist(points, points).clamp(min=SMALLEST_DISTANCE)
+    return torch.cdist(points, points).clamp(min=MIN_DISTANCE)
 
 
 def geomloss_schedule(points: Tensor) -> tuple[float, ...]:
@@ -45,19 +45,19 @@ def geomloss_solve(
         schedule: from :func:`geomloss_schedule`.
     """
     log_a, log_b, transposed = _log(a), _log(b), cost.T
-    g = soft_minimum(log_a, transposed, schedule[0])
-    f = soft_minimum(log_b, cost, schedule[0])
+    g = softmin(log_a, transposed, schedule[0])
+    f = softmin(log_b, cost, schedule[0])
     for epsilon in schedule:
         f, g = (
-            (f + soft_minimum(log_b + g / epsilon, cost, epsilon)) / 2,
-            (g + soft_minimum(log_a + f / epsilon, transposed, epsilon)) / 2,
+            (f + softmin(log_b + g / epsilon, cost, epsilon)) / 2,
+            (g + softmin(log_a + f / epsilon, transposed, epsilon)) / 2,
         )
     f, g = (
-        soft_minimum(log_b + g / BLUR, cost, BLUR),
-        soft_minimum(log_a + f / BLUR, transposed, BLUR),
+        softmin(log_b + g / BLUR, cost, BLUR),
+        softmin(log_a + f / BLUR, transposed, BLUR),
     )
     return f, dual_value(a, b, f, g)
 
 
-def _log(rows: Tensor) -> Tensor:
-    return torch.where(rows > 0, rows.log(), LOG_OF_ZERO)
+def _log(indices: Tensor) -> Tensor:
+    return torch.where(indices > 0, indices.log(), LOG_OF_ZERO)

@@ -10,11 +10,11 @@ from typing import TypeVar
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ScenarioError, expected, one_of
-from fedkd.scenario.tables import Geometry, Labels
+from fedkd.scenario.config import Geometry, LabelsConfig
 
-Embed = Callable[[Sequence[str]], FloatArray]
+EmbedFunction = Callable[[Sequence[str]], FloatArray]
 Values = Mapping[str, float] | Sequence[float]
 Coordinates = Mapping[str, Sequence[float]] | Sequence[Sequence[float]]
 Position = TypeVar("Position")
@@ -28,7 +28,7 @@ class LabelSpace:
         names: the labels, in order.
         geometry: how the cost was made.
         cost: C, (labels, labels) float64, symmetric and non-negative with a zero diagonal; its
-            largest entry is 1 if the scenario normalises.
+            largest entry is 1 if the scenario normalizes.
         coordinates: where Semantic Distance is measured, (labels, d); None where labels have no
             position.
         warnings: what the user should know about this cost.
@@ -44,22 +44,22 @@ class LabelSpace:
     points: Float64Array | None = None
 
 
-def label_space(
-    labels: Labels,
+def build_label_space(
+    labels_config: LabelsConfig,
     names: Sequence[str],
     *,
     values: Values | None = None,
     coordinates: Coordinates | None = None,
     geometry: Geometry | None = None,
-    embed: Embed | None = None,
+    embed: EmbedFunction | None = None,
 ) -> LabelSpace:
     """Return the labels with the ground cost C_ij = ‖e_i − e_j‖^p.
 
     Args:
-        labels: the scenario's table.
+        labels_config: the scenario's table.
         names: the labels, in order.
-        values: positions on a line that the catalogue knows, used where the scenario gives none.
-        coordinates: points that the catalogue knows, likewise.
+        values: positions on a line that the catalog knows, used where the scenario gives none.
+        coordinates: points that the catalog knows, likewise.
         geometry: replaces ``labels.geometry``.
         embed: maps label names to vectors (labels, d), which are scaled to unit length.
 
@@ -68,17 +68,17 @@ def label_space(
             not finite, negative, asymmetric or zero throughout.
     """
     names = tuple(names)
-    geometry = geometry or labels.geometry
-    line, places = _positions(labels, names, values, coordinates)
+    geometry = geometry or labels_config.geometry
+    line, places = _positions(labels_config, names, values, coordinates)
     semantic = line if line is not None else places
     if geometry == "matrix":
-        points, cost = None, _read_matrix(labels, names)
+        points, cost = None, _read_matrix(labels_config, names)
     else:
         points = _points(geometry, names, line, places, embed)
         with np.errstate(over="ignore"):  # what is infinite is told below, by name
-            cost = _distances(points) ** labels.power
+            cost = _distances(points) ** labels_config.power
     _check_cost(cost, names)
-    scale = float(cost.max()) if labels.normalise and len(names) > 1 else 1.0
+    scale = float(cost.max()) if labels_config.normalize and len(names) > 1 else 1.0
     if geometry in ("coordinates", "embedding"):
         semantic = points
     return LabelSpace(
@@ -87,19 +87,19 @@ def label_space(
         cost=cost / scale,
         coordinates=semantic,
         warnings=_warnings(cost, geometry, names),
-        points=points / scale if points is not None and labels.power == 1 else None,
+        points=points / scale if points is not None and labels_config.power == 1 else None,
     )
 
 
 def _positions(
-    labels: Labels,
+    labels_config: LabelsConfig,
     names: tuple[str, ...],
     values: Values | None,
     coordinates: Coordinates | None,
 ) -> tuple[Float64Array | None, Float64Array | None]:
     """Return positions on a line (labels, 1) and points (labels, d); the scenario's come first."""
-    if labels.values is not None or labels.coordinates is not None:
-        values, coordinates = labels.values, labels.coordinates
+    if labels_config.values is not None or labels_config.coordinates is not None:
+        values, coordinates = labels_config.values, labels_config.coordinates
     line = None if values is None else _line(values, names)
     places = None if coordinates is None else _places(coordinates, names)
     return line, places
@@ -162,7 +162,7 @@ def _points(
     names: tuple[str, ...],
     line: Float64Array | None,
     places: Float64Array | None,
-    embed: Embed | None,
+    embed: EmbedFunction | None,
 ) -> Float64Array:
     count = len(names)
     if geometry == "onehot":
@@ -185,7 +185,7 @@ def _points(
     return np.hstack([np.eye(count), position]) if geometry == "hybrid" else position
 
 
-def _embedded(names: tuple[str, ...], embed: Embed | None) -> Float64Array:
+def _embedded(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64Array:
     if embed is None:
         raise ScenarioError(
             expected(
@@ -215,28 +215,28 @@ def _embedded(names: tuple[str, ...], embed: Embed | None) -> Float64Array:
     return np.asarray(vectors / lengths, np.float64)
 
 
-def _read_matrix(labels: Labels, names: tuple[str, ...]) -> Float64Array:
-    if labels.matrix is None:
+def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64Array:
+    if labels_config.matrix is None:
         raise ScenarioError(
             "Expected labels.matrix to be given for geometry = 'matrix'. "
             "Try labels.matrix = a csv or npy file with the cost between labels.",
             key="labels.matrix",
         )
-    if labels.power != 1:
+    if labels_config.power != 1:
         raise ScenarioError(
             expected(
                 "labels.power",
-                labels.power,
+                labels_config.power,
                 "be 1 for geometry = 'matrix', whose entries are the cost itself",
                 "raising the entries of the file to that power",
             )
         )
-    file = Path(labels.matrix)
+    file = Path(labels_config.matrix)
     if not file.is_file() or file.suffix not in (".csv", ".npy"):
         raise ScenarioError(
             expected(
                 "labels.matrix",
-                labels.matrix,
+                labels_config.matrix,
                 "be a csv or npy file",
                 f"a path relative to {Path.cwd()}",
             )
@@ -250,7 +250,7 @@ def _read_matrix(labels: Labels, names: tuple[str, ...]) -> Float64Array:
         raise ScenarioError(
             expected(
                 "labels.matrix",
-                labels.matrix,
+                labels_config.matrix,
                 f"hold {len(names)} lines of {len(names)} numbers ({error})",
                 "numbers and commas alone, in the order of the labels, or the labels' names before "
                 "the lines and above the columns",

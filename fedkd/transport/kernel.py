@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedkd.arrays import FloatArray
+from fedkd._utils.arrays import FloatArray
 from fedkd.errors import expected
 
 # Scalings u, v reach exp(±max C/ε) and meet in products, so each dtype holds part of its range.
 RANGE_FLOAT32 = 60.0
 RANGE_FLOAT64 = 300.0
-FINEST_FLOAT32 = 1e-5
+MIN_FLOAT32_TOLERANCE = 1e-5
 VECTOR_BYTES = 64
 
 
@@ -48,24 +48,24 @@ class PackedKernel:
 
 @dataclass(frozen=True)
 class GibbsKernel:
-    """A ground cost with its regularisation, and exp(−C/ε) in the dtypes that can hold it.
+    """A ground cost with its regularization, and exp(−C/ε) in the dtypes that can hold it.
 
     Attributes:
         cost: C, (labels, labels) float64.
         epsilon: ε, in the unit of the cost.
-        single: the kernel in float32; None where it would leave its range.
-        double: the kernel in float64; likewise.
+        kernel32: the kernel in float32; None where it would leave its range.
+        kernel64: the kernel in float64; likewise.
     """
 
     cost: Tensor
     epsilon: float
-    single: Tensor | None
-    double: Tensor | None
+    kernel32: Tensor | None
+    kernel64: Tensor | None
 
     def kernel(self, dtype: torch.dtype, tolerance: float) -> Tensor | None:
         """Return the cheapest kernel that is accurate enough; None asks for the log domain."""
-        coarse = dtype == torch.float32 and tolerance >= FINEST_FLOAT32
-        return self.single if coarse and self.single is not None else self.double
+        coarse = dtype == torch.float32 and tolerance >= MIN_FLOAT32_TOLERANCE
+        return self.kernel32 if coarse and self.kernel32 is not None else self.kernel64
 
     def packed(self, like: Tensor) -> PackedKernel:
         """Return the kernel as the compiled solver reads it, in the dtype of ``like``."""
@@ -73,11 +73,11 @@ class GibbsKernel:
 
     @cached_property
     def _packed_single(self) -> PackedKernel:
-        return _pack(self.single)
+        return _pack(self.kernel32)
 
     @cached_property
     def _packed_double(self) -> PackedKernel:
-        return _pack(self.double)
+        return _pack(self.kernel64)
 
 
 def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:
@@ -85,7 +85,7 @@ def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:
 
     Args:
         cost: (labels, labels), finite and non-negative.
-        epsilon: regularisation > 0, in the unit of the cost.
+        epsilon: regularization > 0, in the unit of the cost.
 
     Raises:
         ValueError: the cost or ε is not like that.
@@ -96,7 +96,7 @@ def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:
         )
     if not bool(torch.isfinite(cost).all()) or float(cost.min()) < 0:
         raise ValueError(
-            "Expected cost to be finite and non-negative. Try a cost from label_space()."
+            "Expected cost to be finite and non-negative. Try a cost from build_label_space()."
         )
     if not 0 < epsilon < float("inf"):
         raise ValueError(expected("epsilon", epsilon, "be > 0", "0.05 times the largest cost"))

@@ -6,15 +6,15 @@ import torch
 from torch import Tensor
 
 CHECK_EVERY = 2
-ROWS_AT_ONCE = 4096
+ROW_CHUNK_SIZE = 4096
 
 
-def scale_in_torch(
+def solve_kernel_domain(
     a: Tensor, b: Tensor, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Return the sums G v and Gᵀ u of the scalings u and v that solve each pair.
 
-    The algorithm is that of :mod:`fedkd.transport.compiled`, without over-relaxation.
+    The algorithm is that of :mod:`fedkd.transport._kernels.sinkhorn`, without over-relaxation.
 
     Args:
         a: first marginals, (pairs, labels).
@@ -30,7 +30,7 @@ def scale_in_torch(
     kernel = kernel.to(a.device)
     parts = [
         _scale(x, y, kernel, iterations=iterations, tolerance=tolerance)
-        for x, y in zip(torch.split(a, ROWS_AT_ONCE), torch.split(b, ROWS_AT_ONCE), strict=True)
+        for x, y in zip(torch.split(a, ROW_CHUNK_SIZE), torch.split(b, ROW_CHUNK_SIZE), strict=True)
     ]
     row_sums, column_sums, steps, error = (
         parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))

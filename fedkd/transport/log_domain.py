@@ -1,6 +1,6 @@
-"""Sinkhorn in the log domain and float64: safe at any regularisation, and slow.
+"""Sinkhorn in the log domain and float64: safe at any regularization, and slow.
 
-On the CPU :mod:`fedkd.transport.stabilised` does the same in a thirtieth of the time.
+On the CPU :mod:`fedkd.transport._kernels.stabilized` does the same in a thirtieth of the time.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 import torch
 from torch import Tensor
 
-ELEMENTS_AT_ONCE = 2**22
+MAX_CHUNK_ELEMENTS = 2**22
 STEPS_PER_EPSILON = 2
 
 
@@ -25,7 +25,7 @@ def solve_log_domain(
         a: first marginals, (pairs, labels).
         b: second marginals, (pairs, labels).
         cost: ground cost, (labels, labels).
-        epsilon: regularisation, in the unit of the cost.
+        epsilon: regularization, in the unit of the cost.
         iterations: most steps at ``epsilon`` itself.
         tolerance: L1 error of the first marginal at which a pair stops.
 
@@ -34,7 +34,7 @@ def solve_log_domain(
         marginal, (pairs,) float64.
     """
     a, b, cost = a.double(), b.double(), cost.double()
-    rows = max(1, ELEMENTS_AT_ONCE // max(1, cost.numel()))
+    rows = max(1, MAX_CHUNK_ELEMENTS // max(1, cost.numel()))
     parts = [
         _solve(x, y, cost, epsilon, iterations=iterations, tolerance=tolerance)
         for x, y in zip(torch.split(a, rows), torch.split(b, rows), strict=True)
@@ -43,7 +43,7 @@ def solve_log_domain(
     return f, g, steps, error
 
 
-def soft_minimum(scores: Tensor, cost: Tensor, epsilon: float) -> Tensor:
+def softmin(scores: Tensor, cost: Tensor, epsilon: float) -> Tensor:
     """Return −ε log Σ_j exp(scores_j − C_ij/ε), (pairs, labels): half a Sinkhorn step.
 
     With scores = log b + g/ε it is the f that fits g (Peyré and Cuturi 2019, section 4.4).
@@ -57,19 +57,19 @@ def _solve(
     log_a, log_b, transposed = a.log(), b.log(), cost.T
     f, g = torch.empty_like(a), torch.zeros_like(b)
     scaling_steps = 0
-    for larger in larger_epsilons(float(cost.max()), epsilon):
+    for larger in epsilon_schedule(float(cost.max()), epsilon):
         for _ in range(STEPS_PER_EPSILON):
-            f = soft_minimum(log_b + g / larger, cost, larger)
-            g = soft_minimum(log_a + f / larger, transposed, larger)
+            f = softmin(log_b + g / larger, cost, larger)
+            g = softmin(log_a + f / larger, transposed, larger)
             scaling_steps += 1
-    f = soft_minimum(log_b + g / epsilon, cost, epsilon)
+    f = softmin(log_b + g / epsilon, cost, epsilon)
     steps = torch.full((len(a),), scaling_steps + iterations, device=a.device)
     error = torch.full_like(a[:, 0], math.inf)
     rows = torch.arange(len(a), device=a.device)
     for step in range(1, iterations + 1):
         old = f[rows]
-        g[rows] = soft_minimum(log_a[rows] + old / epsilon, transposed, epsilon)
-        f[rows] = new = soft_minimum(log_b[rows] + g[rows] / epsilon, cost, epsilon)
+        g[rows] = softmin(log_a[rows] + old / epsilon, transposed, epsilon)
+        f[rows] = new = softmin(log_b[rows] + g[rows] / epsilon, cost, epsilon)
         # Clamped because f may fall far in one step where a is 0, and 0 · ∞ is not a number.
         ratio = ((old - new) / epsilon).clamp(max=50.0).exp()
         error[rows] = (a[rows] * ratio.sub(1).abs()).sum(dim=1)
@@ -78,11 +78,11 @@ def _solve(
         rows = rows[moving]
         if not len(rows):
             break
-    g = soft_minimum(log_a + f / epsilon, transposed, epsilon)
+    g = softmin(log_a + f / epsilon, transposed, epsilon)
     return f, g, steps, error
 
 
-def larger_epsilons(largest_cost: float, epsilon: float) -> list[float]:
+def epsilon_schedule(max_cost: float, epsilon: float) -> list[float]:
     """Return the epsilons on the way down from the largest cost, each half of the one before."""
-    halvings = max(0, math.ceil(math.log2(largest_cost / epsilon))) if largest_cost > 0 else 0
-    return [largest_cost / 2**step for step in range(halvings)]
+    halvings = max(0, math.ceil(math.log2(max_cost / epsilon))) if max_cost > 0 else 0
+    return [max_cost / 2**step for step in range(halvings)]

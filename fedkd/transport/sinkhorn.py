@@ -18,20 +18,20 @@ from torch import Tensor
 
 from fedkd.errors import expected
 from fedkd.transport.kernel import GibbsKernel
-from fedkd.transport.kernel_domain import scale_in_torch
+from fedkd.transport.kernel_domain import solve_kernel_domain
 from fedkd.transport.log_domain import solve_log_domain
 
 try:
-    from fedkd.transport.compiled import solve_compiled
-    from fedkd.transport.stabilised import solve_stabilised
+    from fedkd.transport._kernels.sinkhorn import solve_compiled
+    from fedkd.transport._kernels.stabilized import solve_stabilized
 except ImportError:  # numba has no wheel for this machine
-    solve_compiled = solve_stabilised = None  # type: ignore[assignment]  # functions elsewhere
+    solve_compiled = solve_stabilized = None  # type: ignore[assignment]  # functions elsewhere
 
 MASS_TOLERANCE = 1e-4
 
 
 @dataclass(frozen=True)
-class Solution:
+class SinkhornOutput:
     """The dual solution of many pairs.
 
     Attributes:
@@ -78,7 +78,7 @@ def sinkhorn(
 
 def solve(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, *, iterations: int = 200, tolerance: float = 1e-3
-) -> Solution:
+) -> SinkhornOutput:
     """Return the dual solution of many pairs; arguments as of :func:`sinkhorn`, unchecked.
 
     Row k of ``a`` (rows, labels) serves rows k·n … k·n + n − 1 of ``b`` (rows · n, labels). One or
@@ -96,7 +96,7 @@ def solve(
         parts = solve_compiled(x, y, gibbs, kernel, iterations=iterations, tolerance=tolerance)
         solution = _in_dtype(parts, a.dtype)
     else:
-        row_sums, column_sums, steps, error = scale_in_torch(
+        row_sums, column_sums, steps, error = solve_kernel_domain(
             _repeated(x, repeat), y, kernel, iterations=iterations, tolerance=tolerance
         )
         f = row_sums.log_().mul_(-gibbs.epsilon)
@@ -110,7 +110,7 @@ def solve(
     return solution
 
 
-def envelope(a: Tensor, value: Tensor | float, gradient: Tensor) -> Tensor:
+def attach_gradient(a: Tensor, value: Tensor | float, gradient: Tensor) -> Tensor:
     """Return the scalar ``value`` with a given gradient in ``a``, (batch, labels) as that is.
 
     The backward pass keeps the gradient alone and has no second derivative.
@@ -130,7 +130,7 @@ def weighted_total(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -
     """
     weights = weights.to(f)
     gradient = torch.einsum("bt,btk->bk", weights, f.reshape(*weights.shape, f.shape[1]))
-    return envelope(student, (weights * value.view(weights.shape)).sum(), gradient)
+    return attach_gradient(student, (weights * value.view(weights.shape)).sum(), gradient)
 
 
 def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:
@@ -146,17 +146,17 @@ def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:
     return shared.sum(dim=2).view(-1) + (b * g).sum(dim=1)
 
 
-def _repeated(rows: Tensor, times: int) -> Tensor:
-    return rows if times == 1 else rows.repeat_interleave(times, dim=0)
+def _repeated(indices: Tensor, times: int) -> Tensor:
+    return indices if times == 1 else indices.repeat_interleave(times, dim=0)
 
 
-def _solve_few_labels(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> Solution:
+def _solve_few_labels(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> SinkhornOutput:
     if len(gibbs.cost) == 2 and len(b):
         f, g = (part.to(a) for part in _solve_two_labels(a, b, gibbs.cost, gibbs.epsilon))
     else:
         f, g = torch.zeros_like(b), gibbs.cost[:1].to(b).expand_as(b)
     zeros = a.new_zeros(len(b))
-    return Solution(f, g, dual_value(a, b, f, g), zeros.long(), zeros)
+    return SinkhornOutput(f, g, dual_value(a, b, f, g), zeros.long(), zeros)
 
 
 def _solve_two_labels(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tuple[Tensor, Tensor]:
@@ -198,15 +198,15 @@ def _solve_two_labels(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tup
 
 def _solve_in_logs(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, iterations: int, tolerance: float
-) -> Solution:
-    compiles = solve_stabilised is not None and a.device.type == "cpu"
-    solve_pairs = solve_stabilised if compiles else solve_log_domain
+) -> SinkhornOutput:
+    compiles = solve_stabilized is not None and a.device.type == "cpu"
+    solve_pairs = solve_stabilized if compiles else solve_log_domain
     cost = gibbs.cost.to(a.device)
     parts = solve_pairs(a, b, cost, gibbs.epsilon, iterations=iterations, tolerance=tolerance)
     return _centred(a, b, parts, a.dtype)
 
 
-def _centred(a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype) -> Solution:
+def _centred(a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype) -> SinkhornOutput:
     """Fix the free constant of (f + c, g − c) so that f has mean 0."""
     f, g, steps, error = parts
     mean = f.mean(dim=1, keepdim=True)
@@ -214,9 +214,9 @@ def _centred(a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype
     return _in_dtype((f, g, dual_value(a.to(f.dtype), b.to(f.dtype), f, g), steps, error), dtype)
 
 
-def _in_dtype(parts: tuple[Tensor, ...], dtype: torch.dtype) -> Solution:
+def _in_dtype(parts: tuple[Tensor, ...], dtype: torch.dtype) -> SinkhornOutput:
     f, g, value, steps, error = parts
-    return Solution(f.to(dtype), g.to(dtype), value.to(dtype), steps, error.to(dtype))
+    return SinkhornOutput(f.to(dtype), g.to(dtype), value.to(dtype), steps, error.to(dtype))
 
 
 def _check_marginals(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> None:
@@ -243,11 +243,11 @@ def _check_marginals(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> None:
         check_distributions(name, rows)
 
 
-def check_distributions(name: str, rows: Tensor) -> None:
-    """Raise :class:`ValueError` unless every last axis of ``rows`` (..., labels) sums to one."""
-    fixed = rows.detach()
-    off = float((fixed.sum(dim=-1) - 1).abs().max()) if len(rows) else 0.0
-    low = float(fixed.min()) if len(rows) else 0.0
+def check_distributions(name: str, probs: Tensor) -> None:
+    """Raise :class:`ValueError` unless every last axis of ``probs`` (..., labels) sums to one."""
+    fixed = probs.detach()
+    off = float((fixed.sum(dim=-1) - 1).abs().max()) if len(probs) else 0.0
+    low = float(fixed.min()) if len(probs) else 0.0
     if not (off <= MASS_TOLERANCE and low >= 0):
         raise ValueError(
             expected(

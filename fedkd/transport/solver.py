@@ -9,19 +9,21 @@ import torch
 from torch import Tensor
 
 from fedkd.errors import ScenarioError, expected
-from fedkd.scenario.tables import Solver
-from fedkd.transport.divergence import Divergence
+from fedkd.scenario.config import Solver
+from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
 from fedkd.transport.ground_cost import LabelSpace
 from fedkd.transport.kernel import GibbsKernel, gibbs_kernel
-from fedkd.transport.sinkhorn import check_distributions, envelope, solve, weighted_total
+from fedkd.transport.sinkhorn import attach_gradient, check_distributions, solve, weighted_total
 
 try:
-    from fedkd.transport.compiled import pad_marginals, total_compiled
+    from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
 except ImportError:  # numba has no wheel for this machine
-    pad_marginals = total_compiled = None  # type: ignore[assignment]  # functions elsewhere
+    pad_marginals = total_cost_compiled = None  # type: ignore[assignment]  # functions elsewhere
 
-EXACT = 1e-6  # of the largest cost: how far a cost may be from one with a closed form
+CLOSED_FORM_TOLERANCE = (
+    1e-6  # of the largest cost: how far a cost may be from one with a closed form
+)
 
 
 class Transport(Protocol):
@@ -30,7 +32,9 @@ class Transport(Protocol):
     def prepare(self, targets: Tensor) -> Tensor:
         """Return (..., width) float32 of what later calls need of ``targets`` (..., labels)."""
 
-    def total(self, student: Tensor, prepared: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
+    def total_cost(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
         """Return Σ_rows Σ_k w_k OT(student, target_k), a scalar differentiable in ``student``.
 
         Args:
@@ -38,12 +42,12 @@ class Transport(Protocol):
             prepared: what :meth:`prepare` returned of (rows, teachers, labels).
             weights: w, (rows, teachers) float32, on the CPU as ``prepared`` is: only what a batch
                 needs goes where the student is.
-            rows: which of the prepared rows belong to the batch, (batch,) int64.
+            indices: which of the prepared rows belong to the batch, (batch,) int64.
         """
 
 
 @dataclass(frozen=True)
-class ClosedForm:
+class ClosedFormTransport:
     """OT(a, b) = ‖aM − bM‖₁, exactly; ``matrix`` M is (labels, width)."""
 
     matrix: Tensor
@@ -52,15 +56,17 @@ class ClosedForm:
         """Return ``targets`` M."""
         return (targets.double() @ self.matrix.to(targets.device)).to(targets.dtype)
 
-    def total(self, student: Tensor, prepared: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
+    def total_cost(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
         """Return the sum of w_k ‖sM − p_k M‖₁."""
         embedded = (student @ self.matrix.to(student))[:, None]
-        distances = (embedded - prepared[rows].to(student)).abs().sum(dim=2)
-        return (weights[rows].to(student) * distances).sum()
+        distances = (embedded - prepared[indices].to(student)).abs().sum(dim=2)
+        return (weights[indices].to(student) * distances).sum()
 
 
 @dataclass
-class Tally:
+class ConvergenceStats:
     """How many pairs were solved, and how many of them stopped before their tolerance."""
 
     solved: int = 0
@@ -68,47 +74,49 @@ class Tally:
 
 
 @dataclass(frozen=True)
-class Entropic:
-    """OT_ε by Sinkhorn with one shared kernel; ``tally`` counts what did not converge."""
+class EntropicTransport:
+    """OT_ε by Sinkhorn with one shared kernel; ``stats`` counts what did not converge."""
 
     gibbs: GibbsKernel
     iterations: int
     tolerance: float
-    tally: Tally = field(default_factory=Tally)
+    stats: ConvergenceStats = field(default_factory=ConvergenceStats)
 
     def prepare(self, targets: Tensor) -> Tensor:
         """Return the targets, padded to whole vectors where the compiled solver reads them."""
         return pad_marginals(targets, self.gibbs) if self._compiles(targets) else targets
 
-    def total(self, student: Tensor, prepared: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
+    def total_cost(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
         """Return the sum of w_k OT_ε, with the envelope gradient."""
         fixed = student.detach()
-        if self._compiles(student) and len(rows):
-            result = total_compiled(
+        if self._compiles(student) and len(indices):
+            result = total_cost_compiled(
                 fixed,
                 prepared,
                 weights,
-                rows,
+                indices,
                 self.gibbs,
                 iterations=self.iterations,
                 tolerance=self.tolerance,
             )
             if result is not None:
                 value, gradient, converged = result
-                self._count(len(rows) * weights.shape[1], converged)
-                return envelope(student, value, gradient)
-        targets = prepared[rows][..., : student.shape[1]].to(student)
+                self._count(len(indices) * weights.shape[1], converged)
+                return attach_gradient(student, value, gradient)
+        targets = prepared[indices][..., : student.shape[1]].to(student)
         flat = targets.reshape(-1, student.shape[1])
         solution = solve(
             fixed, flat, self.gibbs, iterations=self.iterations, tolerance=self.tolerance
         )
         self._count(len(flat), int((solution.marginal_error <= self.tolerance).sum()))
-        return weighted_total(student, solution.f, solution.value, weights[rows])
+        return weighted_total(student, solution.f, solution.value, weights[indices])
 
     def _compiles(self, like: Tensor) -> bool:
         kernel = self.gibbs.kernel(torch.float32, self.tolerance)
         return (
-            total_compiled is not None
+            total_cost_compiled is not None
             and len(self.gibbs.cost) > 2
             and kernel is not None
             and kernel.dtype == like.dtype == torch.float32
@@ -116,8 +124,8 @@ class Entropic:
         )
 
     def _count(self, solved: int, converged: int) -> None:
-        self.tally.solved += solved
-        self.tally.unconverged += solved - converged
+        self.stats.solved += solved
+        self.stats.unconverged += solved - converged
 
 
 @dataclass(frozen=True)
@@ -131,16 +139,18 @@ class GeomlossCompat:
         """Return the targets as they are."""
         return targets
 
-    def total(self, student: Tensor, prepared: Tensor, weights: Tensor, rows: Tensor) -> Tensor:
+    def total_cost(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
         """Return the weighted sum of geomloss's values, with its gradient."""
-        targets = prepared[rows].to(student)
+        targets = prepared[indices].to(student)
         b = targets.reshape(-1, student.shape[1])
         a = student.detach().repeat_interleave(targets.shape[1], dim=0)
         f, value = geomloss_solve(a, b, self.cost.to(a), self.schedule)
-        return weighted_total(student, f, value, weights[rows])
+        return weighted_total(student, f, value, weights[indices])
 
 
-def choose_transport(
+def build_transport(
     space: LabelSpace,
     *,
     solver: Solver = "auto",
@@ -149,14 +159,14 @@ def choose_transport(
     tolerance: float = 1e-3,
     debias: bool = False,
     reach: float | None = None,
-) -> ClosedForm | Entropic | GeomlossCompat | Divergence:
+) -> ClosedFormTransport | EntropicTransport | GeomlossCompat | SinkhornDivergence:
     """Return the transport for the ground cost of a label space.
 
     Args:
         space: the labels and their cost.
         solver: ``auto`` takes a closed form where the cost itself shows one (two labels, equal
             costs, a line) and Sinkhorn elsewhere.
-        epsilon: regularisation, a share of the largest cost.
+        epsilon: regularization, a share of the largest cost.
         iterations: most Sinkhorn steps of a pair.
         tolerance: L1 error of a marginal at which a pair stops.
         debias: take the Sinkhorn divergence; a closed form has no bias.
@@ -180,13 +190,13 @@ def choose_transport(
         return GeomlossCompat(geomloss_cost(points), geomloss_schedule(points))
     matrix = None if solver == "sinkhorn" or reach is not None else l1_embedding(cost)
     if matrix is not None:
-        return ClosedForm(matrix)
+        return ClosedFormTransport(matrix)
     largest = float(cost.max()) or 1.0
     gibbs = gibbs_kernel(cost, epsilon * largest)
     if debias or reach is not None:
         limit = None if reach is None else reach * largest
-        return Divergence(gibbs, iterations, tolerance, debias, limit)
-    return Entropic(gibbs, iterations, tolerance)
+        return SinkhornDivergence(gibbs, iterations, tolerance, debias, limit)
+    return EntropicTransport(gibbs, iterations, tolerance)
 
 
 def l1_embedding(cost: Tensor) -> Tensor | None:
@@ -203,11 +213,14 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
     if labels == 2:
         return torch.stack([cost[0, 1:], torch.zeros(1, dtype=torch.float64)])
     eye = torch.eye(labels, dtype=torch.float64)
-    if bool(((cost - largest * (1 - eye)).abs() <= EXACT * largest).all()):
+    if bool(((cost - largest * (1 - eye)).abs() <= CLOSED_FORM_TOLERANCE * largest).all()):
         return eye * (largest / 2)
     end_of_line = int(cost.max(dim=1).values.argmax())
     positions = cost[end_of_line]
-    if bool(((positions[:, None] - positions).abs() - cost).abs().max() <= EXACT * largest):
+    if bool(
+        ((positions[:, None] - positions).abs() - cost).abs().max()
+        <= CLOSED_FORM_TOLERANCE * largest
+    ):
         return _line_embedding(positions)
     return None
 
@@ -283,10 +296,10 @@ def sinkhorn_loss(
     largest = float(cost.max()) or 1.0
     gibbs = gibbs_kernel(cost.to(logits.device), 0.05 * largest if epsilon is None else epsilon)
     transport = (
-        Divergence(gibbs, iterations, tolerance, debias=True, reach=None)
+        SinkhornDivergence(gibbs, iterations, tolerance, debias=True, reach=None)
         if debias
-        else Entropic(gibbs, iterations, tolerance)
+        else EntropicTransport(gibbs, iterations, tolerance)
     )
     rows = torch.arange(len(logits), device=logits.device)
-    total = transport.total(student, transport.prepare(teachers), weights.to(student), rows)
+    total = transport.total_cost(student, transport.prepare(teachers), weights.to(student), rows)
     return total / max(1, len(logits))

@@ -1,44 +1,44 @@
-"""The server's labelled rows on their way to the parties, whose teachers learn them first."""
+"""The server's labeled rows on their way to the clients, whose teachers learn them first."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
 
-from fedkd.data.rows import Rows
+from fedkd.data.samples import TextDataset
 from fedkd.protocol.messages import Scalar
 from fedkd.report.formatting import join_words
 
-from ..protocol import accept_figures
+from ..protocol import accept_metrics
 from ..requests import Request, RequestDispatcher
 
 
-def send_rows(
-    dispatcher: RequestDispatcher, rows: Rows, parties: Sequence[str], block_rows: int
+def send_labeled_data(
+    dispatcher: RequestDispatcher, dataset: TextDataset, clients: Sequence[str], chunk_size: int
 ) -> None:
-    """Send labelled rows in blocks. Who takes none trains on rows of its own alone.
+    """Send labeled rows in blocks. Who takes none trains on rows of its own alone.
 
     Args:
         dispatcher: sends the requests.
-        rows: what teachers learn first.
-        parties: whose teachers are not trained yet.
-        block_rows: most rows of a block.
+        dataset: what teachers learn first.
+        clients: whose teachers are not trained yet.
+        chunk_size: most rows of a block.
     """
-    active = list(parties)
-    for start in range(0, len(rows), block_rows):
-        part = slice(start, start + block_rows)
+    active = list(clients)
+    for start in range(0, len(dataset), chunk_size):
+        part = slice(start, start + chunk_size)
         fields: dict[str, Scalar] = {
             "start": start,
-            "rows": len(rows),
-            "texts": json.dumps(rows.text[part], ensure_ascii=False),
-            "labels": json.dumps(rows.label[part].tolist()),
+            "rows": len(dataset),
+            "texts": json.dumps(dataset.text[part], ensure_ascii=False),
+            "labels": json.dumps(dataset.label[part].tolist()),
         }
         requests = [
-            Request(party, "query.labelled", f"labelled/{party}/{start}", fields)
-            for party in active
+            Request(client, "query.labeled", f"labeled/{client}/{start}", fields)
+            for client in active
         ]
-        active = dispatcher.ask(requests, accept_figures, f"sending labelled rows from {start}")
-    without = sorted(set(parties) - set(active))
+        active = dispatcher.send(requests, accept_metrics, f"sending labeled rows from {start}")
+    without = sorted(set(clients) - set(active))
     if without:
         names = join_words(without)
-        dispatcher.folder.warn(f"{names} learnt no rows of the server's before private ones")
+        dispatcher.folder.warn(f"{names} learned no rows of the server's before private ones")

@@ -1,4 +1,4 @@
-"""What parties with classifiers are asked: train, answer, tell the bias, measure."""
+"""What clients with classifiers are asked: train, answer, tell the bias, measure."""
 
 from __future__ import annotations
 
@@ -9,197 +9,206 @@ from typing import Self
 
 from flwr.app import RecordDict
 
-from fedkd.data.rows import Rows
+from fedkd.data.samples import TextDataset
 from fedkd.errors import rejected
-from fedkd.metrics.calibration import FLOOR
-from fedkd.protocol.intake import Intake
-from fedkd.protocol.messages import Figures, Scalar, content_release, metrics_figures
+from fedkd.metrics.calibration import PROB_FLOOR
+from fedkd.protocol.messages import Metrics, Scalar, parse_metrics, parse_release
+from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.protocol.release import fingerprint
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 
 from ..protocol import (
-    MOST_ROWS,
-    accept_figures,
+    MAX_SAMPLES,
+    accept_metrics,
     collect_blocks,
     collect_replies,
-    deliver_texts,
-    describe_parties,
+    discover_clients,
+    send_public_texts,
 )
 from ..requests import Request, RequestDispatcher, require_quorum
-from ..store import FRAMING, PublicSet
-from .digest import Digest, send_digest
-from .pretraining import send_rows
-from .store import WIDEST_VALUE, ProbabilityStore, VectorName
+from ..store import FRAMING_BYTES, PublicSet
+from .consensus import Consensus, send_consensus
+from .pretraining import send_labeled_data
+from .store import MAX_ITEM_BYTES, PredictionStore, VectorName
 
-_MOST = {"rows": MOST_ROWS, "accuracy": 1, "macro_f1": 1, "nll": -log(FLOOR), "ece": 1}
+_MOST = {"rows": MAX_SAMPLES, "accuracy": 1, "macro_f1": 1, "nll": -log(PROB_FLOOR), "ece": 1}
 _ROUNDING = 1e-9
 
 
 @dataclass(frozen=True)
 class ProtocolSettings:
-    """What the parties are asked for, from the scenario.
+    """What the clients are asked for, from the scenario.
 
     Attributes:
-        parties: names of those that take part.
+        clients: names of those that take part.
         quorum: how many must answer each question.
-        labels: names of the labels, in order.
+        class_names: names of the labels, in order.
         transfer: The transfer set, restricted to the slice of this round.
         test: The public test set.
-        bias_inputs: random inputs behind a bias vector. None where nobody is asked for one.
+        num_bias_inputs: random inputs behind a bias vector. None where nobody is asked for one.
         density_ratios: whether to request density ratios.
-        deliver: whether the server sends the public texts.
-        measure: whether teachers answer for the test set and measure themselves on their own.
+        send_texts: whether the server sends the public texts.
+        evaluate: whether teachers answer for the test set and measure themselves on their own.
         absent: Clients that were not sampled for this round.
         known: Clients whose teachers were trained in an earlier round.
-        digest: The previous round's consensus, which teachers train on before they predict.
-        labelled: rows that teachers learn before their private ones. None: there are none.
+        consensus: The previous round's consensus, which teachers train on before they predict.
+        labeled: rows that teachers learn before their private ones. None: there are none.
     """
 
-    parties: tuple[str, ...]
+    clients: tuple[str, ...]
     quorum: int
-    labels: tuple[str, ...]
+    class_names: tuple[str, ...]
     transfer: PublicSet
     test: PublicSet
-    bias_inputs: int | None
-    deliver: bool = False
+    num_bias_inputs: int | None
+    send_texts: bool = False
     density_ratios: bool = False
-    measure: bool = True
+    evaluate: bool = True
     absent: frozenset[str] = frozenset()
     known: frozenset[str] = frozenset()
-    digest: Digest | None = None
-    labelled: Rows | None = None
+    consensus: Consensus | None = None
+    labeled: TextDataset | None = None
 
     @property
     def vectors(self) -> tuple[VectorName, ...]:
-        """What each party is asked for once."""
-        bias: tuple[VectorName, ...] = () if self.bias_inputs is None else ("bias",)
+        """What each client is asked for once."""
+        bias: tuple[VectorName, ...] = () if self.num_bias_inputs is None else ("bias",)
         return (*bias, "domain") if self.density_ratios else bias
 
-    def stores(self, folder: RunFolder) -> tuple[ProbabilityStore, ProbabilityStore]:
+    def stores(self, folder: RunDirectory) -> tuple[PredictionStore, PredictionStore]:
         """Open a round's prediction stores for the transfer set and the test set."""
-        label_id, num_classes = fingerprint(self.labels), len(self.labels)
+        label_id, num_classes = fingerprint(self.class_names), len(self.class_names)
         return (
-            ProbabilityStore(folder.intake, self.transfer, label_id, num_classes),
-            ProbabilityStore(folder.evaluation, self.test, label_id, num_classes),
+            PredictionStore(folder.transfer_predictions, self.transfer, label_id, num_classes),
+            PredictionStore(folder.test_predictions, self.test, label_id, num_classes),
         )
 
 
 @dataclass(frozen=True)
-class Answers:
-    """What the parties answered on both public sets, and each teacher's own figures.
+class ClientReplies:
+    """What the clients answered on both public sets, and each teacher's own figures.
 
-    ``sizes`` holds the private rows of every party that stayed to the end.
+    ``client_sizes`` holds the private rows of every client that stayed to the end.
     """
 
-    transfer: Intake
-    test: Intake
-    teachers: dict[str, Figures]
-    sizes: dict[str, int]
+    transfer: TeacherPredictions
+    test: TeacherPredictions
+    teacher_metrics: dict[str, Metrics]
+    client_sizes: dict[str, int]
 
     @classmethod
     def read(
         cls,
-        transfer: ProbabilityStore,
-        test: ProbabilityStore,
+        transfer: PredictionStore,
+        test: PredictionStore,
         *,
         sizes: dict[str, int],
         vectors: Collection[VectorName],
-        teachers: dict[str, Figures],
+        teacher_metrics: dict[str, Metrics],
     ) -> Self:
-        """Return what these parties delivered; ``vectors`` are those that they were asked for."""
+        """Return what these clients delivered; ``vectors`` are those that they were asked for."""
         of_rows = [name for name in vectors if name == "domain"]
-        return cls(transfer.intake(sizes, vectors), test.intake(sizes, of_rows), teachers, sizes)
+        return cls(
+            transfer.load_predictions(sizes, vectors),
+            test.load_predictions(sizes, of_rows),
+            teacher_metrics,
+            sizes,
+        )
 
 
 @dataclass(frozen=True)
-class TrainedParties:
-    """The private rows of parties whose teachers are trained, and what will keep their answers."""
+class TrainedClients:
+    """The private rows of clients whose teachers are trained, and what will keep their answers."""
 
     sizes: dict[str, int]
-    transfer: ProbabilityStore
-    test: ProbabilityStore
+    transfer: PredictionStore
+    test: PredictionStore
 
 
-def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> Answers:
-    """Ask all parties everything that needs no other party's answer.
+def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> ClientReplies:
+    """Ask all clients everything that needs no other client's answer.
 
-    A party that fails on a block is missing on its rows alone and is asked again for the next.
+    A client that fails on a block is missing on its rows alone and is asked again for the next.
     Answers on the test set serve the references and need no quorum.
 
     Raises:
-        QuorumError: too few parties train, answer for a block of the transfer set, or tell their
+        QuorumError: too few clients train, answer for a block of the transfer set, or tell their
             bias. What was accepted stays, and the same run asks only for what is missing.
     """
-    trained = train_parties(dispatcher, settings)
-    parties = list(trained.sizes)
-    _collect(dispatcher, trained.transfer, parties, settings.quorum)
+    trained = train_clients(dispatcher, settings)
+    clients = list(trained.sizes)
+    _collect(dispatcher, trained.transfer, clients, settings.quorum)
     for name in settings.vectors:
-        parties = _collect_vector(dispatcher, trained, parties, name, settings.bias_inputs or 0)
-        require_quorum(name, len(parties), settings.quorum)
-    if settings.measure:
-        _collect(dispatcher, trained.test, parties, 0)  # last: a policy may allow no further rows
-    sizes = {party: trained.sizes[party] for party in parties}
-    for party in sizes:
-        missing = sum(stop - start for start, stop in trained.transfer.missing(party))
-        if unanswered := trained.transfer.unanswered(party) + missing:
+        clients = _collect_vector(dispatcher, trained, clients, name, settings.num_bias_inputs or 0)
+        require_quorum(name, len(clients), settings.quorum)
+    if settings.evaluate:
+        _collect(dispatcher, trained.test, clients, 0)  # last: a policy may allow no further rows
+    sizes = {client: trained.sizes[client] for client in clients}
+    for client in sizes:
+        missing = sum(stop - start for start, stop in trained.transfer.missing_chunks(client))
+        if unanswered := trained.transfer.count_abstentions(client) + missing:
             total = len(trained.transfer.public)
-            dispatcher.folder.warn(f"{party} has no answer for {unanswered} of {total} public rows")
-    teachers = _evaluate(dispatcher, parties) if settings.measure else {}
-    return Answers.read(
+            dispatcher.folder.warn(
+                f"{client} has no answer for {unanswered} of {total} public rows"
+            )
+    teachers = _evaluate(dispatcher, clients) if settings.evaluate else {}
+    return ClientReplies.read(
         *(trained.transfer, trained.test),
         sizes=sizes,
         vectors=settings.vectors,
-        teachers=teachers,
+        teacher_metrics=teachers,
     )
 
 
-def train_parties(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> TrainedParties:
+def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> TrainedClients:
     """Learn who is there, send the public texts where that is agreed, and have teachers trained.
 
     Arguments and errors are those of :func:`run_protocol`.
     """
-    sizes = describe_parties(
-        dispatcher, settings.parties, settings.quorum, fingerprint(settings.labels)
+    sizes = discover_clients(
+        dispatcher, settings.clients, settings.quorum, fingerprint(settings.class_names)
     )
-    present = [party for party in sizes if party not in settings.absent]
-    parties = [party for party in present if party not in settings.known]
+    present = [client for client in sizes if client not in settings.absent]
+    clients = [client for client in present if client not in settings.known]
     stores = settings.stores(dispatcher.folder)
-    if settings.deliver:
+    if settings.send_texts:
         for store in stores:
-            parties = deliver_texts(dispatcher, replace(store.public, asked=None), parties)
-    if settings.labelled is not None:
-        send_rows(dispatcher, settings.labelled, parties, settings.transfer.block_rows)
-    requests = [Request(party, "train.teacher", f"train/{party}") for party in parties]
-    parties = dispatcher.ask(requests, accept_figures, "training teachers")
-    if settings.digest is not None:
-        parties = sorted([*parties, *(party for party in present if party in settings.known)])
-        parties = send_digest(dispatcher, settings.digest, settings.transfer, parties)
-    require_quorum("train", len(parties), settings.quorum)
-    return TrainedParties({party: sizes[party] for party in parties}, *stores)
+            clients = send_public_texts(
+                dispatcher, replace(store.public, query_range=None), clients
+            )
+    if settings.labeled is not None:
+        send_labeled_data(dispatcher, settings.labeled, clients, settings.transfer.chunk_size)
+    requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
+    clients = dispatcher.send(requests, accept_metrics, "training teachers")
+    if settings.consensus is not None:
+        clients = sorted([*clients, *(client for client in present if client in settings.known)])
+        clients = send_consensus(dispatcher, settings.consensus, settings.transfer, clients)
+    require_quorum("train", len(clients), settings.quorum)
+    return TrainedClients({client: sizes[client] for client in clients}, *stores)
 
 
 def _collect(
-    dispatcher: RequestDispatcher, store: ProbabilityStore, parties: Sequence[str], quorum: int
+    dispatcher: RequestDispatcher, store: PredictionStore, clients: Sequence[str], quorum: int
 ) -> None:
-    """Ask for the label probabilities that are missing; ``quorum`` parties must have each block."""
+    """Ask for the label probabilities that are missing; ``quorum`` clients must have each block."""
     name = store.public.name
-    queries = [Request(p, "query.answer", f"answer/{name}/{p}", {"set": name}) for p in parties]
+    queries = [Request(p, "query.answer", f"answer/{name}/{p}", {"set": name}) for p in clients]
     collect_blocks(dispatcher, store, queries, f"answers for {name} rows", quorum=quorum)
 
 
 def _collect_vector(
     dispatcher: RequestDispatcher,
-    trained: TrainedParties,
-    parties: Sequence[str],
+    trained: TrainedClients,
+    clients: Sequence[str],
     name: VectorName,
     inputs: int,
 ) -> list[str]:
-    """Ask for the vectors that are missing; return the parties whose vector is there.
+    """Ask for the vectors that are missing; return the clients whose vector is there.
 
     Args:
         dispatcher: sends the requests.
         trained: keeps the vectors.
-        parties: who is asked.
+        clients: who is asked.
         name: what for.
         inputs: random inputs behind a bias vector.
     """
@@ -208,44 +217,44 @@ def _collect_vector(
     count = {"bias": inputs, "domain": rows + len(test.public)}[name]
 
     def accept(request: Request, content: RecordDict) -> Callable[[], None]:
-        release = content_release(content, request.identifier)
+        release = parse_release(content, request.request_id)
         store.check_vector(name, release, count)
         (values,) = release.arrays.values()
 
         def write() -> None:
             if name == "domain":
-                test.write_vector(request.party, name, values[rows:])
-            own = values[slice(*store.public.rows)] if name == "domain" else values
-            store.write_vector(request.party, name, own)
+                test.write_vector(request.client, name, values[rows:])
+            own = values[slice(*store.public.row_range)] if name == "domain" else values
+            store.write_vector(request.client, name, own)
 
         return write
 
     fields: dict[str, Scalar] = {"transfer_id": store.public.id}
     if name == "domain":
         fields["test_id"] = test.public.id
-    limit = FRAMING + WIDEST_VALUE * max(store.labels, count)
+    limit = FRAMING_BYTES + MAX_ITEM_BYTES * max(store.num_classes, count)
     requests = [
-        Request(party, f"query.{name}", f"{name}/{party}", fields, limit)
-        for party in parties
-        if not store.has_vector(party, name)
+        Request(client, f"query.{name}", f"{name}/{client}", fields, limit)
+        for client in clients
+        if not store.has_vector(client, name)
     ]
     titles = {"bias": "bias vectors", "domain": "density ratios"}
-    dispatcher.ask(requests, accept, titles[name])
-    return [party for party in parties if store.has_vector(party, name)]
+    dispatcher.send(requests, accept, titles[name])
+    return [client for client in clients if store.has_vector(client, name)]
 
 
-def _evaluate(dispatcher: RequestDispatcher, parties: Sequence[str]) -> dict[str, Figures]:
-    """Return the measures of each teacher on its party's own test rows."""
-    requests = [Request(party, "evaluate.teacher", f"evaluate/{party}") for party in parties]
-    return collect_replies(dispatcher, requests, own_measures, "measuring teachers")
+def _evaluate(dispatcher: RequestDispatcher, clients: Sequence[str]) -> dict[str, Metrics]:
+    """Return the measures of each teacher on its client's own test rows."""
+    requests = [Request(client, "evaluate.teacher", f"evaluate/{client}") for client in clients]
+    return collect_replies(dispatcher, requests, parse_local_metrics, "measuring teachers")
 
 
-def own_measures(content: RecordDict) -> Figures:
-    """Return what a party tells of a classifier on its own test rows, which the report relies on.
+def parse_local_metrics(content: RecordDict) -> Metrics:
+    """Return what a client tells of a classifier on its own test rows, which the report relies on.
 
     Raises :class:`~fedkd.errors.ReleaseError` for other names, and for values that no measure has.
     """
-    figures = metrics_figures(content)
+    figures = parse_metrics(content)
     if figures == {"rows": 0}:
         return figures
     personal = {f"personal_{name}": most for name, most in _MOST.items() if name != "rows"}

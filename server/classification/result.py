@@ -10,28 +10,28 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.aggregation.blocks import read_teacher
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, FloatArray, Int64Array
+from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
-from fedkd.aggregation.robust import measure_influence
-from fedkd.arrays import AnyArray, Float32Array, Float64Array, FloatArray, Int64Array
-from fedkd.files import read_arrays, write_arrays, write_json
+from fedkd.aggregation.robust import leave_one_out_influence
 from fedkd.methods.base import Method
-from fedkd.metrics.row_sampling import row_errors, sample_rows
-from fedkd.metrics.scores import label_scores, score, score_parties, student_gap
-from fedkd.metrics.sharpness import CONTROL, match_entropy, mean_entropy
-from fedkd.privacy.secure_sum.masking import SUM
-from fedkd.protocol.intake import Intake
+from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
+from fedkd.metrics.scores import compute_scores, distillation_gap, per_class_scores, score_by_client
+from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
+from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.report.results import SeedResult
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from fedkd.transport.ground_cost import LabelSpace
 
-from ..requests import round_of
-from ..result import student_digest
+from ..requests import parse_round_index
+from ..result import student_hash
 from ..task import RunContext
-from .at_parties import StudentAtParties
+from .client_evaluation import ClientEvaluation
 from .round import RoundOutcome
 
-MOST_PAIRS = 32  # of parties up to which every teacher is measured on every party's rows
+MAX_PAIRS = 32  # of clients up to which every teacher is measured on every client's rows
 
 
 def evaluate_classifiers(
@@ -39,143 +39,149 @@ def evaluate_classifiers(
     history: Sequence[RoundOutcome],
     space: LabelSpace,
     server_predictions: Mapping[str, Float64Array],
-    at_parties: StudentAtParties | None,
+    client_evaluation: ClientEvaluation | None,
 ) -> SeedResult:
     """Score students, teachers and the server's models on the test set; save their predictions."""
     outcome = history[-1]
-    folder, answers = outcome.folder, outcome.answers
+    folder, answers = outcome.folder, outcome.replies
     students = {**outcome.students, **sharpness_controls(outcome)}
-    teachers = read_teachers_alone(answers.test)
-    references: dict[str, FloatArray] = {**mean_predictions(answers.test, teachers)}
+    teachers = teacher_prediction_loaders(answers.test)
+    references: dict[str, FloatArray] = {**ensemble_predictions(answers.test, teachers)}
     references |= server_predictions
     ensemble, mean = outcome.ensembles.get(outcome.methods[0].key), references.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
         references["ensemble"] = ensemble
-    with np.load(folder.truth, allow_pickle=False) as arrays:
-        truth, owner = arrays["test"], arrays["party"]
-    names = list(context.parties)
+    with np.load(folder.test_labels, allow_pickle=False) as arrays:
+        truth, owner = arrays["test"], arrays["client"]
+    names = list(context.clients)
     predictions = TestPredictions(students, teachers, references)
     measured = {
-        key: score_parties(
+        key: score_by_client(
             probs.astype(np.float64),
             truth,
             owner,
-            _measured_parties(key, names),
+            _measured_clients(key, names),
             cost=space.cost,
             coordinates=space.coordinates,
         )
         for key, probs in predictions.items()
     }
     for key, probs in outcome.ensembles.items():
-        measured[key] |= student_gap(probs, students[key], truth)
-    sampling = sample_rows(truth, space.cost, space.coordinates)
-    for key, errors in row_errors(predictions, list(students), sampling).items():
+        measured[key] |= distillation_gap(probs, students[key], truth)
+    sampling = make_bootstrap(truth, space.cost, space.coordinates)
+    for key, errors in compute_bootstrap_errors(predictions, list(students), sampling).items():
         measured[key] |= errors
     write_labels(folder, space)
-    kept = predictions if len(names) <= MOST_PAIRS else {**students, **references}
+    kept = predictions if len(names) <= MAX_PAIRS else {**students, **references}
     write_predictions(folder, kept, truth, owner)
     return SeedResult(
         folder=folder,
         seed=context.seed,
         methods={key: measured[key] for key in students},
-        references={key: measured[key] for key in (*teachers, *references)},
-        by_label={
-            key: label_scores(truth, probs.argmax(axis=1), context.manifest.labels)
+        baselines={key: measured[key] for key in (*teachers, *references)},
+        per_class={
+            key: per_class_scores(truth, probs.argmax(axis=1), context.manifest.class_names)
             for key, probs in predictions.items()
         },
-        parties=_party_metrics(history, at_parties),
+        clients=_client_metrics(history, client_evaluation),
         hashes={
-            "intake": answers.transfer.digest(),
-            "student": {key: student_digest(folder, key) for key in outcome.students},
+            "intake": answers.transfer.content_hash(),
+            "student": {key: student_hash(folder, key) for key in outcome.students},
         },
         warnings=space.warnings,
         rounds=describe_rounds(history, folder),
-        student_at_parties=(
-            {"method": outcome.methods[0].key, "kept": at_parties.kept, "absent": at_parties.absent}
-            if at_parties
+        student_at_clients=(
+            {
+                "method": outcome.methods[0].key,
+                "kept": client_evaluation.withheld,
+                "absent": client_evaluation.absent,
+            }
+            if client_evaluation
             else {}
         ),
     )
 
 
-def _party_metrics(
-    history: Sequence[RoundOutcome], at_parties: StudentAtParties | None
+def _client_metrics(
+    history: Sequence[RoundOutcome], client_evaluation: ClientEvaluation | None
 ) -> dict[str, dict[str, Any]]:
     """Return each client's dataset size, latest self-reported metrics and agreement scores."""
-    parties: dict[str, dict[str, Any]] = defaultdict(dict, compare_parties(history[-1]))
-    intake = history[-1].answers.transfer
-    for party, rows in zip(intake.parties, intake.sizes, strict=True):
-        parties[party]["rows"] = int(rows)
+    clients: dict[str, dict[str, Any]] = defaultdict(dict, client_agreement_metrics(history[-1]))
+    intake = history[-1].replies.transfer
+    for client, rows in zip(intake.clients, intake.client_sizes, strict=True):
+        clients[client]["rows"] = int(rows)
     for outcome in history:
-        for party, figures in outcome.answers.teachers.items():
-            parties[party]["own_test"] = figures
+        for client, figures in outcome.replies.teacher_metrics.items():
+            clients[client]["own_test"] = figures
             if len(history) > 1 and "personal_accuracy" not in figures:
-                parties[party].setdefault("alone", figures)
-    for party, figures in at_parties.told.items() if at_parties else ():
-        parties[party]["student"] = figures
-    return parties
+                clients[client].setdefault("alone", figures)
+    for client, figures in client_evaluation.reported.items() if client_evaluation else ():
+        clients[client]["student"] = figures
+    return clients
 
 
-def describe_rounds(course: Sequence[RoundOutcome], folder: RunFolder) -> list[dict[str, Any]]:
+def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> list[dict[str, Any]]:
     """Return the figures of each of several rounds, for the result; nothing of a single one.
 
-    ``students`` holds accuracy, macro F1 and NLL on the test set by method, ``parties`` what each
-    teacher, and each party's personal model, reached on test rows of its own;
-    ``epsilon`` what the party that spent most had spent by then, None without any.
+    ``students`` holds accuracy, macro F1 and NLL on the test set by method, ``clients`` what each
+    teacher, and each client's personal model, reached on test rows of its own;
+    ``epsilon`` what the client that spent most had spent by then, None without any.
     """
-    if len(course) == 1:
+    if len(history) == 1:
         return []
-    spent = _spent_by_round(folder, len(course))
-    truth, figures = read_arrays(folder.truth)["test"].astype(np.int64), []
-    for number, outcome in enumerate(course):
-        cost = 1.0 - np.eye(outcome.answers.transfer.labels)
-        scores = {key: score(probs, truth, cost, None) for key, probs in outcome.students.items()}
+    spent = _spent_by_round(folder, len(history))
+    truth, figures = read_arrays(folder.test_labels)["test"].astype(np.int64), []
+    for number, outcome in enumerate(history):
+        cost = 1.0 - np.eye(outcome.replies.transfer.num_classes)
+        scores = {
+            key: compute_scores(probs, truth, cost, None) for key, probs in outcome.students.items()
+        }
         figures.append(
             {
                 "students": {
                     key: {"accuracy": s.accuracy, "macro_f1": s.macro_f1, "nll": s.nll}
                     for key, s in scores.items()
                 },
-                "parties": outcome.answers.teachers,
+                "clients": outcome.replies.teacher_metrics,
                 "epsilon": spent[number],
             }
         )
     return figures
 
 
-def _spent_by_round(folder: RunFolder, rounds: int) -> list[float | None]:
-    """Return the largest epsilon of a party by the end of each round."""
-    spent: list[float | None] = [None] * rounds
+def _spent_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:
+    """Return the largest epsilon of a client by the end of each round."""
+    spent: list[float | None] = [None] * num_rounds
     for entry in folder.records("ledger"):
-        for number in range(round_of(entry["request"]), rounds):
+        for number in range(parse_round_index(entry["request"]), num_rounds):
             if entry["epsilon_rdp"] is not None:
                 spent[number] = max(spent[number] or 0.0, entry["epsilon_rdp"])
     return spent
 
 
-def compare_parties(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
-    """Return how each party's answers go with those of the others; nothing for a secure sum.
+def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
+    """Return how each client's answers go with those of the others; nothing for a secure aggregation.
 
     ``agreement``, ``distance`` and ``outsider`` are those of
-    :class:`~fedkd.aggregation.robust.Conformity`; ``influence`` is how far the main method's
+    :class:`~fedkd.aggregation.robust.AgreementScores`; ``influence`` is how far the main method's
     mixture of teachers moves without this one.
     """
-    parties, conformity = outcome.answers.transfer.parties, outcome.conformity
-    if len(parties) < 2:
+    clients, conformity = outcome.replies.transfer.clients, outcome.agreement_scores
+    if len(clients) < 2:
         return {}
-    view = outcome.views[outcome.methods[0].key]
-    influences = measure_influence(view, outcome.methods[0].weights)
-    by_teacher = dict(zip(view.parties, influences, strict=True))
-    influence = [by_teacher[party] for party in parties]
-    columns = conformity.agreement, conformity.distance, influence, conformity.outsiders
+    view = outcome.method_predictions[outcome.methods[0].key]
+    influences = leave_one_out_influence(view, outcome.methods[0].weights)
+    by_teacher = dict(zip(view.clients, influences, strict=True))
+    influence = [by_teacher[client] for client in clients]
+    columns = conformity.agreement, conformity.distance, influence, conformity.outliers
     return {
-        party: {
+        client: {
             "agreement": float(agreement),
             "distance": float(distance),
             "influence": float(influence),
             "outsider": bool(outsider),
         }
-        for party, agreement, distance, influence, outsider in zip(parties, *columns, strict=True)
+        for client, agreement, distance, influence, outsider in zip(clients, *columns, strict=True)
     }
 
 
@@ -192,10 +198,10 @@ class TestPredictions(Mapping[str, FloatArray]):
         self,
         students: Mapping[str, FloatArray],
         teachers: Mapping[str, Callable[[], FloatArray]],
-        references: Mapping[str, FloatArray],
+        baselines: Mapping[str, FloatArray],
     ) -> None:
-        self._known, self._teachers = {**students, **references}, teachers
-        self._names = (*students, *teachers, *references)
+        self._known, self._teachers = {**students, **baselines}, teachers
+        self._names = (*students, *teachers, *baselines)
 
     def __getitem__(self, name: str) -> FloatArray:
         """Return the predictions of this name."""
@@ -209,30 +215,32 @@ class TestPredictions(Mapping[str, FloatArray]):
         return len(self._names)
 
 
-def read_teachers_alone(test: Intake) -> dict[str, Callable[[], Float32Array]]:
+def teacher_prediction_loaders(test: TeacherPredictions) -> dict[str, Callable[[], Float32Array]]:
     """Return what reads the answers of each teacher for the test set, by the reference's name.
 
-    Teachers that did not answer for all of it are left out, and so is a secure sum.
+    Teachers that did not answer for all of it are left out, and so is a secure aggregation.
     """
     return {
-        f"teacher/{party}": partial(read_teacher, test, number, slice(0, test.rows))
-        for number, party in enumerate(test.parties)
-        if party != SUM and (test.present is None or test.present[number].all())
+        f"teacher/{client}": partial(read_teacher, test, number, slice(0, test.num_samples))
+        for number, client in enumerate(test.clients)
+        if client != AGGREGATE_NAME and (test.mask is None or test.mask[number].all())
     }
 
 
-def mean_predictions(test: Intake, teachers: Collection[str]) -> dict[str, Float32Array]:
+def ensemble_predictions(
+    test: TeacherPredictions, teachers: Collection[str]
+) -> dict[str, Float32Array]:
     """Return the mean and the geometric mean of the teachers that answered for all of the test set.
 
-    Of a secure sum only the mean is known.
+    Of a secure aggregation only the mean is known.
     """
-    if test.parties == (SUM,):
+    if test.clients == (AGGREGATE_NAME,):
         return {"teachers-mean": mixture(test, "uniform")}
     if not teachers:
         return {}
-    if test.present is not None:
-        complete = test.present.all(axis=1, keepdims=True)
-        test = replace(test, present=np.broadcast_to(complete, test.present.shape))
+    if test.mask is not None:
+        complete = test.mask.all(axis=1, keepdims=True)
+        test = replace(test, mask=np.broadcast_to(complete, test.mask.shape))
     return {
         "teachers-mean": mixture(test, "uniform"),
         "teachers-geometric-mean": geometric_mean(test, "uniform"),
@@ -251,35 +259,35 @@ def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
     controls = {}
     for method in methods:
         if method.name == "knot" and plain:
-            key = _most_alike(method, plain).key
+            key = _max_alike(method, plain).key
             matched = match_entropy(students[key], mean_entropy(students[method.key]))
-            if not matched.reached:
+            if not matched.converged:
                 outcome.folder.warn(f"{method.key}: no power makes {key} as sharp as this student")
-            controls[f"{CONTROL}{method.key}"] = matched.probs
+            controls[f"{CONTROL_PREFIX}{method.key}"] = matched.probs
     return controls
 
 
-def _most_alike(method: Method, others: Sequence[Method]) -> Method:
+def _max_alike(method: Method, others: Sequence[Method]) -> Method:
     return min(
-        others, key=lambda m: (m.combination != method.combination, m.weights != method.weights)
+        others, key=lambda m: (m.aggregation != method.aggregation, m.weights != method.weights)
     )
 
 
-def _measured_parties(key: str, parties: list[str]) -> list[str]:
-    """Return the parties on whose rows a prediction is measured, "" in place of the others.
+def _measured_clients(key: str, clients: list[str]) -> list[str]:
+    """Return the clients on whose rows a prediction is measured, "" in place of the others.
 
-    Among many parties a teacher is measured on its own alone: all pairs would be their square.
+    Among many clients a teacher is measured on its own alone: all pairs would be their square.
     """
     kind, _, teacher = key.partition("/")
-    if kind != "teacher" or len(parties) <= MOST_PAIRS:
-        return parties
-    return [party if party == teacher else "" for party in parties]
+    if kind != "teacher" or len(clients) <= MAX_PAIRS:
+        return clients
+    return [client if client == teacher else "" for client in clients]
 
 
 def write_predictions(
-    folder: RunFolder,
+    folder: RunDirectory,
     predictions: Mapping[str, FloatArray],
-    truth: Int64Array,
+    y_true: Int64Array,
     owner: Int64Array,
 ) -> None:
     """Store every prediction on the test set, for the report's plots.
@@ -287,16 +295,16 @@ def write_predictions(
     Args:
         folder: the run folder.
         predictions: probabilities (rows, labels) by the name of a student or reference.
-        truth: true labels, (rows,).
-        owner: number of the party that each row belongs to, (rows,).
+        y_true: true labels, (rows,).
+        owner: number of the client that each row belongs to, (rows,).
     """
-    arrays: dict[str, AnyArray] = {"truth": truth, "party": owner}
+    arrays: dict[str, AnyArray] = {"truth": y_true, "client": owner}
     for key, probs in predictions.items():
         arrays[f"probs/{key}"] = probs.astype(np.float16)
-    write_arrays(folder.predictions, arrays)
+    write_arrays(folder.predictions_file, arrays)
 
 
-def write_labels(folder: RunFolder, space: LabelSpace) -> None:
+def write_labels(folder: RunDirectory, space: LabelSpace) -> None:
     """Store the label geometry."""
     coordinates = None if space.coordinates is None else space.coordinates.tolist()
     write_json(

@@ -1,4 +1,4 @@
-"""Where the answers of classifiers are kept: one array a party, filled block by block."""
+"""Where the answers of classifiers are kept: one array a client, filled block by block."""
 
 from __future__ import annotations
 
@@ -9,67 +9,67 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.files import write_array
 from fedkd.errors import rejected
-from fedkd.files import write_array
-from fedkd.protocol.encoding import answered_rows, as_stored
-from fedkd.protocol.intake import Intake
-from fedkd.protocol.release import WIDEST_EMBEDDING, Release, RowRange, check_release
-from fedkd.subclass.question import Question
+from fedkd.protocol.encoding import prediction_mask, to_storage_format
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, RowRange, check_release
+from fedkd.subclass.query import FollowUpQuery
 
-from ..store import FRAMING, ReleaseStore
+from ..store import FRAMING_BYTES, ReleaseStore
 
-WIDEST_VALUE = 8  # bytes
-ANSWERED = "answered.npy"
+MAX_ITEM_BYTES = 8  # bytes
+MASK_FILE = "answered.npy"
 VectorName = Literal["bias", "domain"]
-"""What a party tells once for a whole set, named as the request that asks for it."""
+"""What a client tells once for a whole set, named as the request that asks for it."""
 
 
 @dataclass(frozen=True)
-class ProbabilityStore(ReleaseStore):
-    """Label probabilities in ``<party>/probs.npy``, as encoded, and vectors beside them.
+class PredictionStore(ReleaseStore):
+    """Label probabilities in ``<client>/probs.npy``, as encoded, and vectors beside them.
 
-    ``labels`` is how many there are. Rows that never came stay zeros, as those without an answer;
-    ``<party>/answered.npy`` tells them from the others where a party has some.
+    ``num_classes`` is how many there are. Rows that never came stay zeros, as those without an answer;
+    ``<client>/answered.npy`` tells them from the others where a client has some.
     """
 
-    labels: int
+    num_classes: int
 
-    def reply_limit(self, party: str, rows: RowRange) -> int:
+    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
         """Return the most bytes that an honest answer for these rows can take on the wire."""
-        return (rows[1] - rows[0]) * self.labels * WIDEST_VALUE + FRAMING
+        return (row_range[1] - row_range[0]) * self.num_classes * MAX_ITEM_BYTES + FRAMING_BYTES
 
-    def check_content(self, party: str, release: Release, rows: RowRange) -> None:
+    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
         """Raise :class:`~fedkd.errors.ReleaseError` for anything but label probabilities."""
         check_release(
             release,
             kind="probabilities",
             transfer_id=self.public.id,
             label_id=self.label_id,
-            rows=rows,
-            labels=self.labels,
+            row_range=row_range,
+            num_classes=self.num_classes,
         )
-        _check_form(self.folder / party / "probs.npy", as_stored(release.arrays))
+        _check_form(self.folder / client / "probs.npy", to_storage_format(release.arrays))
 
-    def write(self, party: str, release: Release, rows: RowRange) -> None:
+    def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write the probabilities into their rows."""
-        path, probs = self.folder / party / "probs.npy", as_stored(release.arrays)
-        place = self.public.place(rows)
+        path, probs = self.folder / client / "probs.npy", to_storage_format(release.arrays)
+        place = self.public.relative_slice(row_range)
         if len(probs) == len(self.public):
             write_array(path, np.ascontiguousarray(probs))
         else:
             if not path.is_file():
                 _create(path, (len(self.public), *probs.shape[1:]), probs.dtype)
             _fill(path, probs, place)
-        answered, marks = answered_rows(probs), path.with_name(ANSWERED)
+        answered, marks = prediction_mask(probs), path.with_name(MASK_FILE)
         if not answered.all() and not marks.is_file():
             _create(marks, (len(self.public),), np.dtype(np.bool_), blank=True)
         if marks.is_file():
             _fill(marks, answered, place)
 
-    def unanswered(self, party: str) -> int:
-        """Return how many rows a party has delivered without an answer."""
-        marks = self.folder / party / ANSWERED
+    def count_abstentions(self, client: str) -> int:
+        """Return how many rows a client has delivered without an answer."""
+        marks = self.folder / client / MASK_FILE
         return int((~np.load(marks, allow_pickle=False)).sum()) if marks.is_file() else 0
 
     def check_vector(self, name: VectorName, release: Release, count: int) -> None:
@@ -85,109 +85,113 @@ class ProbabilityStore(ReleaseStore):
             kind="statistic" if name == "bias" else name,
             transfer_id=self.public.id,
             label_id=self.label_id,
-            rows=(0, count),
-            labels=self.labels,
+            row_range=(0, count),
+            num_classes=self.num_classes,
         )
 
-    def write_vector(self, party: str, name: VectorName, values: GenericArray) -> None:
+    def write_vector(self, client: str, name: VectorName, values: GenericArray) -> None:
         """Write a vector that was checked."""
-        write_array(self.folder / party / f"{name}.npy", values)
+        write_array(self.folder / client / f"{name}.npy", values)
 
-    def has_vector(self, party: str, name: VectorName) -> bool:
-        """Whether this vector of a party is stored."""
-        return (self.folder / party / f"{name}.npy").is_file()
+    def has_vector(self, client: str, name: VectorName) -> bool:
+        """Whether this vector of a client is stored."""
+        return (self.folder / client / f"{name}.npy").is_file()
 
-    def intake(self, sizes: Mapping[str, int], vectors: Collection[VectorName] = ()) -> Intake:
-        """Return the read-only view over those parties that delivered anything.
+    def load_predictions(
+        self, sizes: Mapping[str, int], vectors: Collection[VectorName] = ()
+    ) -> TeacherPredictions:
+        """Return the read-only view over those clients that delivered anything.
 
         Args:
-            sizes: private rows of every party that may take part.
+            sizes: private rows of every client that may take part.
             vectors: those that they were asked for.
         """
-        parties = tuple(party for party in sorted(sizes) if self.delivered_blocks(party))
-        present = np.zeros((len(parties), len(self.public)), bool)
-        for index, party in enumerate(parties):
-            for rows in self.delivered_blocks(party):
-                present[index, self.public.place(rows)] = True
-            if (marks := self.folder / party / ANSWERED).is_file():
+        clients = tuple(client for client in sorted(sizes) if self.received_chunks(client))
+        present = np.zeros((len(clients), len(self.public)), bool)
+        for index, client in enumerate(clients):
+            for rows in self.received_chunks(client):
+                present[index, self.public.relative_slice(rows)] = True
+            if (marks := self.folder / client / MASK_FILE).is_file():
                 present[index] &= np.load(marks, allow_pickle=False)
 
         def read(name: VectorName) -> Float64Array | None:
-            if name not in vectors or not parties:  # nobody was asked about this set
+            if name not in vectors or not clients:  # nobody was asked about this set
                 return None
-            files = [self.folder / party / f"{name}.npy" for party in parties]
+            files = [self.folder / client / f"{name}.npy" for client in clients]
             return np.stack([np.load(f, allow_pickle=False) for f in files]).astype(np.float64)
 
-        return Intake(
+        return TeacherPredictions(
             folder=self.folder,
-            parties=parties,
-            rows=len(self.public),
-            labels=self.labels,
-            sizes=np.array([sizes[party] for party in parties], np.float64),
+            clients=clients,
+            num_samples=len(self.public),
+            num_classes=self.num_classes,
+            client_sizes=np.array([sizes[client] for client in clients], np.float64),
             bias=read("bias"),
-            domain=read("domain"),
-            present=None if present.all() else present,
+            density_ratios=read("domain"),
+            mask=None if present.all() else present,
         )
 
 
 @dataclass(frozen=True)
 class FollowUpStore(ReleaseStore):
-    """Answers to one follow-up question, in ``<party>/<question>.npy`` beside the probabilities.
+    """Answers to one follow-up question, in ``<client>/<question>.npy`` beside the probabilities.
 
     Rows that never came stay NaN.
     """
 
-    labels: int
-    question: Question
+    num_classes: int
+    query: FollowUpQuery
 
     @property
-    def log(self) -> str:
-        """Name of the file in a party's folder that lists its blocks."""
-        return f"received-{self.question.name}.jsonl"
+    def log_name(self) -> str:
+        """Name of the file in a client's folder that lists its blocks."""
+        return f"received-{self.query.name}.jsonl"
 
-    def reply_limit(self, party: str, rows: RowRange) -> int:
+    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
         """Return the most bytes that an honest answer for these rows can take on the wire."""
-        wide = self.question.kind == "embeddings"
+        wide = self.query.kind == "embeddings"
         values = (
-            self.labels + WIDEST_EMBEDDING if wide else self.labels * self.question.split.subclasses
+            self.num_classes + MAX_EMBEDDING_DIM
+            if wide
+            else self.num_classes * self.query.split.subclasses
         )
-        return (rows[1] - rows[0]) * values * WIDEST_VALUE + FRAMING
+        return (row_range[1] - row_range[0]) * values * MAX_ITEM_BYTES + FRAMING_BYTES
 
-    def check_content(self, party: str, release: Release, rows: RowRange) -> None:
+    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
         """Raise :class:`~fedkd.errors.ReleaseError` for anything but an answer to the question."""
         check_release(
             release,
-            kind=self.question.kind,
+            kind=self.query.kind,
             transfer_id=self.public.id,
             label_id=self.label_id,
-            rows=rows,
-            labels=self.labels,
-            columns=self.question.split.subclasses,
+            row_range=row_range,
+            num_classes=self.num_classes,
+            columns=self.query.split.subclasses,
         )
-        _check_form(self._path(party), release.arrays[self.question.kind])
+        _check_form(self._path(client), release.arrays[self.query.kind])
 
-    def write(self, party: str, release: Release, rows: RowRange) -> None:
+    def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write the answer into its rows."""
-        values = release.arrays[self.question.kind]
-        self._create(party, values.shape[1:], values.dtype)
-        _fill(self._path(party), values, self.public.place(rows))
+        values = release.arrays[self.query.kind]
+        self._create(client, values.shape[1:], values.dtype)
+        _fill(self._path(client), values, self.public.relative_slice(row_range))
 
-    def fill_silent(self, party: str) -> None:
-        """Store an answer without any row for a party that gave none, so that readers find one."""
-        wide = self.question.kind == "embeddings"
-        shape = (1,) if wide else (self.labels, self.question.split.subclasses)
-        self._create(party, shape, np.dtype(np.float16))
+    def fill_missing(self, client: str) -> None:
+        """Store an answer without any row for a client that gave none, so that readers find one."""
+        wide = self.query.kind == "embeddings"
+        shape = (1,) if wide else (self.num_classes, self.query.split.subclasses)
+        self._create(client, shape, np.dtype(np.float16))
 
-    def _path(self, party: str) -> Path:
-        return self.folder / party / f"{self.question.name}.npy"
+    def _path(self, client: str) -> Path:
+        return self.folder / client / f"{self.query.name}.npy"
 
-    def _create(self, party: str, shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> None:
-        if not self._path(party).is_file():
-            _create(self._path(party), (len(self.public), *shape), dtype, blank=np.nan)
+    def _create(self, client: str, shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> None:
+        if not self._path(client).is_file():
+            _create(self._path(client), (len(self.public), *shape), dtype, blank=np.nan)
 
 
 def _check_form(path: Path, values: GenericArray) -> None:
-    """Raise unless rows have the dtype and the shape of those that the party sent before."""
+    """Raise unless rows have the dtype and the shape of those that the client sent before."""
     if not path.is_file():
         return
     stored = np.load(path, mmap_mode="r")

@@ -8,18 +8,18 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Int64Array, softmax
+from fedkd._utils.arrays import Int64Array, softmax
+from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.errors import DataError
-from fedkd.files import read_arrays, read_json, read_rows, write_json
 from fedkd.report.results import SeedResult
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from fedkd.topics.alignment import hellinger, match_topics, topic_features
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.metrics.coherence import npmi
 from fedkd.topics.metrics.diversity import diversity, top_words
 from fedkd.topics.metrics.evaluation import TopicEvaluator
 from fedkd.topics.metrics.perplexity import perplexity
-from fedkd.topics.metrics.quality import downstream_accuracy, measure_recovery
+from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
 from fedkd.topics.model.factory import count_parameters
 from fedkd.topics.model.inference import (
     evaluate_likelihood,
@@ -27,11 +27,11 @@ from fedkd.topics.model.inference import (
     infer_proportions,
     word_distributions,
 )
-from fedkd.topics.prepare import true_topics
+from fedkd.topics.prepare import load_true_topics
 
-from ..result import student_digest
+from ..result import student_hash
 from ..task import RunContext
-from .distil import TopicStudent, TopicStudentTrainer
+from .distill import TopicStudent, TopicStudentTrainer
 
 
 @dataclass(frozen=True)
@@ -42,14 +42,14 @@ class TopicRound:
         folder: the run folder, at the round.
         methods: the students' methods, the first of them the main one.
         trainer: holds the answers and the documents.
-        teachers: how well each party's model predicts held-out documents, as it says.
+        teacher_metrics: how well each client's model predicts held-out documents, as it says.
         students: by the methods' keys.
     """
 
-    folder: RunFolder
+    folder: RunDirectory
     methods: Sequence[TopicMethod]
     trainer: TopicStudentTrainer
-    teachers: Mapping[str, Mapping[str, float]]
+    teacher_metrics: Mapping[str, Mapping[str, float]]
     students: Mapping[str, TopicStudent]
 
 
@@ -60,33 +60,33 @@ class GroundTruth:
     Attributes:
         public: classes of the public documents, (documents,).
         test: classes of the held-out documents, (documents,).
-        owner: the party that a held-out document belongs to, as an index of ``parties``.
-        parties: names of the parties.
+        owner: the client that a held-out document belongs to, as an index of ``clients``.
+        clients: names of the clients.
     """
 
     public: Int64Array
     test: Int64Array
     owner: Int64Array
-    parties: tuple[str, ...]
+    clients: tuple[str, ...]
 
 
 def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) -> SeedResult:
     """Evaluate students and teachers, and write their topics to ``topics.json``."""
     outcome = history[-1]
-    folder, intake = outcome.folder, outcome.trainer.intake
-    arrays = read_arrays(folder.truth)
+    folder, intake = outcome.folder, outcome.trainer.predictions
+    arrays = read_arrays(folder.test_labels)
     public, test, owner = (
-        np.asarray(arrays[name], np.int64) for name in ("transfer", "test", "party")
+        np.asarray(arrays[name], np.int64) for name in ("transfer", "test", "client")
     )
-    truth = GroundTruth(public, test, owner, context.parties)
+    truth = GroundTruth(public, test, owner, context.clients)
     reference = read_rows(folder.root / "reference.jsonl")["text"]
-    evaluator = TopicEvaluator.of(reference, intake.vocabulary.words)
+    evaluator = TopicEvaluator.from_texts(reference, intake.vocabulary.words)
     students = {m.key: _measure_student(outcome, m, evaluator, truth) for m in outcome.methods}
-    references = {f"teacher/{p}": _measure_teacher(outcome, p, evaluator) for p in intake.parties}
-    parties = {}
-    for party, trained in intake.parties.items():
-        errors = outcome.teachers.get(party, {})
-        parties[party] = {
+    references = {f"teacher/{p}": _measure_teacher(outcome, p, evaluator) for p in intake.clients}
+    clients = {}
+    for client, trained in intake.clients.items():
+        errors = outcome.teacher_metrics.get(client, {})
+        clients[client] = {
             **{key: trained[key] for key in ("rows", "topics", "words", "empty")},
             "teacher": "topics",
             "upload_error": {k: v for k, v in errors.items() if k.startswith("upload_")},
@@ -96,38 +96,38 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
         "vocabulary_id": intake.vocabulary.id,
         "topics": {name: model["topics"] for name, model in measured.items()},
         "npmi": {name: model["npmi_by_topic"] for name, model in measured.items()},
-        "matches": {m.key: _match_parties(outcome, m) for m in outcome.methods},
+        "matches": {m.key: _match_clients(outcome, m) for m in outcome.methods},
     }
     write_json(folder.root / "topics.json", topics)
     return SeedResult(
         folder=folder,
         seed=context.seed,
         methods=students,
-        references=references,
-        parties=parties,
+        baselines=references,
+        clients=clients,
         hashes={
             "vocabulary": intake.vocabulary.id,
-            "intake": intake.digest(),
-            "student": {key: student_digest(folder, key) for key in students},
+            "intake": intake.content_hash(),
+            "student": {key: student_hash(folder, key) for key in students},
         },
-        words=len(intake.vocabulary.words),
+        vocab_size=len(intake.vocabulary.words),
         rounds=describe_rounds(history, evaluator),
     )
 
 
 def describe_rounds(
-    course: Sequence[TopicRound], evaluator: TopicEvaluator
+    history: Sequence[TopicRound], evaluator: TopicEvaluator
 ) -> list[dict[str, Any]]:
     """Return the figures of each of several rounds, for the result; nothing of a single one.
 
-    ``students`` holds NPMI, diversity and perplexity on held-out documents by method, ``parties``
-    the same of the model that each party answered with.
+    ``students`` holds NPMI, diversity and perplexity on held-out documents by method, ``clients``
+    the same of the model that each client answered with.
     """
-    if len(course) == 1:
+    if len(history) == 1:
         return []
     figures = []
-    for outcome in course:
-        intake, test = outcome.trainer.intake, outcome.trainer.test
+    for outcome in history:
+        intake, test = outcome.trainer.predictions, outcome.trainer.test
         students = {
             key: _measure_topics(
                 evaluator,
@@ -136,15 +136,15 @@ def describe_rounds(
             )
             for key, student in outcome.students.items()
         }
-        parties = {
-            party: _measure_topics(
+        clients = {
+            client: _measure_topics(
                 evaluator,
-                intake.top_words(party, outcome.methods[0]),
-                _held_out_perplexity(outcome.teachers.get(party, {})),
+                intake.top_words(client, outcome.methods[0]),
+                _held_out_perplexity(outcome.teacher_metrics.get(client, {})),
             )
-            for party in intake.parties
+            for client in intake.clients
         }
-        figures.append({"students": students, "parties": parties})
+        figures.append({"students": students, "clients": clients})
     return figures
 
 
@@ -156,11 +156,11 @@ def _measure_topics(
     return {"npmi": coherence, "diversity": diversity(topics), "perplexity": perplexity}
 
 
-def _held_out_perplexity(figures: Mapping[str, float]) -> float | None:
-    """Return the perplexity of a party's model on held-out documents, None where it told none."""
-    if not figures.get("words"):
+def _held_out_perplexity(metrics: Mapping[str, float]) -> float | None:
+    """Return the perplexity of a client's model on held-out documents, None where it told none."""
+    if not metrics.get("words"):
         return None
-    return perplexity(figures["log_likelihood"], figures["words"])
+    return perplexity(metrics["log_likelihood"], metrics["words"])
 
 
 def _measure_student(
@@ -169,25 +169,25 @@ def _measure_student(
     """Return what ``result.json`` says of a student."""
     trainer, student = outcome.trainer, outcome.students[method.key]
     likelihood = evaluate_likelihood(student.network, trainer.test)
-    owned_rows = {name: truth.owner == number for number, name in enumerate(truth.parties)}
+    owned_rows = {name: truth.owner == number for number, name in enumerate(truth.clients)}
     history = read_json(student.folder / "history.json")
     measured = evaluator.evaluate(top_words(student.topics)) | {
         "perplexity": likelihood.perplexity(),
-        "parties": {
-            party: {"perplexity": likelihood.perplexity(documents)}
-            for party, documents in owned_rows.items()
-            if likelihood.words[documents].sum()
+        "clients": {
+            client: {"perplexity": likelihood.perplexity(documents)}
+            for client, documents in owned_rows.items()
+            if likelihood.num_tokens[documents].sum()
         },
         "accuracy": _accuracy(student, trainer, truth),
         "parameters": count_parameters(
-            trainer.settings(method), student.network.shape, trainer.intake.public.texts
+            trainer.settings(method), student.network.shape, trainer.predictions.public.texts
         ),
         "loss": history[-1] if history else {},
     }
-    generator_topics = true_topics(outcome.folder, trainer.intake.vocabulary.words)
+    generator_topics = load_true_topics(outcome.folder, trainer.predictions.vocabulary.words)
     if generator_topics is not None:
         measured["true_topics"] = asdict(
-            measure_recovery(softmax(student.topics), generator_topics)
+            evaluate_recovery(softmax(student.topics), generator_topics)
         )
     return measured
 
@@ -205,38 +205,38 @@ def _accuracy(
         return None
 
 
-def _measure_teacher(outcome: TopicRound, party: str, evaluator: TopicEvaluator) -> dict[str, Any]:
-    """Return what ``result.json`` says of a party's model, by its topics and its own figures."""
-    first_words = outcome.trainer.intake.top_words(party, outcome.methods[0])
-    measured, figures = evaluator.evaluate(first_words), outcome.teachers.get(party, {})
+def _measure_teacher(outcome: TopicRound, client: str, evaluator: TopicEvaluator) -> dict[str, Any]:
+    """Return what ``result.json`` says of a client's model, by its topics and its own figures."""
+    first_words = outcome.trainer.predictions.top_words(client, outcome.methods[0])
+    measured, figures = evaluator.evaluate(first_words), outcome.teacher_metrics.get(client, {})
     held_out = _held_out_perplexity(figures)
     if held_out is not None:
         measured["perplexity"] = held_out
     if figures.get("own_words"):
         own_perplexity = perplexity(figures["own_log_likelihood"], figures["own_words"])
-        measured["parties"] = {party: {"perplexity": own_perplexity}}
+        measured["clients"] = {client: {"perplexity": own_perplexity}}
     return measured
 
 
-def _match_parties(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
-    """Return which of each party's topics matches a student's.
+def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
+    """Return which of each client's topics matches a student's.
 
-    For each party ``likeness`` (student's topics, party's topics), 1 less the Hellinger distance of
-    their words, and ``match``, for every topic of the student the number of the party's topic that
+    For each client ``likeness`` (student's topics, client's topics), 1 less the Hellinger distance of
+    their words, and ``match``, for every topic of the student the number of the client's topic that
     matches it best, one to one (None where there is none).
     """
     trainer, network = outcome.trainer, outcome.students[method.key].network
     mean, log_variance = infer_posterior(network, trainer.public)
-    temperature = trainer.intake.query(method).temperature
+    temperature = trainer.predictions.query(method).temperature
     words = word_distributions(
         network, mean, log_variance, samples=1, seed=0, temperature=temperature
     )
     student = topic_features(np.asarray(mean, np.float64), words)
     matches = {}
-    for party, teacher in trainer.party_features(method).items():
+    for client, teacher in trainer.client_features(method).items():
         matching = match_topics(teacher, student)
         likeness = 1 - hellinger(student.words, teacher.words)
-        matches[party] = {
+        matches[client] = {
             "likeness": np.round(likeness, 4).tolist(),
             "match": [int(column.argmax()) if column.any() else None for column in matching.T],
         }

@@ -8,24 +8,24 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.files import read_json, write_json
+from fedkd._utils.files import read_json, write_json
 from fedkd.report.results import SeedResult
-from fedkd.scenario.topics import Topics
+from fedkd.scenario.topics import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.metrics.diversity import top_words
-from fedkd.topics.metrics.evaluation import measure_topics
+from fedkd.topics.metrics.evaluation import evaluate_topics
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.protocol.encoding import encode_beta
-from fedkd.topics.protocol.vocabulary import TOLD_BY_ONE, agree_on_vocabulary
+from fedkd.topics.protocol.vocabulary import SINGLE_CLIENT_WORDS_WARNING, build_shared_vocabulary
 
-from ..protocol import deliver_texts, describe_parties
+from ..protocol import discover_clients, send_public_texts
 from ..requests import require_quorum
-from ..task import Draw, RunContext
-from .distil import PublicDocuments, TopicStudentTrainer
+from ..task import ClientSample, RunContext
+from .distill import PublicDocuments, TopicStudentTrainer
 from .protocol import TopicProtocol
 from .result import TopicRound, evaluate_topic_models
-from .store import TopicIntake
+from .store import TopicTeacherPredictions
 
 
 class TopicServer:
@@ -33,51 +33,51 @@ class TopicServer:
 
     def __init__(self, context: RunContext) -> None:
         self.context = context
-        self.topics = context.scenario.topics or Topics()
+        self.topics = context.scenario.topics or TopicsConfig()
         self.methods = parse_topic_methods(context.scenario.method)
         self.protocol = TopicProtocol(
             context.dispatcher,
-            context.folder.intake,
+            context.folder.transfer_predictions,
             context.transfer,
             context.label_id,
             context.quorum,
         )
 
-    def run_round(self, draw: Draw, history: Sequence[TopicRound]) -> TopicRound:
+    def run_round(self, draw: ClientSample, history: Sequence[TopicRound]) -> TopicRound:
         """Collect the teachers' topic outputs, then distill one student per method."""
         folder = draw.folder
-        file = folder.topics_checkpoint(draw.number)
-        with folder.stage("parties"):
+        file = folder.topics_checkpoint(draw.round_index)
+        with folder.stage("clients"):
             if not file.is_file():
                 write_json(file, self._ask(draw, history))
             answers = read_json(file)
-        self.protocol.dispatcher.remember_spent(answers.get("out_of_budget", ()))
-        trainer = self._trainer(draw.number, history, answers)
+        self.protocol.dispatcher.mark_out_of_budget(answers.get("out_of_budget", ()))
+        trainer = self._trainer(draw.round_index, history, answers)
         students = {}
         for method in self.methods:
-            with folder.stage(f"distil {method.key}"):
-                students[method.key] = trainer.distil(method)
+            with folder.stage(f"distill {method.key}"):
+                students[method.key] = trainer.distill(method)
         return TopicRound(folder, self.methods, trainer, answers["teachers"], students)
 
     def score(self, outcome: TopicRound) -> float:
         """Return the NPMI of the first student's topics on the public documents."""
         documents, student = outcome.trainer.documents, outcome.students[outcome.methods[0].key]
         words = np.array(documents.vocabulary.words)[top_words(student.topics)]
-        return float(np.nan_to_num(measure_topics(documents.texts, words.tolist())[0], nan=-1.0))
+        return float(np.nan_to_num(evaluate_topics(documents.texts, words.tolist())[0], nan=-1.0))
 
     def evaluate(self, history: Sequence[TopicRound]) -> SeedResult:
         """Evaluate the topics of students and teachers."""
         return evaluate_topic_models(self.context, history)
 
     def _trainer(
-        self, number: int, history: Sequence[TopicRound], answers: Mapping[str, Any]
+        self, number: int, history: Sequence[TopicRound], predictions: Mapping[str, Any]
     ) -> TopicStudentTrainer:
         """Return what trains a round's students on the answers that :meth:`_ask` has collected."""
-        protocol, vocabulary = self.protocol, Vocabulary(tuple(answers["vocabulary"]))
+        protocol, vocabulary = self.protocol, Vocabulary(tuple(predictions["vocabulary"]))
         folder, queries = protocol.dispatcher.folder, distinct_queries(self.methods)
-        intake = TopicIntake(
-            *(protocol.intake, protocol.public, vocabulary),
-            *(number, answers["parties"], queries),
+        intake = TopicTeacherPredictions(
+            *(protocol.predictions_dir, protocol.public, vocabulary),
+            *(number, predictions["clients"], queries),
         )
         if history:
             documents = history[0].trainer.documents
@@ -85,82 +85,84 @@ class TopicServer:
             model = student_settings(self.topics.student, self.topics.encoder)
             texts = protocol.public.texts, self.context.test.texts
             documents = PublicDocuments(folder.public, model, vocabulary, *texts)
-        seed, most_share = self.context.seed, self.context.scenario.targets.most_share
-        return TopicStudentTrainer(folder, self.topics, seed, intake, documents, most_share)
+        seed, max_share = self.context.seed, self.context.scenario.aggregation.max_client_weight
+        return TopicStudentTrainer(folder, self.topics, seed, intake, documents, max_share)
 
-    def _ask(self, draw: Draw, history: Sequence[TopicRound]) -> dict[str, Any]:
+    def _ask(self, draw: ClientSample, history: Sequence[TopicRound]) -> dict[str, Any]:
         """Have teachers trained and ask them about the public documents.
 
-        A party that fails is left out, with the reason in ``events.jsonl``, while there is a
+        A client that fails is left out, with the reason in ``events.jsonl``, while there is a
         quorum.
 
         Returns:
-            What ``sealed-<round>.json`` keeps: the vocabulary, what the parties said of their
+            What ``sealed-<round>.json`` keeps: the vocabulary, what the clients said of their
             models, how well these predict held-out documents, and whose budget is spent.
         """
         protocol = replace(self.protocol, quorum=draw.quorum)
         folder = protocol.dispatcher.folder
-        sizes = describe_parties(
-            protocol.dispatcher, self.context.parties, draw.quorum, protocol.label_id
+        sizes = discover_clients(
+            protocol.dispatcher, self.context.clients, draw.quorum, protocol.label_id
         )
         if history:
             vocabulary = history[0].trainer.documents.vocabulary
-            able = draw.parties - protocol.dispatcher.out_of_budget
-            present = self._deliver([party for party in sizes if party in able], history)
+            able = draw.clients - protocol.dispatcher.out_of_budget
+            present = self._deliver([client for client in sizes if client in able], history)
             trained = self._teach(protocol, present, history)
         else:
             counts = protocol.collect_word_counts(self._deliver(list(sizes), history))
-            vocabulary, silent, lacking = agree_on_vocabulary(
+            vocabulary, silent, lacking = build_shared_vocabulary(
                 counts, sizes, protocol.public.texts, self.topics
             )
             if lacking:
-                folder.warn(f"{lacking:,} words {TOLD_BY_ONE}")
-            for party in silent:
-                folder.warn(f"{party} tells no word that was agreed on")
-            present = [party for party in counts if party in draw.parties]
+                folder.warn(f"{lacking:,} words {SINGLE_CLIENT_WORDS_WARNING}")
+            for client in silent:
+                folder.warn(f"{client} tells no word that was agreed on")
+            present = [client for client in counts if client in draw.clients]
             trained = protocol.train_teachers(present, vocabulary)
         require_quorum("train", len(trained), draw.quorum)
         for query in distinct_queries(self.methods):
-            complete = protocol.collect_answers(trained, vocabulary, query, self.topics.upload)
-            trained = {party: trained[party] for party in trained if party in complete}
+            complete = protocol.collect_predictions(trained, vocabulary, query, self.topics.upload)
+            trained = {client: trained[client] for client in trained if client in complete}
         require_quorum("all questions", len(trained), draw.quorum)
-        empty = {party: int(f["empty"]) for party, f in trained.items() if f.get("empty")}
+        empty = {client: int(f["empty"]) for client, f in trained.items() if f.get("empty")}
         if empty:
             folder.warn(f"private documents without an agreed word: {empty}")
         teachers = protocol.evaluate_teachers(trained, vocabulary)
-        answered = {party: {**figures, "rows": sizes[party]} for party, figures in trained.items()}
-        if history and self.context.rounds.keep_answers:
+        answered = {
+            client: {**figures, "rows": sizes[client]} for client, figures in trained.items()
+        }
+        if history and self.context.rounds.reuse_stale_predictions:
             last = history[-1]
-            answered = {p: dict(f) for p, f in last.trainer.intake.parties.items()} | answered
-            teachers = {p: dict(f) for p, f in last.teachers.items()} | teachers
+            answered = {p: dict(f) for p, f in last.trainer.predictions.clients.items()} | answered
+            teachers = {p: dict(f) for p, f in last.teacher_metrics.items()} | teachers
         return {
             "vocabulary": list(vocabulary.words),
             "vocabulary_id": vocabulary.id,
-            "parties": dict(sorted(answered.items())),
+            "clients": dict(sorted(answered.items())),
             "teachers": dict(sorted(teachers.items())),
             "out_of_budget": sorted(protocol.dispatcher.out_of_budget),
         }
 
-    def _deliver(self, parties: Sequence[str], history: Sequence[TopicRound]) -> list[str]:
-        """Send the public texts to parties that lack them; return those that have them all."""
+    def _deliver(self, clients: Sequence[str], history: Sequence[TopicRound]) -> list[str]:
+        """Send the public texts to clients that lack them; return those that have them all."""
         if self.context.scenario.data.transfer.delivery != "server":
-            return list(parties)
-        known = set(self.protocol.told_words(parties))
-        known |= {party for outcome in history for party in outcome.trainer.intake.parties}
-        served = [party for party in parties if party not in known]
+            return list(clients)
+        known = set(self.protocol.clients_with_word_counts(clients))
+        known |= {client for outcome in history for client in outcome.trainer.predictions.clients}
+        served = [client for client in clients if client not in known]
         for texts in (self.protocol.public, self.context.test):
-            served = deliver_texts(self.protocol.dispatcher, texts, served)
-        return [party for party in parties if party in known or party in served]
+            served = send_public_texts(self.protocol.dispatcher, texts, served)
+        return [client for client in clients if client in known or client in served]
 
     def _teach(
-        self, protocol: TopicProtocol, parties: Sequence[str], history: Sequence[TopicRound]
+        self, protocol: TopicProtocol, clients: Sequence[str], history: Sequence[TopicRound]
     ) -> dict[str, dict[str, float]]:
-        """Have models begin with the last round's first student; return what parties say of them.
+        """Have models begin with the last round's first student; return what clients say of them.
 
         Who refuses that answers from a model of its own.
         """
         vocabulary = history[0].trainer.documents.vocabulary
         beta = encode_beta(history[-1].students[self.methods[0].key].topics)
-        trained, refusing = protocol.send_digest(parties, vocabulary, len(history), beta)
+        trained, refusing = protocol.send_consensus(clients, vocabulary, len(history), beta)
         trained |= protocol.train_teachers(refusing, vocabulary)
         return dict(sorted(trained.items()))

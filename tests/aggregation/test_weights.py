@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedkd.aggregation.weights import Scheme, teacher_weights
-from fedkd.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array
+from fedkd.aggregation.weights import WeightingScheme, teacher_weights
 from fedkd.errors import ScenarioError
 
-SCHEMES: tuple[Scheme, ...] = get_args(Scheme)
+SCHEMES: tuple[WeightingScheme, ...] = get_args(WeightingScheme)
 lawful = settings(max_examples=30, deadline=None, derandomize=True)
 
 
@@ -37,9 +37,9 @@ def drawn(seed: int, teachers: int = 4, rows: int = 6, labels: int = 5) -> tuple
         ("variance", lambda p, n, b: np.log(p).var()),
     ],
 )
-def test_each_scheme_is_its_formula(scheme: Scheme, formula: object) -> None:
+def test_each_scheme_is_its_formula(scheme: WeightingScheme, formula: object) -> None:
     probs, sizes, bias = drawn(1)
-    raw = teacher_weights(scheme, probs, sizes, bias, normalise=False)
+    raw = teacher_weights(scheme, probs, sizes, bias, normalize=False)
     shares = teacher_weights(scheme, probs, sizes, bias)
     assert raw.dtype == np.float64
     for row in range(6):
@@ -51,7 +51,7 @@ def test_each_scheme_is_its_formula(scheme: Scheme, formula: object) -> None:
 @lawful
 @given(st.sampled_from(SCHEMES), st.integers(0, 2**32 - 1), st.permutations(range(4)))
 def test_weights_sum_to_one_and_follow_their_teachers(
-    scheme: Scheme, seed: int, order: list[int]
+    scheme: WeightingScheme, seed: int, order: list[int]
 ) -> None:
     probs, sizes, bias = drawn(seed)
     weights = teacher_weights(scheme, probs, sizes, bias)
@@ -65,7 +65,7 @@ def test_weights_sum_to_one_and_follow_their_teachers(
 @lawful
 @given(st.sampled_from(SCHEMES), st.integers(0, 2**32 - 1), st.permutations(range(5)))
 def test_weights_do_not_depend_on_the_order_of_the_labels(
-    scheme: Scheme, seed: int, order: list[int]
+    scheme: WeightingScheme, seed: int, order: list[int]
 ) -> None:
     probs, sizes, bias = drawn(seed)
     weights = teacher_weights(scheme, probs, sizes, bias)
@@ -75,14 +75,14 @@ def test_weights_do_not_depend_on_the_order_of_the_labels(
 
 
 @pytest.mark.parametrize("scheme", ["norm", "bias", "entropy", "variance", "size"])
-def test_teachers_of_whom_none_counts_count_equally(scheme: Scheme) -> None:
+def test_teachers_of_whom_none_counts_count_equally(scheme: WeightingScheme) -> None:
     unsure = np.full((3, 2, 4), 0.25)
     weights = teacher_weights(scheme, unsure, np.zeros(3), np.full((3, 4), 0.25))
     np.testing.assert_allclose(weights, 1 / 3)
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_on_a_row_that_nobody_delivered_teachers_count_equally(scheme: Scheme) -> None:
+def test_on_a_row_that_nobody_delivered_teachers_count_equally(scheme: WeightingScheme) -> None:
     probs, sizes, bias = drawn(3)
     delivered = np.ones((4, 6))
     delivered[:, 2] = 0
@@ -106,15 +106,15 @@ def test_bias_weights_need_bias_vectors_of_the_right_shape() -> None:
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_a_single_label_gives_finite_weights(scheme: Scheme) -> None:
+def test_a_single_label_gives_finite_weights(scheme: WeightingScheme) -> None:
     weights = teacher_weights(scheme, np.ones((3, 2, 1)), np.ones(3), np.ones((3, 1)))
     np.testing.assert_allclose(weights, 1 / 3)
 
 
 @lawful
 @given(st.integers(0, 2**32), st.sampled_from(SCHEMES), st.integers(0, 3))
-def test_a_missing_teacher_drops_out_and_the_rest_renormalise(
-    seed: int, scheme: Scheme, gone: int
+def test_a_missing_teacher_drops_out_and_the_rest_renormalize(
+    seed: int, scheme: WeightingScheme, gone: int
 ) -> None:
     probs, sizes, bias = drawn(seed)
     present = np.ones(probs.shape[:2])

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from tests.system.small import small
 
-Run = Callable[..., RunFolder]
+Run = Callable[..., RunDirectory]
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
     """Run one seed of a small scenario; keywords replace whole tables."""
 
-    def run_small(**changes: Any) -> RunFolder:
+    def run_small(**changes: Any) -> RunDirectory:
         defaults = {"student": {"model": "bow", "epochs": 1}, "method": [{"name": "cross-entropy"}]}
         scenario = small(tmp_path, **defaults | changes)
         with open_engine(scenario) as grid_for:

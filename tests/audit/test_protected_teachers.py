@@ -9,7 +9,7 @@ from fedkd.audit.run import AuditResult, audit_seed
 from tests.audit.conftest import Run
 
 SKEWED = {
-    "parties": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
+    "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
     "teacher": {"model": "bow", "steps": 80},
 }
 
@@ -32,7 +32,7 @@ def test_temperature_buys_nothing_from_who_knows_it(run: Run) -> None:
 def test_privately_trained_teachers_keep_their_promise(run: Run) -> None:
     privacy = {"epsilon": 3, "mechanism": {"name": "dp-sgd"}}
     result = audit_seed(run(**SKEWED, privacy=privacy), 100)
-    assert len(result.epsilon) == 3 and not result.broken_promises
+    assert len(result.epsilon) == 3 and not result.violations
     assert all(bounds.upper is not None and bounds.upper <= 3 for bounds in result.epsilon.values())
     assert result.pooled["confidence"].low < 0.55
 

@@ -12,9 +12,9 @@ from fedkd.audit.attacks.scoring import (
     auc,
     auc_interval,
     clopper_pearson,
-    epsilon_lower,
+    epsilon_lower_bound,
     evaluate_attack,
-    true_positives,
+    tpr_at_fpr,
 )
 
 DELTA = 1e-5
@@ -44,7 +44,7 @@ def test_attack_by_chance():
         for seed in range(100)
     )
     assert 88 <= covered <= 100
-    bounds = [epsilon_lower(*draws(seed, 400), delta=DELTA, seed=seed) for seed in range(100)]
+    bounds = [epsilon_lower_bound(*draws(seed, 400), delta=DELTA, seed=seed) for seed in range(100)]
     assert sum(bound > 0 for bound in bounds) <= 10
 
 
@@ -53,7 +53,7 @@ def test_ties_count_half_and_constants_are_chance():
     assert auc(np.array([1.0, 0.0]), np.array([0.0])) == 0.75
     verdict = evaluate_attack(np.zeros(300), np.zeros(300), delta=DELTA, seed=0)
     assert verdict.epsilon_lower == 0
-    assert verdict.floor.tpr == 0
+    assert verdict.tpr_at_min_fpr.tpr == 0
 
 
 def test_auc_forgets_scale_and_mirrors():
@@ -76,16 +76,16 @@ def test_clopper_pearson_is_exact(hits, trials):
 def test_no_level_below_ten_false_positives():
     verdict = evaluate_attack(*draws(1, 999), delta=DELTA, seed=0)
     assert verdict.tpr == {"1pct": None, "0.1pct": None}
-    assert verdict.floor.fpr == pytest.approx(10 / 999)
-    values = verdict.as_json()
+    assert verdict.tpr_at_min_fpr.fpr == pytest.approx(10 / 999)
+    values = verdict.to_dict()
     assert values["tpr_at_1pct"] is None and values["n"] == 999
     assert evaluate_attack(*draws(1, 1000), delta=DELTA, seed=0).tpr["1pct"] is not None
-    assert evaluate_attack(*draws(1, 8), delta=DELTA, seed=0).floor is None
+    assert evaluate_attack(*draws(1, 8), delta=DELTA, seed=0).tpr_at_min_fpr is None
 
 
 def test_threshold_lets_through_no_more_than_its_level():
     inside, outside = draws(2, 2000, 1.0)
-    level = true_positives(inside, outside, 0.01)
+    level = tpr_at_fpr(inside, outside, 0.01)
     threshold = np.sort(outside)[::-1][20]
     assert (outside > threshold).mean() <= 0.01
     assert level.tpr == (inside > threshold).mean()
@@ -94,12 +94,12 @@ def test_threshold_lets_through_no_more_than_its_level():
 
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 3.0])
 def test_bound_on_epsilon_stays_below_a_mechanism_that_attains_it(epsilon):
-    """Randomised response on the membership bit itself is exactly (epsilon, 0)."""
+    """Randomized response on the membership bit itself is exactly (epsilon, 0)."""
     kept = math.exp(epsilon) / (1 + math.exp(epsilon))
     bounds = {}
     for n in (500, 20_000):
         bounds[n] = [
-            epsilon_lower(
+            epsilon_lower_bound(
                 (generator.random(n) < kept).astype(float),
                 (generator.random(n) >= kept).astype(float),
                 delta=0.0,

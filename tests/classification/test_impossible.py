@@ -11,7 +11,7 @@ from tests.classification.test_prepare import plan
 
 HIDDEN = {"hidden": 8}
 GAUSSIAN = {"epsilon": 9, "mechanism": {"name": "gaussian"}}
-RESPONSE = {"epsilon": 9, "mechanism": {"name": "randomised-response"}}
+RESPONSE = {"epsilon": 9, "mechanism": {"name": "randomized-response"}}
 PATE = {"epsilon": 9, "mechanism": {"name": "pate", "teachers": 400}}
 DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
 
@@ -32,12 +32,18 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
             {"method": [{"name": "kd"}, {"name": "knot", "geometry": "ordinal"}]},
             r"method\.1\.geometry='ordinal' to come with labels\.values",
         ),
-        ({"privacy": {"most_rows": 8}}, "privacy.most_rows=8 to be at least 9"),
-        ({"privacy": {"most_bytes": 80}}, "privacy.most_bytes=80 to be at least"),
-        ({"privacy": {"requests": ["describe", "train"]}}, "privacy.requests=.* to hold 'answer'"),
+        ({"privacy": {"max_queries": 8}}, "privacy.max_queries=8 to be at least 9"),
+        ({"privacy": {"max_bytes": 80}}, "privacy.max_bytes=80 to be at least"),
+        (
+            {"privacy": {"requests": ["describe", "train"]}},
+            "privacy.allowed_requests=.* to hold 'answer'",
+        ),
         ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, r"ted privacy\.epsilon=None to be given"),
         ({"privacy": {"mechanism": {"name": "pate"}}}, r"ted privacy\.epsilon=None to be given"),
-        ({"privacy": {"minimum_rows": 900}}, r"ted privacy\.minimum_rows=900 to be at most"),
+        (
+            {"privacy": {"min_train_samples": 900}},
+            r"ted privacy\.min_train_samples=900 to be at most",
+        ),
         pytest.param(
             {"privacy": DP_SGD, "teacher": {"model": "transformer"}},
             "trainable with 'dp-sgd'",
@@ -46,7 +52,7 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         ({"privacy": PATE}, "private rows='fewer' to be at least 400 for 'pate'"),
         (
             {"privacy": RESPONSE, "method": [{"name": "knot", "weights": "bias"}]},
-            "'randomised-response' to cover 'bias'",
+            "'randomized-response' to cover 'bias'",
         ),
         (
             {"privacy": GAUSSIAN, "method": [{"name": "lelp"}], "teacher": {"hidden": 64}},
@@ -69,17 +75,17 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         (
             {
                 "method": [{"name": "lelp", "subclasses": 2}],
-                "teacher": {"hidden": 64, "override": [{"parties": [1], "hidden": 0}]},
+                "teacher": {"hidden": 64, "override": [{"clients": [1], "hidden": 0}]},
             },
             r"teacher\.override\.0\.hidden=0 to be above 0 for 'lelp.*'\. Try hidden = 64",
         ),
         (
             {"faults": {"rate": 1.0, "kinds": ["corrupt", "drop"]}},
-            "faults.rate=1.0 to leave parties.quorum=2 parties a whole reply",
+            "faults.rate=1.0 to leave clients.quorum=2 clients a whole reply",
         ),
         (
-            {"faults": {"rate": 0.5, "parties": ["party-7"]}},
-            "faults.parties='party-7' to name a party .* Try 'party-",
+            {"faults": {"rate": 0.5, "clients": ["client-7"]}},
+            "faults.clients='client-7' to name a client .* Try 'client-",
         ),
         (
             {"privacy": DP_SGD, "seeds": [0, 1, 2], "run": {"backend": "remote"}},
@@ -88,37 +94,37 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         ({"run": {"backend": "remote"}}, r"data\.transfer\.rows=9 to be at least 50 on real"),
         (
             {
-                "privacy": {"most_rows": 20},
+                "privacy": {"max_queries": 20},
                 "method": [{"name": "knot", "weights": "bias"}],
-                "release": {"bias_inputs": 12},
+                "release": {"num_bias_inputs": 12},
             },
-            "privacy.most_rows=20 to be at least 21",
+            "privacy.max_queries=20 to be at least 21",
         ),
     ],
 )
-def test_what_no_party_would_answer_is_refused(tables: dict[str, Any], told: str) -> None:
+def test_what_no_client_would_answer_is_refused(tables: dict[str, Any], told: str) -> None:
     with pytest.raises(FedkdError, match=told):
         plan(**tables)
 
 
-def test_parties_that_the_quorum_spares_may_refuse() -> None:
-    override = {"parties": [1], "minimum_rows": 1000}
-    planned = plan(privacy={"override": [override]}, parties={"count": 2, "quorum": 1})
-    assert any("party-1 would refuse" in warning for warning in planned.warnings)
+def test_clients_that_the_quorum_spares_may_refuse() -> None:
+    override = {"clients": [1], "min_train_samples": 1000}
+    planned = plan(privacy={"override": [override]}, clients={"count": 2, "quorum": 1})
+    assert any("client-1 would refuse" in warning for warning in planned.warnings)
 
 
-def test_a_single_round_asks_all_parties_about_all_rows() -> None:
+def test_a_single_round_asks_all_clients_about_all_rows() -> None:
     """Noise was calibrated to rounds.rows, and the budget did not suffice for all."""
     alone = plan(privacy=GAUSSIAN)
     rounds = {"count": 1, "rows": 4, "participate": 1}
-    planned = plan(privacy=GAUSSIAN, rounds=rounds, parties={"count": 2, "quorum": 2})
+    planned = plan(privacy=GAUSSIAN, rounds=rounds, clients={"count": 2, "quorum": 2})
     assert planned.releases == alone.releases
-    assert plan(rounds=rounds | {"rows": 4000}).transfer_rows == alone.transfer_rows
+    assert plan(rounds=rounds | {"rows": 4000}).num_transfer == alone.num_transfer
 
 
-def test_what_one_party_lacks_is_told_of_the_table_that_it_is_alone_in() -> None:
-    """A common epsilon would be refused: the other party has no mechanism that bounds it."""
-    override = {"parties": ["party-1"], "mechanism": {"name": "randomised-response"}}
+def test_what_one_client_lacks_is_told_of_the_table_that_it_is_alone_in() -> None:
+    """A common epsilon would be refused: the other client has no mechanism that bounds it."""
+    override = {"clients": ["client-1"], "mechanism": {"name": "randomized-response"}}
     with pytest.raises(FedkdError, match=r"ted privacy\.override\.0\.epsilon=None to be given"):
         plan(privacy={"override": [override]})
     plan(privacy={"override": [override | {"epsilon": 3}]})

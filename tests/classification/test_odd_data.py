@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fedkd.errors import FedkdError
-from fedkd.report.plan_table import Plan
+from fedkd.report.terminal.plan import Plan
 from fedkd.scenario.load import parse_scenario
 from fedkd.task import make_plan
 
@@ -31,12 +31,12 @@ def plan(folder: Path, files: Files, tables: Mapping[str, Any]) -> Plan:
     for name, content in files.items():
         (folder / name).write_text(content, encoding="utf-8")
     data = {"source": str(folder), "transfer": {"rows": 9}} | dict(tables.get("data", {}))
-    common = {"name": "a", "parties": {"count": 2}, "method": [{"name": "knot"}]}
+    common = {"name": "a", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     return make_plan(parse_scenario(common | dict(tables) | {"data": data}))
 
 
 PLAIN = {"train.csv": rows("a", "b")}
-BY_SITE = {"data": {"domain": "site"}, "parties": {"count": 2, "partition": {"by": "domain"}}}
+BY_SITE = {"data": {"domain": "site"}, "clients": {"count": 2, "partition": {"by": "domain"}}}
 ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
 
 
@@ -110,9 +110,13 @@ def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: s
                 "test.csv": rows("a", "b", mark="t", domains=("Rome",)),
             },
             BY_SITE,
-            "give some party a test row: all 60 are of Rome",
+            "give some client a test row: all 60 are of Rome",
         ),
-        (PLAIN, {"data": {"test": 0.001}}, "data.test=0.001 to hold out at least one of 60 texts"),
+        (
+            PLAIN,
+            {"data": {"test": 0.001}},
+            "data.test_size=0.001 to hold out at least one of 60 texts",
+        ),
         (
             PLAIN,
             {"data": {"transfer": {"source": "gone.csv"}}},
@@ -144,7 +148,7 @@ def test_data_that_cannot_be_meant_are_refused(tmp_path: Path, files, tables, to
 
 
 @pytest.mark.parametrize(("known", "advised"), [(1, True), (2, True), (3, False)])
-def test_parties_that_lack_most_labels_are_told_to_abstain(
+def test_clients_that_lack_most_labels_are_told_to_abstain(
     tmp_path: Path, known: int, advised: bool
 ) -> None:
     lines = [
@@ -152,7 +156,7 @@ def test_parties_that_lack_most_labels_are_told_to_abstain(
         for site, label, number in product(range(4), range(known), range(30))
     ]
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
-    tables = BY_SITE | {"parties": {"count": 4, "partition": {"by": "domain"}}}
+    tables = BY_SITE | {"clients": {"count": 4, "partition": {"by": "domain"}}}
     warnings = " ".join(plan(tmp_path, files, tables).warnings)
     assert ("targets.abstain = 'density-ratio'" in warnings) == advised
     abstaining = tables | {"targets": {"abstain": "density-ratio"}}
@@ -164,7 +168,7 @@ def test_numbers_name_domains_and_places_as_they_name_labels(tmp_path: Path) -> 
     files = {"train.csv": train, "test.csv": rows("3", "1", mark="t", domains=("1", "2"))}
     values = {"1.0": 1, "2": 2, "3.0": 3}
     planned = plan(tmp_path, files, BY_SITE | {"labels": {"geometry": "ordinal", "values": values}})
-    assert [(party.name, party.test_rows) for party in planned.parties] == [("1", 30), ("2", 30)]
+    assert [(client.name, client.num_test) for client in planned.clients] == [("1", 30), ("2", 30)]
 
 
 @pytest.mark.parametrize(("each", "warned"), [(1, True), (3, False)])
@@ -178,8 +182,8 @@ def test_transport_needs_teachers_that_know_most_labels(
         for noun in ("cover", "price")
     ]
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
-    parties = {"count": 4, "partition": {"by": "domain"}}
-    tables = {"data": {"domain": "site", "transfer": {"rows": 20}}, "parties": parties}
+    clients = {"count": 4, "partition": {"by": "domain"}}
+    tables = {"data": {"domain": "site", "transfer": {"rows": 20}}, "clients": clients}
     warnings = " ".join(
         plan(tmp_path, files, tables | {"method": [{"name": "knot", "objective": "sum"}]}).warnings
     )

@@ -1,4 +1,4 @@
-"""What no party could do is refused before any work."""
+"""What no client could do is refused before any work."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 
 from fedkd.errors import FedkdError
-from fedkd.models import training
-from fedkd.models.bow import Bow
-from fedkd.report.plan_table import Plan
+from fedkd.models.bow.config import BagOfWords
+from fedkd.report.terminal.plan import Plan
 from fedkd.scenario.load import parse_scenario
 from fedkd.task import make_plan
+from fedkd.training import trainer as training
 
-OWN = {"model": "callable", "function": "tests.own_teacher:guess_moods"}
+OWN = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
 
 
 def plan(**tables: Any) -> Plan:
     data = {"source": "generated:moods", "transfer": {"rows": 9}, "rows": 99}
-    common = {"name": "a", "data": data, "parties": {"count": 2}, "method": [{"name": "knot"}]}
+    common = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}
     return make_plan(parse_scenario(common | tables))
 
 
@@ -34,7 +34,7 @@ def test_models_that_fail_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise IndexError("more tokens than rows")
 
-    monkeypatch.setattr(Bow, "needs_trial", True)
+    monkeypatch.setattr(BagOfWords, "needs_smoke_test", True)
     monkeypatch.setattr(training, "predict", fail)
     with pytest.raises(FedkdError, match=r"model='bow' to answer .*more tokens than rows"):
         plan(student={"epochs": 77})
@@ -59,18 +59,18 @@ def test_vectors_are_not_advised_to_compare_words() -> None:
     shards = {"count": 4, "partition": {"by": "shards", "shards": 1}}
     vectors = {"source": "generated:clusters", "transfer": {"rows": 9}}
     mlp = {"model": "mlp"}
-    assert "density-ratio" in "".join(plan(parties=shards).warnings)
-    told = plan(parties=shards, data=vectors, teacher=mlp, student=mlp).warnings
+    assert "density-ratio" in "".join(plan(clients=shards).warnings)
+    told = plan(clients=shards, data=vectors, teacher=mlp, student=mlp).warnings
     assert "density-ratio" not in "".join(told)
 
 
-def test_every_seed_must_leave_a_small_party_enough_rows(tmp_path: Path) -> None:
+def test_every_seed_must_leave_a_small_client_enough_rows(tmp_path: Path) -> None:
     rows = [f"text {n} of {n % 7},{n % 2},{'B' if n % 15 == 14 else 'A'}\n" for n in range(60)]
     (tmp_path / "a.csv").write_text(f"text,label,site\n{''.join(rows)}")
     tables = {
         "data": {"source": str(tmp_path / "a.csv"), "transfer": {"rows": 12}, "domain": "site"},
-        "parties": {"count": 2, "partition": {"by": "domain"}},
-        "privacy": {"minimum_rows": 2},
+        "clients": {"count": 2, "partition": {"by": "domain"}},
+        "privacy": {"min_train_samples": 2},
     }
     refused = []
     for seed in range(9):
@@ -81,7 +81,7 @@ def test_every_seed_must_leave_a_small_party_enough_rows(tmp_path: Path) -> None
     assert 0 < len(refused) < 9
     good = min({*range(9)} - {*refused})
     with pytest.raises(
-        FedkdError, match=rf"minimum_rows=2 .* This happens with seed {refused[0]}\."
+        FedkdError, match=rf"min_train_samples=2 .* This happens with seed {refused[0]}\."
     ):
         plan(seeds=[good, refused[0]], **tables)
 
@@ -100,8 +100,8 @@ def test_methods_that_read_embeddings_refuse_models_without_any() -> None:
         plan(method=methods, student=hidden)
     with pytest.raises(FedkdError, match=r"student\.hidden=0 .*fitnet"):
         plan(method=methods, teacher=hidden)
-    one_linear = hidden | {"override": [{"parties": [0], "hidden": 0}]}
-    plan(method=methods, student=hidden, teacher=one_linear, parties={"count": 2, "quorum": 1})
+    one_linear = hidden | {"override": [{"clients": [0], "hidden": 0}]}
+    plan(method=methods, student=hidden, teacher=one_linear, clients={"count": 2, "quorum": 1})
 
 
 @pytest.mark.parametrize(
@@ -115,16 +115,16 @@ def test_methods_that_read_embeddings_refuse_models_without_any() -> None:
         ),
         (
             {
-                "privacy": {"secure_sum": True},
+                "privacy": {"secure_aggregation": True},
                 "method": [{"name": "cross-entropy", "weights": "size"}],
             },
             r"teacher\.size=None to be given",
         ),
         ({}, "be a file that exists"),
     ],
-    ids=["embeddings", "bias vector", "private training", "secure sum", "no file"],
+    ids=["embeddings", "bias vector", "private training", "secure aggregation", "no file"],
 )
 def test_what_a_finished_teacher_cannot_do_is_refused(tables: dict[str, Any], words: str) -> None:
-    common = {"parties": {"count": 3}, "teacher": {"model": "answers", "path": "missing.csv"}}
+    common = {"clients": {"count": 3}, "teacher": {"model": "answers", "path": "missing.csv"}}
     with pytest.raises(FedkdError, match=words):
         plan(**common | {"student": {"hidden": 8}} | tables)

@@ -7,26 +7,26 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.adversary import exchange_rows, spoil_probabilities
-from fedkd.protocol.party_config import PartyConfig
-from fedkd.scenario.adversaries import Attack
-from fedkd.scenario.tables import ModelSpec
+from clients.adversary import poison_follow_up, poison_probabilities
+from fedkd.protocol.client_config import ClientConfig
+from fedkd.scenario.adversaries import AttackConfig
+from fedkd.scenario.config import ModelSpec
 
 LINE = ((0.0, 0.5, 1.0), (0.5, 0.0, 0.5), (1.0, 0.5, 0.0))
-HONEST = PartyConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")
+HONEST = ClientConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(3), 400)
 BEST, WORST = PROBS.argmax(axis=1), PROBS.argmin(axis=1)
 
 
 def spoilt(kind: str, name: str = "a", share: float = 1.0, seed: int = 0) -> np.ndarray:
-    attack = Attack(kind=kind, share=share)
+    attack = AttackConfig(kind=kind, fraction=share)
     config = replace(HONEST, name=name, seed=seed, adversary=attack, ground_cost=LINE)
-    return spoil_probabilities(PROBS, config, "transfer")
+    return poison_probabilities(PROBS, config, "transfer")
 
 
-def test_an_honest_party_answers_as_its_teacher():
-    assert spoil_probabilities(PROBS, HONEST, "transfer") is PROBS
-    assert exchange_rows(PROBS, HONEST, "embeddings") is PROBS
+def test_an_honest_client_answers_as_its_teacher():
+    assert poison_probabilities(PROBS, HONEST, "transfer") is PROBS
+    assert poison_follow_up(PROBS, HONEST, "embeddings") is PROBS
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ def test_a_share_of_the_rows_is_spoilt_and_the_rest_left(kind):
 
 
 def test_follow_up_answers_change_places_among_the_spoilt_rows():
-    config = replace(HONEST, adversary=Attack(kind="flip", share=0.5))
+    config = replace(HONEST, adversary=AttackConfig(kind="flip", fraction=0.5))
     values = np.arange(400.0)
-    exchanged = exchange_rows(values, config, "embeddings")
+    exchanged = poison_follow_up(values, config, "embeddings")
     np.testing.assert_array_equal(np.sort(exchanged), values)
     assert 0.35 < (exchanged != values).mean() < 0.65

@@ -1,27 +1,27 @@
-"""What a party replies to a message: a release, figures, or a refusal that quotes no text."""
+"""What a client replies to a message: a release, figures, or a refusal that quotes no text."""
 
 from __future__ import annotations
 
 import pytest
 from flwr.app import Context, RecordDict
 
-from clients.app import party_folder
-from clients.classification.party import ClassifierParty
-from fedkd.files import read_json, read_rows, write_json
-from fedkd.protocol.messages import metrics_figures, refusal_reason
+from clients.app import client_folder
+from clients.classification.client import ClassifierClient
+from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd.protocol.messages import parse_metrics, refusal_reason
 from fedkd.scenario.load import dump_scenario
 from tests.system.small import small
 
 
 def test_an_error_leaves_with_its_type_alone(folder, ask, monkeypatch):
-    secret = read_rows(folder.party(0) / "private.jsonl")["text"][0]
+    secret = read_rows(folder.client(0) / "private.jsonl")["text"][0]
 
-    def leak(party: ClassifierParty) -> None:
+    def leak(client: ClassifierClient) -> None:
         raise ValueError(secret)
 
-    monkeypatch.setattr(ClassifierParty, "train", leak)
-    assert refusal_reason(ask("train.teacher")) == "ValueError; see errors.log of this party"
-    assert secret in (folder.party(0) / "errors.log").read_text()
+    monkeypatch.setattr(ClassifierClient, "train", leak)
+    assert refusal_reason(ask("train.teacher")) == "ValueError; see errors.log of this client"
+    assert secret in (folder.client(0) / "errors.log").read_text()
 
 
 def test_a_mistake_in_the_request_explains_itself(ask):
@@ -35,30 +35,30 @@ def test_a_mistake_in_the_request_explains_itself(ask):
     ["query.answer", "query.bias", "query.agree", "query.further", "evaluate.teacher"],
 )
 def test_who_agreed_to_secure_sums_answers_nothing_alone(message_type, folder, ask):
-    file = folder.party(0) / "party.json"
-    write_json(file, read_json(file) | {"secure_sum": True})
+    file = folder.client(0) / "client.json"
+    write_json(file, read_json(file) | {"secure_aggregation": True})
     for name in ("transfer", "test"):
         reason = refusal_reason(ask(message_type, set=name))
-        assert reason is not None and "sum over parties" in reason
-    assert not (folder.party(0) / "teacher.json").exists()
+        assert reason is not None and "sum over clients" in reason
+    assert not (folder.client(0) / "teacher.json").exists()
 
 
-def test_a_party_that_answers_alone_takes_no_part_in_secure_sums(ask):
+def test_a_client_that_answers_alone_takes_no_part_in_secure_sums(ask):
     reason = refusal_reason(ask("query.keys", session="transfer-0123456789ab"))
-    assert reason is not None and "party.json" in reason
+    assert reason is not None and "client.json" in reason
 
 
 @pytest.mark.parametrize(
     ("kind", "told"),
     [("corrupt", {"garbage"}), ("oversize", {"metrics", "padding"}), ("replay", {"metrics"})],
 )
-def test_drawn_faults_spoil_the_reply_and_not_the_party(kind, told, folder, ask):
-    file = folder.party(0) / "party.json"
+def test_drawn_faults_spoil_the_reply_and_not_the_client(kind, told, folder, ask):
+    file = folder.client(0) / "client.json"
     honest = read_json(file)
     write_json(file, honest | {"faults": {"rate": 1.0, "kinds": [kind], "stages": ["train"]}})
     assert set(ask("train.teacher")) == told
     write_json(file, honest)
-    assert metrics_figures(ask("train.teacher"))["rows"] > 0
+    assert parse_metrics(ask("train.teacher"))["rows"] > 0
 
 
 def test_a_scenario_that_is_edited_meanwhile_counts_from_the_next_run_on(tmp_path):
@@ -66,7 +66,7 @@ def test_a_scenario_that_is_edited_meanwhile_counts_from_the_next_run_on(tmp_pat
     config = {"run-folder": "", "scenario": str(file), "overrides": "[]", "seed": 0}
 
     def folder_in(run):
-        return party_folder(Context(run, 1, {"partition-id": 3}, RecordDict(), config))
+        return client_folder(Context(run, 1, {"partition-id": 3}, RecordDict(), config))
 
     file.write_text(dump_scenario(small(tmp_path)))
     before = folder_in(run=1)

@@ -1,4 +1,4 @@
-"""What a party's runs on real machines may spend together, whatever happens to its folder."""
+"""What a client's runs on real machines may spend together, whatever happens to its folder."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from clients.party import open_party
+from clients.client import load_client
 from fedkd._flower.serde import encode_content
-from fedkd.files import read_rows, write_rows
-from fedkd.privacy.accountant import Event, epsilon_rdp
-from fedkd.privacy.budget import begin_budget, describe_budget
+from fedkd._utils.files import read_rows, write_rows
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.budget import describe_budget, start_new_budget
 from fedkd.privacy.ledger import open_ledger, read_ledger
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import content_release, refusal_reason
+from fedkd.protocol.messages import parse_release, refusal_reason
 from fedkd.scenario.privacy import PrivacyPolicy
 
 ONE, TWO = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"
@@ -22,128 +22,127 @@ NOISE = 40.0
 
 def cost(rows: int) -> float:
     """Epsilon of so many rows with the noise of these tests."""
-    return epsilon_rdp([Event("gaussian", NOISE / 2**0.5, rows)], 1e-5)
+    return epsilon_rdp([PrivacyEvent("gaussian", NOISE / 2**0.5, rows)], 1e-5)
 
 
 @pytest.fixture
-def party(deployed):
-    """A party that may answer 100 rows in all, and two runs that ask it."""
+def client(deployed):
+    """A client that may answer 100 rows in all, and two runs that ask it."""
     for run in (ONE, TWO):
         policy = {"name": "gaussian", "noise": NOISE}
-        deployed.protect(run, epsilon=cost(100) + 1e-6, mechanism=policy)
+        deployed.apply_mechanism(run, epsilon=cost(100) + 1e-6, mechanism=policy)
     return deployed
 
 
-def test_all_runs_spend_one_budget(party):
+def test_all_runs_spend_one_budget(client):
     spent = [
-        content_release(party.ask(run, "query.answer", run), run).epsilon_spent
-        for run in (ONE, TWO)
+        parse_release(client.ask(run, "query.answer", run), run).epsilon_spent for run in (ONE, TWO)
     ]
     assert spent == pytest.approx([cost(50), cost(100)])
-    assert "BudgetError" in refusal_reason(party.ask(ONE, "query.answer", start=50, stop=51))
-    assert refusal_reason(party.ask(TWO, "query.answer", TWO)) is None, "a retry costs nothing"
-    entries = read_ledger(party.state / "ledger.jsonl")
+    assert "BudgetError" in refusal_reason(client.ask(ONE, "query.answer", start=50, stop=51))
+    assert refusal_reason(client.ask(TWO, "query.answer", TWO)) is None, "a retry costs nothing"
+    entries = read_ledger(client.state / "ledger.jsonl")
     assert [entry["run"] for entry in entries] == [ONE, TWO]
 
 
-@pytest.mark.parametrize("limit", [{"most_rows": 120}, {"most_bytes": 3000}])
+@pytest.mark.parametrize("limit", [{"max_queries": 120}, {"max_bytes": 3000}])
 def test_rows_and_bytes_are_counted_over_all_runs(limit, deployed):
     for run in (ONE, TWO):
-        deployed.protect(run, **limit)
+        deployed.apply_mechanism(run, **limit)
     replies = [deployed.ask(run, "query.answer", run) for run in (ONE, TWO)]
     assert [refusal_reason(reply) for reply in replies] == [None, None]
     sent = sum(len(encode_content(reply)) for reply in replies)
     assert 2000 < sent < 3000, "a third answer of this size is too much"
     reason = refusal_reason(deployed.ask(ONE, "query.answer", start=50, stop=100))
-    assert next(iter(limit)).removeprefix("most_") in reason and "be at most" in reason
+    assert next(iter(limit)).removeprefix("max_") in reason and "be at most" in reason
 
 
-def test_noise_is_secret_and_belongs_to_what_it_covers(party):
-    key = open_party(party.home(ONE)).noise_key
-    assert len(key.secret) == 32 and key.secret == (party.state / "noise.key").read_bytes()
-    streams = [key, replace(key, secret=b""), key.tied_to(b"a"), key.tied_to(b"b")]
+def test_noise_is_secret_and_belongs_to_what_it_covers(client):
+    key = load_client(client.home(ONE)).noise_key
+    assert len(key.secret) == 32 and key.secret == (client.state / "noise.key").read_bytes()
+    streams = [key, replace(key, secret=b""), key.bind(b"a"), key.bind(b"b")]
     assert len({one.stream("", "").key for one in streams}) == 4
     simulated = replace(key, secret=b"")
-    assert simulated.tied_to(b"a") == simulated
+    assert simulated.bind(b"a") == simulated
 
 
 @pytest.mark.parametrize("loss", ["cut", "removed", "replaced"])
-def test_a_ledger_that_holds_less_than_spent_json_has_seen_stops_the_party(loss, party):
-    party.ask(ONE, "query.answer", "a", stop=20)
-    party.ask(ONE, "query.answer", "b", start=20, stop=40)
-    ledger = party.state / "ledger.jsonl"
+def test_a_ledger_that_holds_less_than_spent_json_has_seen_stops_the_client(loss, client):
+    client.ask(ONE, "query.answer", "a", stop=20)
+    client.ask(ONE, "query.answer", "b", start=20, stop=40)
+    ledger = client.state / "ledger.jsonl"
     lines = ledger.read_bytes().splitlines(keepends=True)
     ledger.unlink()
     if loss != "removed":
         ledger.write_bytes(lines[0] if loss == "cut" else b"")
     open_ledger.cache_clear()
-    reason = refusal_reason(party.ask(ONE, "query.answer", "c", start=40, stop=60))
+    reason = refusal_reason(client.ask(ONE, "query.answer", "c", start=40, stop=60))
     assert "entry 1 as spent.json has seen it" in reason
     ledger.write_bytes(b"".join(lines))
-    assert refusal_reason(party.ask(ONE, "query.answer", "c", start=40, stop=60)) is None
+    assert refusal_reason(client.ask(ONE, "query.answer", "c", start=40, stop=60)) is None
 
 
-def test_a_server_that_has_seen_more_than_the_ledger_holds_gets_nothing(party):
-    party.ask(ONE, "query.answer", "a", stop=20)
-    (entry,) = read_ledger(party.state / "ledger.jsonl")
+def test_a_server_that_has_seen_more_than_the_ledger_holds_gets_nothing(client):
+    client.ask(ONE, "query.answer", "a", stop=20)
+    (entry,) = read_ledger(client.state / "ledger.jsonl")
     seen = {"ledger_number": 0, "ledger_hash": entry["hash"]}
-    assert refusal_reason(party.ask(ONE, "query.answer", "b", start=20, stop=30, **seen)) is None
+    assert refusal_reason(client.ask(ONE, "query.answer", "b", start=20, stop=30, **seen)) is None
     seen = {"ledger_number": 7, "ledger_hash": entry["hash"]}
-    reason = refusal_reason(party.ask(ONE, "query.answer", "c", start=30, stop=40, **seen))
+    reason = refusal_reason(client.ask(ONE, "query.answer", "c", start=30, stop=40, **seen))
     assert "entry 7 as the server has seen it; it ends with entry 1" in reason
 
 
-def test_another_budget_begins_for_new_rows_alone_and_counts_on_behind_the_old_one(party):
-    party.ask(ONE, "query.answer", "a")
-    rows = read_rows(party.home(ONE) / "private.jsonl")
-    assert not begin_budget(party.state, "food", "a new year", [f" {rows['text'][0].upper()}"])
-    reason = refusal_reason(party.ask(TWO, "query.answer", "b", stop=51))
+def test_another_budget_begins_for_new_rows_alone_and_counts_on_behind_the_old_one(client):
+    client.ask(ONE, "query.answer", "a")
+    rows = read_rows(client.home(ONE) / "private.jsonl")
+    assert not start_new_budget(client.state, "food", "a new year", [f" {rows['text'][0].upper()}"])
+    reason = refusal_reason(client.ask(TWO, "query.answer", "b", stop=51))
     assert "BudgetError" in reason, "the rows are in the old budget, of which 50 answers are left"
-    assert begin_budget(party.state, "food", "other patients", ["nobody has seen this"])
+    assert start_new_budget(client.state, "food", "other patients", ["nobody has seen this"])
     write_rows(
-        party.home(TWO) / "private.jsonl", rows | {"text": [f"new {t}" for t in rows["text"]]}
+        client.home(TWO) / "private.jsonl", rows | {"text": [f"new {t}" for t in rows["text"]]}
     )
-    release = content_release(party.ask(TWO, "query.answer", "b"), "b")
+    release = parse_release(client.ask(TWO, "query.answer", "b"), "b")
     assert release.epsilon_spent == pytest.approx(cost(50))
-    reason = refusal_reason(party.ask(ONE, "query.answer", "c", start=50, stop=60))
+    reason = refusal_reason(client.ask(ONE, "query.answer", "c", start=50, stop=60))
     assert "private rows" in reason and "new-budget" in reason, "the old rows' budget is closed"
-    assert not begin_budget(party.state, "food", "the old ones again", rows["text"])
-    reason = refusal_reason(party.ask(ONE, "query.answer", "c", start=50, stop=60))
+    assert not start_new_budget(client.state, "food", "the old ones again", rows["text"])
+    reason = refusal_reason(client.ask(ONE, "query.answer", "c", start=50, stop=60))
     assert "BudgetError" in reason, "what both budgets have spent is counted"
-    numbers = [entry["number"] for entry in read_ledger(party.state / "ledger.jsonl")]
+    numbers = [entry["number"] for entry in read_ledger(client.state / "ledger.jsonl")]
     assert numbers == list(range(len(numbers)))
 
 
-def test_an_operator_reads_what_is_left_and_that_nothing_is(party):
-    party.ask(ONE, "query.answer", "a", stop=20)
-    policy = PrivacyPolicy(epsilon=5, delta=1e-5, most_rows=30)
-    told = describe_budget(party.state, policy)
+def test_an_operator_reads_what_is_left_and_that_nothing_is(client):
+    client.ask(ONE, "query.answer", "a", stop=20)
+    policy = PrivacyPolicy(epsilon=5, delta=1e-5, max_queries=30)
+    told = describe_budget(client.state, policy)
     assert " of 5 at delta 1e-05, 20 of 30 rows, " in told and "no new answer" not in told
-    write_policy(party.home(TWO), PrivacyPolicy())
-    party.ask(TWO, "query.answer", "b", stop=20)
-    assert "no new answer leaves under epsilon = 5" in describe_budget(party.state, policy)
-    assert "no new answer" not in describe_budget(party.state, PrivacyPolicy())
+    write_policy(client.home(TWO), PrivacyPolicy())
+    client.ask(TWO, "query.answer", "b", stop=20)
+    assert "no new answer leaves under epsilon = 5" in describe_budget(client.state, policy)
+    assert "no new answer" not in describe_budget(client.state, PrivacyPolicy())
 
 
-def test_rows_whose_marks_cannot_be_read_are_old_ones(party):
-    party.ask(ONE, "query.answer", "a")
-    (party.state / "noise.key").unlink()
-    assert not begin_budget(party.state, "food", "a broken disk", ["nobody has seen this"])
+def test_rows_whose_marks_cannot_be_read_are_old_ones(client):
+    client.ask(ONE, "query.answer", "a")
+    (client.state / "noise.key").unlink()
+    assert not start_new_budget(client.state, "food", "a broken disk", ["nobody has seen this"])
 
 
-def test_a_lost_ledger_is_followed_by_one_that_begins_with_what_is_known(party):
-    party.ask(ONE, "query.answer", "a")
-    (party.state / "ledger.jsonl").unlink()
+def test_a_lost_ledger_is_followed_by_one_that_begins_with_what_is_known(client):
+    client.ask(ONE, "query.answer", "a")
+    (client.state / "ledger.jsonl").unlink()
     seen = {"ledger_number": 7, "ledger_hash": "0" * 64}
-    assert "LedgerError" in refusal_reason(party.ask(ONE, "query.answer", "b", stop=60, **seen))
-    (party.state / "spent.json").rename(party.state / "kept.json")
-    assert "the server has seen it" in refusal_reason(party.ask(ONE, "query.answer", "b", **seen))
+    assert "LedgerError" in refusal_reason(client.ask(ONE, "query.answer", "b", stop=60, **seen))
+    (client.state / "spent.json").rename(client.state / "kept.json")
+    assert "the server has seen it" in refusal_reason(client.ask(ONE, "query.answer", "b", **seen))
     lie = {"ledger_number": 2**62, "ledger_hash": "0" * 64}  # behind it no number would be left
-    assert "the server has seen it" in refusal_reason(party.ask(ONE, "query.answer", "b", **lie))
-    assert "it has seen entry 7" in describe_budget(party.state, PrivacyPolicy(delta=1e-5))
-    (party.state / "kept.json").rename(party.state / "spent.json")
-    rows = read_rows(party.home(ONE) / "private.jsonl")
-    assert not begin_budget(party.state, "food", "a broken disk", rows["text"])
-    release = content_release(party.ask(ONE, "query.answer", "b", start=50, stop=60, **seen), "b")
+    assert "the server has seen it" in refusal_reason(client.ask(ONE, "query.answer", "b", **lie))
+    assert "it has seen entry 7" in describe_budget(client.state, PrivacyPolicy(delta=1e-5))
+    (client.state / "kept.json").rename(client.state / "spent.json")
+    rows = read_rows(client.home(ONE) / "private.jsonl")
+    assert not start_new_budget(client.state, "food", "a broken disk", rows["text"])
+    release = parse_release(client.ask(ONE, "query.answer", "b", start=50, stop=60, **seen), "b")
     assert release.epsilon_spent == pytest.approx(cost(60))
-    assert [e["number"] for e in read_ledger(party.state / "ledger.jsonl")] == [8, 9]
+    assert [e["number"] for e in read_ledger(client.state / "ledger.jsonl")] == [8, 9]

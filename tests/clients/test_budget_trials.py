@@ -1,4 +1,4 @@
-"""Crashes, races and lost files: whatever happens, a party never spends more than its cap.
+"""Crashes, races and lost files: whatever happens, a client never spends more than its cap.
 
 Every trial forks from this process, which has everything loaded, and takes milliseconds.
 """
@@ -16,42 +16,42 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from clients.classification.party import ClassifierParty
-from clients.party import open_party
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
 from fedkd.privacy import budget, ledger
-from fedkd.privacy.accountant import Event, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.ledger import read_ledger
-from fedkd.protocol.messages import content_release, refusal_reason
+from fedkd.protocol.messages import parse_release, refusal_reason
 from fedkd.protocol.release import fingerprint
-from tests.clients.conftest import DeployedParty
+from tests.clients.conftest import DeployedClient
 
 ONE, TWO = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"
 SAMPLE, ALL = 5, 100
 MECHANISM = {"name": "gaussian", "noise": 40.0}
-CAP = epsilon_rdp([Event("gaussian", 40.0 / 2**0.5, 100)], 1e-5) + 1e-6  # 100 rows
+CAP = epsilon_rdp([PrivacyEvent("gaussian", 40.0 / 2**0.5, 100)], 1e-5) + 1e-6  # 100 rows
 
 
 @pytest.fixture(scope="module")
-def ready(trained, tmp_path_factory) -> DeployedParty:
-    """A party that has computed its answers for two runs, and released none."""
-    party = DeployedParty(tmp_path_factory.mktemp("ready") / "state", trained)
+def ready(trained, tmp_path_factory) -> DeployedClient:
+    """A client that has computed its answers for two runs, and released none."""
+    client = DeployedClient(tmp_path_factory.mktemp("ready") / "state", trained)
     for run in (ONE, TWO):
-        party.protect(run, epsilon=CAP, mechanism=MECHANISM)
-        one = open_party(party.home(run))
+        client.protect(run, epsilon=CAP, mechanism=MECHANISM)
+        one = load_client(client.home(run))
         texts = one.public_texts("transfer")
-        ClassifierParty(one).answer("transfer", (0, 1), fingerprint(texts))
+        ClassifierClient(one).release_predictions("transfer", (0, 1), fingerprint(texts))
         assert one.noise_key.secret
-    return party
+    return client
 
 
 @pytest.fixture
-def copy(ready, tmp_path) -> Callable[[object], DeployedParty]:
-    """Return what makes a party for one trial."""
+def copy(ready, tmp_path) -> Callable[[object], DeployedClient]:
+    """Return what makes a client for one trial."""
 
-    def make(name: object) -> DeployedParty:
+    def make(name: object) -> DeployedClient:
         state = tmp_path / str(name) / "state"
         shutil.copytree(ready.state, state)
-        return DeployedParty(state, ready.prepared)
+        return DeployedClient(state, ready.prepared)
 
     return make
 
@@ -79,30 +79,32 @@ def outcome(child: tuple[int, int]) -> str | None:
     return result
 
 
-def ask(party: DeployedParty, run: str, start: int, stop: int, **fields: object) -> str | None:
+def ask(client: DeployedClient, run: str, start: int, stop: int, **fields: object) -> str | None:
     """Ask for a block of rows; return why it was refused."""
     request = f"{start}-{stop}"
-    return refusal_reason(party.ask(run, "query.answer", request, start=start, stop=stop, **fields))
+    return refusal_reason(
+        client.ask(run, "query.answer", request, start=start, stop=stop, **fields)
+    )
 
 
-def race(number: int, party: DeployedParty, runs: tuple[str, str]) -> None:
+def race(number: int, client: DeployedClient, runs: tuple[str, str]) -> None:
     """Two answers at once, of which the cap allows one."""
     start = time.monotonic() + 0.02
 
     def act(run: str, rows: tuple[int, int]) -> Callable[[], str | None]:
         def wait_and_ask() -> str | None:
             time.sleep(max(0.0, start - time.monotonic()))
-            return ask(party, run, *rows)
+            return ask(client, run, *rows)
 
         return wait_and_ask
 
     children = [fork(act(run, rows)) for run, rows in zip(runs, ((0, 60), (60, 120)), strict=True)]
     reasons = sorted(str(outcome(child)) for child in children)
     assert reasons[1] == "None" and "BudgetError" in reasons[0], reasons
-    assert [entry["event"]["count"] for entry in entries(party)] == [60]
+    assert [entry["event"]["count"] for entry in entries(client)] == [60]
 
 
-def kill(number: int, party: DeployedParty) -> None:
+def kill(number: int, client: DeployedClient) -> None:
     """A process killed on its way from the budget to the wire; the server asks again."""
 
     def die(*arguments: object) -> None:
@@ -116,7 +118,7 @@ def kill(number: int, party: DeployedParty) -> None:
 
     def act() -> None:
         patches = [
-            (ledger, "append_json", tear),
+            (ledger, "append_jsonl", tear),
             (budget, "sync", die),
             (budget, "_write_spent", die),
         ]
@@ -125,30 +127,30 @@ def kill(number: int, party: DeployedParty) -> None:
         else:
             signal.setitimer(signal.ITIMER_REAL, 1e-4 + number % 25 * 4e-4)
             signal.signal(signal.SIGALRM, die)
-        ask(party, ONE, 0, 60)
+        ask(client, ONE, 0, 60)
 
     process, read = fork(act)
     os.close(read)
     os.waitpid(process, 0)
-    first, again = (party.ask(ONE, "query.answer", "0-60", stop=60) for _ in range(2))
-    probs = [content_release(content, "0-60").arrays["probs"] for content in (first, again)]
+    first, again = (client.ask(ONE, "query.answer", "0-60", stop=60) for _ in range(2))
+    probs = [parse_release(content, "0-60").arrays["probs"] for content in (first, again)]
     np.testing.assert_array_equal(*probs)
-    assert "BudgetError" in str(ask(party, TWO, 60, 120))
-    assert [entry["event"]["count"] for entry in entries(party)] == [60]
+    assert "BudgetError" in str(ask(client, TWO, 60, 120))
+    assert [entry["event"]["count"] for entry in entries(client)] == [60]
 
 
-def lose(number: int, party: DeployedParty, loss: str) -> None:
+def lose(number: int, client: DeployedClient, loss: str) -> None:
     """The ledger is damaged and one witness is left, or the ledger is all that is left."""
-    state = party.state
-    assert ask(party, ONE, 0, 30) is None
+    state = client.state
+    assert ask(client, ONE, 0, 30) is None
     older = shutil.copytree(state, state.with_name("older"))
-    assert ask(party, TWO, 30, 60) is None and ask(party, ONE, 60, 90) is None
-    newest = entries(party)[-1]
+    assert ask(client, TWO, 30, 60) is None and ask(client, ONE, 60, 90) is None
+    newest = entries(client)[-1]
     seen = {"ledger_number": newest["number"], "ledger_hash": newest["hash"]}
     left = ("ledger", "spent.json", "server")[number % 3]
     if left == "ledger":
         (state / "spent.json").unlink()
-        assert "BudgetError" in str(ask(party, ONE, 90, 120))
+        assert "BudgetError" in str(ask(client, ONE, 90, 120))
         return
     file = state / "ledger.jsonl"
     lines = file.read_bytes().splitlines(keepends=True)
@@ -162,22 +164,22 @@ def lose(number: int, party: DeployedParty, loss: str) -> None:
         if loss == "copied":
             shutil.rmtree(state)
             older.rename(state)
-    reason = str(ask(party, ONE, 90, 120, **(seen if left == "server" else {})))
+    reason = str(ask(client, ONE, 90, 120, **(seen if left == "server" else {})))
     witness = "the server" if left == "server" else left
     assert f"entry 2 as {witness} has seen it" in reason
     assert "cut, replaced or removed, or this folder is a copy" in reason
 
 
-def entries(party: DeployedParty) -> list[ledger.LedgerEntry]:
-    return read_ledger(party.state / "ledger.jsonl")
+def entries(client: DeployedClient) -> list[ledger.LedgerEntry]:
+    return read_ledger(client.state / "ledger.jsonl")
 
 
-TRIALS: dict[str, Callable[[int, DeployedParty], None]] = {
-    "two answers at once on one seed": lambda n, party: race(n, party, (ONE, ONE)),
-    "two answers at once on two seeds": lambda n, party: race(n, party, (ONE, TWO)),
+TRIALS: dict[str, Callable[[int, DeployedClient], None]] = {
+    "two answers at once on one seed": lambda n, client: race(n, client, (ONE, ONE)),
+    "two answers at once on two seeds": lambda n, client: race(n, client, (ONE, TWO)),
     "killed before the answer is sent": kill,
     **{
-        f"ledger {loss}": lambda n, party, loss=loss: lose(n, party, loss)
+        f"ledger {loss}": lambda n, client, loss=loss: lose(n, client, loss)
         for loss in ("cut", "removed", "replaced", "copied")
     },
 }

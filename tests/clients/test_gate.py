@@ -1,4 +1,4 @@
-"""What a party lets out under its policy: refusals leave nothing, retries cost nothing."""
+"""What a client lets out under its policy: refusals leave nothing, retries cost nothing."""
 
 from __future__ import annotations
 
@@ -8,30 +8,30 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from clients.party import open_party
+from clients.client import load_client
 from fedkd._flower.serde import encode_content
-from fedkd.files import read_json, read_rows, write_json, write_rows
-from fedkd.privacy.accountant import Event, epsilon_rdp
+from fedkd._utils.files import read_json, read_rows, write_json, write_rows
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
 from fedkd.privacy.near_duplicates import count_near_duplicates
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import content_release, refusal_reason
-from fedkd.protocol.release import Account, Release, fingerprint
-from fedkd.run_folder import RunFolder
+from fedkd.protocol.messages import parse_release, refusal_reason
+from fedkd.protocol.release import PrivacyCost, Release, fingerprint
+from fedkd.run_directory import RunDirectory
 from fedkd.scenario.privacy import PrivacyPolicy
 
 
-def policy(folder: RunFolder, **terms: Any) -> None:
-    write_policy(folder.party(0), PrivacyPolicy(**terms))
+def policy(folder: RunDirectory, **terms: Any) -> None:
+    write_policy(folder.client(0), PrivacyPolicy(**terms))
 
 
-def entries(folder: RunFolder) -> list[dict[str, Any]]:
-    return read_ledger(folder.party(0) / "ledger.jsonl")
+def entries(folder: RunDirectory) -> list[dict[str, Any]]:
+    return read_ledger(folder.client(0) / "ledger.jsonl")
 
 
 def released(content: RecordDict, request: str) -> Release:
     assert refusal_reason(content) is None
-    return content_release(content, request)
+    return parse_release(content, request)
 
 
 def test_without_a_policy_answers_are_as_they_are(folder, ask):
@@ -45,9 +45,9 @@ def test_without_a_policy_answers_are_as_they_are(folder, ask):
 
 REFUSED = {
     "kind": ({"requests": ("describe",)}, "be one of describe"),
-    "rows": ({"most_rows": 49}, "most_rows=49"),
-    "bytes": ({"most_bytes": 100}, "at most 100"),
-    "small party": ({"minimum_rows": 10_000}, "minimum_rows=10000"),
+    "rows": ({"max_queries": 49}, "max_queries=49"),
+    "bytes": ({"max_bytes": 100}, "at most 100"),
+    "small client": ({"min_train_samples": 10_000}, "min_train_samples=10000"),
     "delta": ({"epsilon": 3, "delta": 0.2, "mechanism": {"name": "dp-sgd"}}, "1 / rows"),
     "no mechanism": ({"epsilon": 3}, "bound epsilon"),
     "cap": ({"epsilon": 0.1, "mechanism": {"name": "gaussian", "noise": 5}}, "BudgetError"),
@@ -64,31 +64,31 @@ def test_what_the_policy_forbids_is_refused_and_nothing_leaves(name, folder, ask
     assert reason is not None and told in reason
     assert ("BudgetError" if "cap" in name else "PolicyError") in reason
     assert list(content.keys()) == ["refusal"]
-    assert not (folder.party(0) / "ledger.jsonl").exists()
+    assert not (folder.client(0) / "ledger.jsonl").exists()
 
 
 def test_a_bias_vector_counts_its_rows_before_it_leaves(folder, ask):
-    rows = open_party(folder.party(0)).config.bias_inputs
-    policy(folder, most_rows=50 + rows - 1)
+    rows = load_client(folder.client(0)).config.num_bias_inputs
+    policy(folder, max_queries=50 + rows - 1)
     released(ask("query.answer"), "query.answer")
     reason = refusal_reason(ask("query.bias"))
     assert reason is not None and f"request={50 + rows}" in reason
     assert len(entries(folder)) == 1
-    policy(folder, most_rows=50 + rows)
+    policy(folder, max_queries=50 + rows)
     released(ask("query.bias"), "query.bias")
 
 
 @pytest.mark.parametrize("kind", ["query.describe", "train.teacher", "query.answer", "query.bias"])
 def test_a_policy_that_does_not_parse_answers_nothing(kind, folder, ask):
-    (folder.party(0) / "policy.toml").write_text("unit = 'record'\nepsilon = \n")
+    (folder.client(0) / "policy.toml").write_text("unit = 'record'\nepsilon = \n")
     reason = refusal_reason(ask(kind))
     assert reason is not None and "line 2" in reason
-    assert not (folder.party(0) / "teacher.json").exists()
+    assert not (folder.client(0) / "teacher.json").exists()
 
 
-def test_a_changed_ledger_stops_the_party(folder, ask):
+def test_a_changed_ledger_stops_the_client(folder, ask):
     released(ask("query.answer"), "query.answer")
-    file = folder.party(0) / "ledger.jsonl"
+    file = folder.client(0) / "ledger.jsonl"
     file.write_text(file.read_text().replace('"rows": [0, 50]', '"rows": [0, 5]'))
     before = file.read_bytes()
     open_ledger.cache_clear()
@@ -100,7 +100,7 @@ def test_a_changed_ledger_stops_the_party(folder, ask):
 NOISED = {
     "gaussian": {"name": "gaussian", "noise": 20.0},
     "laplace": {"name": "laplace", "noise": 20.0},
-    "randomised-response": {"name": "randomised-response", "epsilon_each": 0.2},
+    "randomized-response": {"name": "randomized-response", "epsilon_per_query": 0.2},
     "pate": {"name": "pate", "noise": 20.0, "teachers": 4},
 }
 
@@ -125,7 +125,7 @@ def test_a_retry_is_the_same_bytes_and_spends_nothing(name, folder, ask):
 
 def test_noise_is_new_for_other_rows_and_gone_for_none(folder, ask):
     clean = released(ask("query.answer"), "query.answer").arrays["probs"]
-    (folder.party(0) / "ledger.jsonl").unlink()
+    (folder.client(0) / "ledger.jsonl").unlink()
     policy(folder, mechanism={"name": "gaussian", "noise": 1.0})
     one = released(ask("query.answer", "a"), "a").arrays["probs"]
     two = released(ask("query.answer", "b", start=50, stop=100), "b").arrays["probs"]
@@ -147,7 +147,10 @@ def test_rows_asked_in_another_block_or_under_other_noise_are_refused(folder, as
 def test_a_cap_refuses_at_the_right_request_and_still_repeats_what_was_paid(folder, ask):
     noise = 20.0
     policy(folder, epsilon=3, mechanism={"name": "gaussian", "noise": noise})
-    costs = [epsilon_rdp([Event("gaussian", noise / 2**0.5, 30 * (n + 1))], 1e-5) for n in range(5)]
+    costs = [
+        epsilon_rdp([PrivacyEvent("gaussian", noise / 2**0.5, 30 * (n + 1))], 1e-5)
+        for n in range(5)
+    ]
     allowed = sum(cost <= 3 for cost in costs)
     assert 0 < allowed < 5
     for number in range(5):
@@ -165,17 +168,19 @@ def test_a_cap_refuses_at_the_right_request_and_still_repeats_what_was_paid(fold
 
 
 def test_a_running_total_is_for_those_whom_all_releases_protect(folder, ask):
-    """Noise for the whole party after a private training: together they protect a record."""
-    training = Event("sampled-gaussian", 2.0, 100, 0.2)
-    account = Account("dp-sgd", {}, "record", 1e-5, training.values(), 5.5552, 5.0)
+    """Noise for the whole client after a private training: together they protect a record."""
+    training = PrivacyEvent("sampled-gaussian", 2.0, 100, 0.2)
+    account = PrivacyCost("dp-sgd", {}, "record", 1e-5, training.to_dict(), 5.5552, 5.0)
     probs = np.full((50, 7), 1 / 7, np.float32)
-    earlier = Release("probabilities", {"probs": probs}, "other", "l", (0, 50), account=account)
-    ledger = Ledger(folder.party(0) / "ledger.jsonl")
-    ledger.append(release_entry("party-0", "earlier", earlier, 1400))
+    earlier = Release(
+        "probabilities", {"probs": probs}, "other", "l", (0, 50), privacy_cost=account
+    )
+    ledger = Ledger(folder.client(0) / "ledger.jsonl")
+    ledger.append(release_entry("client-0", "earlier", earlier, 1400))
     policy(folder, mechanism={"name": "gaussian", "noise": 40.0})
-    found = released(ask("query.answer"), "query.answer").account
-    noise = Event("gaussian", 40 / 2**0.5, 50)
-    assert (found.unit, found.event) == ("record", noise.values())
+    found = released(ask("query.answer"), "query.answer").privacy_cost
+    noise = PrivacyEvent("gaussian", 40 / 2**0.5, 50)
+    assert (found.unit, found.event) == ("record", noise.to_dict())
     assert found.epsilon_rdp == pytest.approx(epsilon_rdp([training, noise], 1e-5))
     assert "for one training record" in entries(folder)[-1]["plain"]
 
@@ -185,13 +190,13 @@ def test_answers_without_a_guarantee_leave_none_for_later_ones(folder, ask):
     policy(folder, mechanism={"name": "gaussian", "noise": 40.0})
     rows = {"start": 50, "stop": 60}
     found = released(ask("query.answer", "later", **rows), "later")
-    assert found.account.unit is None and found.epsilon_spent is None
-    assert found.account.event == Event("gaussian", 40 / 2**0.5, 10).values()
+    assert found.privacy_cost.unit is None and found.epsilon_spent is None
+    assert found.privacy_cost.event == PrivacyEvent("gaussian", 40 / 2**0.5, 10).to_dict()
     assert "no guarantee" in entries(folder)[-1]["plain"]
     policy(folder, epsilon=100, mechanism={"name": "gaussian", "noise": 40.0})
     assert refusal_reason(ask("query.answer", "later", **rows)) is None, "it has left already"
     reason = refusal_reason(ask("query.answer", "last", start=60, stop=70))
-    assert reason is not None and "BudgetError" in reason and "party's cap of 100" in reason
+    assert reason is not None and "BudgetError" in reason and "client's cap of 100" in reason
 
 
 def test_private_training_is_paid_once_and_covers_all_answers(folder, ask):
@@ -207,7 +212,7 @@ def test_private_training_is_paid_once_and_covers_all_answers(folder, ask):
     totals = {entry["epsilon_rdp"] for entry in entries(folder)[1:]}
     assert len(totals) == 1 and 2.9 < totals.pop() <= 3
     assert "PolicyError" in (refusal_reason(ask("evaluate.teacher")) or "")
-    assert (folder.party(0) / "teacher" / "privacy.json").is_file()
+    assert (folder.client(0) / "teacher" / "privacy.json").is_file()
 
 
 def test_a_teacher_trained_without_noise_is_not_passed_off_as_private(folder, ask):
@@ -233,39 +238,39 @@ def test_a_bias_vector_is_a_release_with_its_own_price(folder, ask):
     assert entry["event"]["count"] == 1 and entry["kind"] == "statistic"
     assert "label counts" in entry["plain"]
     assert float(np.asarray(release.arrays["bias"], np.float64).sum()) == pytest.approx(1, abs=1e-3)
-    policy(folder, mechanism=NOISED["randomised-response"])
+    policy(folder, mechanism=NOISED["randomized-response"])
     assert "PolicyError" in (refusal_reason(ask("query.bias", "again")) or "")
 
 
 def test_public_rows_that_repeat_private_ones_are_noticed(folder, ask):
-    policy(folder, near_duplicates=0.02)
+    policy(folder, max_near_duplicate_fraction=0.02)
     assert refusal_reason(ask("query.answer")) is None
-    own = read_rows(folder.party(0) / "private.jsonl")["text"]
+    own = read_rows(folder.client(0) / "private.jsonl")["text"]
     asked = read_rows(folder.public / "transfer.jsonl")["text"]
     smuggled = [f"{text} indeed" for text in own[:20]] + asked[20:]
     assert count_near_duplicates(smuggled, own) >= 15
     (folder.public / "transfer.jsonl").unlink()
     write_rows(folder.public / "transfer.jsonl", {"text": smuggled})
     reason = refusal_reason(ask("query.answer", "again", transfer_id=fingerprint(smuggled)))
-    assert reason is not None and "near_duplicates" in reason
+    assert reason is not None and "max_near_duplicate_fraction" in reason
     assert not any(text in reason for text in own[:20])
 
 
-def test_votes_leave_a_note_for_the_partys_own_eyes(folder, ask):
+def test_votes_leave_a_note_for_the_clients_own_eyes(folder, ask):
     policy(folder, mechanism=NOISED["pate"])
     released(ask("query.answer"), "query.answer")
-    note = read_json(folder.party(0) / "not-publishable.json")
+    note = read_json(folder.client(0) / "not-publishable.json")
     assert "NOT PUBLISHABLE" in note["warning"]
     assert "data_dependent" not in str(entries(folder))
-    assert len(list((folder.party(0) / "teacher").glob("[0-9]*"))) == 4
+    assert len(list((folder.client(0) / "teacher").glob("[0-9]*"))) == 4
 
 
 def test_statistics_of_private_rows_pay_for_noise_of_their_own(folder, ask):
-    home = folder.party(0)
+    home = folder.client(0)
     test = fingerprint(read_rows(folder.public / "test.jsonl")["text"])
     reason = refusal_reason(ask("query.domain", "refused", test_id=test))
-    assert reason is not None and "domain" in reason, "the party kept no budget for it"
-    write_json(home / "party.json", read_json(home / "party.json") | {"density_ratios": True})
+    assert reason is not None and "domain" in reason, "the client kept no budget for it"
+    write_json(home / "client.json", read_json(home / "client.json") | {"density_ratios": True})
     exact = released(ask("query.domain", "exact", test_id=test), "exact").arrays["ratios"]
     policy(folder, epsilon=3, mechanism={"name": "dp-sgd", "steps": 5})
     (home / "ledger.jsonl").unlink()
@@ -273,7 +278,7 @@ def test_statistics_of_private_rows_pay_for_noise_of_their_own(folder, ask):
         released(ask("query.domain", name, test_id=test), name) for name in ("first", "again")
     )
     np.testing.assert_array_equal(first.arrays["ratios"], again.arrays["ratios"])
-    assert first.account.event is not None and again.account.event is None
+    assert first.privacy_cost.event is not None and again.privacy_cost.event is None
     assert not np.array_equal(exact, first.arrays["ratios"])
     released(ask("query.answer", "answer"), "answer")
     last = entries(folder)[-1]

@@ -1,4 +1,4 @@
-"""What parties leave in memory when they take turns in one process."""
+"""What clients leave in memory when they take turns in one process."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from pathlib import Path
 
 import torch
 
-from clients.classification.party import ClassifierParty
-from clients.party import open_party
-from fedkd.experiment.layout import prepare_run
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
+from fedkd.experiment.prepare import prepare_run
 from tests.system.small import small
 
-PARTIES = 20
+CLIENTS = 20
 TEACHER = {
     **{"model": "transformer", "layers": 1, "width": 8, "heads": 1, "vocabulary": 280},
     **{"max_tokens": 8, "steps": 1, "batch_size": 4},
@@ -28,18 +28,18 @@ def held_bytes() -> int:
     return sum(store.nbytes() for store in stores.values())
 
 
-def test_no_party_leaves_its_model_in_memory(tmp_path: Path) -> None:
+def test_no_client_leaves_its_model_in_memory(tmp_path: Path) -> None:
     scenario = small(
         tmp_path,
-        parties={"count": PARTIES, "partition": {"by": "iid"}},
+        clients={"count": CLIENTS, "partition": {"by": "iid"}},
         teacher=TEACHER,
         data={"source": "generated:moods", "rows": 160, "transfer": {"from": "train", "rows": 20}},
     )
     folder, held = prepare_run(scenario, 0), {}
-    for number in range(PARTIES):
-        party = ClassifierParty(open_party(folder.party(number)))
-        assert len(party.predict(party.party.public_texts("transfer"))) == 20
-        del party
-        if number in (2, PARTIES - 1):  # the first ones fill caches of a fixed size
+    for number in range(CLIENTS):
+        client = ClassifierClient(load_client(folder.client(number)))
+        assert len(client.predict(client.client.public_texts("transfer"))) == 20
+        del client
+        if number in (2, CLIENTS - 1):  # the first ones fill caches of a fixed size
             held[number] = held_bytes()
-    assert held[PARTIES - 1] <= held[2]
+    assert held[CLIENTS - 1] <= held[2]

@@ -1,4 +1,4 @@
-"""What a party does with labelled rows of the server's, which its teacher learns first."""
+"""What a client does with labeled rows of the server's, which its teacher learns first."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from clients.party import open_party
-from fedkd.files import read_json, read_rows, write_json
-from fedkd.models.model_card import WEIGHTS
+from clients.client import load_client
+from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import metrics_figures, refusal_reason
+from fedkd.protocol.messages import parse_metrics, refusal_reason
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.clients.conftest import Ask
 from tests.clients.test_teacher_changes import remove_teacher
@@ -23,73 +23,73 @@ PRIVATE = {"name": "dp-sgd", "noise": 4.0, "steps": 2}
 
 @pytest.fixture
 def rows(folder) -> dict[str, list[Any]]:
-    """Labelled rows that another party happens to hold, for a first party that has agreed."""
-    file = folder.party(0) / "party.json"
+    """Labeled rows that another client happens to hold, for a first client that has agreed."""
+    file = folder.client(0) / "client.json"
     write_json(file, read_json(file) | {"pretrains": True})
-    columns = read_rows(folder.party(1) / "private.jsonl")
+    columns = read_rows(folder.client(1) / "private.jsonl")
     return {name: values[:60] for name, values in columns.items()}
 
 
-def send(ask: Ask, labelled: dict[str, list[Any]], start: int = 0, stop: int = 60, **changes: Any):
+def send(ask: Ask, labeled: dict[str, list[Any]], start: int = 0, stop: int = 60, **changes: Any):
     fields = {
-        "texts": json.dumps(labelled["text"][start:stop]),
-        "labels": json.dumps(labelled["label"][start:stop]),
-        "rows": len(labelled["text"]),
+        "texts": json.dumps(labeled["text"][start:stop]),
+        "labels": json.dumps(labeled["label"][start:stop]),
+        "rows": len(labeled["text"]),
         "start": start,
     }
-    return ask("query.labelled", f"labelled/{start}", **fields | changes)
+    return ask("query.labeled", f"labeled/{start}", **fields | changes)
 
 
 def teacher_after(ask: Ask, folder, rows: dict[str, list[Any]] | None) -> str:
     """Return the digest of the teacher that follows from these rows."""
-    for name in ("labelled.jsonl", "teacher.json"):
-        (folder.party(0) / name).unlink(missing_ok=True)
+    for name in ("labeled.jsonl", "teacher.json"):
+        (folder.client(0) / name).unlink(missing_ok=True)
     if rows is not None:
-        assert metrics_figures(send(ask, rows, 0, 999)) == {"rows": len(rows["text"])}
+        assert parse_metrics(send(ask, rows, 0, 999)) == {"rows": len(rows["text"])}
     assert refusal_reason(ask("train.teacher")) is None
-    return open_party(folder.party(0)).teacher_digest
+    return load_client(folder.client(0)).teacher_hash
 
 
 def test_rows_count_once_all_are_there(rows, ask, folder):
     alone = teacher_after(ask, folder, None)
-    (folder.party(0) / "teacher.json").unlink()
-    assert metrics_figures(send(ask, rows, 0, 40)) == {"rows": 40}
+    (folder.client(0) / "teacher.json").unlink()
+    assert parse_metrics(send(ask, rows, 0, 40)) == {"rows": 40}
     assert refusal_reason(ask("train.teacher")) is None
-    assert open_party(folder.party(0)).teacher_digest == alone
-    assert metrics_figures(send(ask, rows, 0, 40)) == {"rows": 40}, "it may come again"
-    assert metrics_figures(send(ask, rows, 40)) == {"rows": 60}
-    (folder.party(0) / "teacher.json").unlink()
+    assert load_client(folder.client(0)).teacher_hash == alone
+    assert parse_metrics(send(ask, rows, 0, 40)) == {"rows": 40}, "it may come again"
+    assert parse_metrics(send(ask, rows, 40)) == {"rows": 60}
+    (folder.client(0) / "teacher.json").unlink()
     assert refusal_reason(ask("train.teacher")) is None
-    taught = open_party(folder.party(0)).teacher_digest
+    taught = load_client(folder.client(0)).teacher_hash
     assert taught != alone and taught == teacher_after(ask, folder, rows)
 
 
-def test_own_test_rows_are_never_learnt(rows, ask, folder):
-    tested = read_rows(folder.party(0) / "test.jsonl")["text"][:9]
+def test_own_test_rows_are_never_learned(rows, ask, folder):
+    tested = read_rows(folder.client(0) / "test.jsonl")["text"][:9]
     planted = {"text": [t.upper() for t in tested] + rows["text"], "label": [0] * 9 + rows["label"]}
     assert teacher_after(ask, folder, planted) == teacher_after(ask, folder, rows)
 
 
 def test_under_a_guarantee_nothing_that_leaves_depends_on_test_rows(rows, ask, folder):
     """They are not what is protected: a teacher that left some out would tell which."""
-    write_policy(folder.party(0), PrivacyPolicy(mechanism=PRIVATE))
+    write_policy(folder.client(0), PrivacyPolicy(mechanism=PRIVATE))
     one = teacher_after(ask, folder, rows)
-    (folder.party(0) / "test.jsonl").write_text(
+    (folder.client(0) / "test.jsonl").write_text(
         json.dumps({"text": rows["text"][0], "label": 0}) + "\n"
     )
     assert teacher_after(ask, folder, rows) == one
-    assert (folder.party(0) / "pretrained").is_dir()
+    assert (folder.client(0) / "pretrained").is_dir()
 
 
-def test_private_training_does_not_cover_what_was_learnt_in_public(rows, ask, folder):
+def test_private_training_does_not_cover_what_was_learned_in_public(rows, ask, folder):
     """The noise of a whole step, which suits weights of 0, would."""
-    write_policy(folder.party(0), PrivacyPolicy(mechanism=PRIVATE))
-    home, moved = folder.party(0), []
-    for labelled in (None, rows):
-        teacher_after(ask, folder, labelled)
-        after = load_file(home / "teacher" / WEIGHTS)["weight"]
-        begun = home / "pretrained" / WEIGHTS
-        before = load_file(begun)["weight"] if labelled else np.zeros_like(after)
+    write_policy(folder.client(0), PrivacyPolicy(mechanism=PRIVATE))
+    home, moved = folder.client(0), []
+    for labeled in (None, rows):
+        teacher_after(ask, folder, labeled)
+        after = load_file(home / "teacher" / WEIGHTS_FILE)["weight"]
+        begun = home / "pretrained" / WEIGHTS_FILE
+        before = load_file(begun)["weight"] if labeled else np.zeros_like(after)
         moved.append((after - before).std())
     assert moved[1] == pytest.approx(0.1 * moved[0], rel=0.1)
 
@@ -106,14 +106,14 @@ def test_private_training_does_not_cover_what_was_learnt_in_public(rows, ask, fo
         ({"rows": 59}, "follow the rows that are there"),
     ],
 )
-def test_what_are_no_labelled_rows_is_refused(changes, reason, rows, ask, folder):
+def test_what_are_no_labeled_rows_is_refused(changes, reason, rows, ask, folder):
     assert reason in str(refusal_reason(send(ask, rows, **changes)))
-    assert not list(folder.party(0).glob("labelled*"))
+    assert not list(folder.client(0).glob("labeled*"))
 
 
 def test_policy_has_the_last_word(rows, ask, folder, deployed):
-    write_policy(folder.party(0), PrivacyPolicy(accepts_rows=False))
-    assert "accepts_rows" in str(refusal_reason(send(ask, rows)))
+    write_policy(folder.client(0), PrivacyPolicy(allow_pretraining=False))
+    assert "allow_pretraining" in str(refusal_reason(send(ask, rows)))
     run = "aaaaaaaaaaaa/0"
     remove_teacher(deployed.home(run))
 
@@ -121,8 +121,8 @@ def test_policy_has_the_last_word(rows, ask, folder, deployed):
         return deployed.ask(run, *asked, **fields)
 
     assert "agreed scenario" in str(refusal_reason(send(real, rows)))
-    file = deployed.home(run) / "party.json"
+    file = deployed.home(run) / "client.json"
     write_json(file, read_json(file) | {"pretrains": True})
-    assert "accepts_rows" in str(refusal_reason(send(real, rows)))
-    deployed.protect(run, accepts_rows=True)
-    assert metrics_figures(send(real, rows)) == {"rows": 60}
+    assert "allow_pretraining" in str(refusal_reason(send(real, rows)))
+    deployed.apply_mechanism(run, allow_pretraining=True)
+    assert parse_metrics(send(real, rows)) == {"rows": 60}

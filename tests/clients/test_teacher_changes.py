@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from clients.classification.party import ClassifierParty
-from clients.party import open_party
-from fedkd.arrays import GenericArray
-from fedkd.files import read_rows, write_rows
-from fedkd.privacy.accountant import Event, epsilon_rdp
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
+from fedkd._utils.arrays import GenericArray
+from fedkd._utils.files import read_rows, write_rows
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.ledger import read_ledger
-from fedkd.protocol.messages import content_release, refusal_reason
+from fedkd.protocol.messages import parse_release, refusal_reason
 from fedkd.protocol.release import fingerprint
-from tests.clients.conftest import DeployedParty
+from tests.clients.conftest import DeployedClient
 
 RUN = "aaaaaaaaaaaa/0"
 
@@ -29,15 +29,15 @@ def remove_teacher(home: Path) -> None:
 
 
 def answers(content: RecordDict, request: str) -> GenericArray:
-    return content_release(content, request).arrays["probs"]
+    return parse_release(content, request).arrays["probs"]
 
 
-def events(party: DeployedParty) -> list[dict[str, object] | None]:
-    return [entry["event"] for entry in read_ledger(party.state / "ledger.jsonl")]
+def events(client: DeployedClient) -> list[dict[str, object] | None]:
+    return [entry["event"] for entry in read_ledger(client.state / "ledger.jsonl")]
 
 
 def test_a_teacher_trained_on_other_rows_is_paid_for_again(deployed):
-    deployed.protect(RUN, epsilon=9, mechanism={"name": "gaussian", "noise": 20.0})
+    deployed.apply_mechanism(RUN, epsilon=9, mechanism={"name": "gaussian", "noise": 20.0})
     first, home = deployed.ask(RUN, "query.answer", "a"), deployed.home(RUN)
     remove_teacher(home)
     same = deployed.ask(RUN, "query.answer", "a")
@@ -46,16 +46,18 @@ def test_a_teacher_trained_on_other_rows_is_paid_for_again(deployed):
     remove_teacher(home)
     rows = {name: column[1:] for name, column in read_rows(home / "private.jsonl").items()}
     write_rows(home / "private.jsonl", rows)
-    other = content_release(deployed.ask(RUN, "query.answer", "a"), "a")
+    other = parse_release(deployed.ask(RUN, "query.answer", "a"), "a")
     assert not np.array_equal(other.arrays["probs"], answers(first, "a"))
-    paid = Event("gaussian", 20 / 2**0.5, 50)
-    assert events(deployed) == [paid.values()] * 2
+    paid = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
+    assert events(deployed) == [paid.to_dict()] * 2
     assert other.epsilon_spent == pytest.approx(epsilon_rdp([paid] * 2, 1e-5))
 
 
 def test_labels_that_are_equal_by_chance_are_paid_for(deployed):
     """A server could else ask row by row, and get most answers of a new teacher for nothing."""
-    deployed.protect(RUN, mechanism={"name": "randomised-response", "epsilon_each": 12.0})
+    deployed.apply_mechanism(
+        RUN, mechanism={"name": "randomized-response", "epsilon_per_query": 12.0}
+    )
 
     def ask_row_by_row() -> list[int]:
         blocks = [(f"row {row}", {"start": row, "stop": row + 1}) for row in range(10)]
@@ -82,16 +84,18 @@ def test_answers_of_an_unprotected_teacher_never_leave_under_a_mechanism(
     told, deployed, prepared, tmp_path
 ):
     home = deployed.home(RUN)
-    party = open_party(home)
-    public_id = fingerprint(party.public_texts("transfer"))
-    unprotected = ClassifierParty(party).answer("transfer", (0, 50), public_id).arrays["probs"]
-    deployed.protect(RUN, mechanism=MECHANISMS[told])
+    client = load_client(home)
+    public_id = fingerprint(client.public_texts("transfer"))
+    unprotected = (
+        ClassifierClient(client).release_predictions("transfer", (0, 50), public_id).arrays["probs"]
+    )
+    deployed.apply_mechanism(RUN, mechanism=MECHANISMS[told])
     reason = refusal_reason(deployed.ask(RUN, "query.answer", "a"))
     assert told in reason and "removing teacher/ and teacher.json" in reason
     remove_teacher(home)
     protected = answers(deployed.ask(RUN, "query.answer", "a"), "a")
-    # A party with the same key that never had another teacher.
-    pristine = DeployedParty(tmp_path / "pristine" / "state", prepared)
+    # A client with the same key that never had another teacher.
+    pristine = DeployedClient(tmp_path / "pristine" / "state", prepared)
     pristine.protect(RUN, mechanism=MECHANISMS[told])
     shutil.copy(deployed.state / "noise.key", pristine.state / "noise.key")
     np.testing.assert_array_equal(protected, answers(pristine.ask(RUN, "query.answer", "a"), "a"))

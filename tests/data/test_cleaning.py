@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from fedkd.data.cleaning import clean_tables, match_names, sort_names
-from fedkd.data.tables import ColumnNames, RawTable, Table
+from fedkd.data.readers.cleaning import clean_tables, match_class_names, sort_class_names
+from fedkd.data.readers.tables import ColumnNames, RawTable, Table
 from fedkd.errors import DataError
 
 
@@ -42,7 +42,7 @@ def test_what_is_missing_is_no_label(missing: object) -> None:
     with pytest.raises(DataError, match="1 row of file with no label: 2"):
         clean(["a", missing])
     assert clean(["a", missing], on_bad_rows="drop").label == ("a",)
-    assert clean(["a", missing], label_needed=False).label == ("a", "")
+    assert clean(["a", missing], label_required=False).label == ("a", "")
 
 
 @pytest.mark.parametrize(
@@ -67,10 +67,10 @@ def test_a_column_that_is_no_label_column_is_refused(labels: list[Any], told: st
     ],
 )
 def test_integers_count_declared_names_that_are_words(labels, declared, names) -> None:
-    known = match_names(labels.split(), declared.split())
+    known = match_class_names(labels.split(), declared.split())
     assert [known.get(label, "?") for label in labels.split()] == names.split()
 
 
 def test_numbers_are_sorted_by_value() -> None:
-    assert sort_names(["10", "9", "-1", "0.5"]) == ("-1", "0.5", "9", "10")
-    assert sort_names(["10", "9", "x"]) == ("10", "9", "x")
+    assert sort_class_names(["10", "9", "-1", "0.5"]) == ("-1", "0.5", "9", "10")
+    assert sort_class_names(["10", "9", "x"]) == ("10", "9", "x")

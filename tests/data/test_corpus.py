@@ -7,18 +7,18 @@ import numpy as np
 import pytest
 
 from fedkd.data.corpus import Corpus, load_corpus
-from fedkd.data.rows import normal_form
+from fedkd.data.samples import normalize_text
 from fedkd.errors import DataError, ScenarioError
-from fedkd.scenario.tables import Data, Labels
+from fedkd.scenario.config import DataConfig, LabelsConfig
 
 
 def load(source: object, labels: dict[str, object] | None = None, **data: object) -> Corpus:
-    return load_corpus(Data(source=source, **data), Labels(**(labels or {})), 0)  # type: ignore[arg-type]
+    return load_corpus(DataConfig(source=source, **data), LabelsConfig(**(labels or {})), 0)  # type: ignore[arg-type]
 
 
 def named(corpus: Corpus, split: str = "train") -> list[tuple[str, str]]:
     rows = corpus.splits[split]
-    return [(t, corpus.labels[n]) for t, n in zip(rows.text, rows.label, strict=True)]
+    return [(t, corpus.class_names[n]) for t, n in zip(rows.text, rows.label, strict=True)]
 
 
 TEST = [("x", "pos"), ("y", "neg")]
@@ -35,13 +35,13 @@ def folder(write, name: str, train: list, test: list | None = None, names: str =
 
 def test_strings_become_sorted_names_and_integers_index_the_sidecar(write) -> None:
     words = load(folder(write, "words", [("a", "pos"), ("b", "neg")], TEST))
-    assert words.labels == ("neg", "pos")
+    assert words.class_names == ("neg", "pos")
     assert named(words) == [("a", "pos"), ("b", "neg")]
     numbers = load(folder(write, "n", [("a", 1), ("b", 0)], [("x", 1)], '["zero", "one"]'))
-    assert numbers.labels == ("zero", "one")
+    assert numbers.class_names == ("zero", "one")
     assert named(numbers) == [("a", "one"), ("b", "zero")]
     bare = load(folder(write, "bare", [("a", 10), ("b", 9)], [("x", 9)]))
-    assert bare.labels == ("9", "10")
+    assert bare.class_names == ("9", "10")
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_rename_comes_before_keep_and_keep_gives_the_order(write) -> None:
     train = [("a", "joy"), ("b", "glee"), ("c", "anger"), ("d", "other")]
     source = folder(write, "a", train, [("x", "joy"), ("y", "other")])
     corpus = load(source, {"rename": {"glee": "joy"}, "keep": ("joy", "anger")})
-    assert corpus.labels == ("joy", "anger")
+    assert corpus.class_names == ("joy", "anger")
     assert named(corpus) == [("a", "joy"), ("b", "joy"), ("c", "anger")]
     assert named(corpus, "test") == [("x", "joy")]
     assert sum("1 rows" in warning and "labels.keep" in warning for warning in corpus.warnings) == 2
@@ -92,16 +92,16 @@ def test_a_union_maps_labels_by_name(write) -> None:
     one = folder(write, "one", [("a", 0), ("b", 1)], [("x", 0)], '["neg", "pos"]')
     two = folder(write, "two", [("c", 0), ("d", 1)], [("y", 0)], '["pos", "neg"]')
     corpus = load([one, two], domain="source")
-    assert corpus.labels == ("neg", "pos")
+    assert corpus.class_names == ("neg", "pos")
     assert named(corpus) == [("a", "neg"), ("b", "pos"), ("c", "pos"), ("d", "neg")]
     assert named(corpus, "test") == [("x", "neg"), ("y", "pos")]
     assert corpus.splits["train"].domain == ("one", "one", "two", "two")
     three = folder(write, "three", [("e", 0), ("f", 1)], [("z", 1)], '["pos", "mixed"]')
     wider = load([one, three])
-    assert wider.labels == ("mixed", "neg", "pos")
+    assert wider.class_names == ("mixed", "neg", "pos")
     assert named(wider) == [("a", "neg"), ("b", "pos"), ("e", "pos"), ("f", "mixed")]
     same = load([one, three], {"rename": {"mixed": "neg"}})
-    assert same.labels == ("neg", "pos")
+    assert same.class_names == ("neg", "pos")
 
 
 def test_positions_follow_their_names_through_rename_and_keep(write, tmp_path, monkeypatch) -> None:
@@ -151,14 +151,16 @@ def test_positions_are_listed_only_for_labels_with_an_order(write, key: str) -> 
     source = folder(write, "a", rows, rows)
     with pytest.raises(ScenarioError, match=rf"labels\.{key}.* \"bad\" = .*-1.*, \"fine\" = .*0"):
         load(source, {key: listed})
-    assert load(source, {key: dict(zip(moods, listed, strict=True))}).labels == tuple(sorted(moods))
-    assert load(source, {key: listed, "keep": moods}).labels == tuple(moods)
+    assert load(source, {key: dict(zip(moods, listed, strict=True))}).class_names == tuple(
+        sorted(moods)
+    )
+    assert load(source, {key: listed, "keep": moods}).class_names == tuple(moods)
     rows = [(f"text {n}", n) for n in (10, 9, 1)]
     numbers = folder(write, "b", rows, rows)
-    assert load(numbers, {key: listed}).labels == ("1", "9", "10")
+    assert load(numbers, {key: listed}).class_names == ("1", "9", "10")
     rows = [(name, name) for name in moods]
     declared = folder(write, "c", rows, rows, '["very bad", "bad", "fine"]')
-    assert load(declared, {key: listed}).labels == tuple(moods)
+    assert load(declared, {key: listed}).class_names == tuple(moods)
 
 
 def test_the_held_out_share_is_stratified_and_shares_no_text(write) -> None:
@@ -168,10 +170,12 @@ def test_the_held_out_share_is_stratified_and_shares_no_text(write) -> None:
     corpus = load(path, test=0.2)
     test, rest = corpus.splits["test"], corpus.splits["train"]
     assert len(test) + len(rest) == len(train) + len(repeats)
-    assert not {normal_form(t) for t in test.text} & {normal_form(t) for t in rest.text}
+    assert not {normalize_text(t) for t in test.text} & {normalize_text(t) for t in rest.text}
     groups = Counter(
-        corpus.labels[n]
-        for t, n in {(normal_form(t), int(n)) for t, n in zip(test.text, test.label, strict=True)}
+        corpus.class_names[n]
+        for t, n in {
+            (normalize_text(t), int(n)) for t, n in zip(test.text, test.label, strict=True)
+        }
     )
     assert groups == {"a": 10, "b": 10, "c": 80}
 
@@ -183,7 +187,9 @@ def test_hash_choices_do_not_depend_on_the_order_of_rows(write) -> None:
     for split in ("train", "test"):
         assert set(named(there, split)) == set(named(back, split))
     assert len(there.splits["train"]) == 50
-    other = load_corpus(Data(source=str(write("c.csv", rows)), rows=50), Labels(), 1)
+    other = load_corpus(
+        DataConfig(source=str(write("c.csv", rows)), max_samples=50), LabelsConfig(), 1
+    )
     assert set(other.splits["train"].text) != set(there.splits["train"].text)
 
 
@@ -206,14 +212,14 @@ def test_the_split_of_the_transfer_set_must_be_there(write) -> None:
 
 
 def test_every_real_set_loads(real_data: Path) -> None:
-    from fedkd.data.catalogue import catalogue
+    from fedkd.data.catalog import load_catalog
 
-    for name, entry in catalogue().items():
+    for name, entry in load_catalog().items():
         if not (real_data / entry.folder).is_dir():
             continue
         corpus = load(name)
         for rows in corpus.splits.values():
             assert len(rows) == len(rows.label) == len(rows.domain) > 0
             assert rows.label.dtype == np.int64
-            assert rows.label.min() >= 0 and rows.label.max() < len(corpus.labels)
+            assert rows.label.min() >= 0 and rows.label.max() < len(corpus.class_names)
         assert not any(str(real_data) in warning for warning in corpus.warnings)

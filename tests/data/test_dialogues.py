@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.data.dialogues import join_context
 from fedkd.data.federation import split_federation
+from fedkd.data.readers.dialogues import join_context
 from fedkd.errors import DataError
+from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.tables import Data, Labels, Parties
 from fedkd.task import make_plan
 
 HEADER = ("text", "label", "dialogue_id", "utterance_id")
@@ -35,17 +35,17 @@ def test_rows_whose_label_is_not_kept_are_context_all_the_same(write) -> None:
     for split in ("train", "test", "validation"):
         write(f"talk/{split}.csv", [(f"{split} {t}", *rest) for t, *rest in rows], HEADER)
     folder = str(write("talk/labels.csv", []).parent)
-    data = Data(source=folder, context=8, transfer={"from": "validation"})  # type: ignore[arg-type]
-    federation = split_federation(data, Labels(keep=("x", "z")), Parties(count=1), 0)
-    assert "train end 3 [SEP] train mid 3 [SEP] train low 3" in federation.parties[0].train.text
-    assert not any(text.startswith("train mid") for text in federation.parties[0].train.text)
+    data = DataConfig(source=folder, context_turns=8, transfer={"from": "validation"})  # type: ignore[arg-type]
+    federation = split_federation(data, LabelsConfig(keep=("x", "z")), ClientsConfig(count=1), 0)
+    assert "train end 3 [SEP] train mid 3 [SEP] train low 3" in federation.clients[0].train.text
+    assert not any(text.startswith("train mid") for text in federation.clients[0].train.text)
     tables = {
         "name": "talk",
         "data": {"source": folder, "context": 2, "transfer": {"from": "validation"}},
-        "parties": {"count": 1},
+        "clients": {"count": 1},
         "method": [{"name": "cross-entropy"}],
     }
-    advice = "data.context=2 mixes an utterance"
+    advice = "data.context_turns=2 mixes an utterance"
     assert any(advice in text for text in make_plan(parse_scenario(tables)).warnings)
     encoder = {"student": {"model": "transformer"}}
     assert advice not in str(make_plan(parse_scenario(tables | encoder)).warnings)
@@ -57,14 +57,18 @@ def test_dialogues_without_turn_numbers_are_refused(write) -> None:
     for split in ("test", "validation"):
         write(f"a/{split}.csv", [("hi", "x", 1)], HEADER[:3])
     with pytest.raises(DataError, match=r"data\.turn='utterance_id' to be a column"):
-        split_federation(Data(source=folder, **data), Labels(), Parties(count=1), 0)  # type: ignore[arg-type]
+        split_federation(
+            DataConfig(source=folder, **data), LabelsConfig(), ClientsConfig(count=1), 0
+        )  # type: ignore[arg-type]
     for split in ("train", "test", "validation"):
         write(f"a/{split}.csv", [("hi", "x", 1, 0), ("ho", "y", 1, "")], HEADER)
     with pytest.raises(DataError, match="no dialogue or no turn number: 2"):
-        split_federation(Data(source=folder, **data), Labels(), Parties(count=1), 0)  # type: ignore[arg-type]
+        split_federation(
+            DataConfig(source=folder, **data), LabelsConfig(), ClientsConfig(count=1), 0
+        )  # type: ignore[arg-type]
 
 
 def test_private_dialogues_are_not_told_by_transfer_rows() -> None:
-    tables = {"name": "a", "parties": {"count": 1}, "method": [{"name": "knot"}]}
+    tables = {"name": "a", "clients": {"count": 1}, "method": [{"name": "knot"}]}
     with pytest.raises(Exception, match=r"data\.context=8 to be 0 where transfer rows"):
         parse_scenario(tables | {"data": {"source": "meld", "context": 8}})

@@ -6,27 +6,29 @@ from pathlib import Path
 import pytest
 
 from fedkd.data.federation import Federation, split_federation
-from fedkd.data.rows import normal_form
-from fedkd.scenario.tables import Data, Labels, Parties
+from fedkd.data.samples import normalize_text
+from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
 
 MOODS = {"source": "generated:moods", "domain": "domain", "transfer": {"rows": 1000}}
 
 
-def split(data: dict, parties: dict, labels: dict | None = None, seed: int = 0) -> Federation:
-    return split_federation(Data(**data), Labels(**labels or {}), Parties(**parties), seed)
+def split(data: dict, clients: dict, labels: dict | None = None, seed: int = 0) -> Federation:
+    return split_federation(
+        DataConfig(**data), LabelsConfig(**labels or {}), ClientsConfig(**clients), seed
+    )
 
 
 def texts(federation: Federation, part: str) -> list[str]:
-    return [text for party in federation.parties for text in getattr(party, part).text]
+    return [text for client in federation.clients for text in getattr(client, part).text]
 
 
 def check_laws(federation: Federation) -> None:
-    train, test = ({normal_form(t) for t in texts(federation, p)} for p in ("train", "test"))
-    transfer = {normal_form(text) for text in federation.transfer.text}
+    train, test = ({normalize_text(t) for t in texts(federation, p)} for p in ("train", "test"))
+    transfer = {normalize_text(text) for text in federation.transfer.text}
     assert not transfer & train and not transfer & test
     assert len(transfer) == len(federation.transfer)
-    for party in federation.parties:
-        for rows in (party.train, party.test):
+    for client in federation.clients:
+        for rows in (client.train, client.test):
             assert len(rows.text) == len(rows.label) == len(rows.domain)
 
 
@@ -37,7 +39,7 @@ def test_a_federation_keeps_its_laws(by: str) -> None:
     check_laws(federation)
     assert not [t for t, n in Counter(texts(federation, "train")).items() if n > 1]
     assert len(federation.transfer) == 1000 and federation.coordinates is not None
-    assert set(federation.coordinates) == set(federation.labels)
+    assert set(federation.coordinates) == set(federation.class_names)
     assert len(texts(federation, "test")) == 1000
 
 
@@ -47,21 +49,21 @@ def test_the_order_of_names_changes_nothing_but_the_order() -> None:
         split(MOODS, {"count": 3, "names": order, "partition": {"by": "domain"}})
         for order in (names, names[::-1])
     )
-    assert [party.name for party in there.parties] == names
+    assert [client.name for client in there.clients] == names
     assert there.transfer.text == back.transfer.text
-    for one, other in zip(there.parties, reversed(back.parties), strict=True):
+    for one, other in zip(there.clients, reversed(back.clients), strict=True):
         assert (one.name, one.train.text, one.test.text) == (
             other.name,
             other.train.text,
             other.test.text,
         )
-    assert any("private rows belong to no party" in text for text in there.warnings)
+    assert any("private rows belong to no client" in text for text in there.warnings)
 
 
 def test_another_seed_is_another_split() -> None:
     one, other = (split(MOODS, {"count": 3}, seed=seed) for seed in (0, 1))
     assert one.transfer.text != other.transfer.text
-    assert one.parties[0].train.text != other.parties[0].train.text
+    assert one.clients[0].train.text != other.clients[0].train.text
 
 
 def test_an_answer_is_kept_until_a_file_changes(write) -> None:
@@ -75,7 +77,7 @@ def test_an_answer_is_kept_until_a_file_changes(write) -> None:
     assert sorted(held) == sorted([*(text for text, _ in rows), "a new row"])
 
 
-def test_thin_parties_and_leaks_are_counted(write) -> None:
+def test_thin_clients_and_leaks_are_counted(write) -> None:
     train = [(f"good {n}", "good", "shop") for n in range(9)] + [("bad", "bad", "club")]
     test = [("Good 1", "good", "shop"), ("so so", "bad", "bar")]
     header = ("text", "label", "domain")
@@ -86,10 +88,10 @@ def test_thin_parties_and_leaks_are_counted(write) -> None:
     notes = " | ".join(split(data, {"count": 2, "partition": {"by": "domain"}}).warnings)
     for part in (
         "1 test rows have the text of a private training row",
-        "1 test rows belong to no party (1 in 'bar')",
-        "2 of 2 parties hold rows of one label only: club, shop",
-        "1 of 2 parties hold fewer than 2 rows, the number of labels: club",
-        "1 of 2 parties have no test rows: club",
+        "1 test rows belong to no client (1 in 'bar')",
+        "2 of 2 clients hold rows of one label only: club, shop",
+        "1 of 2 clients hold fewer than 2 rows, the number of labels: club",
+        "1 of 2 clients have no test rows: club",
     ):
         assert part in notes
 
@@ -112,6 +114,6 @@ def test_the_real_federations_keep_the_laws(real_data: Path) -> None:
     for federation in (stars, sst, talk):
         check_laws(federation)
     assert stars.values == (1.0, 2.0, 4.0, 5.0)
-    assert talk.labels[3] == "happiness" and talk.coordinates is not None
+    assert talk.class_names[3] == "happiness" and talk.coordinates is not None
     assert talk.coordinates["happiness"] == (0.9, 0.2)
-    assert [party.name for party in talk.parties] == ["dailydialog", "meld"]
+    assert [client.name for client in talk.clients] == ["dailydialog", "meld"]

@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fedkd.data.sources import read_rows
-from fedkd.data.tables import ColumnNames
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import ColumnNames
 from fedkd.errors import DataError
 
 VALUES: tuple[Any, ...] = (
@@ -87,7 +87,7 @@ def test_any_file_gives_rows_or_one_message(tmp_path: Path, suffix, write, trial
         on_bad_rows = draw.choice(("drop", "error"))
         columns = ColumnNames("text", "label", None, on_bad_rows=on_bad_rows)
         try:
-            table, _ = read_rows(file, "file", columns)
+            table, _ = read_table(file, "file", columns)
         except DataError as error:
             assert "Try" in str(error), trial
         else:

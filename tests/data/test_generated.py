@@ -5,8 +5,8 @@ import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 from sklearn.naive_bayes import MultinomialNB
 
-from fedkd.data.generated import moods
-from fedkd.data.tables import ColumnNames, Table
+from fedkd.data.generated import generate_moods
+from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.errors import DataError
 
 COLUMNS = ColumnNames("text", "label", "domain")
@@ -14,7 +14,7 @@ COLUMNS = ColumnNames("text", "label", "domain")
 
 @pytest.fixture(scope="module")
 def corpus() -> tuple[dict[str, Table], tuple[str, ...], dict[str, tuple[float, ...]]]:
-    return moods(COLUMNS)
+    return generate_moods(COLUMNS)
 
 
 def fit(texts: list[str], labels: np.ndarray) -> tuple[HashingVectorizer, MultinomialNB]:
@@ -24,8 +24,8 @@ def fit(texts: list[str], labels: np.ndarray) -> tuple[HashingVectorizer, Multin
 
 def test_the_corpus_is_made_of_its_seed(corpus) -> None:
     tables, names, coordinates = corpus
-    again, *_ = moods(COLUMNS)
-    other, *_ = moods(COLUMNS, seed=1)
+    again, *_ = generate_moods(COLUMNS)
+    other, *_ = generate_moods(COLUMNS, seed=1)
     assert again["train"] == tables["train"] and again["test"] == tables["test"]
     assert other["train"].text != tables["train"].text
     assert set(names) == set(coordinates) and len(names) >= 5
@@ -63,4 +63,4 @@ def test_each_domain_is_best_known_to_its_own_model(corpus) -> None:
 
 def test_a_column_that_is_not_there_is_named() -> None:
     with pytest.raises(DataError, match=r"data\.label='emotion'.*Try data\.label = 'label'"):
-        moods(ColumnNames("text", "emotion", None))
+        generate_moods(ColumnNames("text", "emotion", None))

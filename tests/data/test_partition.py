@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedkd.data.partition import PartyShare, partition
-from fedkd.data.rows import Rows, digests, hash_order, largest_remainder
+from fedkd.data.partition import ClientPartition, partition
+from fedkd.data.samples import TextDataset, hash_order, hash_texts, largest_remainder
 from fedkd.errors import DataError
-from fedkd.scenario.tables import Parties
+from fedkd.scenario.config import ClientsConfig
 
 DOMAINS = ("books", "dvd", "kitchen")
 KINDS = [
@@ -22,9 +22,9 @@ KINDS = [
 ]
 
 
-def rows(count: int, seed: int, prefix: str = "row") -> Rows:
+def rows(count: int, seed: int, prefix: str = "row") -> TextDataset:
     draw = np.random.default_rng(seed)
-    return Rows(
+    return TextDataset(
         tuple(f"{prefix} {n}" for n in range(count)),
         draw.integers(0, 3, size=count),
         tuple(DOMAINS[int(n)] for n in draw.choice(3, size=count, p=[0.5, 0.3, 0.2])),
@@ -32,14 +32,14 @@ def rows(count: int, seed: int, prefix: str = "row") -> Rows:
 
 
 def deal(
-    private: Rows, test: Rows, kind: dict[str, Any], count: int, **more: Any
-) -> list[PartyShare]:
-    parties = Parties(count=count, partition=kind, **more)  # type: ignore[arg-type]
-    return list(partition(private, test, parties, 0))
+    private: TextDataset, test: TextDataset, kind: dict[str, Any], count: int, **more: Any
+) -> list[ClientPartition]:
+    clients = ClientsConfig(count=count, partition=kind, **more)  # type: ignore[arg-type]
+    return list(partition(private, test, clients, 0))
 
 
-def texts(given: Rows, index: np.ndarray) -> set[str]:
-    return set(given.take(index).text)
+def texts(given: TextDataset, index: np.ndarray) -> set[str]:
+    return set(given.select(index).text)
 
 
 @settings(deadline=None, max_examples=40)
@@ -66,7 +66,7 @@ def test_shares_are_disjoint_and_named_apart(kind, count, size, seed) -> None:
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind["by"])
 def test_shares_do_not_depend_on_the_order_of_rows(kind: dict[str, Any]) -> None:
     private, test = rows(200, 0), rows(60, 1, "test")
-    mixed = private.take(np.random.default_rng(5).permutation(200))
+    mixed = private.select(np.random.default_rng(5).permutation(200))
     there, back = deal(private, test, kind, 5), deal(mixed, test, kind, 5)
     assert [s.name for s in there] == [s.name for s in back]
     for one, other in zip(there, back, strict=True):
@@ -93,7 +93,7 @@ def test_a_named_domain_gets_the_same_rows_wherever_it_stands(order: tuple[str, 
         assert share.test.tolist() == [n for n in range(40) if test.domain[n] == share.name]
 
 
-def test_too_few_parties_merge_domains_and_too_many_cut_the_largest() -> None:
+def test_too_few_clients_merge_domains_and_too_many_cut_the_largest() -> None:
     private, test = rows(300, 0), rows(60, 1, "test")
     names = [share.name for share in deal(private, test, {"by": "domain"}, 2)]
     assert names == ["books", "dvd+kitchen"]
@@ -104,14 +104,14 @@ def test_too_few_parties_merge_domains_and_too_many_cut_the_largest() -> None:
     assert abs(len(shares[0].train) - len(shares[1].train)) <= 1
 
 
-def test_party_numbers_are_padded_and_quantity_grows_linearly() -> None:
+def test_client_numbers_are_padded_and_quantity_grows_linearly() -> None:
     shares = deal(rows(660, 0), rows(10, 1, "test"), {"by": "quantity"}, 11)
-    assert [s.name for s in shares][:2] == ["party-00", "party-01"]
+    assert [s.name for s in shares][:2] == ["client-00", "client-01"]
     assert [len(share.train) for share in shares] == [10 * n for n in range(1, 12)]
 
 
 def test_names_that_no_file_system_takes_are_replaced() -> None:
-    private = Rows(("a", "b"), np.zeros(2, np.int64), ("health/care", ".."))
+    private = TextDataset(("a", "b"), np.zeros(2, np.int64), ("health/care", ".."))
     names = [share.name for share in deal(private, private, {"by": "domain"}, 2)]
     assert names == ["domain", "health-care"]
 
@@ -120,8 +120,8 @@ def test_names_that_no_file_system_takes_are_replaced() -> None:
     "domains",
     [("Books", "books"), ("a/b", "a:b"), ("x" * 300, "x" * 300 + "y"), ("書" * 90, "書" * 91)],
 )
-def test_parties_have_folders_of_their_own_on_every_file_system(domains) -> None:
-    private = Rows(("a", "b"), np.zeros(2, np.int64), domains)
+def test_clients_have_folders_of_their_own_on_every_file_system(domains) -> None:
+    private = TextDataset(("a", "b"), np.zeros(2, np.int64), domains)
     names = [share.name for share in deal(private, private, {"by": "domain"}, 2)]
     assert len({name.lower() for name in names}) == 2
     assert all(len(name.encode()) <= 120 and not set(name) & set("/:") for name in names)
@@ -129,17 +129,17 @@ def test_parties_have_folders_of_their_own_on_every_file_system(domains) -> None
 
 def test_what_cannot_be_dealt_is_an_error() -> None:
     private, test = rows(10, 0), rows(5, 1, "test")
-    with pytest.raises(DataError, match=r"parties\.count=11 .* 10"):
+    with pytest.raises(DataError, match=r"clients\.count=11 .* 10"):
         deal(private, test, {"by": "iid"}, 11)
     with pytest.raises(DataError, match=r"larger alpha"):
         deal(private, test, {"by": "dirichlet", "alpha": 0.01}, 9)
     with pytest.raises(DataError, match=r"fewer shards"):
         deal(private, test, {"by": "shards", "shards": 3}, 5)
-    with pytest.raises(DataError, match=r"fewer parties"):
+    with pytest.raises(DataError, match=r"fewer clients"):
         deal(private, test, {"by": "quantity"}, 9)
     with pytest.raises(DataError, match=r"'toys'.*books, dvd, kitchen"):
         deal(rows(50, 0), test, {"by": "domain"}, 2, names=("toys", "dvd"))
-    blank = Rows(("a", "b"), np.zeros(2, np.int64), ("", "x"))
+    blank = TextDataset(("a", "b"), np.zeros(2, np.int64), ("", "x"))
     with pytest.raises(DataError, match=r"data\.domain="):
         deal(blank, test, {"by": "domain"}, 2)
 
@@ -156,8 +156,10 @@ def test_largest_remainder_shares_all_within_one_of_the_exact_share(total, weigh
 def test_rows_are_ordered_by_digest_then_label_then_domain() -> None:
     draw = np.random.default_rng(0)
     text = tuple(f"text {n}" for n in draw.integers(0, 60, 200))
-    given = Rows(text, draw.integers(0, 3, 200), tuple(f"d{n}" for n in draw.integers(0, 12, 200)))
-    keys = digests(text, 4, "partition")
+    given = TextDataset(
+        text, draw.integers(0, 3, 200), tuple(f"d{n}" for n in draw.integers(0, 12, 200))
+    )
+    keys = hash_texts(text, 4, "partition")
     due = sorted(range(200), key=lambda i: (keys[i], given.label[i], given.domain[i]))
     assert hash_order(given, 4, "partition").tolist() == due
-    assert not len(hash_order(given.take(np.empty(0, np.int64)), 4, "partition"))
+    assert not len(hash_order(given.select(np.empty(0, np.int64)), 4, "partition"))

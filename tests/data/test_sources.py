@@ -11,9 +11,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fedkd.data.catalogue import catalogue
-from fedkd.data.sources import Source, locate, read_source
-from fedkd.data.tables import ColumnNames
+from fedkd.data.catalog import load_catalog
+from fedkd.data.readers.sources import Source, read_source, resolve_sources
+from fedkd.data.readers.tables import ColumnNames
 from fedkd.errors import DataError
 
 COLUMNS = ColumnNames("text", "label", None)
@@ -21,7 +21,7 @@ ROWS = [("one", 0), ("two", 1), ("three", 1)]
 
 
 def read(source: object, columns: ColumnNames = COLUMNS) -> Source:
-    (located,) = locate(source)  # type: ignore[arg-type]
+    (located,) = resolve_sources(source)  # type: ignore[arg-type]
     return read_source(located, columns, ("train", "test"))
 
 
@@ -54,7 +54,7 @@ def test_every_kind_of_file_reads_the_same_rows_the_same(tmp_path: Path, write) 
     for folder in ("csv", *folders[:-1], "shards", "saved", "splits"):
         table = read(str(tmp_path / folder)).tables["train"]
         assert (table.text, table.label) == tuple(zip(*words, strict=True)), folder
-        assert table.number == (1, 2, 3), folder
+        assert table.row_numbers == (1, 2, 3), folder
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_files_that_are_nearly_right_say_what_is_missing(tmp_path: Path, name, t
     for file in ("rows.csv", "rows.json", "rows.csv.gz"):
         (tmp_path / file).write_text("text,label\none,a\n")
     with pytest.raises(DataError, match=told):
-        locate(str(tmp_path / name))
+        resolve_sources(str(tmp_path / name))
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_bad_rows_are_told_at_once_or_dropped_and_counted(tmp_path: Path) -> Non
         read(str(path))
     source = read(str(path), ColumnNames("text", "label", None, on_bad_rows="drop"))
     assert source.tables["train"].text == ("one", "three")
-    assert source.tables["train"].number == (1, 3)
+    assert source.tables["train"].row_numbers == (1, 3)
     for fault, warning in zip(faults, source.warnings, strict=True):
         assert re.search(fault, str(caught.value)) and re.search(f"{fault} .dropped", warning)
 
@@ -253,19 +253,19 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 
 def test_an_unknown_source_lists_what_is_known() -> None:
     with pytest.raises(DataError, match=r"'nosuch'.*generated:moods.*amazon_stars"):
-        locate("nosuch")
+        resolve_sources("nosuch")
     with pytest.raises(DataError, match="generated:moods"):
-        locate("generated:dreams")
+        resolve_sources("generated:dreams")
 
 
 def test_a_folder_needs_one_train_file(tmp_path: Path, write) -> None:
     write("a/test.csv", ROWS)
     with pytest.raises(DataError, match=r"train\.csv.*test\.csv"):
-        locate(str(tmp_path / "a"))
+        resolve_sources(str(tmp_path / "a"))
     write("a/train.csv", ROWS)
     (tmp_path / "a" / "train.jsonl").write_text("", encoding="utf-8")
     with pytest.raises(DataError, match=r"'train\.csv', 'train\.jsonl'"):
-        locate(str(tmp_path / "a"))
+        resolve_sources(str(tmp_path / "a"))
 
 
 def test_a_path_is_relative_to_the_current_directory(tmp_path: Path, write, monkeypatch) -> None:
@@ -277,23 +277,23 @@ def test_a_path_is_relative_to_the_current_directory(tmp_path: Path, write, monk
 def test_sources_of_one_name_are_told_apart(tmp_path: Path, write) -> None:
     for parent in ("a", "b"):
         write(f"{parent}/hospital/train.csv", ROWS)
-    found = locate([str(tmp_path / p / "hospital") for p in ("a", "b")])
+    found = resolve_sources([str(tmp_path / p / "hospital") for p in ("a", "b")])
     assert [one.name for one in found] == ["hospital-1", "hospital-2"]
 
 
-def test_the_catalogue_finds_its_folder_by_the_variable(tmp_path: Path, write, monkeypatch) -> None:
+def test_the_catalog_finds_its_folder_by_the_variable(tmp_path: Path, write, monkeypatch) -> None:
     write("sst5/train.csv", ROWS)
     monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
     source = read("sst5")
-    assert source.labels == catalogue()["sst5"].labels
+    assert source.class_names == load_catalog()["sst5"].labels
     assert source.tables["train"].origin == "sst5/train.csv"
     assert source.values is not None and source.values["very negative"] == (-2.0,)
 
 
-def test_a_catalogue_set_that_is_not_at_hand_says_what_to_fetch(monkeypatch) -> None:
+def test_a_catalog_set_that_is_not_at_hand_says_what_to_fetch(monkeypatch) -> None:
     monkeypatch.delenv("FEDKD_DATA", raising=False)
     with pytest.raises(DataError) as caught:
-        locate("meld")
+        resolve_sources("meld")
     for part in ("train.csv", "text, label", "FEDKD_DATA", "declare-lab/MELD", "path"):
         assert part in str(caught.value)
 
@@ -324,7 +324,7 @@ def test_a_hub_set_brings_its_label_names(monkeypatch) -> None:
     monkeypatch.setattr(datasets, "load_dataset", answer)
     source = read("hub:owner/name@abc")
     assert asked == [("owner/name", "abc")]
-    assert source.labels == ("no", "yes") and source.name == "name"
+    assert source.class_names == ("no", "yes") and source.name == "name"
     assert set(source.tables) == {"train", "test"} and source.tables["train"].label == ("yes", "no")
 
 
@@ -332,10 +332,10 @@ def test_labels_json_belongs_to_the_column_label(tmp_path: Path, write) -> None:
     write("a/train.csv", [("one", 0, 1)], header=("text", "label", "mood"))
     (tmp_path / "a" / "labels.json").write_text('["no", "yes"]', encoding="utf-8")
     folder = str(tmp_path / "a")
-    assert read(folder).labels == ("no", "yes")
-    assert read(folder, ColumnNames("text", "mood", None)).labels is None
+    assert read(folder).class_names == ("no", "yes")
+    assert read(folder, ColumnNames("text", "mood", None)).class_names is None
     (tmp_path / "a" / "labels_mood.json").write_text('["sad", "glad"]', encoding="utf-8")
-    assert read(folder, ColumnNames("text", "mood", None)).labels == ("sad", "glad")
+    assert read(folder, ColumnNames("text", "mood", None)).class_names == ("sad", "glad")
     for names in (["no", "no"], ["no", "no "], ["no", None], ["no", ["yes"]], {"0": "no"}, []):
         (tmp_path / "a" / "labels.json").write_text(json.dumps(names), encoding="utf-16")
         with pytest.raises(DataError, match=r"labels\.json' to list different names"):
@@ -355,20 +355,20 @@ def test_numbers_in_single_precision_name_labels_as_they_are_written(tmp_path: P
         )
 
 
-def test_every_entry_of_the_catalogue_hangs_together() -> None:
-    for name, entry in catalogue().items():
+def test_every_entry_of_the_catalog_hangs_together() -> None:
+    for name, entry in load_catalog().items():
         assert len(set(entry.labels)) == len(entry.labels) > 1, name
-        assert entry.columns[:2] == ("text", "label") and entry.where and entry.licence, name
+        assert entry.columns[:2] == ("text", "label") and entry.origin and entry.license, name
         assert entry.values is None or len(entry.values) == len(entry.labels), name
         assert entry.coordinates is None or set(entry.coordinates) == set(entry.labels), name
         assert "train" in entry.files and not entry.folder.startswith("/"), name
         assert entry.revision is None or len(entry.revision) == 40, name
 
 
-def test_the_catalogue_agrees_with_the_real_folders(real_data: Path) -> None:
+def test_the_catalog_agrees_with_the_real_folders(real_data: Path) -> None:
     folders = {path.name for path in real_data.iterdir() if path.is_dir()}
-    assert folders <= {entry.folder for entry in catalogue().values()}
-    for entry in catalogue().values():
+    assert folders <= {entry.folder for entry in load_catalog().values()}
+    for entry in load_catalog().values():
         if entry.folder not in folders:
             continue
         folder = real_data / entry.folder

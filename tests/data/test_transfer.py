@@ -6,30 +6,32 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedkd.data.corpus import Corpus
-from fedkd.data.rows import Rows, normal_form
-from fedkd.data.transfer import TransferChoice, choose_transfer
+from fedkd.data.samples import TextDataset, normalize_text
+from fedkd.data.transfer import TransferSplit, split_transfer_set
 from fedkd.errors import DataError
-from fedkd.scenario.tables import Data
+from fedkd.scenario.config import DataConfig
 
 words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)
 some = st.lists(st.tuples(words, st.integers(0, 2)), min_size=1, max_size=40)
 
 
-def rows(pairs: list[tuple[str, int]]) -> Rows:
-    return Rows(
+def rows(pairs: list[tuple[str, int]]) -> TextDataset:
+    return TextDataset(
         tuple(text for text, _ in pairs),
         np.array([label for _, label in pairs], dtype=np.int64),
         ("",) * len(pairs),
     )
 
 
-def choose(train: Rows, test: Rows, seed: int = 0, **transfer: object) -> TransferChoice:
+def choose(
+    train: TextDataset, test: TextDataset, seed: int = 0, **transfer: object
+) -> TransferSplit:
     corpus = Corpus(("x", "y", "z"), {"train": train, "test": test}, None, None, ())
-    return choose_transfer(corpus, Data(source="given", transfer=transfer), seed)  # type: ignore[arg-type]
+    return split_transfer_set(corpus, DataConfig(source="given", transfer=transfer), seed)  # type: ignore[arg-type]
 
 
-def forms(given: Rows) -> set[str]:
-    return {normal_form(text) for text in given.text}
+def forms(given: TextDataset) -> set[str]:
+    return {normalize_text(text) for text in given.text}
 
 
 @given(some, some, st.integers(1, 10), st.integers(0, 3), st.randoms(use_true_random=False))
@@ -72,7 +74,7 @@ def test_nothing_left_to_transfer_is_an_error() -> None:
         choose(rows([("a", 0)]), rows([("b", 0)]), **{"from": "test"})
 
 
-def test_another_source_is_unlabelled_and_leaves_the_private_rows_whole(write) -> None:
+def test_another_source_is_unlabeled_and_leaves_the_private_rows_whole(write) -> None:
     path = write("pool.csv", [("a", 5), ("PRIVATE", 5), ("tested", 5), ("b", 5), ("b", 5)])
     train = rows([("private", 0), ("more", 1)])
     chosen = choose(train, rows([("Tested", 0)]), source=str(path), rows=4)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.data.tables import ColumnNames
-from fedkd.data.vectors import NAMES, generate_vectors, read_vectors
+from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.vectors import DATASET_NAMES, generate_vectors, read_vectors
 from fedkd.errors import DataError
 
 ALL = ColumnNames("text", "label", "domain")
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", DATASET_NAMES)
 def test_generated_sets_depend_on_name_and_seed_alone(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))
     assert first == again
@@ -28,8 +28,8 @@ def test_the_axes_of_the_two_cluster_sets_differ_as_told():
         table = generate_vectors(name, ALL, 0)["train"]
         rows = np.array([text.split() for text in table.text], float)
         fine = np.array(table.domain)
-        centres = np.stack([rows[fine == own].mean(axis=0) for own in np.unique(fine)])
-        assert np.linalg.norm(centres, axis=1).mean() == pytest.approx(norm, rel=0.03)
+        centers = np.stack([rows[fine == own].mean(axis=0) for own in np.unique(fine)])
+        assert np.linalg.norm(centers, axis=1).mean() == pytest.approx(norm, rel=0.03)
         values = np.linalg.eigvalsh(np.cov(rows.T))
         assert (values[-1] / values[0] > 10) == uneven
 
@@ -50,7 +50,7 @@ def test_npz_files_name_every_number_exactly_and_their_bad_rows(tmp_path):
         read = np.array([text.split() for text in table.values["text"]], dtype)
         np.testing.assert_array_equal(read, held)
         assert table.values["label"] == ["a", "b", "a", "b"]
-        assert list(table.broken) == ([] if dtype == "i8" else [2])
+        assert list(table.row_errors) == ([] if dtype == "i8" else [2])
 
 
 @pytest.mark.parametrize(

@@ -11,21 +11,21 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from fedkd.deploy.init import init_deployment
-from fedkd.experiment.layout import prepare_run
-from fedkd.run_folder import RunFolder
+from fedkd.experiment.prepare import prepare_run
+from fedkd.run_directory import RunDirectory
 from tests.deploy.topic_deployment import deployment_of, scenario_for
 from tests.system.small import small, write_scenario
 
-PARTIES = ("food", "music+sport", "travel", "work")
+CLIENTS = ("food", "music+sport", "travel", "work")
 
 
 def at_operators(folder: Path, names: Sequence[str]) -> ClientApp:
-    """The parties' app as their own nodes run it, each with its operator's folder."""
+    """The clients' app as their own nodes run it, each with its operator's folder."""
 
     class OwnFolders(ClientApp):
         def __call__(self, message: Message, context: Context) -> Message:
             name = names[int(str(context.node_config["partition-id"]))]
-            own = {"data-dir": str(folder / "parties" / name / "state")}
+            own = {"data-dir": str(folder / "clients" / name / "state")}
             return app(message, Context(1, context.node_id, own, RecordDict(), context.run_config))
 
     return OwnFolders()
@@ -41,15 +41,15 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A deployment that nobody has started."""
     folder = tmp_path_factory.mktemp("deployment")
     scenario = write_scenario(folder / "small.toml", small(folder / "runs"))
-    init_deployment(folder / "made", PARTIES, "fedkd.example.org", 8443, scenario)
+    init_deployment(folder / "made", CLIENTS, "fedkd.example.org", 8443, scenario)
     return folder / "made"
 
 
 @pytest.fixture(scope="module")
-def dealt(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
+def dealt(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return prepare_run(scenario_for(tmp_path_factory.mktemp("simulated")), 0)
 
 
 @pytest.fixture
-def with_topics(tmp_path: Path, dealt: RunFolder) -> Path:
+def with_topics(tmp_path: Path, dealt: RunDirectory) -> Path:
     return deployment_of(tmp_path, scenario_for(tmp_path / "runs"), dealt)

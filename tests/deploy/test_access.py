@@ -1,4 +1,4 @@
-"""Who may ask the server for what: parties' nodes, its own executor, and whoever has the token."""
+"""Who may ask the server for what: clients' nodes, its own executor, and whoever has the token."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from flwr.superlink.servicer.fleet import fleet_handlers
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp
 
-from fedkd._flower.control import control_of
-from fedkd._flower.superlink import keep_to_replies
+from fedkd._flower.control import connect_control
+from fedkd._flower.superlink import restrict_nodes_to_replies
 from fedkd.deploy import lifecycle
 from fedkd.deploy.certificates import make_node_key, read_public_key, renew_certificates
 from fedkd.deploy.init import init_deployment
@@ -30,7 +30,7 @@ from fedkd.deploy.submit import run_remote
 from fedkd.deploy.superlink import AccessControl
 from fedkd.errors import DeployError
 from fedkd.scenario.load import read_scenario
-from tests.deploy.conftest import PARTIES
+from tests.deploy.conftest import CLIENTS
 from tests.system.deployment import free_ports
 from tests.system.small import small, write_scenario
 
@@ -51,7 +51,7 @@ def statuses(app: ASGIApp, peer: str, asked: list[tuple[str, str, list[tuple[str
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with one party's public key, and a stranger's beside it."""
+    """A folder with one client's public key, and a stranger's beside it."""
     folder = tmp_path_factory.mktemp("keys")
     (folder / "nodes").mkdir()
     (folder / "nodes" / "food.pub").write_bytes(make_node_key(folder / "food.key", "food"))
@@ -64,17 +64,17 @@ def test_each_may_ask_for_what_it_needs(nodes: Path) -> None:
     def key(file: Path) -> tuple[str, str]:
         return "flwr-public-key", base64.b64encode(read_public_key(file)).decode()
 
-    party, stranger = key(nodes / "food.pub"), key(nodes.parent / "stranger.pub")
+    client, stranger = key(nodes / "food.pub"), key(nodes.parent / "stranger.pub")
     forged = [("x-forwarded-for", HERE), ("forwarded", f"for={HERE}"), ("host", "localhost")]
     fleet, control, runtime = "/v1/fleet/pull", "/v1/control/list", "/v1/runtime/get"
     cases = [
-        (OUTSIDE, fleet, [party], 200),
+        (OUTSIDE, fleet, [client], 200),
         (OUTSIDE, fleet, [], 403),
         (OUTSIDE, fleet, [stranger], 403),
-        (OUTSIDE, fleet, [party, stranger], 403),
+        (OUTSIDE, fleet, [client, stranger], 403),
         (OUTSIDE, fleet, [("flwr-public-key", "?")], 403),
         (OUTSIDE, control, [BEARER], 200),
-        (OUTSIDE, control, [party], 403),
+        (OUTSIDE, control, [client], 403),
         (OUTSIDE, control, forged, 403),
         (OUTSIDE, control, [("authorization", "Bearer ")], 403),
         (OUTSIDE, control, [("authorization", TOKEN)], 403),
@@ -82,7 +82,7 @@ def test_each_may_ask_for_what_it_needs(nodes: Path) -> None:
         (OUTSIDE, runtime, forged, 403),
         (OUTSIDE, "/docs", [], 403),
         (OUTSIDE, "/", [], 403),
-        (OUTSIDE, "/v1/fleet/../control/list", [party], 403),
+        (OUTSIDE, "/v1/fleet/../control/list", [client], 403),
         (HERE, runtime, [], 200),
         (HERE, control, [], 403),
         (HERE, "/openapi.json", [], 403),
@@ -115,7 +115,7 @@ def test_a_node_asks_no_other_in_the_servers_name(monkeypatch: pytest.MonkeyPatc
         return fleet_handlers.push_messages(request=request, state=None)
 
     monkeypatch.setattr(fleet_handlers, "push_messages", lambda request, state: "taken")
-    keep_to_replies()
+    restrict_nodes_to_replies()
     assert push(7, "a request") == "taken"
     for source, reply_to in ((1, ""), (7, ""), (8, "a request")):
         with pytest.raises(HTTPException, match="replies of its own"):
@@ -132,10 +132,10 @@ def test_outsider_gets_403_on_every_route_that_flower_has(superlink: FastAPI, no
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The folder of a server that runs on loopback, without any party."""
+    """The folder of a server that runs on loopback, without any client."""
     base = tmp_path_factory.mktemp("server")
     scenario = write_scenario(base / "small.toml", small(base / "runs"))
-    init_deployment(base / "made", PARTIES, "localhost", *free_ports(1), scenario)
+    init_deployment(base / "made", CLIENTS, "localhost", *free_ports(1), scenario)
     lifecycle.up(base / "made" / "server", lambda line: None)
     yield base / "made" / "server"
     lifecycle.down(base / "made" / "server", lambda line: None)
@@ -156,43 +156,45 @@ def test_other_accounts_on_the_servers_machine_get_nothing(
 @pytest.mark.slow
 def test_nodes_are_those_with_a_key_in_the_folder_after_up(server: Path, nodes: Path) -> None:
     def keys() -> set[bytes]:
-        with control_of(address, server / "ca.crt", server / TOKEN_FILE) as control:
+        with connect_control(address, server / "ca.crt", server / TOKEN_FILE) as control:
             return {node.key for node in control.nodes()}
 
     address, notes = lifecycle.local_address(server), []
-    parties = {name: read_public_key(server / "nodes" / f"{name}.pub") for name in PARTIES}
+    clients = {name: read_public_key(server / "nodes" / f"{name}.pub") for name in CLIENTS}
     stranger = read_public_key(nodes.parent / "stranger.pub")
-    assert keys() == set(parties.values())
-    with control_of(address, server / "ca.crt", server / TOKEN_FILE) as control:
+    assert keys() == set(clients.values())
+    with connect_control(address, server / "ca.crt", server / TOKEN_FILE) as control:
         control.register(stranger)
     key = (server / "nodes" / "food.pub").rename(server / "food.pub")
-    assert keys() == {*parties.values(), stranger}
+    assert keys() == {*clients.values(), stranger}
     lifecycle.up(server, notes.append)
-    assert keys() == set(parties.values()) - {parties["food"]}
+    assert keys() == set(clients.values()) - {clients["food"]}
     assert sum("its key is not in nodes/" in note for note in notes) == 2
     key.rename(server / "nodes" / "food.pub")
     lifecycle.up(server, notes.append)
-    assert keys() == set(parties.values()), "a key that comes back is let in again"
+    assert keys() == set(clients.values()), "a key that comes back is let in again"
 
 
 @pytest.mark.slow
-def test_server_with_a_renewed_certificate_keeps_its_parties(
+def test_server_with_a_renewed_certificate_keeps_its_clients(
     server: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def nodes() -> dict[bytes, int]:
-        with control_of(lifecycle.local_address(server), party_ca, server / TOKEN_FILE) as control:
-            return {node.key: node.identifier for node in control.nodes()}
+        with connect_control(
+            lifecycle.local_address(server), client_ca, server / TOKEN_FILE
+        ) as control:
+            return {node.key: node.node_id for node in control.nodes()}
 
     def renew() -> None:
         renew_certificates(authority)
         shutil.copyfile(authority / "server.crt", server / "server.crt")
 
     authority = server.parent / "authority"
-    party_ca = server.parent / "parties" / "work" / "ca.crt"
+    client_ca = server.parent / "clients" / "work" / "ca.crt"
     before = nodes()
     lifecycle.down(server, lambda line: None)
     with monkeypatch.context() as long_ago:
-        long_ago.setattr("fedkd.deploy.certificates.SERVER_DAYS", -1)
+        long_ago.setattr("fedkd.deploy.certificates.SERVER_VALIDITY_DAYS", -1)
         renew()
     with pytest.raises(DeployError, match="Try `fedkd deploy renew`"):
         lifecycle.up(server, lambda line: None)

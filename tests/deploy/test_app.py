@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from fedkd._flower.control import Node, SuperLinkControl
-from fedkd.deploy.submit import assemble_app, require_nodes, run_remote
+from fedkd.deploy.submit import build_app_bundle, require_nodes, run_remote
 from fedkd.errors import DeployError, FedkdError, QuorumError
 from tests.system.small import small
 
 
 def test_no_code_is_sent() -> None:
-    with zipfile.ZipFile(io.BytesIO(assemble_app())) as bundle:
+    with zipfile.ZipFile(io.BytesIO(build_app_bundle())) as bundle:
         assert set(bundle.namelist()) == {"pyproject.toml", ".info/CONTENT"}
         project = tomllib.loads(bundle.read("pyproject.toml").decode())
     assert "dependencies" not in project["project"]

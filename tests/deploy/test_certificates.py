@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
 from fedkd.deploy.certificates import (
-    AUTHORITY_DAYS,
-    SERVER_DAYS,
+    CA_VALIDITY_DAYS,
+    SERVER_VALIDITY_DAYS,
     check_expiry,
-    days_left,
+    days_until_expiry,
     make_authority,
     make_node_key,
     make_server_certificate,
@@ -146,20 +146,20 @@ def test_wrong_certificates_are_told_apart(
 @pytest.mark.parametrize(
     ("authority_days", "server_days", "renewed"),
     [
-        (AUTHORITY_DAYS, 3, ["server.crt"]),
-        (AUTHORITY_DAYS, -1, ["server.crt"]),
+        (CA_VALIDITY_DAYS, 3, ["server.crt"]),
+        (CA_VALIDITY_DAYS, -1, ["server.crt"]),
         (20, 10, ["ca.crt", "server.crt"]),
     ],
 )
-def test_renewed_certificate_is_believed_by_parties_that_changed_nothing(
+def test_renewed_certificate_is_believed_by_clients_that_changed_nothing(
     tmp_path: Path, authority_days: int, server_days: int, renewed: list[str]
 ) -> None:
-    party, server = tmp_path / "party", tmp_path / "authority"  # one folder plays both here
-    party.mkdir()
+    client, server = tmp_path / "client", tmp_path / "authority"  # one folder plays both here
+    client.mkdir()
     server.mkdir()
     authority = make_authority(server, authority_days)
     make_server_certificate(server, authority, ["192.0.2.7"], server_days)
-    shutil.copyfile(server / "ca.crt", party / "ca.crt")
+    shutil.copyfile(server / "ca.crt", client / "ca.crt")
     before, key = certificate(server / "server.crt"), (server / "server.key").read_bytes()
     told = renew_certificates(server)
     assert [Path(line.partition(":")[0]).name for line in told] == renewed
@@ -168,10 +168,10 @@ def test_renewed_certificate_is_believed_by_parties_that_changed_nothing(
         x509.SubjectAlternativeName
     ) == before.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     assert (server / "server.key").read_bytes() == key
-    assert days_left(after) == pytest.approx(SERVER_DAYS, abs=0.1)
-    assert days_left(certificate(server / "ca.crt")) > days_left(after)
+    assert days_until_expiry(after) == pytest.approx(SERVER_VALIDITY_DAYS, abs=0.1)
+    assert days_until_expiry(certificate(server / "ca.crt")) > days_until_expiry(after)
     with tls_server(server) as port:
-        for trusted in (party, server):
+        for trusted in (client, server):
             check_server(f"127.0.0.1:{port}", trusted / "ca.crt")
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from fedkd._utils.processes import is_alive
 from fedkd.deploy.daemon import Daemon
 from fedkd.errors import DeployError
-from fedkd.processes import is_alive
 
 FAMILY = """\
 setsid sleep 300 &
@@ -37,7 +37,7 @@ def test_everything_ends_also_what_left_the_group(
     tmp_path: Path, script: Callable[[str], Path]
 ) -> None:
     daemon = Daemon(tmp_path, "family")
-    daemon.start(script(FAMILY), lambda: daemon.says("ready"), 30)
+    daemon.start(script(FAMILY), lambda: daemon.log_contains("ready"), 30)
     process = daemon.process()
     assert process is not None
     pids = [process.pid, *(int((tmp_path / name).read_text()) for name in ("away", "child"))]
@@ -53,7 +53,7 @@ def test_a_process_is_found_after_its_folder_has_lost_the_state(
     tmp_path: Path, script: Callable[[str], Path]
 ) -> None:
     daemon = Daemon(tmp_path, "family")
-    daemon.start(script(FAMILY), lambda: daemon.says("ready"), 30)
+    daemon.start(script(FAMILY), lambda: daemon.log_contains("ready"), 30)
     process = daemon.process()
     shutil.rmtree(daemon.pid_file.parent)
     assert process is not None and daemon.process() == process
@@ -74,7 +74,7 @@ def test_end_before_ready_tells_the_last_words(
 def test_what_a_process_left_behind_ends_too(tmp_path: Path, script: Callable[[str], Path]) -> None:
     daemon = Daemon(tmp_path, "gone")
     left = f"tail -f '{tmp_path}/run.sh' > /dev/null & echo $! > child; echo ready; sleep 1\n"
-    daemon.start(script(left), lambda: daemon.says("ready"), 30)
+    daemon.start(script(left), lambda: daemon.log_contains("ready"), 30)
     process = daemon.process()
     assert process is not None
     process.kill()

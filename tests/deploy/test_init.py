@@ -14,10 +14,16 @@ import pytest
 
 from fedkd.deploy import lifecycle
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.settings import TOKEN_FILE, flower_release, is_server, read_party, read_server
+from fedkd.deploy.settings import (
+    TOKEN_FILE,
+    flower_version,
+    is_server,
+    read_client_settings,
+    read_server_settings,
+)
 from fedkd.errors import DataError, DeployError, ScenarioError
 from fedkd.scenario.load import example_scenarios, read_scenario
-from tests.deploy.conftest import PARTIES
+from tests.deploy.conftest import CLIENTS
 from tests.system.small import small, write_scenario
 
 
@@ -30,7 +36,7 @@ def test_private_keys_are_private_and_in_one_place(made: Path) -> None:
     tokens = [path for path in files(made) if path.name in ("executor.secret", TOKEN_FILE)]
     names = {path.relative_to(made).as_posix() for path in secrets}
     wanted = {"authority/ca.key", "server/server.key"}
-    assert names == wanted | {f"parties/{name}/node.key" for name in PARTIES}
+    assert names == wanted | {f"clients/{name}/node.key" for name in CLIENTS}
     assert len(tokens) == 2
     secrets += tokens
     assert {stat.S_IMODE(path.stat().st_mode) for path in secrets} == {0o600}
@@ -38,8 +44,8 @@ def test_private_keys_are_private_and_in_one_place(made: Path) -> None:
 
 
 def test_everybody_has_every_public_key(made: Path) -> None:
-    keys = {f"{name}.pub": (made / "parties" / name / "node.pub").read_bytes() for name in PARTIES}
-    for folder in ("server/nodes", *(f"parties/{name}/peers" for name in PARTIES)):
+    keys = {f"{name}.pub": (made / "clients" / name / "node.pub").read_bytes() for name in CLIENTS}
+    for folder in ("server/nodes", *(f"clients/{name}/peers" for name in CLIENTS)):
         assert {file.name: file.read_bytes() for file in (made / folder).iterdir()} == keys
 
 
@@ -55,7 +61,7 @@ def test_folders_can_be_moved(made: Path) -> None:
 
 def test_scripts_are_shell_and_guarded(made: Path) -> None:
     scripts = [path for path in files(made) if path.suffix == ".sh"]
-    assert len(scripts) == 2 * (1 + len(PARTIES))
+    assert len(scripts) == 2 * (1 + len(CLIENTS))
     for script in scripts:
         subprocess.run(["bash", "-n", str(script)], check=True)
     server = (made / "server" / "superlink.sh").read_text()
@@ -63,8 +69,8 @@ def test_scripts_are_shell_and_guarded(made: Path) -> None:
     assert "--disable-runtime-dependency-installation" in server
     assert "--insecure" not in server
     assert server.index("cd work") < server.index("exec python3 -P -m fedkd.deploy.superlink")
-    for name in PARTIES:
-        node = (made / "parties" / name / "supernode.sh").read_text()
+    for name in CLIENTS:
+        node = (made / "clients" / name / "supernode.sh").read_text()
         assert "exec fedkd deploy serve" in node and "flower-" not in node
     quiet = (made / "server" / "environment.sh").read_text()
     for line in ("FLWR_TELEMETRY_ENABLED=0", "FLWR_DISABLE_UPDATE_CHECK=1"):
@@ -73,7 +79,7 @@ def test_scripts_are_shell_and_guarded(made: Path) -> None:
 
 def test_units_wait_until_the_server_has_marked_a_node_offline(made: Path) -> None:
     units = [path for path in files(made) if path.suffix == ".service"]
-    assert len(units) == 1 + len(PARTIES)
+    assert len(units) == 1 + len(CLIENTS)
     for unit in units:
         assert int(re.findall(r"RestartSec=(\d+)", unit.read_text())[0]) >= 70
     for compose in [path for path in files(made) if path.name == "compose.yaml"]:
@@ -83,7 +89,7 @@ def test_units_wait_until_the_server_has_marked_a_node_offline(made: Path) -> No
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 def test_units_are_such_as_systemd_takes(made: Path, tmp_path: Path) -> None:
     units = [str(unit) for unit in made.rglob("*.service")]
-    assert len(units) == 1 + len(PARTIES)
+    assert len(units) == 1 + len(CLIENTS)
     checked = subprocess.run(
         ["systemd-analyze", "verify", "--user", "--man=no", *units],
         env={**os.environ, "XDG_RUNTIME_DIR": str(tmp_path)},
@@ -96,39 +102,45 @@ def test_units_are_such_as_systemd_takes(made: Path, tmp_path: Path) -> None:
 
 def test_readme_names_every_step_and_folder(made: Path) -> None:
     text = (made / "README.md").read_text()
-    for step in ("deploy check .", "deploy up .", "deploy status .", "deploy down .", "party.toml"):
+    for step in (
+        "deploy check .",
+        "deploy up .",
+        "deploy status .",
+        "deploy down .",
+        "client.toml",
+    ):
         assert step in text
     assert "fedkd run scenario.toml --backend remote --server fedkd.example.org:8443" in text
-    for folder in ("authority", "server", *(f"parties/{name}" for name in PARTIES)):
+    for folder in ("authority", "server", *(f"clients/{name}" for name in CLIENTS)):
         assert f"`{folder}/`" in text
         assert (made / folder).is_dir()
 
 
 def test_settings_are_read_back(made: Path) -> None:
-    server = read_server(made / "server")
-    assert (server.host, server.port, server.parties) == ("fedkd.example.org", 8443, PARTIES)
-    for name in PARTIES:
-        party = read_party(made / "parties" / name)
-        assert (party.name, party.server) == (name, "fedkd.example.org:8443")
-        assert party.teacher.epochs == 4
-    assert is_server(made / "server") and not is_server(made / "parties" / "food")
-    with pytest.raises(DeployError, match=r"server\.toml or party\.toml"):
+    server = read_server_settings(made / "server")
+    assert (server.host, server.port, server.clients) == ("fedkd.example.org", 8443, CLIENTS)
+    for name in CLIENTS:
+        client = read_client_settings(made / "clients" / name)
+        assert (client.name, client.server) == (name, "fedkd.example.org:8443")
+        assert client.teacher.epochs == 4
+    assert is_server(made / "server") and not is_server(made / "clients" / "food")
+    with pytest.raises(DeployError, match=r"server\.toml or client\.toml"):
         is_server(made)
 
 
 def test_existing_folder_is_left_alone(scenario_file: Path, tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     with pytest.raises(DeployError, match="not exist yet"):
-        init_deployment(tmp_path / "there", PARTIES, "localhost", 8443, scenario_file)
+        init_deployment(tmp_path / "there", CLIENTS, "localhost", 8443, scenario_file)
     assert not list((tmp_path / "there").iterdir())
 
 
 @pytest.mark.parametrize(
     ("changed", "told"),
     [
-        ({"parties": ()}, "different names"),
-        ({"parties": ("a", "A", "b", "c")}, "different names"),
-        ({"parties": ("a", "../b", "c", "d")}, "letters, digits"),
+        ({"clients": ()}, "different names"),
+        ({"clients": ("a", "A", "b", "c")}, "different names"),
+        ({"clients": ("a", "../b", "c", "d")}, "letters, digits"),
         ({"host": "https://host"}, "host name or an address"),
         ({"host": "host; rm"}, "host name or an address"),
         ({"port": 0}, "lie in"),
@@ -137,17 +149,17 @@ def test_existing_folder_is_left_alone(scenario_file: Path, tmp_path: Path) -> N
 def test_bad_arguments_leave_nothing(
     scenario_file: Path, tmp_path: Path, changed: dict[str, Any], told: str
 ) -> None:
-    given = {"parties": PARTIES, "host": "localhost", "port": 8443} | changed
+    given = {"clients": CLIENTS, "host": "localhost", "port": 8443} | changed
     with pytest.raises(DeployError, match=told):
         init_deployment(tmp_path / "new", scenario_file=scenario_file, **given)
     assert not list(tmp_path.glob("*new*"))
 
 
-def test_scenario_must_be_there_and_for_these_parties(scenario_file: Path, tmp_path: Path) -> None:
+def test_scenario_must_be_there_and_for_these_clients(scenario_file: Path, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="be a file"):
-        init_deployment(tmp_path / "new", PARTIES, "localhost", 8443, tmp_path / "none.toml")
-    with pytest.raises(DataError, match=r"parties\.count=4"):
-        init_deployment(tmp_path / "new", PARTIES[:3], "localhost", 8443, scenario_file)
+        init_deployment(tmp_path / "new", CLIENTS, "localhost", 8443, tmp_path / "none.toml")
+    with pytest.raises(DataError, match=r"clients\.count=4"):
+        init_deployment(tmp_path / "new", CLIENTS[:3], "localhost", 8443, scenario_file)
     assert not list(tmp_path.glob("*new*"))
 
 
@@ -158,26 +170,26 @@ def test_scenario_must_be_there_and_for_these_parties(scenario_file: Path, tmp_p
 def test_bad_settings_name_file_and_key(
     line: str, told: str, scenario_file: Path, tmp_path: Path
 ) -> None:
-    init_deployment(tmp_path / "new", PARTIES, "::1", 8443, scenario_file)
-    file = tmp_path / "new" / "parties" / "food" / "party.toml"
-    assert read_party(file.parent).server == "[::1]:8443"
+    init_deployment(tmp_path / "new", CLIENTS, "::1", 8443, scenario_file)
+    file = tmp_path / "new" / "clients" / "food" / "client.toml"
+    assert read_client_settings(file.parent).server == "[::1]:8443"
     key = line.split(" =", maxsplit=1)[0]
     kept = [one for one in file.read_text().splitlines() if not one.startswith(f"{key} =")]
     file.write_text("\n".join([line, *kept]))
     with pytest.raises(DeployError, match=told) as error:
-        read_party(file.parent)
-    assert "party.toml" in str(error.value)
+        read_client_settings(file.parent)
+    assert "client.toml" in str(error.value)
 
 
-@pytest.mark.parametrize("folder", ["server", "parties/food"])
+@pytest.mark.parametrize("folder", ["server", "clients/food"])
 def test_another_release_of_flower_is_told_before_anything_starts(
     folder: str, scenario_file: Path, tmp_path: Path
 ) -> None:
-    init_deployment(tmp_path / "new", PARTIES, "localhost", 8443, scenario_file)
+    init_deployment(tmp_path / "new", CLIENTS, "localhost", 8443, scenario_file)
     home = tmp_path / "new" / folder
-    file = home / ("server.toml" if folder == "server" else "party.toml")
-    assert f'flower = "{flower_release()}"' in file.read_text()
-    file.write_text(file.read_text().replace(f'flower = "{flower_release()}"', 'flower = "0.9"'))
+    file = home / ("server.toml" if folder == "server" else "client.toml")
+    assert f'flower = "{flower_version()}"' in file.read_text()
+    file.write_text(file.read_text().replace(f'flower = "{flower_version()}"', 'flower = "0.9"'))
     with pytest.raises(DeployError, match=r"release of Flower .* equal 0\.9.*pip install"):
         lifecycle.up(home, lambda line: None)
     assert not (home / "state").exists()
@@ -185,22 +197,22 @@ def test_another_release_of_flower_is_told_before_anything_starts(
 
 def test_one_file_of_each_scenario(made: Path, tmp_path: Path) -> None:
     again = write_scenario(tmp_path / "s.toml", small(made.parent / "runs"))
-    for folder in (made / "server", *(made / "parties" / name for name in PARTIES)):
+    for folder in (made / "server", *(made / "clients" / name for name in CLIENTS)):
         assert (folder / "scenario.toml").read_bytes() == again.read_bytes()
 
 
 def test_an_example_is_deployed_by_its_name(tmp_path: Path) -> None:
     example = example_scenarios()["quickstart"]
-    names = [f"party-{number}" for number in range(read_scenario(example).parties.count)]
+    names = [f"client-{number}" for number in range(read_scenario(example).clients.count)]
     init_deployment(tmp_path / "new", names, "localhost", 8443, Path("quickstart"))
     copy = tmp_path / "new" / "server" / "scenario.toml"
     assert copy.read_bytes() == example.read_bytes()
 
 
-def test_agreed_rows_are_those_of_parties(tmp_path):
+def test_agreed_rows_are_those_of_clients(tmp_path):
     file, settings = tmp_path / "server.toml", "host = 'localhost'\nparties = ['food', 'work']\n"
     file.write_text(f"{settings}rows = {{ food = 500 }}\n")
-    assert read_server(tmp_path).rows == {"food": 500}
+    assert read_server_settings(tmp_path).data_path == {"food": 500}
     file.write_text(f"{settings}rows = {{ foot = 500 }}\n")
     with pytest.raises(DeployError, match="'food'"):
-        read_server(tmp_path)
+        read_server_settings(tmp_path)

@@ -32,7 +32,7 @@ def server(*replies: str) -> SimpleNamespace:
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("POLL_SECONDS", "RETRY_SECONDS"):
         monkeypatch.setattr(submit, name, 0.001)
-    monkeypatch.setattr(submit, "SILENT_SECONDS", 0.2)
+    monkeypatch.setattr(submit, "UNRESPONSIVE_TIMEOUT", 0.2)
 
 
 def test_a_run_is_not_given_up_for_a_moment_without_an_answer() -> None:

@@ -10,28 +10,28 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.deploy.layout import agreed_scenario, lay_out_party, lay_out_server
-from fedkd.deploy.settings import read_party
+from fedkd._utils.files import read_json, read_rows
+from fedkd.deploy.layout import load_deployed_scenario, prepare_client_dirs, prepare_server_dirs
+from fedkd.deploy.settings import read_client_settings
 from fedkd.engines.inline import InlineGrid
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json, read_rows
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from fedkd.scenario.load import parse_scenario
-from fedkd.topics.protocol.party_config import read_topic_party_config
+from fedkd.topics.protocol.client_config import read_topic_client_config
 from fedkd.topics.report.page import write_topic_report
 from server.run import run_seed
 from tests.deploy.conftest import at_operators
 from tests.deploy.topic_deployment import NAMES, deployment_of, home, scenario_for, set_data
 
 
-def test_party_file_holds_the_topic_model_of_its_party(with_topics: Path) -> None:
+def test_client_file_holds_the_topic_model_of_its_client(with_topics: Path) -> None:
     for name, topics in zip(NAMES, (5, 4, 5), strict=True):
-        file = with_topics / "parties" / name / "party.toml"
+        file = with_topics / "clients" / name / "client.toml"
         values = tomllib.loads(file.read_text())
         assert "teacher" not in values and "label =" not in file.read_text()
-        settings = read_party(file.parent)
-        assert settings.topics is not None and settings.topics.topics == topics
-        assert settings.topics.hidden == (12,) and settings.topics.epochs == 2
+        settings = read_client_settings(file.parent)
+        assert settings.topics is not None and settings.topics.num_topics == topics
+        assert settings.topics.hidden_sizes == (12,) and settings.topics.epochs == 2
 
 
 @pytest.mark.parametrize(
@@ -52,33 +52,38 @@ def test_apart_they_answer_with_the_bytes_of_the_simulation(
     inline = run_scenario(scenario).seeds[0]
     folder = deployment_of(tmp_path, scenario, inline)
     for name in NAMES:
-        with (folder / "parties" / name / "policy.toml").open("a") as policy:
+        with (folder / "clients" / name / "policy.toml").open("a") as policy:
             policy.write("\naccepts_digest = true\n")
-        lay_out_party(folder / "parties" / name)
-    notes = lay_out_server(folder / "server")
+        prepare_client_dirs(folder / "clients" / name)
+    notes = prepare_server_dirs(folder / "server")
     assert any("companions (lda)" in note for note in notes)
-    agreed = agreed_scenario(folder / "server")
-    run = RunFolder(folder / "server" / "work" / agreed.folder(0))
+    agreed = load_deployed_scenario(folder / "server")
+    run = RunDirectory(folder / "server" / "work" / agreed.folder(0))
     config = {"seed": 0, "run-folder": str(run.root)}
     run_seed(InlineGrid(at_operators(folder, NAMES), 3, config, None), agreed, 0, run)
     result, other = read_json(run.result), read_json(inline.result)
     assert result["hashes"] == other["hashes"]
-    answers = sorted(p.relative_to(inline.intake) for p in inline.intake.rglob("*.npz"))
+    answers = sorted(
+        p.relative_to(inline.transfer_predictions)
+        for p in inline.transfer_predictions.rglob("*.npz")
+    )
     assert answers
     for answer in answers:
-        assert arrays(run.intake / answer) == arrays(inline.intake / answer)
+        assert arrays(run.transfer_predictions / answer) == arrays(
+            inline.transfer_predictions / answer
+        )
     one, two = (found["methods"]["topics/size"] for found in (result, other))
     assert one["true_topics"] == two["true_topics"]
     # The draws behind it go by the order of the held-out documents.
     assert one["perplexity"] == pytest.approx(two["perplexity"], rel=0.01)
     assert "lda" not in result["references"] and "companions (lda)" in str(result["warnings"])
     assert write_topic_report(run.root.parent).is_file()
-    trained = sorted((folder / "parties").glob("*/state/*/0/topics/*/figures.json"))
+    trained = sorted((folder / "clients").glob("*/state/*/0/topics/*/figures.json"))
     before = [file.stat().st_mtime_ns for file in trained]
     for file in (
         run.topics_checkpoint(rounds - 1),
         run.root / "DONE",
-        run.intake / "party-1" / f"round-{rounds - 1}-bn-2-000000000.npz",
+        run.transfer_predictions / "client-1" / f"round-{rounds - 1}-bn-2-000000000.npz",
     ):
         file.unlink(missing_ok=True)
     run_seed(InlineGrid(at_operators(folder, NAMES), 3, config, None), agreed, 0, run)
@@ -93,11 +98,11 @@ def arrays(file: Path) -> dict[str, bytes]:
 
 
 def test_both_sides_hold_the_public_documents_and_the_server_no_others(
-    with_topics: Path, dealt: RunFolder
+    with_topics: Path, dealt: RunDirectory
 ) -> None:
-    lay_out_server(with_topics / "server")
-    agreed = agreed_scenario(with_topics / "server")
-    run = RunFolder(with_topics / "server" / "work" / agreed.folder(0))
+    prepare_server_dirs(with_topics / "server")
+    agreed = load_deployed_scenario(with_topics / "server")
+    run = RunDirectory(with_topics / "server" / "work" / agreed.folder(0))
     public = read_rows(run.public / "transfer.jsonl")["text"]
     assert public == read_rows(dealt.public / "transfer.jsonl")["text"]
     test = read_rows(run.public / "test.jsonl")["text"]
@@ -105,49 +110,51 @@ def test_both_sides_hold_the_public_documents_and_the_server_no_others(
     assert read_rows(run.root / "reference.jsonl")["text"] == [*public, *test]
     held = set(public) | set(test)
     for index, name in enumerate(NAMES):
-        party = with_topics / "parties" / name
-        lay_out_party(party)
-        own = home(party)
+        client = with_topics / "clients" / name
+        prepare_client_dirs(client)
+        own = home(client)
         assert read_rows(own / "texts" / "transfer.jsonl")["text"] == public
         private = read_rows(own / "private.jsonl")["text"]
-        assert private == read_rows(dealt.party(index) / "private.jsonl")["text"]
+        assert private == read_rows(dealt.client(index) / "private.jsonl")["text"]
         assert not held & set(private)
-        card = read_topic_party_config(own)
-        assert card == read_topic_party_config(dealt.party(index))
-    with np.load(run.truth) as truth:
-        assert set(truth["party"].tolist()) == {-1} and len(truth["test"]) == len(test)
+        card = read_topic_client_config(own)
+        assert card == read_topic_client_config(dealt.client(index))
+    with np.load(run.test_labels) as truth:
+        assert set(truth["client"].tolist()) == {-1} and len(truth["test"]) == len(test)
 
 
 def test_documents_that_repeat_public_ones_are_counted_and_stay(
-    with_topics: Path, dealt: RunFolder
+    with_topics: Path, dealt: RunDirectory
 ) -> None:
-    party = with_topics / "parties" / "party-0"
-    private = read_rows(dealt.party(0) / "private.jsonl")["text"]
+    client = with_topics / "clients" / "client-0"
+    private = read_rows(dealt.client(0) / "private.jsonl")["text"]
     public = read_rows(dealt.public / "transfer.jsonl")["text"]
-    with (party / "mine.csv").open("w", newline="", encoding="utf-8") as file:
+    with (client / "mine.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow(["id", "text"])
         writer.writerows(enumerate([*private, public[0], f"  {public[1]} unheard-of"]))
-    set_data(party, "mine.csv", 'test = "mine.csv"')
-    notes = lay_out_party(party)
+    set_data(client, "mine.csv", 'test = "mine.csv"')
+    notes = prepare_client_dirs(client)
     assert sum("2 documents of mine.csv have the words of a public one" in n for n in notes) == 2
     kept = [*private, public[0], f"{public[1]} unheard-of"]
-    assert read_rows(home(party) / "private.jsonl")["text"] == kept
-    assert read_rows(home(party) / "test.jsonl")["text"] == kept
+    assert read_rows(home(client) / "private.jsonl")["text"] == kept
+    assert read_rows(home(client) / "test.jsonl")["text"] == kept
 
 
-def test_an_octis_folder_is_a_partys_own(with_topics: Path) -> None:
-    party = with_topics / "parties" / "party-0"
-    (party / "octis").mkdir()
+def test_an_octis_folder_is_a_clients_own(with_topics: Path) -> None:
+    client = with_topics / "clients" / "client-0"
+    (client / "octis").mkdir()
     words = [f"word{number}" for number in range(12)]
     lines = [f"{' '.join(words)}\ttrain\tx", f"{words[0]}\tval\tx"] * 5
     lines += [f"{words[3]} {words[1]} unknown\ttest\tx"]
-    (party / "octis" / "corpus.tsv").write_text("\n".join(lines) + "\n")
-    (party / "octis" / "vocabulary.txt").write_text("\n".join(words) + "\n")
-    set_data(party, "octis", 'test = "octis"')
-    assert any("averages over 1 test rows nearly tell" in note for note in lay_out_party(party))
-    assert len(read_rows(home(party) / "private.jsonl")["text"]) == 10
-    assert read_rows(home(party) / "test.jsonl")["text"] == ["word3 word1"]
+    (client / "octis" / "corpus.tsv").write_text("\n".join(lines) + "\n")
+    (client / "octis" / "vocabulary.txt").write_text("\n".join(words) + "\n")
+    set_data(client, "octis", 'test = "octis"')
+    assert any(
+        "averages over 1 test rows nearly tell" in note for note in prepare_client_dirs(client)
+    )
+    assert len(read_rows(home(client) / "private.jsonl")["text"]) == 10
+    assert read_rows(home(client) / "test.jsonl")["text"] == ["word3 word1"]
 
 
 def test_raw_texts_become_words_as_the_public_ones_do(tmp_path: Path) -> None:
@@ -164,18 +171,18 @@ def test_raw_texts_become_words_as_the_public_ones_do(tmp_path: Path) -> None:
         {
             "name": "raw",
             "data": {"source": str(tmp_path / "public.csv"), "test": 0.2},
-            "parties": {"count": 3},
+            "clients": {"count": 3},
             "topics": {"encoder": "lsa:3", "teacher": {"topics": 2}, "student": {"topics": 2}},
             "method": [{"name": "topics"}],
         }
     )
     folder = deployment_of(tmp_path, scenario, None)
-    party = folder / "parties" / "party-0"
-    (party / "own.csv").write_text(
+    client = folder / "clients" / "client-0"
+    (client / "own.csv").write_text(
         "text\nThe CAFÉS and a Zeppelin\n42!\nThe zeppelin; loud\nLoud?\n"
     )
-    set_data(party, "own.csv")
-    notes = lay_out_party(party)
+    set_data(client, "own.csv")
+    notes = prepare_client_dirs(client)
     assert any("1 rows of own.csv have no word: rows 2" in note for note in notes)
     texts = ["cafes zeppelin", "zeppelin loud", "loud"]
-    assert read_rows(home(party) / "private.jsonl")["text"] == texts
+    assert read_rows(home(client) / "private.jsonl")["text"] == texts

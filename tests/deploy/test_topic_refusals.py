@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from clients.party import open_party
-from clients.topics.party import TopicParty, topic_party
+from clients.client import load_client
+from clients.topics.client import TopicClient, load_topic_client
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.layout import lay_out_party, lay_out_server
+from fedkd.deploy.layout import prepare_client_dirs, prepare_server_dirs
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -22,10 +22,10 @@ from fedkd.errors import (
 )
 from fedkd.protocol.messages import Fields
 from fedkd.protocol.release import fingerprint
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from fedkd.task import make_plan
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.protocol.encoding import MOST_WORDS
+from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
 from tests.deploy.topic_deployment import NAMES, deployment_of, home, scenario_for, set_data
 from tests.system.small import write_scenario
 
@@ -40,44 +40,44 @@ from tests.system.small import write_scenario
         (["alpha beta gamma delta epsilon"] * 9, 'encoder = "no/such"', "no/such"),
     ],
 )
-def test_what_cannot_be_learnt_from_is_told_at_once(
+def test_what_cannot_be_learned_from_is_told_at_once(
     with_topics: Path, lines: list[str], settings: str, told: str
 ) -> None:
-    party = with_topics / "parties" / "party-0"
-    (party / "own.csv").write_text("text,more\n" + "".join(f"{line},1\n" for line in lines))
-    set_data(party, "own.csv")
-    file = party / "party.toml"
+    client = with_topics / "clients" / "client-0"
+    (client / "own.csv").write_text("text,more\n" + "".join(f"{line},1\n" for line in lines))
+    set_data(client, "own.csv")
+    file = client / "client.toml"
     file.write_text(f"{file.read_text()}\n{settings}\n")
     with pytest.raises((DataError, ModelError), match=told):
-        lay_out_party(party)
-    assert not home(party).exists()
+        prepare_client_dirs(client)
+    assert not home(client).exists()
 
 
 def test_a_table_of_the_other_kind_and_an_unfit_policy_are_refused(with_topics: Path) -> None:
-    party = with_topics / "parties" / "party-0"
-    (party / "policy.toml").write_text("epsilon = 3\nmechanism = { name = 'gaussian' }\n")
+    client = with_topics / "clients" / "client-0"
+    (client / "policy.toml").write_text("epsilon = 3\nmechanism = { name = 'gaussian' }\n")
     with pytest.raises(PolicyError, match="be 'none' for topic models"):
-        lay_out_party(party)
-    (party / "policy.toml").write_text("")
-    file = party / "party.toml"
+        prepare_client_dirs(client)
+    (client / "policy.toml").write_text("")
+    file = client / "client.toml"
     before = file.read_text()
     file.write_text(f'{before}\n[teacher]\nmodel = "bow"\n')
-    with pytest.raises(DeployError, match=r"party\.toml=.\[teacher\]. to be \[topics\]"):
-        lay_out_party(party)
+    with pytest.raises(DeployError, match=r"client\.toml=.\[teacher\]. to be \[topics\]"):
+        prepare_client_dirs(client)
     file.write_text(before)
-    (party / "scenario.toml").write_text((party / "scenario.toml").read_text() + "\nbroken")
+    (client / "scenario.toml").write_text((client / "scenario.toml").read_text() + "\nbroken")
     with pytest.raises(ScenarioError):
-        lay_out_party(party)
+        prepare_client_dirs(client)
 
 
-def test_real_party_does_for_its_scenario_alone_and_learns_few_lists_of_words(
+def test_real_client_does_for_its_scenario_alone_and_learns_few_lists_of_words(
     with_topics: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a server could count, for any words, how many private documents hold one of them."""
-    folder = with_topics / "parties" / "party-0"
-    lay_out_party(folder)
-    party = topic_party(open_party(home(folder)))
-    monkeypatch.setattr(TopicParty, "_fit", lambda *asked: {"rows": 1.0})
+    folder = with_topics / "clients" / "client-0"
+    prepare_client_dirs(folder)
+    client = load_topic_client(load_client(home(folder)))
+    monkeypatch.setattr(TopicClient, "_fit", lambda *asked: {"rows": 1.0})
 
     def fields(word: str, round_: int = 0) -> Fields:
         words = Vocabulary((*word.split("\n"), "zeta"))
@@ -85,47 +85,51 @@ def test_real_party_does_for_its_scenario_alone_and_learns_few_lists_of_words(
 
     for alone in (fields("a", 1), {**fields("a"), "beta": "topics of the server's own"}):
         with pytest.raises(ReleaseError, match="begins without others"):
-            party.train(alone)
-    with pytest.raises(ReleaseError, match="round=1 to be one that this party has agreed to"):
-        party.learn(fields("a", 1))
+            client.train(alone)
+    with pytest.raises(ReleaseError, match="round=1 to be one that this client has agreed to"):
+        client.learn_from_consensus(fields("a", 1))
     with pytest.raises(ReleaseError, match="be at most 65535 words"):
-        party.train(fields("\n".join(map(str, range(MOST_WORDS)))))
+        client.train(fields("\n".join(map(str, range(MAX_VOCAB_SIZE)))))
     for word in "abca":
-        assert party.train(fields(word)) == {"rows": 1.0}
+        assert client.train(fields(word)) == {"rows": 1.0}
     with pytest.raises(PolicyError, match="one of the first 3"):
-        party.train(fields("d"))
+        client.train(fields("d"))
     with pytest.raises(ReleaseError, match="agreed scenario"):
-        party.summary(
+        client.release_summary(
             fields("a")
             | {"temperature": 9.0, "soft_label": "bn"}
-            | {"transfer_id": fingerprint(party.party.public_texts("transfer"))}
+            | {"transfer_id": fingerprint(client.client.public_texts("transfer"))}
         )
 
 
 def test_documents_that_changed_after_training_are_refused(
-    with_topics: Path, dealt: RunFolder
+    with_topics: Path, dealt: RunDirectory
 ) -> None:
-    party = with_topics / "parties" / "party-0"
-    lay_out_party(party)
-    trained = home(party) / "topics" / "0123456789ab-0" / "figures.json"
+    client = with_topics / "clients" / "client-0"
+    prepare_client_dirs(client)
+    trained = home(client) / "topics" / "0123456789ab-0" / "figures.json"
     trained.parent.mkdir(parents=True)
     trained.write_text("{}")
-    lay_out_party(party)
-    file = party / "party.toml"
+    prepare_client_dirs(client)
+    file = client / "client.toml"
     before = file.read_text()
     file.write_text(before.replace("topics = 5", "topics = 6"))
     with pytest.raises(DataError, match=r"changed after the teacher was trained.*topics\.json"):
-        lay_out_party(party)
+        prepare_client_dirs(client)
     file.write_text(before)
-    set_data(party, str(dealt.party(1) / "private.jsonl"))
+    set_data(client, str(dealt.client(1) / "private.jsonl"))
     with pytest.raises(DataError, match=r"changed after the teacher was trained.*private\.jsonl"):
-        lay_out_party(party)
+        prepare_client_dirs(client)
 
 
 @pytest.mark.parametrize(
     ("topics", "method", "told"),
     [
-        ({"whole": True}, {"name": "topics"}, "topics.whole=True to be false in a deployment"),
+        (
+            {"whole": True},
+            {"name": "topics"},
+            "topics.centralized=True to be false in a deployment",
+        ),
         ({}, {"name": "knot"}, "be 'topics' beside"),
     ],
 )
@@ -143,9 +147,9 @@ def test_scenarios_that_cannot_be_deployed_are_told(
 def test_the_plan_says_what_real_machines_would_do(tmp_path: Path) -> None:
     run = {"out": str(tmp_path), "backend": "remote"}
     plan = make_plan(scenario_for(tmp_path, run=run, topics={"companions": ["lda"]}))
-    assert plan.data[0] == ("engine", "remote: every party on its own machine")
-    assert "3 parties with documents of their own" in str(plan)
-    assert plan.parties == ()
+    assert plan.data[0] == ("engine", "remote: every client on its own machine")
+    assert "3 clients with documents of their own" in str(plan)
+    assert plan.clients == ()
     assert plan.warnings[-1].startswith("companions (lda)")
     with pytest.raises(DeployError, match=r"topics\.whole"):
         make_plan(scenario_for(tmp_path, run=run, topics={"whole": True}))
@@ -156,4 +160,4 @@ def test_a_student_with_more_topics_than_public_documents_is_told(tmp_path: Path
     topics = {"student": {"topics": 61}}
     folder = deployment_of(tmp_path, scenario_for(tmp_path, data=data, topics=topics), None)
     with pytest.raises(DataError, match=r"topics\.student\.topics=61"):
-        lay_out_server(folder / "server")
+        prepare_server_dirs(folder / "server")

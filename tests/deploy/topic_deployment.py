@@ -6,18 +6,18 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.layout import agreed_scenario
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Scenario
+from fedkd.deploy.layout import load_deployed_scenario
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from tests.system.small import write_scenario
 from tests.topics.small_run import small_topics
 
-NAMES = ("party-0", "party-1", "party-2")
+NAMES = ("client-0", "client-1", "client-2")
 UNLIKE = {
     "topics": 5,
     "hidden": [12],
     "epochs": 2,
-    "override": [{"parties": ["party-1"], "topics": 4, "inputs": "bag"}],
+    "override": [{"clients": ["client-1"], "topics": 4, "inputs": "bag"}],
 }
 
 
@@ -26,21 +26,21 @@ def scenario_for(out: Path, **changes: Any) -> Scenario:
     return small_topics(out, topics=topics, **changes)
 
 
-def deployment_of(base: Path, scenario: Scenario, private: RunFolder | None) -> Path:
-    """A deployment whose parties own the documents that a simulation has dealt to them."""
+def deployment_of(base: Path, scenario: Scenario, private: RunDirectory | None) -> Path:
+    """A deployment whose clients own the documents that a simulation has dealt to them."""
     folder = base / "made"
     init_deployment(folder, NAMES, "localhost", 8443, write_scenario(base / "small.toml", scenario))
     for index, name in enumerate(NAMES):
         if private is not None:
-            set_data(folder / "parties" / name, str(private.party(index) / "private.jsonl"))
+            set_data(folder / "clients" / name, str(private.client(index) / "private.jsonl"))
     return folder
 
 
-def set_data(party: Path, path: str, more: str = "") -> None:
-    lines = (party / "party.toml").read_text().splitlines()
+def set_data(client: Path, path: str, more: str = "") -> None:
+    lines = (client / "client.toml").read_text().splitlines()
     new = [f'path = "{path}"\n{more}' if one.startswith("path =") else one for one in lines]
-    (party / "party.toml").write_text("\n".join(new))
+    (client / "client.toml").write_text("\n".join(new))
 
 
 def home(folder: Path) -> Path:
-    return folder / "state" / agreed_scenario(folder).config_hash / "0"
+    return folder / "state" / load_deployed_scenario(folder).config_hash / "0"

@@ -1,21 +1,21 @@
-"""How many parties run at once, and on what."""
+"""How many clients run at once, and on what."""
 
 from __future__ import annotations
 
 import pytest
 
-from fedkd.engines.placement import Machine, Placement, place
+from fedkd.engines.placement import MachineResources, Placement, plan_placement
 from fedkd.errors import ScenarioError
-from fedkd.scenario.tables import Backend, Resources
+from fedkd.scenario.config import Backend, ResourcesConfig
 
 
 def placed(
-    machine: Machine, backend: Backend = "ray", parties: int = 4, **resources: float
+    machine: MachineResources, backend: Backend = "ray", clients: int = 4, **resources: float
 ) -> Placement:
-    return place(backend, parties, Resources(**resources), machine)
+    return plan_placement(backend, clients, ResourcesConfig(**resources), machine)
 
 
-BIG = Machine(cores=16, gpus=("A", "A"), memory=64e9)
+BIG = MachineResources(cores=16, gpus=("A", "A"), memory=64e9)
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,10 @@ BIG = Machine(cores=16, gpus=("A", "A"), memory=64e9)
         ({"cpus": 8}, 2),
     ],
 )
-def test_parties_at_once_by_the_scarcest_resource(resources, at_once):
-    placement = placed(BIG, parties=9, **resources)
-    assert placement.at_once == at_once
-    assert f"{at_once} of 9 parties at once" in placement.text
+def test_clients_at_once_by_the_scarcest_resource(resources, at_once):
+    placement = placed(BIG, clients=9, **resources)
+    assert placement.concurrency == at_once
+    assert f"{at_once} of 9 clients at once" in placement.description
 
 
 @pytest.mark.parametrize(
@@ -50,6 +50,6 @@ def test_more_than_there_is_is_an_error(resources, message):
 
 
 def test_inline_is_one_after_the_other():
-    assert placed(BIG, "inline").at_once == 1
-    assert "GPU 0 (A)" in placed(BIG, "inline").text
-    assert "CPU" in placed(Machine(1, (), 1e9), "inline").text
+    assert placed(BIG, "inline").concurrency == 1
+    assert "GPU 0 (A)" in placed(BIG, "inline").description
+    assert "CPU" in placed(MachineResources(1, (), 1e9), "inline").description

@@ -1,27 +1,27 @@
-"""The Ray engine without Ray: the order of parties, and which errors end a run."""
+"""The Ray engine without Ray: the order of clients, and which errors end a run."""
 
 from __future__ import annotations
 
 import pytest
 from flwr.app import Error
 
-from fedkd.engines.ray import RayGrid, heaviest_first
-from fedkd.engines.ray_worker import CODE_DIFFERS, Origin, check_same_code
+from fedkd._utils.files import write_json
+from fedkd.engines.ray import RayGrid, sort_clients_by_cost
+from fedkd.engines.ray_worker import CODE_MISMATCH_PREFIX, DriverInfo, check_same_code
 from fedkd.errors import EngineError
-from fedkd.files import write_json
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 
 
-def test_heaviest_party_comes_first(tmp_path):
+def test_heaviest_client_comes_first(tmp_path):
     teachers = {"a": ("bow", 9), "b": ("transformer", 1), "c": ("mlp", 30), "d": ("encoder", 2)}
-    parties = {name: {"teacher": kind, "rows": rows} for name, (kind, rows) in teachers.items()}
-    write_json(tmp_path / "federation.json", {"parties": parties})
-    assert heaviest_first(RunFolder(tmp_path)) == (1, 3, 2, 0)
+    clients = {name: {"teacher": kind, "rows": rows} for name, (kind, rows) in teachers.items()}
+    write_json(tmp_path / "federation.json", {"clients": clients})
+    assert sort_clients_by_cost(RunDirectory(tmp_path)) == (1, 3, 2, 0)
 
 
 def test_actor_with_other_code_refuses():
-    with pytest.raises(RuntimeError, match=CODE_DIFFERS):
-        check_same_code(Origin("elsewhere:/x", "0" * 64, "."))
+    with pytest.raises(RuntimeError, match=CODE_MISMATCH_PREFIX):
+        check_same_code(DriverInfo("elsewhere:/x", "0" * 64, "."))
 
 
 class Failing:
@@ -41,8 +41,8 @@ class Failing:
     ("code", "reason", "message"),
     [
         (0, "<class 'ray.exceptions.ActorDiedError'>:<'…'>", "died"),
-        (0, "ModuleNotFoundError: clients", "run the party's app"),
-        (2, f"Message: {CODE_DIFFERS} node:/x'>", "'node:/x' to be that of"),
+        (0, "ModuleNotFoundError: clients", "run the client's app"),
+        (2, f"Message: {CODE_MISMATCH_PREFIX} node:/x'>", "'node:/x' to be that of"),
     ],
 )
 def test_what_ray_does_wrong_ends_the_run(code, reason, message):
@@ -50,6 +50,6 @@ def test_what_ray_does_wrong_ends_the_run(code, reason, message):
         RayGrid(Failing(code, reason), lambda: None).pull_messages(["x"])
 
 
-def test_what_a_party_does_wrong_does_not():
+def test_what_a_client_does_wrong_does_not():
     grid = RayGrid(Failing(2, "ValueError"), lambda: None)
     assert len(list(grid.pull_messages(["x"]))) == 1

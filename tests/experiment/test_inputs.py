@@ -9,11 +9,11 @@ import datasets
 import pytest
 
 from fedkd.errors import DataError
-from fedkd.experiment.layout import prepare_run
+from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import run_scenario
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.tables import Scenario
-from fedkd.task import check_results, make_plan
+from fedkd.task import check_resumable, make_plan
 
 FILES = ("d/train.csv", "d/test.csv", "public.jsonl", "cost.csv", "encoder/config.json")
 
@@ -35,7 +35,7 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
             "name": "own",
             "data": {"source": "d", "transfer": {"source": "public.jsonl"}},
             "labels": {"geometry": "matrix", "matrix": "cost.csv", "encoder": "encoder"},
-            "parties": {"count": 2},
+            "clients": {"count": 2},
             "method": [{"name": "knot"}],
         }
     )
@@ -46,7 +46,7 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
 def test_every_file_that_was_read_is_recorded(scenario: Scenario) -> None:
     recorded = json.loads((scenario.folder(0) / "federation.json").read_text())["inputs"]
     assert set(recorded) == set(FILES)
-    check_results(scenario)
+    check_resumable(scenario)
 
 
 @pytest.mark.parametrize("file", [*FILES, "d/labels.json"])
@@ -70,15 +70,15 @@ def hub_set(folder: Path) -> datasets.DatasetDict:
 def test_data_of_the_hub_are_known_by_their_commit(tmp_path: Path, monkeypatch) -> None:
     commits = {name: hub_set(tmp_path / (40 * name)) for name in "ab"}
     asked = {"data": {"source": "hub:owner/name", "transfer": {"rows": 9}}}
-    common = {"name": "own", "parties": {"count": 2}, "method": [{"name": "knot"}]}
+    common = {"name": "own", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     run = {"run": {"out": str(tmp_path / "runs")}}
     scenario = parse_scenario(common | asked | run)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["a"])
     prepare_run(scenario, 0)
-    check_results(scenario)
+    check_resumable(scenario)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["b"])
     with pytest.raises(DataError, match=r"files=\['hub:owner/name'\]"):
-        check_results(scenario)
+        check_resumable(scenario)
     # Without a connection the library gives what it has, whatever revision was asked for.
     pinned = {"source": f"hub:owner/name@{40 * 'a'}", "transfer": {"rows": 9}}
     with pytest.raises(DataError, match="at hand at its revision, not only at bbb"):
@@ -88,4 +88,4 @@ def test_data_of_the_hub_are_known_by_their_commit(tmp_path: Path, monkeypatch) 
 def test_files_beside_the_data_do_not_count(scenario: Scenario) -> None:
     for name in ("validation.csv", "notes.txt"):
         (Path("d") / name).write_text("text,label\n")
-    check_results(scenario)
+    check_resumable(scenario)

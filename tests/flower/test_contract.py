@@ -17,23 +17,23 @@ from flwr.serverapp import Grid
 from flwr.supercore import telemetry
 
 from fedkd import _flower
-from fedkd._flower.chunking import LARGEST_WHOLE, Parcel
-from fedkd._flower.control import SuperLinkControl, control_of
-from fedkd._flower.executor import RunQueue, carry_out
-from fedkd._flower.node import connect_party
+from fedkd._flower.chunking import MAX_INLINE_BYTES, OutgoingMessage
+from fedkd._flower.control import SuperLinkControl, connect_control
+from fedkd._flower.executor import RunQueue, execute_run
+from fedkd._flower.node import connect_client
 from fedkd._flower.runtime import disable_telemetry, set_identity, set_message_id
 from fedkd._flower.serde import content_bytes, decode_content, encode_content
 from fedkd._flower.shamir import combine_shares, create_shares
-from fedkd._flower.superlink import FLEET, RUNTIME
+from fedkd._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
 from fedkd.deploy import lifecycle
 from fedkd.deploy.init import init_deployment
 from fedkd.deploy.settings import TOKEN_FILE
-from fedkd.deploy.submit import assemble_app
-from tests.deploy.conftest import PARTIES
+from fedkd.deploy.submit import build_app_bundle
+from tests.deploy.conftest import CLIENTS
 from tests.system.deployment import free_ports
 from tests.system.small import small, write_scenario
 
-SIZES = (5, LARGEST_WHOLE // 4)  # one inline message and one chunked message
+SIZES = (5, MAX_INLINE_BYTES // 4)  # one inline message and one chunked message
 TIMEOUT = 120
 
 
@@ -80,7 +80,7 @@ def test_routes_used_for_long_polling_exist() -> None:
     from flwr.superlink.main import create_app
 
     paths = {context.route.path for context in iter_route_contexts(create_app().routes)}
-    for prefix in (FLEET, RUNTIME):
+    for prefix in (FLEET_PREFIX, RUNTIME_PREFIX):
         assert {f"{prefix}pull-messages", f"{prefix}push-messages"} <= paths
 
 
@@ -89,7 +89,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Start a SuperLink without its executor, so that the tests can acquire runs."""
     base = tmp_path_factory.mktemp("superlink")
     scenario = write_scenario(base / "small.toml", small(base / "runs"))
-    init_deployment(base / "deployment", PARTIES, "localhost", *free_ports(1), scenario)
+    init_deployment(base / "deployment", CLIENTS, "localhost", *free_ports(1), scenario)
     folder = base / "deployment" / "server"
     script = folder / "superlink.sh"
     script.write_text(script.read_text().replace("fedkd deploy serve", "true"))
@@ -102,7 +102,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture
 def control(server: Path) -> Iterator[SuperLinkControl]:
-    with control_of(lifecycle.local_address(server), server / "ca.crt", server / TOKEN_FILE) as api:
+    with connect_control(
+        lifecycle.local_address(server), server / "ca.crt", server / TOKEN_FILE
+    ) as api:
         yield api
 
 
@@ -121,12 +123,12 @@ def test_run_exchanges_messages_and_rejects_forged_requests(
 ) -> None:
     address, ca = lifecycle.local_address(server), server / "ca.crt"
     queue = RunQueue(address, ca.read_bytes(), (server / "executor.secret").read_bytes())
-    with connect_party(address, ca, next(server.parent.rglob("node.key"))) as connection:
-        run_id = control.submit(assemble_app(), {"seed": 3})
+    with connect_client(address, ca, next(server.parent.rglob("node.key"))) as connection:
+        run_id = control.submit(build_app_bundle(), {"seed": 3})
         # A separate process, because the executor redirects its standard output.
         executor = multiprocessing.get_context("spawn").Process(
-            target=carry_out,
-            args=(address, ca.read_bytes(), queue.take(), expect_echoes, content_bytes),
+            target=execute_run,
+            args=(address, ca.read_bytes(), queue.acquire(), expect_echoes, content_bytes),
             daemon=True,
         )
         executor.start()
@@ -136,10 +138,12 @@ def test_run_exchanges_messages_and_rejects_forged_requests(
                 assert executor.is_alive()
             request, config = received
             assert config == {"seed": 3}
-            forged = Parcel.of(Message(random_content(1), connection.node.node_id, "query"))
+            forged = OutgoingMessage.from_message(
+                Message(random_content(1), connection.node.node_id, "query")
+            )
             push = PushMessagesRequest(
                 node=connection.node,
-                messages_list=[forged.head],
+                messages_list=[forged.header],
                 message_object_trees=[forged.tree],
             )
             with pytest.raises(httpx.HTTPStatusError) as refusal:
@@ -153,7 +157,7 @@ def test_run_exchanges_messages_and_rejects_forged_requests(
 @pytest.mark.slow
 def test_revoked_key_can_register_again(control: SuperLinkControl) -> None:
     node = control.nodes()[0]
-    control.unregister(node.identifier)
+    control.unregister(node.node_id)
     assert node.key not in {other.key for other in control.nodes()}
     control.register(node.key)
     assert node.key in {other.key for other in control.nodes()}

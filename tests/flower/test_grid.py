@@ -1,4 +1,4 @@
-"""The server's way to the parties: what goes wrong with one reply costs no other."""
+"""The server's way to the clients: what goes wrong with one reply costs no other."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from flwr.proto.runtime_pb2 import (
 )
 
 from fedkd._flower import executor
-from fedkd._flower.chunking import LARGEST_WHOLE, Arrival, Parcel
-from fedkd._flower.executor import UNREADABLE, QuickGrid
+from fedkd._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
+from fedkd._flower.executor import UNREADABLE, LongPollingGrid
 from fedkd._flower.runtime import set_identity
-from fedkd.protocol.messages import reply_limit, request_content
+from fedkd.protocol.messages import max_reply_bytes, request_content
 
 
 def busy_server() -> SimpleNamespace:
@@ -30,7 +30,7 @@ def busy_server() -> SimpleNamespace:
 
     def push(request: PushAppMessagesRequest) -> PushAppMessagesResponse:
         for head, tree in zip(request.messages_list, request.message_object_trees, strict=True):
-            message = Arrival(head, tree).read(lambda piece: b"")
+            message = IncomingMessage(head, tree).read(lambda piece: b"")
             assert message is not None
             requests.append(message)
         return PushAppMessagesResponse(session_id="one")
@@ -40,10 +40,14 @@ def busy_server() -> SimpleNamespace:
             failures.pop().raise_for_status()
         parcels = []
         for number, message in enumerate(requests):
-            arrays = ArrayRecord({"probs": Array(np.zeros(5 if number else LARGEST_WHOLE))})
-            parcels.append(Parcel.of(Message(RecordDict({"arrays": arrays}), reply_to=message)))
+            arrays = ArrayRecord({"probs": Array(np.zeros(5 if number else MAX_INLINE_BYTES))})
+            parcels.append(
+                OutgoingMessage.from_message(
+                    Message(RecordDict({"arrays": arrays}), reply_to=message)
+                )
+            )
         return PullAppMessagesResponse(
-            messages_list=[parcel.head for parcel in parcels],
+            messages_list=[parcel.header for parcel in parcels],
             message_object_trees=[parcel.tree for parcel in parcels],
         )
 
@@ -60,10 +64,12 @@ def test_server_that_fails_and_a_piece_that_never_comes_end_no_run(
 ) -> None:
     set_identity(1)
     monkeypatch.setattr(executor, "_runtime_client", lambda *_: busy_server())
-    fields = {"request_id": "a", "attempt": 0, "limit": 10 * LARGEST_WHOLE}
+    fields = {"request_id": "a", "attempt": 0, "limit": 10 * MAX_INLINE_BYTES}
     requests = [Message(request_content(fields), node, "query.answer") for node in (7, 8)]
     replies = list(
-        QuickGrid("server:1", b"", "run", reply_limit).send_and_receive(requests, timeout=60)
+        LongPollingGrid("server:1", b"", "run", max_reply_bytes).send_and_receive(
+            requests, timeout=60
+        )
     )
     failed = {reply.metadata.reply_to_message_id: reply.has_error() for reply in replies}
     assert failed == {

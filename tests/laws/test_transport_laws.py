@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedkd.transport.kernel import gibbs_kernel
-from fedkd.transport.sinkhorn import Solution, sinkhorn, solve
+from fedkd.transport.sinkhorn import SinkhornOutput, sinkhorn, solve
 from tests.oracles import linear_program, transport_cost
 
 Problem = tuple[Tensor, Tensor, Tensor]
@@ -34,7 +34,7 @@ def problems(draw: st.DrawFn, *, labels: int = 7, zeros: bool = True) -> Problem
     return torch.as_tensor(a), torch.as_tensor(b), torch.as_tensor(cost / cost.max())
 
 
-def solved(problem: Problem, epsilon: float = 0.1) -> Solution:
+def solved(problem: Problem, epsilon: float = 0.1) -> SinkhornOutput:
     a, b, cost = problem
     return solve(a, b, gibbs_kernel(cost, epsilon), **PRECISE)  # type: ignore[arg-type]
 

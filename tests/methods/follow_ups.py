@@ -1,4 +1,4 @@
-"""Made-up answers to the follow-up questions of a method, for tests without parties."""
+"""Made-up answers to the follow-up questions of a method, for tests without clients."""
 
 from __future__ import annotations
 
@@ -6,34 +6,34 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fedkd.protocol.intake import Intake
-from fedkd.subclass.question import Question
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.subclass.query import FollowUpQuery
 
 
 def answer_follow_ups(
-    intake: Intake,
-    questions: Sequence[Question],
+    intake: TeacherPredictions,
+    questions: Sequence[FollowUpQuery],
     draw: np.random.Generator,
     *,
     width: int = 16,
     lost: dict[int, slice] | None = None,
 ) -> None:
-    """Write what every party of an intake says to some questions.
+    """Write what every client of an intake says to some questions.
 
     Args:
         intake: with the probabilities already.
         questions: what else is asked.
         draw: what values are drawn from.
-        width: of the first party's embeddings; each further one has one more.
-        lost: rows that a party did not deliver, by its number.
+        width: of the first client's embeddings; each further one has one more.
+        lost: rows that a client did not deliver, by its number.
     """
     for question in questions:
-        for number, party in enumerate(intake.parties):
-            shape: tuple[int, ...] = (intake.rows, width + number)
+        for number, client in enumerate(intake.clients):
+            shape: tuple[int, ...] = (intake.num_samples, width + number)
             if question.kind == "subclasses":
-                shape = (intake.rows, intake.labels, question.split.subclasses)
+                shape = (intake.num_samples, intake.num_classes, question.split.subclasses)
             values = draw.normal(size=shape)
             if question.kind == "subclasses":
                 values = np.exp(values) / np.exp(values).sum(axis=2, keepdims=True)
             values[(lost or {}).get(number, slice(0, 0))] = np.nan
-            np.save(intake.folder / party / f"{question.name}.npy", values.astype(np.float32))
+            np.save(intake.folder / client / f"{question.name}.npy", values.astype(np.float32))

@@ -17,7 +17,7 @@ def setting(heads: int, subclasses: int, dtype: torch.dtype = torch.float64):
     fine = torch.rand(ROWS, *shape, generator=draw)
     fine[::4, 0] = 0.0  # a teacher that gave nothing for a row
     rows = torch.randint(ROWS, (BATCH,), generator=draw)
-    targets = SubclassTargets(probs=soft, soft=soft, subclasses=fine, weight=0.7)
+    targets = SubclassTargets(probs=soft, soft_probs=soft, subclasses=fine, weight=0.7)
     return outputs.requires_grad_(), targets, rows
 
 

@@ -10,49 +10,53 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd.methods import METHODS, Method
-from fedkd.methods.knot import Knot
-from fedkd.methods.lelp import Lelp
-from fedkd.models.base import Model
-from fedkd.models.inputs import VectorInputs, as_rows
-from fedkd.models.mlp import Mlp
-from fedkd.models.networks import transformer
-from fedkd.models.networks.mlp import MlpClassifier
-from fedkd.models.transformer import Transformer
-from fedkd.protocol.intake import Intake
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Labels
-from fedkd.transport.ground_cost import label_space
-from server.classification.distil import StudentTrainer
+from fedkd.methods.knot import KNOT
+from fedkd.methods.lelp import LELP
+from fedkd.models.base import TrainableModel
+from fedkd.models.hf import transformer_network as transformer
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.inputs import VectorInputs, as_indices
+from fedkd.models.mlp.config import MLP
+from fedkd.models.mlp.network import MLPClassifier
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.ground_cost import build_label_space
+from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 
-from .follow_ups import answer_follow_ups
+from .follow_up_queries import answer_follow_ups
 
 ROWS, LABELS = 12, ("bad", "fine", "good")
 # Neither a line nor equal costs: transport has no closed form.
-SPACE = label_space(Labels(geometry="hybrid", values=(0, 1, 4)), LABELS)
+SPACE = build_label_space(LabelsConfig(geometry="hybrid", values=(0, 1, 4)), LABELS)
 VECTORS = [f"{number} {number % 3} 1" for number in range(ROWS)]
 SHORT: dict[str, Any] = {"steps": 2, "learning_rate": 0.01}
-TRANSFORMER = Transformer(layers=1, width=8, heads=1, vocabulary=300, max_tokens=16, **SHORT)
+TRANSFORMER = Transformer(
+    num_layers=1, hidden_size=8, num_heads=1, vocab_size=300, max_length=16, **SHORT
+)
 
 
-class PlacedMlp(Mlp):
+class PlacedMlp(MLP):
     """An MLP that is put where the test wants it; those of fedkd stay on the CPU."""
 
     place: str = "cpu"
 
-    def build(self, labels: int, **given: Any) -> PlacedClassifier:
+    def build(self, num_classes: int, **given: Any) -> PlacedClassifier:
         """Return an untrained network on its device."""
-        return PlacedClassifier(labels, super().build(labels, **given).module.to(self.place))
+        return PlacedClassifier(
+            num_classes, super().build(num_classes, **given).module.to(self.place)
+        )
 
 
-class PlacedClassifier(MlpClassifier):
+class PlacedClassifier(MLPClassifier):
     """Moves each batch to where its weights are, as transformers do."""
 
-    def logits(self, inputs: VectorInputs, rows: torch.Tensor | Int64Array) -> torch.Tensor:
+    def logits(self, inputs: VectorInputs, indices: torch.Tensor | Int64Array) -> torch.Tensor:
         """Return logits (batch, labels)."""
-        vectors = inputs.batch(as_rows(rows))["vectors"].to(self.module.mean.device)
+        vectors = inputs.batch(as_indices(indices))["vectors"].to(self.module.mean.device)
         logits: torch.Tensor = self.module(vectors)
         return logits
 
@@ -60,28 +64,36 @@ class PlacedClassifier(MlpClassifier):
 SMALL_EPSILON = "knot, in the log domain"
 # One of each kind as it is by default, so a new one is tested as soon as it is there.
 EVERY: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().items()} | {
-    "knot, mixture": Knot(objective="mixture", cross_entropy=0.5),
-    "knot, barycentre": Knot(objective="barycentre"),
-    SMALL_EPSILON: Knot(objective="sum", epsilon=8e-4),
-    "knot, debiased and unbalanced": Knot(objective="sum", debias=True, reach=0.5, iterations=5),
-    "knot, closed form": Knot(objective="sum", geometry="onehot"),
-    "lelp, one distribution": Lelp(objective="joint"),
-    "lelp, outputs of the labels' own": Lelp(label_head="own"),
-    "lelp, server split": Lelp(split_at="server", label_head="none"),
+    "knot, mixture": KNOT(objective="mixture", ce_weight=0.5),
+    "knot, barycenter": KNOT(objective="barycenter"),
+    SMALL_EPSILON: KNOT(objective="sum", relative_reg=8e-4),
+    "knot, debiased and unbalanced": KNOT(objective="sum", debias=True, reach=0.5, max_iter=5),
+    "knot, closed form": KNOT(objective="sum", geometry="onehot"),
+    "lelp, one distribution": LELP(objective="joint"),
+    "lelp, outputs of the labels' own": LELP(label_head="own"),
+    "lelp, server split": LELP(split_at="server", label_head="none"),
 }
 
 
 @pytest.fixture
-def weights(make_intake: Callable[..., Intake], tmp_path: Path) -> Callable[..., list[np.ndarray]]:
+def weights(
+    make_intake: Callable[..., TeacherPredictions], tmp_path: Path
+) -> Callable[..., list[np.ndarray]]:
     """Return what gives the weights of a student that a method has taught for two steps."""
 
-    def train(method: Method, student: Model) -> list[np.ndarray]:
+    def train(method: Method, student: TrainableModel) -> list[np.ndarray]:
         geometry, draw = method.label_geometry, np.random.default_rng(0)
-        space = SPACE if geometry is None else label_space(Labels(geometry=geometry), LABELS)
+        space = (
+            SPACE
+            if geometry is None
+            else build_label_space(LabelsConfig(geometry=geometry), LABELS)
+        )
         intake = make_intake(draw.dirichlet(np.ones(len(LABELS)), (2, ROWS)))
-        answer_follow_ups(intake, method.follow_ups(intake, space), draw)
-        trainer = StudentTrainer(RunFolder(tmp_path), student, LABELS, 0, VECTORS, VECTORS)
-        trained, _ = trainer.train_student(method, method.targets(intake, space), intake, space)
+        answer_follow_ups(intake, method.follow_up_queries(intake, space), draw)
+        trainer = StudentTrainer(RunDirectory(tmp_path), student, LABELS, 0, VECTORS, VECTORS)
+        trained, _ = trainer.train_student(
+            method, method.build_targets(intake, space), intake, space
+        )
         return [tensor.detach().cpu().numpy() for tensor in trained.module.state_dict().values()]
 
     return train
@@ -91,9 +103,9 @@ def weights(make_intake: Callable[..., Intake], tmp_path: Path) -> Callable[...,
 def test_a_student_learns_the_same_on_another_device(
     name: str, weights: Callable[..., list[np.ndarray]]
 ) -> None:
-    here = weights(EVERY[name], PlacedMlp(widths=(8,), **SHORT))
+    here = weights(EVERY[name], PlacedMlp(hidden_sizes=(8,), **SHORT))
     with SecondDevice():
-        there = weights(EVERY[name], PlacedMlp(widths=(8,), place=SECOND.type, **SHORT))
+        there = weights(EVERY[name], PlacedMlp(hidden_sizes=(8,), place=SECOND.type, **SHORT))
     # Two steps move a weight by 0.02; small ε is solved in another way on each device.
     atol = 3e-3 if name == SMALL_EPSILON else 1e-3
     for one, other in zip(here, there, strict=True):
@@ -103,10 +115,10 @@ def test_a_student_learns_the_same_on_another_device(
 def test_a_transformer_learns_the_same_on_another_device(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    here = weights(Knot(objective="sum"), TRANSFORMER)
-    monkeypatch.setattr(transformer, "best_device", lambda: SECOND)
+    here = weights(KNOT(objective="sum"), TRANSFORMER)
+    monkeypatch.setattr(transformer, "default_device", lambda: SECOND)
     with SecondDevice():
-        there = weights(Knot(objective="sum"), TRANSFORMER)
+        there = weights(KNOT(objective="sum"), TRANSFORMER)
     for one, other in zip(here, there, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-3)
 

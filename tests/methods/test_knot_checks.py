@@ -10,29 +10,29 @@ import pytest
 import torch
 from torch import Tensor
 
+from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.weights import teacher_weights
-from fedkd.arrays import Float64Array
 from fedkd.methods.base import Method
-from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKl
-from fedkd.methods.knot import Knot
-from fedkd.metrics.scores import score
-from fedkd.protocol.intake import Intake
-from fedkd.scenario.tables import Geometry, Labels
-from fedkd.transport.barycentre import barycentre
+from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
+from fedkd.methods.knot import KNOT
+from fedkd.metrics.scores import compute_scores
+from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.scenario.config import Geometry, LabelsConfig
+from fedkd.transport.barycenter import barycenter
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
-from fedkd.transport.ground_cost import LabelSpace, label_space
+from fedkd.transport.ground_cost import LabelSpace, build_label_space
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import sinkhorn, solve
-from fedkd.transport.solver import GeomlossCompat, Transport, choose_transport
+from fedkd.transport.solver import GeomlossCompat, Transport, build_transport
 from tests.oracles import linear_program, transport_cost
 
 STARS = ("1", "2", "3", "4", "5")
 SCORES = (-2.0, -1.0, 0.0, 1.0, 2.0)
 
 
-def stars(geometry: Geometry, *, normalise: bool = True) -> LabelSpace:
-    return label_space(
-        Labels(geometry=geometry, values=SCORES, normalise=normalise),  # type: ignore[call-arg]
+def stars(geometry: Geometry, *, normalize: bool = True) -> LabelSpace:
+    return build_label_space(
+        LabelsConfig(geometry=geometry, values=SCORES, normalize=normalize),  # type: ignore[call-arg]
         STARS,
     )
 
@@ -42,11 +42,13 @@ def dirichlet(seed: int, *shape: int, concentration: float = 0.7) -> Float64Arra
     return np.random.default_rng(seed).dirichlet(np.full(labels, concentration), batch)
 
 
-def trained(method: Method, intake: Intake, space: LabelSpace, steps: int = 1500) -> Float64Array:
+def trained(
+    method: Method, intake: TeacherPredictions, space: LabelSpace, steps: int = 1500
+) -> Float64Array:
     """Fit one free row of logits per transfer row, to where the step size has gone to 0."""
-    targets = method.targets(intake, space)
-    logits = torch.zeros(intake.rows, intake.labels, requires_grad=True)
-    rows = torch.arange(intake.rows)
+    targets = method.build_targets(intake, space)
+    logits = torch.zeros(intake.num_samples, intake.num_classes, requires_grad=True)
+    rows = torch.arange(intake.num_samples)
     optimizer = torch.optim.Adam([logits], lr=0.1)
     for step in range(steps):
         optimizer.param_groups[0]["lr"] = 0.05 * (1 + math.cos(math.pi * step / steps))
@@ -76,16 +78,16 @@ def each(transport: Transport, a: Tensor, b: Tensor) -> Tensor:
     ends, share = transport.prepare(b)[:, None], torch.ones(1, 1)
     return torch.stack(
         [
-            transport.total(a[i : i + 1], ends[i : i + 1], share, torch.arange(1))
+            transport.total_cost(a[i : i + 1], ends[i : i + 1], share, torch.arange(1))
             for i in range(len(a))
         ]
     )
 
 
 def test_with_one_hot_labels_transport_is_root_two_total_variation() -> None:
-    space = stars("onehot", normalise=False)
+    space = stars("onehot", normalize=False)
     a, b = torch.as_tensor(dirichlet(1, 64, 5)), torch.as_tensor(dirichlet(2, 64, 5))
-    transport = choose_transport(space)
+    transport = build_transport(space)
     values = each(transport, a, b)
     expected = math.sqrt(2) * (a - b).abs().sum(dim=1) / 2
     torch.testing.assert_close(values, expected)
@@ -120,23 +122,23 @@ def test_the_logit_gradient_is_that_of_the_converged_dual() -> None:
 @pytest.mark.parametrize(
     ("method", "geometry"),
     [
-        *((Knot(objective="sum"), geometry) for geometry in ("ordinal", "hybrid", "onehot")),
+        *((KNOT(objective="sum"), geometry) for geometry in ("ordinal", "hybrid", "onehot")),
         *(
-            (Knot(objective="sum", solver="sinkhorn"), geometry)
+            (KNOT(objective="sum", solver="sinkhorn"), geometry)
             for geometry in ("ordinal", "hybrid", "onehot")
         ),
-        (Knot(objective="mixture"), "hybrid"),
-        (Knot(objective="barycentre"), "hybrid"),
-        (Knot(objective="sum", solver="geomloss_compat"), "hybrid"),
-        (Knot(objective="sum", cross_entropy=0.1), "hybrid"),
+        (KNOT(objective="mixture"), "hybrid"),
+        (KNOT(objective="barycenter"), "hybrid"),
+        (KNOT(objective="sum", solver="geomloss_compat"), "hybrid"),
+        (KNOT(objective="sum", ce_weight=0.1), "hybrid"),
         (CrossEntropy(), "onehot"),
-        (SymmetricKl(), "onehot"),
+        (SymmetricKL(), "onehot"),
         (LogitAverage(), "onehot"),
         (LogitAverage(temperature=2.0), "onehot"),
     ],
 )
-def test_one_teacher_is_learnt_by_every_loss(
-    method: Method, geometry: Geometry, make_intake: Callable[..., Intake]
+def test_one_teacher_is_learned_by_every_loss(
+    method: Method, geometry: Geometry, make_intake: Callable[..., TeacherPredictions]
 ) -> None:
     teacher = dirichlet(5, 1, 24, 5, concentration=1.0)
     found = trained(method, make_intake(teacher), stars(geometry), steps=600)
@@ -146,14 +148,14 @@ def test_one_teacher_is_learnt_by_every_loss(
 @pytest.mark.parametrize(
     ("method", "expected"),
     [
-        (Knot(objective="sum", weights="uniform"), (1.0, 0.0, 0.0, 0.0, 0.0)),
-        (Knot(weights="uniform", objective="mixture"), (2 / 3, 0.0, 0.0, 0.0, 1 / 3)),
+        (KNOT(objective="sum", weights="uniform"), (1.0, 0.0, 0.0, 0.0, 0.0)),
+        (KNOT(weights="uniform", objective="mixture"), (2 / 3, 0.0, 0.0, 0.0, 1 / 3)),
         (CrossEntropy(weights="uniform"), (2 / 3, 0.0, 0.0, 0.0, 1 / 3)),
     ],
     ids=lambda value: getattr(value, "key", ""),
 )
 def test_the_sum_takes_the_median_teacher_and_the_mixture_all(
-    method: Method, expected: tuple[float, ...], make_intake: Callable[..., Intake]
+    method: Method, expected: tuple[float, ...], make_intake: Callable[..., TeacherPredictions]
 ) -> None:
     sure = np.eye(5)[[0, 0, 4]][:, None]
     found = trained(method, make_intake(sure), stars("ordinal"))
@@ -171,7 +173,7 @@ def test_size_weights_are_those_of_the_published_code() -> None:
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid", "onehot"])
 def test_geomloss_is_reproduced(geometry: Geometry) -> None:
     geomloss = pytest.importorskip("geomloss")
-    points = torch.as_tensor(stars(geometry, normalise=False).points, dtype=torch.float32)
+    points = torch.as_tensor(stars(geometry, normalize=False).points, dtype=torch.float32)
     a = torch.as_tensor(dirichlet(7, 256, 5), dtype=torch.float32).requires_grad_()
     b = torch.as_tensor(dirichlet(8, 256, 5), dtype=torch.float32)
     oracle = geomloss.SamplesLoss(
@@ -186,9 +188,9 @@ def test_geomloss_is_reproduced(geometry: Geometry) -> None:
 
 
 def test_geomloss_is_a_quarter_below_the_optimum() -> None:
-    space = stars("hybrid", normalise=False)
+    space = stars("hybrid", normalize=False)
     a, b = dirichlet(9, 2000, 5), dirichlet(10, 2000, 5)
-    transport = choose_transport(space, solver="geomloss_compat")
+    transport = build_transport(space, solver="geomloss_compat")
     assert isinstance(transport, GeomlossCompat)
     pairs = torch.as_tensor(a), torch.as_tensor(b)
     _, values = geomloss_solve(*pairs, transport.cost, transport.schedule)
@@ -197,38 +199,38 @@ def test_geomloss_is_a_quarter_below_the_optimum() -> None:
 
 
 def test_semantic_distance_is_blind_where_transport_is_not() -> None:
-    space = stars("ordinal", normalise=False)
+    space = stars("ordinal", normalize=False)
     torn = np.array([[0.5, 0.0, 0.0, 0.0, 0.5]])
-    scores = score(torn, np.array([2]), space.cost, space.coordinates)
+    scores = compute_scores(torn, np.array([2]), space.cost, space.coordinates)
     assert scores.semantic_distance == pytest.approx(0.0)
     assert scores.w1 == pytest.approx(2.0)
 
 
 def test_the_hybrid_cost_is_that_of_the_published_code() -> None:
-    row = stars("hybrid", normalise=False).cost[0]
+    row = stars("hybrid", normalize=False).cost[0]
     np.testing.assert_allclose(row, (0, 1.732, 2.449, 3.317, 4.243), atol=5e-4)
 
 
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid"])
 @pytest.mark.parametrize("solver", ["auto", "sinkhorn", "geomloss_compat"])
 def test_permuting_the_labels_permutes_everything(
-    geometry: Geometry, solver: str, make_intake: Callable[..., Intake]
+    geometry: Geometry, solver: str, make_intake: Callable[..., TeacherPredictions]
 ) -> None:
     order = np.array([3, 0, 4, 2, 1])
     probs, logits = dirichlet(11, 3, 6, 5), np.random.default_rng(12).normal(size=(6, 5))
-    method = Knot(objective="sum", solver=solver, weights="entropy")  # type: ignore[arg-type]
+    method = KNOT(objective="sum", solver=solver, weights="entropy")  # type: ignore[arg-type]
     results = []
     for index in (np.arange(5), order):
-        space = label_space(
-            Labels(geometry=geometry, values=tuple(np.array(SCORES)[index])),  # type: ignore[call-arg]
+        space = build_label_space(
+            LabelsConfig(geometry=geometry, values=tuple(np.array(SCORES)[index])),  # type: ignore[call-arg]
             [STARS[i] for i in index],
         )
-        targets = method.targets(make_intake(probs[..., index]), space)
+        targets = method.build_targets(make_intake(probs[..., index]), space)
         z = torch.as_tensor(logits[:, index]).requires_grad_()
         loss = method.loss(z, targets, torch.arange(6))
         loss.backward()
         assert z.grad is not None
-        middle, _ = barycentre(
+        middle, _ = barycenter(
             torch.as_tensor(probs[..., index].transpose(1, 0, 2)),
             torch.full((6, 3), 1 / 3),
             torch.as_tensor(space.cost),

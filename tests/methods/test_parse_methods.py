@@ -8,8 +8,8 @@ import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS, parse_methods
-from fedkd.methods.knot import Knot
-from fedkd.scenario.tables import MethodSpec
+from fedkd.methods.knot import KNOT
+from fedkd.scenario.config import MethodSpec
 from tests.errors import raises
 
 
@@ -36,7 +36,7 @@ def test_built_in_methods_have_these_names() -> None:
     }
 
 
-@pytest.mark.parametrize("label", ["student-pooled", "teacher/party-0", "ensemble"])
+@pytest.mark.parametrize("label", ["student-pooled", "teacher/client-0", "ensemble"])
 def test_methods_are_not_called_like_references(label: str) -> None:
     with pytest.raises(ScenarioError, match="differ from references"):
         parse_methods(specs({"name": "knot", "label": label}))
@@ -68,8 +68,8 @@ def test_methods_keep_their_order_and_values() -> None:
         specs({"name": "cross-entropy"}, {"name": "knot", "epsilon": 0.1, "cross_entropy": 1})
     )
     assert first.name == "cross-entropy"
-    assert isinstance(second, Knot)
-    assert (second.epsilon, second.cross_entropy) == (0.1, 1.0)
+    assert isinstance(second, KNOT)
+    assert (second.relative_reg, second.ce_weight) == (0.1, 1.0)
 
 
 @pytest.mark.parametrize(
@@ -84,16 +84,16 @@ def test_methods_keep_their_order_and_values() -> None:
         ([{"name": "cross-entropy", "epsilon": 1}], {"key": "method.0.epsilon"}),
         ([{"name": "logit-average", "temperature": -1}], {"key": "method.0.temperature"}),
         (
-            [{"name": "knot", "objective": "mixture", "normalise_weights": False}],
-            {"key": "method.0.normalise_weights"},
+            [{"name": "knot", "objective": "mixture", "normalize_weights": False}],
+            {"key": "method.0.normalize_weights"},
         ),
         (
-            [{"name": "knot", "objective": "barycentre", "solver": "geomloss_compat"}],
+            [{"name": "knot", "objective": "barycenter", "solver": "geomloss_compat"}],
             {"key": "method.0.solver"},
         ),
         (
-            [{"name": "sharpened-average", "normalise_weights": False}],
-            {"key": "method.0.normalise_weights"},
+            [{"name": "sharpened-average", "normalize_weights": False}],
+            {"key": "method.0.normalize_weights"},
         ),
         ([{"name": "knot"}, {"name": "knot", "epsilon": 0.1}], {"key": "method.1"}),
         (

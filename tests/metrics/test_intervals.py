@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from scipy import stats
 
 from fedkd.errors import DataError
-from fedkd.metrics.intervals import holm, interval, paired_difference
+from fedkd.metrics.intervals import confidence_interval, holm_correction, paired_difference
 
 numbers = st.floats(-10, 10).map(lambda x: round(x, 3))
 
@@ -21,8 +21,8 @@ def test_interval_is_scipys(values: list[float]) -> None:
     low, high = stats.t.interval(
         0.95, len(values) - 1, loc=sum(values) / len(values), scale=stats.sem(values)
     )
-    assert interval(values).bounds == pytest.approx((low, high))
-    assert interval(values).seeds == len(values)
+    assert confidence_interval(values).bounds == pytest.approx((low, high))
+    assert confidence_interval(values).num_seeds == len(values)
 
 
 @given(st.lists(st.tuples(numbers, numbers), min_size=3, max_size=10, unique_by=lambda p: p))
@@ -41,14 +41,14 @@ def test_paired_interval_excludes_zero_where_the_t_test_rejects(
 def test_a_difference_within_the_sampling_of_test_rows_gives_no_verdict() -> None:
     clear = paired_difference([0.3, 0.32, 0.31], [0.1, 0.1, 0.1])
     assert clear.excludes_zero and clear.p_value < 0.01
-    unsure = replace(clear, interval=replace(clear.interval, row_error=0.3))
+    unsure = replace(clear, interval=replace(clear.interval, bootstrap_error=0.3))
     assert not unsure.excludes_zero and unsure.p_value > 0.05
 
 
 def test_holm_steps_down_from_the_smallest() -> None:
-    assert holm([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
-    assert holm([0.9, 0.8]) == [1.0, 1.0]
-    assert holm([]) == []
+    assert holm_correction([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
+    assert holm_correction([0.9, 0.8]) == [1.0, 1.0]
+    assert holm_correction([]) == []
 
 
 def test_the_best_of_many_equal_methods_seldom_gains_once_corrected() -> None:
@@ -58,7 +58,7 @@ def test_the_best_of_many_equal_methods_seldom_gains_once_corrected() -> None:
         p = stats.ttest_1samp(gains, 0, axis=1).pvalue
         best = gains.mean(axis=1).argmax()
         claims["plain"] += p[best] < 0.05
-        claims["holm"] += holm(p)[best] < 0.05
+        claims["holm"] += holm_correction(p)[best] < 0.05
     assert claims["plain"] > 0.1 * trials
     assert claims["holm"] <= 0.05 * trials
 
@@ -68,12 +68,12 @@ def test_swapping_the_sides_of_a_pair_swaps_the_answer(pairs: list[tuple[float, 
     a, b = [p[0] for p in pairs], [p[1] for p in pairs]
     one_way, back = paired_difference(a, b), paired_difference(b, a)
     assert one_way.interval.mean == pytest.approx(-back.interval.mean)
-    assert (one_way.lower, one_way.higher) == (back.higher, back.lower)
+    assert (one_way.num_lower, one_way.num_higher) == (back.num_higher, back.num_lower)
 
 
 def test_one_seed_has_no_interval_and_excludes_nothing() -> None:
-    assert interval([0.5]).half_width is None
-    assert interval([0.5]).bounds is None
+    assert confidence_interval([0.5]).half_width is None
+    assert confidence_interval([0.5]).bounds is None
     assert not paired_difference([0.9], [0.1]).excludes_zero
 
 
@@ -93,10 +93,10 @@ def test_differences_that_are_equal_but_for_rounding_give_no_verdict(
     difference = paired_difference(values, baseline)
     assert difference.interval.half_width == 0
     assert not difference.excludes_zero
-    assert (difference.lower, difference.higher) == (0, higher)
+    assert (difference.num_lower, difference.num_higher) == (0, higher)
     assert not paired_difference(baseline, values).excludes_zero
 
 
 def test_no_seed_is_refused() -> None:
     with pytest.raises(DataError, match="seeds=0"):
-        interval([])
+        confidence_interval([])

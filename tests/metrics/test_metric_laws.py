@@ -8,15 +8,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn.metrics import accuracy_score, classification_report, f1_score, log_loss
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import DataError
 from fedkd.metrics.calibration import (
+    calibration_curve,
     expected_calibration_error,
     negative_log_likelihood,
-    reliability,
 )
-from fedkd.metrics.scores import MEASURES, accuracy, label_scores, macro_f1, score, student_gap
-from fedkd.metrics.semantics import semantic_distance, transport_to_truth
+from fedkd.metrics.scores import (
+    METRIC_NAMES,
+    accuracy,
+    compute_scores,
+    distillation_gap,
+    macro_f1,
+    per_class_scores,
+)
+from fedkd.metrics.semantics import semantic_distance, wasserstein_error
 
 Case = tuple[Float64Array, Int64Array]
 LINE = np.arange(5.0)[:, None]
@@ -37,8 +44,8 @@ def test_gap_is_what_the_student_loses_against_its_ensemble() -> None:
     truth = np.array([0, 1, 2, 2])
     ensemble, student = np.eye(3)[truth], np.eye(3)[[0, 1, 2, 1]]
     lost = {"accuracy_gap": 1 / 4, "macro_f1_gap": 1 - (1 + 2 / 3 + 2 / 3) / 3}
-    assert student_gap(ensemble, student, truth) == pytest.approx(lost)
-    assert student_gap(student, student, truth) == {"accuracy_gap": 0, "macro_f1_gap": 0}
+    assert distillation_gap(ensemble, student, truth) == pytest.approx(lost)
+    assert distillation_gap(student, student, truth) == {"accuracy_gap": 0, "macro_f1_gap": 0}
 
 
 @given(predictions())
@@ -64,7 +71,7 @@ def test_figures_of_labels_are_those_of_sklearn(case: Case) -> None:
         output_dict=True,
         zero_division=0,
     )
-    for name, figures in label_scores(truth, predicted, names).items():
+    for name, figures in per_class_scores(truth, predicted, names).items():
         assert list(figures.values()) == pytest.approx(list(due[name].values()))
 
 
@@ -77,7 +84,7 @@ def test_macro_f1_counts_labels_of_truth_or_prediction_only() -> None:
 def test_semantic_distance_cancels_where_transport_does_not() -> None:
     probs, truth = np.array([[0.5, 0, 0, 0, 0.5]]), np.array([2])
     assert semantic_distance(probs, truth, LINE) == 0
-    assert transport_to_truth(probs, truth, LINE_COST) == 2
+    assert wasserstein_error(probs, truth, LINE_COST) == 2
 
 
 def test_semantic_distance_weighs_labels_not_rows() -> None:
@@ -88,7 +95,7 @@ def test_semantic_distance_weighs_labels_not_rows() -> None:
 
 def test_transport_reads_an_asymmetric_cost_from_prediction_to_truth() -> None:
     cost = np.array([[0.0, 3.0], [7.0, 0.0]])
-    assert transport_to_truth(np.array([[0.75, 0.25]]), np.array([1]), cost) == pytest.approx(2.25)
+    assert wasserstein_error(np.array([[0.75, 0.25]]), np.array([1]), cost) == pytest.approx(2.25)
 
 
 @given(predictions(labels=5))
@@ -97,7 +104,7 @@ def test_semantic_distance_never_exceeds_transport_of_each_label(case: Case) -> 
     for label in np.unique(truth):
         rows = truth == label
         sd = semantic_distance(probs[rows], truth[rows], LINE)
-        assert sd <= transport_to_truth(probs[rows], truth[rows], LINE_COST) + 1e-12
+        assert sd <= wasserstein_error(probs[rows], truth[rows], LINE_COST) + 1e-12
 
 
 @given(predictions())
@@ -105,14 +112,14 @@ def test_one_hot_cost_is_the_mass_off_the_truth(case: Case) -> None:
     probs, truth = case
     cost = 1 - np.eye(probs.shape[1])
     off = 1 - probs[np.arange(len(truth)), truth]
-    assert transport_to_truth(probs, truth, cost) == pytest.approx(off.mean())
+    assert wasserstein_error(probs, truth, cost) == pytest.approx(off.mean())
 
 
 def test_perfect_predictions_have_perfect_scores() -> None:
     truth = np.array([0, 3, 1, 4, 2])
-    scores = score(np.eye(5)[truth], truth, LINE_COST, LINE)
-    assert [getattr(scores, m) for m in MEASURES] == [1.0, 1.0, 0.0, 0.0, 0.0, 0.0]
-    assert score(np.eye(5)[truth], truth, LINE_COST, None).semantic_distance is None
+    scores = compute_scores(np.eye(5)[truth], truth, LINE_COST, LINE)
+    assert [getattr(scores, m) for m in METRIC_NAMES] == [1.0, 1.0, 0.0, 0.0, 0.0, 0.0]
+    assert compute_scores(np.eye(5)[truth], truth, LINE_COST, None).semantic_distance is None
 
 
 def test_nll_is_floored_where_the_truth_has_no_mass() -> None:
@@ -140,12 +147,12 @@ def test_ece_by_hand() -> None:
 @given(predictions())
 def test_reliability_bins_hold_every_row_once(case: Case) -> None:
     probs, truth = case
-    bins = reliability(probs, truth)
-    used = bins.rows > 0
-    assert bins.rows.sum() == len(truth)
+    bins = calibration_curve(probs, truth)
+    used = bins.counts > 0
+    assert bins.counts.sum() == len(truth)
     assert (bins.confidence[used] > bins.edges[:-1][used]).all()
     assert (bins.confidence[used] <= bins.edges[1:][used] + 1e-12).all()
-    hits = np.sum(bins.rows[used] * bins.accuracy[used])
+    hits = np.sum(bins.counts[used] * bins.accuracy[used])
     assert hits == pytest.approx(np.sum(probs.argmax(axis=1) == truth))
 
 
@@ -157,10 +164,12 @@ def test_scores_do_not_depend_on_the_order_of_rows_or_labels(case: Case) -> None
     points = generator.normal(size=(5, 2))
     cost = np.linalg.norm(points[:, None] - points[None], axis=-1)
     place = np.argsort(labels)
-    before = score(probs, truth, cost, points)
-    by_row = score(probs[rows], truth[rows], cost, points)
-    by_label = score(probs[:, labels], place[truth], cost[np.ix_(labels, labels)], points[labels])
-    for measure in MEASURES:
+    before = compute_scores(probs, truth, cost, points)
+    by_row = compute_scores(probs[rows], truth[rows], cost, points)
+    by_label = compute_scores(
+        probs[:, labels], place[truth], cost[np.ix_(labels, labels)], points[labels]
+    )
+    for measure in METRIC_NAMES:
         assert getattr(by_row, measure) == pytest.approx(getattr(before, measure))
         assert getattr(by_label, measure) == pytest.approx(getattr(before, measure))
 
@@ -181,13 +190,13 @@ def test_what_cannot_be_measured_is_refused_with_a_remedy(
     probs: Float64Array, truth: Int64Array, word: str
 ) -> None:
     with pytest.raises(DataError, match=rf"Expected .*{word}.*Try ") as caught:
-        score(probs, truth, 1 - np.eye(probs.shape[1]), None)
+        compute_scores(probs, truth, 1 - np.eye(probs.shape[1]), None)
     assert "\n" not in str(caught.value)
 
 
 def test_cost_and_coordinates_of_another_label_set_are_refused() -> None:
     probs, truth = np.array([[0.5, 0.5]]), np.array([0])
     with pytest.raises(DataError, match=r"cost\.shape"):
-        score(probs, truth, LINE_COST, None)
+        compute_scores(probs, truth, LINE_COST, None)
     with pytest.raises(DataError, match=r"coordinates\.shape"):
-        score(probs, truth, 1 - np.eye(2), LINE)
+        compute_scores(probs, truth, 1 - np.eye(2), LINE)

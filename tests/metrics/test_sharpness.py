@@ -20,7 +20,7 @@ def test_the_power_that_was_applied_is_found(power: float, seed: int) -> None:
     probs = rows(seed)
     sharper = probs**power / (probs**power).sum(axis=1, keepdims=True)
     found = match_entropy(probs, mean_entropy(sharper))
-    assert found.reached
+    assert found.converged
     assert found.power == pytest.approx(power, rel=1e-4)
     np.testing.assert_allclose(found.probs, sharper, atol=1e-4)
 
@@ -37,7 +37,7 @@ def test_the_order_of_labels_is_kept_and_rows_sum_to_one() -> None:
 def test_entropies_out_of_reach_give_the_closest_and_say_so(entropy: float) -> None:
     tied = np.vstack([rows(), [[0.5, 0.5, 0.0, 0.0]]])
     found = match_entropy(tied, entropy)
-    assert not found.reached
+    assert not found.converged
     assert np.isfinite(found.probs).all()
     ends = [mean_entropy(sharpen(tied, power)) for power in (1e-3, 1e3)]
     closest = min(ends, key=lambda end: abs(end - entropy))

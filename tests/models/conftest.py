@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.arrays import Int64Array
-from fedkd.models.base import Classifier, Model
-from fedkd.models.bow import Bow
-from fedkd.models.encoder import Encoder
-from fedkd.models.static import Static
-from fedkd.models.transformer import Transformer
+from fedkd._utils.arrays import Int64Array
+from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.models.hf.transformer import Transformer
 from tests.tiny_bert import write_tiny_bert
 
 LABELS = ("bad", "fine", "good")
@@ -34,9 +34,9 @@ def sentences(count: int, seed: int = 0) -> tuple[list[str], Int64Array]:
 
 
 def make(
-    model: Model, texts: Sequence[str], seed: int = 0, cache: Path | None = None
+    model: TrainableModel, texts: Sequence[str], seed: int = 0, cache: Path | None = None
 ) -> Classifier:
-    return model.build(len(LABELS), seed=seed, public_text=texts, fit_text=texts, cache=cache)
+    return model.build(len(LABELS), seed=seed, public_texts=texts, fit_texts=texts, cache_dir=cache)
 
 
 @pytest.fixture(scope="session")
@@ -48,21 +48,23 @@ def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(
     params=["bow", "bow hidden", "encoder", "encoder hidden", "static", "transformer", "named"]
 )
-def model(request: pytest.FixtureRequest, tiny_bert: str) -> Model:
+def model(request: pytest.FixtureRequest, tiny_bert: str) -> TrainableModel:
     """Each kind of model, small and quick."""
     short = {"epochs": 12, "patience": 12, "batch_size": 8}
     small = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300, "learning_rate": 0.01}
     match request.param:
         case "bow":
-            return Bow(**short)
+            return BagOfWords(**short)
         case "bow hidden":
-            return Bow(hidden=8, **short)
+            return BagOfWords(hidden_size=8, **short)
         case "encoder" | "encoder hidden" as kind:
             hidden = 8 if kind == "encoder hidden" else 0
-            return Encoder(name=tiny_bert, hidden=hidden, max_tokens=32, **short)
+            return EncoderModel(name=tiny_bert, hidden_size=hidden, max_length=32, **short)
         case "static":
-            return Static(name=tiny_bert, width=16, hidden=8, max_tokens=32, **short)
+            return StaticEmbeddingModel(
+                name=tiny_bert, embedding_dim=16, hidden_size=8, max_length=32, **short
+            )
         case "transformer":
-            return Transformer(max_tokens=32, **small, **short)
+            return Transformer(max_length=32, **small, **short)
         case _:
-            return Transformer(name=tiny_bert, max_tokens=32, learning_rate=0.01, **short)
+            return Transformer(name=tiny_bert, max_length=32, learning_rate=0.01, **short)

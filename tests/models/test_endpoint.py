@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ModelError
-from fedkd.models import endpoint
-from fedkd.models.endpoint import EndpointTeacher, word_shares
-from fedkd.models.finished import TeacherContext, ask_teacher
+from fedkd.teachers import endpoint
+from fedkd.teachers.base import TeacherContext, query_teacher
+from fedkd.teachers.endpoint import EndpointTeacher, top_logprobs_to_probs
 from tests.fake_endpoint import Reply, listing, serve
 
 HOME = TeacherContext(("bad", "good"))
@@ -40,18 +40,20 @@ def test_shares_of_the_labels_words(
     listed: dict[str, float], spread: bool, shares: tuple[float, float]
 ) -> None:
     logs = {token: float(np.log(value)) for token, value in listed.items()}
-    np.testing.assert_allclose(word_shares(logs, ("bad", "good"), spread=spread), shares)
+    np.testing.assert_allclose(
+        top_logprobs_to_probs(logs, ("bad", "good"), spread_tail=spread), shares
+    )
 
 
 def test_answers_are_right_calibrated_and_asked_for_once(tmp_path: Path) -> None:
     def answer(prompt: str, number: int) -> Reply:
         return listing(good=0.6, bad=0.2) if "fine" in prompt else listing(good=0.6, bad=0.3)
 
-    home = TeacherContext(HOME.labels, cache=tmp_path)
+    home = TeacherContext(HOME.class_names, cache_dir=tmp_path)
     with serve(answer) as server:
-        plain = ask_teacher(teacher(server.url), ["a fine day"], home)[0]
+        plain = query_teacher(teacher(server.url), ["a fine day"], home)[0]
         np.testing.assert_allclose(plain, [[0.25, 0.75]])
-        calibrated = ask_teacher(teacher(server.url, calibrate=True), ["a fine day"], home)[0]
+        calibrated = query_teacher(teacher(server.url, calibrate=True), ["a fine day"], home)[0]
         np.testing.assert_allclose(
             calibrated, [[0.25 * 2 / 3, 0.75 / 3]] / np.float64(5 / 12), atol=1e-3
         )
@@ -73,7 +75,7 @@ def test_answers_are_right_calibrated_and_asked_for_once(tmp_path: Path) -> None
 )
 def test_a_passing_fault_is_asked_again(fault: Reply) -> None:
     with serve(lambda prompt, number: GOOD if number > 2 else fault) as server:
-        answers, _ = ask_teacher(teacher(server.url, retries=2), ["a day"], HOME)
+        answers, _ = query_teacher(teacher(server.url, retries=2), ["a day"], HOME)
     np.testing.assert_allclose(answers, [[0.25, 0.75]])
     assert len(server.prompts) == 3
 
@@ -93,14 +95,14 @@ def test_a_passing_fault_is_asked_again(fault: Reply) -> None:
 def test_an_endpoint_that_answers_nothing_is_an_error(reply: Reply, words: str) -> None:
     with serve(lambda prompt, number: reply) as server:
         with pytest.raises(ModelError, match=words) as caught:
-            ask_teacher(teacher(server.url, retries=1), ["a day"], HOME)
+            query_teacher(teacher(server.url, retries=1), ["a day"], HOME)
         assert "127.0.0.1" not in str(caught.value)
         assert len(server.prompts) == (2 if words == "status 503" else 1)
 
 
 def test_one_text_without_an_answer_is_absent() -> None:
     with serve(lambda prompt, n: (400, {}, {}) if "long" in prompt else GOOD) as server:
-        answers, _ = ask_teacher(teacher(server.url), ["a day", "a long day"], HOME)
+        answers, _ = query_teacher(teacher(server.url), ["a day", "a long day"], HOME)
     np.testing.assert_allclose(answers, [[0.25, 0.75], [0, 0]])
 
 
@@ -111,16 +113,16 @@ def test_slow_and_unreachable_servers_are_given_up() -> None:
         return GOOD
 
     with serve(answer) as server, pytest.raises(ModelError, match="ReadTimeout"):
-        ask_teacher(teacher(server.url, retries=1, timeout=0.02), ["a day"], HOME)
+        query_teacher(teacher(server.url, retries=1, timeout=0.02), ["a day"], HOME)
     with pytest.raises(ModelError, match="ConnectError"):
-        ask_teacher(teacher(server.url, retries=1), ["a day"], HOME)
+        query_teacher(teacher(server.url, retries=1), ["a day"], HOME)
 
 
 def test_requests_keep_to_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     monkeypatch.setattr(endpoint.time, "sleep", waits.append)
     with serve(lambda prompt, number: GOOD) as server:
-        ask_teacher(teacher(server.url, rate=120), ["a day", "a night"], HOME)
+        query_teacher(teacher(server.url, rate=120), ["a day", "a night"], HOME)
     assert waits == [0.5, 0.5]
 
 
@@ -128,7 +130,7 @@ def test_the_key_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> 
     with serve(lambda prompt, number: GOOD) as server:
         keyed = teacher(server.url, key="OWN_KEY")
         with pytest.raises(ModelError, match="export OWN_KEY="):
-            ask_teacher(keyed, ["a day"], HOME)
+            query_teacher(keyed, ["a day"], HOME)
         monkeypatch.setenv("OWN_KEY", "secret")
-        ask_teacher(keyed, ["a day"], HOME)
+        query_teacher(keyed, ["a day"], HOME)
     assert [request["key"] for request in server.requests] == ["Bearer secret"]

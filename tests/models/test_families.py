@@ -10,14 +10,15 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
 
-from fedkd.models import classifier, training
-from fedkd.models.determinism import forked_generator
+from fedkd.models import classifier
+from fedkd.models.determinism import fork_rng
 from fedkd.models.embeddings import embed, head_weights, last_layer
-from fedkd.models.finished import TeacherContext, ask_teacher
-from fedkd.models.prompt import PromptTeacher
-from fedkd.models.sentence_encoder import load_sentence_encoder
-from fedkd.models.tokens import train_tokenizer
-from fedkd.models.transformer import Transformer
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.tokenization import train_tokenizer
+from fedkd.models.hf.transformer import Transformer
+from fedkd.teachers.base import TeacherContext, query_teacher
+from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.training import trainer as training
 
 from .conftest import LABELS, make, sentences
 
@@ -66,7 +67,7 @@ def write_tiny(folder: Path, family: str, kind: Any = AutoModel, **changes: int)
         eos_token_id=tokenizer.sep_token_id,
         **FAMILIES[family] | changes,
     )
-    with forked_generator(3):
+    with fork_rng(3):
         kind.from_config(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return str(folder)
@@ -84,21 +85,21 @@ def test_the_first_half_of_a_t5_embeds_texts(tmp_path: Path) -> None:
 def test_every_family_gives_logits_and_the_embeddings_that_they_follow_from(
     family: str, tmp_path: Path
 ) -> None:
-    model = Transformer(name=write_tiny(tmp_path / "base", family), max_tokens=128, epochs=1)
+    model = Transformer(name=write_tiny(tmp_path / "base", family), max_length=128, epochs=1)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_labels(TRUTH), model, seed=0)
+    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
     texts = [*TEXTS, LONG, ""]
-    probs = training.predict(built, texts)
+    probs = training.predict_proba(built, texts)
     assert np.isfinite(probs).all()
-    alone = np.concatenate([training.predict(built, [text]) for text in texts[-4:]])
+    alone = np.concatenate([training.predict_proba(built, [text]) for text in texts[-4:]])
     np.testing.assert_allclose(alone, probs[-4:], atol=1e-5)
     vectors, head = embed(built, texts), last_layer(built)
     bias = 0 if head.bias is None else head.bias.detach().numpy()
     logits = torch.from_numpy(vectors @ head_weights(built).T + bias)
     np.testing.assert_allclose(torch.softmax(logits.double(), -1), probs, atol=1e-5)
     built.save(tmp_path / "saved", LABELS)
-    loaded = classifier.load(tmp_path / "saved")
-    np.testing.assert_allclose(training.predict(loaded, texts), probs, atol=1e-6)
+    loaded = classifier.load_classifier(tmp_path / "saved")
+    np.testing.assert_allclose(training.predict_proba(loaded, texts), probs, atol=1e-6)
 
 
 @pytest.mark.slow
@@ -107,9 +108,11 @@ def test_every_causal_family_reads_a_prompt_once_for_all_texts(family: str, tmp_
     limits = {key: 256 for key in FAMILIES[family] if "positions" in key or "max_position" in key}
     name = write_tiny(tmp_path, family, AutoModelForCausalLM, **limits)
     words = {"bad": "awful", "fine": "usual", "good": "lovely"}  # which the tokenizer tells apart
-    teacher = PromptTeacher(name=name, examples=1, calibrate=False, batch_size=4, words=words)
+    teacher = CausalLMTeacher(
+        name=name, shots_per_class=1, calibrate=False, batch_size=4, verbalizer=words
+    )
     home = TeacherContext(LABELS, tuple(zip(TEXTS[:3], range(3), strict=True)))
-    together = ask_teacher(teacher, TEXTS, home)[0]
-    alone = np.concatenate([ask_teacher(teacher, [text], home)[0] for text in TEXTS[-3:]])
+    together = query_teacher(teacher, TEXTS, home)[0]
+    alone = np.concatenate([query_teacher(teacher, [text], home)[0] for text in TEXTS[-3:]])
     np.testing.assert_allclose(together[-3:], alone, atol=1e-6)
     assert np.ptp(together, axis=0).all()

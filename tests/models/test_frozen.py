@@ -10,11 +10,11 @@ import pytest
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from fedkd.errors import ModelError
-from fedkd.models import training
-from fedkd.models.bow import Bow
-from fedkd.models.determinism import forked_generator
-from fedkd.models.finished import TeacherContext, ask_teacher
-from fedkd.models.frozen import FrozenTeacher
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.determinism import fork_rng
+from fedkd.teachers.base import TeacherContext, query_teacher
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.training import trainer as training
 
 from .conftest import LABELS, make, sentences
 
@@ -25,25 +25,25 @@ RENAMED = {name: name.lower() for name in THEIRS}
 
 
 def test_a_student_of_fedkd_teaches_again(tmp_path: Path) -> None:
-    student = make(Bow(epochs=1), TEXTS)
-    training.fit(student, TEXTS, training.hard_labels(TRUTH), Bow(epochs=1), seed=0)
+    student = make(BagOfWords(epochs=1), TEXTS)
+    training.fit(student, TEXTS, training.hard_label_loss(TRUTH), BagOfWords(epochs=1), seed=0)
     student.save(tmp_path / "student", LABELS)
-    answers, _ = ask_teacher(FrozenTeacher(name=str(tmp_path / "student")), TEXTS, HOME)
-    np.testing.assert_allclose(answers, training.predict(student, TEXTS))
+    answers, _ = query_teacher(FrozenTeacher(name=str(tmp_path / "student")), TEXTS, HOME)
+    np.testing.assert_allclose(answers, training.predict_proba(student, TEXTS))
 
 
 def test_a_classifier_of_transformers_is_read_by_its_label_names(
     tiny_bert: str, tmp_path: Path
 ) -> None:
     config = AutoConfig.from_pretrained(tiny_bert, id2label=dict(enumerate(THEIRS)))
-    with forked_generator(1):
+    with fork_rng(1):
         model = AutoModelForSequenceClassification.from_config(config)
     model.save_pretrained(tmp_path)
     for file in Path(tiny_bert).glob("tokenizer*"):
         (tmp_path / file.name).write_bytes(file.read_bytes())
-    teacher = FrozenTeacher(name=str(tmp_path), labels=RENAMED)
-    answers, _ = ask_teacher(teacher, TEXTS[:5], HOME)
-    names, theirs = teacher.ask(TEXTS[:5])
+    teacher = FrozenTeacher(name=str(tmp_path), label_map=RENAMED)
+    answers, _ = query_teacher(teacher, TEXTS[:5], HOME)
+    names, theirs = teacher.predict_raw(TEXTS[:5])
     assert names == THEIRS
     np.testing.assert_allclose(answers, theirs[:, [1, 2, 0]])
     with pytest.raises(ModelError, match="be among the scenario's, bad, fine, good"):
@@ -86,11 +86,11 @@ def test_a_pipeline_of_scikit_learn_answers_alike_as_onnx_and_skops(tmp_path: Pa
         ("plain.onnx", {"outputs": ("BAD", "FINE", "GOOD")}),
         ("model.skops", {}),
     ):
-        teacher = FrozenTeacher(name=str(tmp_path / file), labels=RENAMED, **settings)
+        teacher = FrozenTeacher(name=str(tmp_path / file), label_map=RENAMED, **settings)
         teacher.check(TEXTS, HOME)
-        np.testing.assert_allclose(ask_teacher(teacher, TEXTS, HOME)[0], own, atol=1e-5)
+        np.testing.assert_allclose(query_teacher(teacher, TEXTS, HOME)[0], own, atol=1e-5)
     with pytest.raises(ModelError, match="name the 3 outputs of this model"):
-        FrozenTeacher(name=str(tmp_path / "plain.onnx"), labels=RENAMED).check(TEXTS, HOME)
+        FrozenTeacher(name=str(tmp_path / "plain.onnx"), label_map=RENAMED).check(TEXTS, HOME)
     (tmp_path / "broken.onnx").write_bytes(b"no model")
     with pytest.raises(ModelError, match="be a usable ONNX model"):
         FrozenTeacher(name=str(tmp_path / "broken.onnx")).check(TEXTS, HOME)

@@ -11,29 +11,22 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ScenarioError
-from fedkd.models import (
-    MODELS,
-    base,
-    check_tables,
-    classifier,
-    parse_model,
-    parse_teachers,
-    training,
-)
-from fedkd.models.answers import AnswersFile
-from fedkd.models.bow import Bow
-from fedkd.models.callable import FunctionTeacher
-from fedkd.models.encoder import Encoder
-from fedkd.models.endpoint import EndpointTeacher
-from fedkd.models.frozen import FrozenTeacher
-from fedkd.models.mlp import Mlp
-from fedkd.models.prompt import PromptTeacher
-from fedkd.models.static import Static
-from fedkd.models.transformer import Transformer
-from fedkd.registry import use_plugins
+from fedkd.models import MODELS, base, check_model_specs, classifier, parse_model, parse_teachers
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.mlp.config import MLP
+from fedkd.registry import load_plugins
+from fedkd.scenario.config import ModelSpec, TeacherSpec
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.tables import ModelSpec, TeacherSpec
-from fedkd.task import task_of
+from fedkd.task import get_task
+from fedkd.teachers.callable import CallableTeacher
+from fedkd.teachers.endpoint import EndpointTeacher
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.teachers.predictions_file import PredictionsFileTeacher
+from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.training import trainer as training
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
@@ -41,34 +34,39 @@ from .conftest import LABELS, make, sentences
 
 def test_the_kinds_and_their_defaults() -> None:
     assert MODELS.built_in() == {
-        "answers": AnswersFile,
-        "bow": Bow,
-        "callable": FunctionTeacher,
-        "encoder": Encoder,
+        "answers": PredictionsFileTeacher,
+        "bow": BagOfWords,
+        "callable": CallableTeacher,
+        "encoder": EncoderModel,
         "endpoint": EndpointTeacher,
         "frozen": FrozenTeacher,
-        "mlp": Mlp,
-        "prompt": PromptTeacher,
-        "static": Static,
+        "mlp": MLP,
+        "prompt": CausalLMTeacher,
+        "static": StaticEmbeddingModel,
         "transformer": Transformer,
     }
-    assert parse_model(ModelSpec(), "student") == Bow(
-        features=2**18, hidden=0, epochs=8, learning_rate=0.015, batch_size=64, patience=3
+    assert parse_model(ModelSpec(), "student") == BagOfWords(
+        num_features=2**18, hidden_size=0, epochs=8, learning_rate=0.015, batch_size=64, patience=3
     )
 
 
 @pytest.mark.parametrize(
     ("model", "settings"),
     [
-        (Bow(hidden=8), {"learning_rate": 0.0025}),
-        (Bow(hidden=8, learning_rate=0.1), {"learning_rate": 0.1}),
-        (Encoder(name="a"), {"hidden": 64, "learning_rate": 0.001, "epochs": 60, "patience": 5}),
-        (Mlp(), {"widths": (64,), "learning_rate": 0.005, "epochs": 100, "patience": 10}),
+        (BagOfWords(hidden_size=8), {"learning_rate": 0.0025}),
+        (BagOfWords(hidden_size=8, learning_rate=0.1), {"learning_rate": 0.1}),
+        (
+            EncoderModel(name="a"),
+            {"hidden": 64, "learning_rate": 0.001, "epochs": 60, "patience": 5},
+        ),
+        (MLP(), {"widths": (64,), "learning_rate": 0.005, "epochs": 100, "patience": 10}),
         (Transformer(), {"epochs": 30, "learning_rate": 5e-4, "batch_size": 32, "patience": 5}),
         (Transformer(name="a"), {"epochs": 10, "learning_rate": 5e-5, "patience": 2}),
     ],
 )
-def test_defaults_follow_what_else_is_given(model: base.Model, settings: dict[str, Any]) -> None:
+def test_defaults_follow_what_else_is_given(
+    model: base.TrainableModel, settings: dict[str, Any]
+) -> None:
     assert model.model_dump(include=set(settings)) == settings
 
 
@@ -77,13 +75,13 @@ def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() ->
         model="bow",
         hidden=8,
         epochs=7,
-        override=[{"parties": [1], "model": "mlp", "widths": [5]}, {"parties": ["c"], "hidden": 0}],
+        override=[{"clients": [1], "model": "mlp", "widths": [5]}, {"clients": ["c"], "hidden": 0}],
     )
-    check_tables(teacher, ModelSpec())
+    check_model_specs(teacher, ModelSpec())
     assert parse_teachers(teacher, ["a", "b", "c"]) == (
-        Bow(hidden=8, epochs=7),
-        Mlp(widths=(5,), epochs=7),
-        Bow(hidden=0, epochs=7),
+        BagOfWords(hidden_size=8, epochs=7),
+        MLP(hidden_sizes=(5,), epochs=7),
+        BagOfWords(hidden_size=0, epochs=7),
     )
 
 
@@ -113,17 +111,17 @@ def test_what_cannot_be_is_named_with_its_whole_path(
     tables: dict[str, Any], fields: dict[str, str]
 ) -> None:
     teacher = tables.get("teacher", {})
-    override = [{"parties": [0]} | table for table in teacher.get("override", ())]
+    override = [{"clients": [0]} | table for table in teacher.get("override", ())]
     with raises(ScenarioError, **fields):
-        check_tables(
+        check_model_specs(
             TeacherSpec(**teacher | {"override": override}), ModelSpec(**tables.get("student", {}))
         )
 
 
 def test_an_override_may_complete_another_but_not_leave_a_model_incomplete() -> None:
-    halves = [{"parties": [0, 1], "model": "encoder"}, {"parties": [1], "name": "./encoder"}]
+    halves = [{"clients": [0, 1], "model": "encoder"}, {"clients": [1], "name": "./encoder"}]
     teacher = TeacherSpec(override=halves)
-    check_tables(teacher, ModelSpec())
+    check_model_specs(teacher, ModelSpec())
     with raises(ScenarioError, key="teacher.override.0.name", code="missing_key"):
         parse_teachers(teacher, ["a", "b"])
 
@@ -133,15 +131,17 @@ def test_the_kind_in_the_guide_works_as_it_stands(tmp_path: Path) -> None:
     tables = tomllib.loads(dedent(scenario))
     (plugin,) = (tmp_path / name for name in tables["plugins"])
     plugin.write_text(dedent(code.partition("\nand a scenario")[0]), encoding="utf-8")
-    use_plugins([plugin])
+    load_plugins([plugin])
     texts, truth = sentences(60)
     model = parse_model(ModelSpec(**tables["teacher"], epochs=3, hidden=4), "teacher")
     assert model.model_dump(include={"alphabet", "epochs"}) == {"alphabet": "aeiou", "epochs": 3}
     trained = make(model, texts)
-    training.fit(trained, texts, training.hard_labels(truth), model, seed=0)
+    training.fit(trained, texts, training.hard_label_loss(truth), model, seed=0)
     trained.save(tmp_path / "student", LABELS)
-    loaded = classifier.load(tmp_path / "student")
-    assert np.array_equal(training.predict(loaded, texts), training.predict(trained, texts))
+    loaded = classifier.load_classifier(tmp_path / "student")
+    assert np.array_equal(
+        training.predict_proba(loaded, texts), training.predict_proba(trained, texts)
+    )
 
 
 @pytest.mark.parametrize("family", [{}, {"topics": {}}], ids=["classification", "topics"])
@@ -149,10 +149,10 @@ def test_every_scenario_is_checked_for_keys_that_no_model_has(family: dict[str, 
     tables = {
         "name": "any",
         "data": {"source": "generated:moods"},
-        "parties": {"count": 2},
+        "clients": {"count": 2},
         "method": [{"name": "topics" if family else "knot"}],
         "teacher": {"epoch": 3},
     }
     scenario = parse_scenario(tables | family)
     with raises(ScenarioError, key="teacher.epoch", code="unknown_key"):
-        task_of(scenario).check(scenario)
+        get_task(scenario).check(scenario)

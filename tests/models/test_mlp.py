@@ -10,18 +10,19 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.arrays import softmax
+from fedkd._utils.arrays import softmax
 from fedkd.errors import DataError, ModelError
-from fedkd.models import classifier, training
-from fedkd.models.base import Classifier, Model
-from fedkd.models.bow import Bow
+from fedkd.models import classifier
+from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.bow.config import BagOfWords
 from fedkd.models.embeddings import embed, head_weights
+from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
-from fedkd.models.mlp import Mlp
-from fedkd.models.networks.mlp import read_vectors
+from fedkd.models.mlp.config import MLP
+from fedkd.models.mlp.network import parse_vectors
 from fedkd.models.subclass_head import MarginalisedClassifier, OutputLayout
-from fedkd.models.sureness import calibrate
-from fedkd.models.transformer import Transformer
+from fedkd.training import trainer as training
+from fedkd.training.calibration import calibrate
 
 from .conftest import LABELS, make, sentences
 
@@ -29,39 +30,43 @@ DRAW = np.random.default_rng(0)
 ROWS = DRAW.normal(size=(90, 4))
 TEXTS = [" ".join(f"{value:.4f}" for value in row) for row in ROWS]
 TRUTH = ((ROWS[:, 0] > 0).astype(np.int64) + (ROWS[:, 1] > 0)).astype(np.int64)
-MLP = Mlp(widths=(16, 8), steps=120, batch_size=32)
-SMALL_TRANSFORMER = Transformer(layers=1, width=16, heads=2, vocabulary=300, max_tokens=32)
+MLP_CONFIG = MLP(hidden_sizes=(16, 8), max_steps=120, batch_size=32)
+SMALL_TRANSFORMER = Transformer(
+    num_layers=1, hidden_size=16, num_heads=2, vocab_size=300, max_length=32
+)
 
 
 @cache
 def trained() -> Classifier:
-    classifier = make(MLP, TEXTS)
-    training.fit(classifier, TEXTS, training.hard_labels(TRUTH), MLP, seed=0)
+    classifier = make(MLP_CONFIG, TEXTS)
+    training.fit(classifier, TEXTS, training.hard_label_loss(TRUTH), MLP_CONFIG, seed=0)
     return classifier
 
 
 def test_numbers_are_read_with_spaces_or_commas():
-    np.testing.assert_array_equal(read_vectors(["1 2.5", "3,-4e1"]), [[1, 2.5], [3, -40]])
+    np.testing.assert_array_equal(parse_vectors(["1 2.5", "3,-4e1"]), [[1, 2.5], [3, -40]])
 
 
 @pytest.mark.parametrize("text", ["1 two", "1", "1 2 3", "1 nan", "inf 2", "", "0,5 1,5"])
 def test_what_is_no_vector_is_told(text):
     with pytest.raises(DataError, match="vector 1"):
-        read_vectors(["1 2", text])
+        parse_vectors(["1 2", text])
 
 
 def test_an_mlp_learns_saves_and_answers_as_before(tmp_path: Path):
     built = trained()
-    probs = training.predict(built, TEXTS)
+    probs = training.predict_proba(built, TEXTS)
     assert (probs.argmax(axis=1) == TRUTH).mean() > 0.8
     built.save(tmp_path, LABELS)
-    np.testing.assert_array_equal(training.predict(classifier.load(tmp_path), TEXTS), probs)
+    np.testing.assert_array_equal(
+        training.predict_proba(classifier.load_classifier(tmp_path), TEXTS), probs
+    )
     with pytest.raises(DataError, match="be 4 finite numbers"):
-        built.inputs(["1 2 3"])
+        built.featurize(["1 2 3"])
 
 
 def test_a_given_number_of_steps_is_taken_and_repeats():
-    model = MLP.model_copy(update={"steps": 7})
+    model = MLP_CONFIG.model_copy(update={"steps": 7})
     seen: list[int] = []
     truth = torch.from_numpy(TRUTH)
 
@@ -77,22 +82,22 @@ def test_a_given_number_of_steps_is_taken_and_repeats():
         weights.append(torch.cat([p.detach().flatten() for p in built.module.parameters()]))
     assert len(seen) == 14 and seen[:3] == [32, 32, 26]
     assert torch.equal(*weights)
-    assert history.held_out_rows == 0 and len(history.held_out_loss) == 2
+    assert history.num_val == 0 and len(history.val_loss) == 2
 
 
 def test_embeddings_and_head_make_the_logits():
     texts = sentences(30)[0]
     for model in (
-        Bow(hidden=8),
+        BagOfWords(hidden_size=8),
         SMALL_TRANSFORMER,
-        MLP,
+        MLP_CONFIG,
     ):
-        own = TEXTS if model is MLP else texts
+        own = TEXTS if model is MLP_CONFIG else texts
         built = make(model, own)
         rows = embed(built, own)
         head = head_weights(built)
         assert rows.shape == (len(own), head.shape[1]) and head.shape[0] == len(LABELS)
-        logits = built.logits(built.inputs(own), np.arange(len(own))).detach().double().numpy()
+        logits = built.logits(built.featurize(own), np.arange(len(own))).detach().double().numpy()
         rest = logits - rows.astype(np.float64) @ head.T
         np.testing.assert_allclose(rest, np.broadcast_to(rest[:1], rest.shape), atol=1e-5)
 
@@ -100,47 +105,51 @@ def test_embeddings_and_head_make_the_logits():
 def test_a_linear_bag_of_words_has_no_embedding():
     texts = sentences(30)[0]
     with pytest.raises(ModelError, match="hidden = 64"):
-        embed(make(Bow(), texts), texts)
+        embed(make(BagOfWords(), texts), texts)
 
 
 @pytest.mark.parametrize(
     ("model", "layout"),
     [
-        (MLP, OutputLayout(2, 4)),
-        (MLP, OutputLayout(2, 4, temperature=4.0)),
-        (MLP, OutputLayout(2, 4, label_head=True)),
-        (Bow(), OutputLayout(2, 4)),
+        (MLP_CONFIG, OutputLayout(2, 4)),
+        (MLP_CONFIG, OutputLayout(2, 4, temperature=4.0)),
+        (MLP_CONFIG, OutputLayout(2, 4, label_head=True)),
+        (BagOfWords(), OutputLayout(2, 4)),
         (SMALL_TRANSFORMER, OutputLayout(2, 4)),
     ],
     ids=str,
 )
 def test_a_student_of_subclasses_answers_for_labels_after_loading(
-    model: Model, layout: OutputLayout, tmp_path: Path
+    model: TrainableModel, layout: OutputLayout, tmp_path: Path
 ):
-    texts = TEXTS if model is MLP else sentences(40)[0]
-    inner = model.build(layout.outputs(3), seed=0, public_text=texts, fit_text=texts)
-    if isinstance(model, Bow):
+    texts = TEXTS if model is MLP_CONFIG else sentences(40)[0]
+    inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
+    if isinstance(model, BagOfWords):
         torch.nn.init.normal_(inner.module.weight, generator=torch.Generator().manual_seed(0))
     whole = MarginalisedClassifier(3, inner, layout)
-    probs = training.predict(whole, texts)
+    probs = training.predict_proba(whole, texts)
     assert probs.shape == (len(texts), 3) and np.ptp(probs) > 0
     whole.save(tmp_path, LABELS)
-    assert classifier.label_names(tmp_path) == LABELS
-    loaded = classifier.load(tmp_path)
-    assert loaded.labels == 3
-    np.testing.assert_array_equal(training.predict(loaded, texts), probs)
+    assert classifier.load_class_names(tmp_path) == LABELS
+    loaded = classifier.load_classifier(tmp_path)
+    assert loaded.num_classes == 3
+    np.testing.assert_array_equal(training.predict_proba(loaded, texts), probs)
     assert "4 subclasses" in (tmp_path / "README.md").read_text()
     old = {"labels": LABELS, "heads": 2, "subclasses": 4}  # what fedkd 0.1 wrote
     (tmp_path / "subclasses.json").write_text(json.dumps(old))
     if layout == OutputLayout(2, 4):
-        np.testing.assert_array_equal(training.predict(classifier.load(tmp_path), texts), probs)
+        np.testing.assert_array_equal(
+            training.predict_proba(classifier.load_classifier(tmp_path), texts), probs
+        )
     (tmp_path / "subclasses.json").write_text("{}")
     with pytest.raises(ModelError, match=r"subclasses\.json"):
-        classifier.load(tmp_path)
+        classifier.load_classifier(tmp_path)
 
 
 def test_students_with_more_outputs_share_the_trunk():
-    plain, wide = (MLP.build(count, seed=3, public_text=TEXTS, fit_text=TEXTS) for count in (3, 15))
+    plain, wide = (
+        MLP_CONFIG.build(count, seed=3, public_texts=TEXTS, fit_texts=TEXTS) for count in (3, 15)
+    )
     for one, other in zip(plain.module.hidden, wide.module.hidden, strict=True):
         for name, tensor in one.state_dict().items():
             assert torch.equal(tensor, other.state_dict()[name])
@@ -148,11 +157,11 @@ def test_students_with_more_outputs_share_the_trunk():
 
 def test_a_subset_is_the_same_rows():
     built = trained()
-    inputs = built.inputs(TEXTS)
+    inputs = built.featurize(TEXTS)
     rows = np.array([5, 3, 70])
     np.testing.assert_allclose(
-        training.predict(built, Subset(inputs, rows)),
-        training.predict(built, inputs)[rows],
+        training.predict_proba(built, Subset(inputs, rows)),
+        training.predict_proba(built, inputs)[rows],
         atol=1e-6,
     )
 
@@ -161,15 +170,15 @@ def test_a_subset_is_the_same_rows():
     "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
 )
 def test_students_of_subclasses_are_calibrated_as_they_answer_for_labels(layout, tmp_path):
-    inner = MLP.build(layout.outputs(3), seed=0, public_text=TEXTS, fit_text=TEXTS)
+    inner = MLP_CONFIG.build(layout.outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
     student = MarginalisedClassifier(3, inner, layout)
     with torch.no_grad():
         for weight in inner.module.parameters():
             noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(1))
             weight.add_(noise, alpha=0.5)
-    probs = training.predict(student, TEXTS)
-    calibrated, temperature = calibrate(student, student.inputs(TEXTS), TRUTH)
+    probs = training.predict_proba(student, TEXTS)
+    calibrated, temperature = calibrate(student, student.featurize(TEXTS), TRUTH)
     calibrated.save(tmp_path, LABELS)
-    after = training.predict(classifier.load(tmp_path), TEXTS)
+    after = training.predict_proba(classifier.load_classifier(tmp_path), TEXTS)
     assert abs(temperature - 1) > 0.01
     np.testing.assert_allclose(after, softmax(np.log(probs) / temperature), atol=1e-4)

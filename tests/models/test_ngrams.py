@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 
-from fedkd.models.ngrams import count_ngrams, word_buckets
+from fedkd.models.bow.ngrams import count_ngrams, word_buckets
 
 TEXTS = [
     "The cat, the cat sat.",

@@ -9,19 +9,19 @@ import pytest
 import torch
 
 from fedkd.errors import ModelError
-from fedkd.models import training
 from fedkd.models.base import Classifier
-from fedkd.models.bow import Bow
-from fedkd.models.encoder import Encoder
-from fedkd.models.finished import TeacherContext, ask_teacher
-from fedkd.models.frozen import FrozenTeacher
-from fedkd.models.mlp import Mlp
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.mlp.config import MLP
 from fedkd.models.onnx_export import TOLERANCE, export_onnx
-from fedkd.models.static import Static
-from fedkd.models.subclass_head import PLAIN, MarginalisedClassifier, OutputLayout
-from fedkd.models.transformer import Transformer
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalisedClassifier, OutputLayout
 from fedkd.report.onnx_readme import write_onnx_readme
-from fedkd.task import task_of_student
+from fedkd.task import task_from_student
+from fedkd.teachers.base import TeacherContext, query_teacher
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.training import trainer as training
 
 from .conftest import LABELS, sentences
 
@@ -39,19 +39,21 @@ def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, 
     """Return a small student of a kind with weights drawn at random, and rows that it reads."""
     small = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300}
     model = {
-        "bow": lambda: Bow(hidden=8),
-        "mlp": lambda: Mlp(widths=(5,)),
-        "static": lambda: Static(name=tiny_bert, width=8, hidden=4, max_tokens=16),
-        "encoder": lambda: Encoder(name=tiny_bert, hidden=8, max_tokens=16),
-        "transformer": lambda: Transformer(max_tokens=16, **small),
+        "bow": lambda: BagOfWords(hidden_size=8),
+        "mlp": lambda: MLP(hidden_sizes=(5,)),
+        "static": lambda: StaticEmbeddingModel(
+            name=tiny_bert, embedding_dim=8, hidden_size=4, max_length=16
+        ),
+        "encoder": lambda: EncoderModel(name=tiny_bert, hidden_size=8, max_length=16),
+        "transformer": lambda: Transformer(max_length=16, **small),
     }[kind]()
     texts = VECTORS if kind == "mlp" else [*TEXTS, *ODD]
-    inner = model.build(layout.outputs(3), seed=0, public_text=texts, fit_text=texts)
+    inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         for weight in inner.module.parameters():
             weight.add_(torch.randn(weight.shape, generator=generator), alpha=0.5)
-    student = inner if layout == PLAIN else MarginalisedClassifier(3, inner, layout)
+    student = inner if layout == DEFAULT_LAYOUT else MarginalisedClassifier(3, inner, layout)
     return student, texts
 
 
@@ -60,9 +62,9 @@ def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, 
     [
         ("bow", OutputLayout(2, 3)),
         pytest.param("mlp", OutputLayout(1, 2, temperature=4.0), marks=pytest.mark.slow),
-        ("static", PLAIN),
+        ("static", DEFAULT_LAYOUT),
         pytest.param("encoder", OutputLayout(1, 2, label_head=True), marks=pytest.mark.slow),
-        pytest.param("transformer", PLAIN, marks=pytest.mark.slow),
+        pytest.param("transformer", DEFAULT_LAYOUT, marks=pytest.mark.slow),
     ],
 )
 def test_an_exported_student_answers_alike_everywhere(
@@ -77,10 +79,10 @@ def test_an_exported_student_answers_alike_everywhere(
     file = tmp_path / "export" / "model.onnx"
     export = export_onnx(tmp_path / "student", file)
     write_onnx_readme(export)
-    assert export.difference <= TOLERANCE
-    own = training.predict(student, texts)
+    assert export.max_abs_error <= TOLERANCE
+    own = training.predict_proba(student, texts)
     assert np.ptp(own, axis=0).min() > 1e-3, "a student that always says the same shows nothing"
-    again, _ = ask_teacher(FrozenTeacher(name=str(file)), texts, TeacherContext(LABELS))
+    again, _ = query_teacher(FrozenTeacher(name=str(file)), texts, TeacherContext(LABELS))
     np.testing.assert_allclose(again, own, atol=TOLERANCE)
     monkeypatch.chdir(file.parent)
     code = Path("model.md").read_text(encoding="utf-8").split("```")[1].removeprefix("python")
@@ -89,20 +91,20 @@ def test_an_exported_student_answers_alike_everywhere(
     assert names["labels"] == list(LABELS)
     shown = "0.0 " * 3 if kind == "mlp" else "a text"
     np.testing.assert_allclose(
-        names["probabilities"], training.predict(student, [shown]), atol=TOLERANCE
+        names["probabilities"], training.predict_proba(student, [shown]), atol=TOLERANCE
     )
 
 
 def test_what_no_graph_can_hold_is_refused(tmp_path: Path) -> None:
     (tmp_path / "fedkd.json").write_text('{"kind": "topics"}')
     with pytest.raises(ModelError, match=r"be a classifier: a topic model reads word counts"):
-        task_of_student(tmp_path).export_student(tmp_path, tmp_path / "model.onnx")
+        task_from_student(tmp_path).export_student(tmp_path, tmp_path / "model.onnx")
     with pytest.raises(ModelError, match=r"be called \.onnx at its end\. Try model\.onnx"):
         export_onnx(tmp_path, tmp_path / "model.bin")
 
 
 def test_a_tokenizer_of_another_model_is_not_overwritten(tiny_bert: str, tmp_path: Path) -> None:
-    student, _ = drawn("encoder", tiny_bert, PLAIN)
+    student, _ = drawn("encoder", tiny_bert, DEFAULT_LAYOUT)
     student.save(tmp_path / "student", LABELS)
     (tmp_path / "tokenizer.json").write_text("{}")
     with pytest.raises(ModelError, match=r"lie apart from the tokenizer\.json of another model"):

@@ -7,8 +7,8 @@ import torch
 from scipy import sparse
 from torch import nn
 
-from fedkd.models.optimizer import Optimizer
-from fedkd.models.table import EmbeddingTable
+from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd.training.optimizer import Optimizer
 
 
 def test_annealing_matches_torch_cosine_schedule():
@@ -26,7 +26,7 @@ def test_annealing_matches_torch_cosine_schedule():
             optimizer.zero_grad()
             network(batch).square().mean().backward()
             optimizer.step()
-        ours.anneal(step, 20)
+        ours.cosine_anneal(step, 20)
         schedule.step()
     for mine, torchs in zip(*(network.parameters() for network in networks), strict=True):
         assert torch.equal(mine, torchs)
@@ -44,12 +44,12 @@ def bags(count: int, columns: int) -> tuple[torch.Tensor, tuple[torch.Tensor, ..
 
 def trained_table(
     parts: tuple[torch.Tensor, ...], scale: float = 1, columns: int = 12
-) -> EmbeddingTable:
-    table, target = EmbeddingTable(columns, 3), torch.eye(3)[torch.arange(len(parts[2])) % 3]
+) -> SparseEmbeddingBag:
+    table, target = SparseEmbeddingBag(columns, 3), torch.eye(3)[torch.arange(len(parts[2])) % 3]
     for _ in range(5):
-        (scale * (table.sums(*parts) - target).square().sum()).backward()
+        (scale * (table.sum_bags(*parts) - target).square().sum()).backward()
         with torch.no_grad():
-            table.descend(0.1, decay=0.0)
+            table.sgd_step(0.1, weight_decay=0.0)
     return table
 
 
@@ -78,10 +78,10 @@ def test_decay_shrinks_every_row_of_a_table():
     _, parts = bags(6, 12)
     tables = []
     for decay in (0.0, 0.25):
-        table = EmbeddingTable(15, 3)
+        table = SparseEmbeddingBag(15, 3)
         table.weight.fill_(1.0)
-        table.sums(*parts).sum().backward()
+        table.sum_bags(*parts).sum().backward()
         with torch.no_grad():
-            table.descend(0.1, decay)
+            table.sgd_step(0.1, decay)
         tables.append(table.weight)
     torch.testing.assert_close(tables[1], tables[0] - 0.25)

@@ -11,12 +11,12 @@ from sentence_transformers import SentenceTransformer
 from sentence_transformers.sentence_transformer import modules as st
 from torch import nn
 
+from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
-from fedkd.files import read_json, write_json
-from fedkd.models.encoder import Encoder
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.onnx_export import TOLERANCE, export_onnx
-from fedkd.models.sentence_encoder import load_sentence_encoder
-from fedkd.models.static import Static
 
 from .conftest import LABELS, make, sentences
 
@@ -60,7 +60,7 @@ def test_vectors_point_where_those_of_sentence_transformers_do(
     own = load_sentence_encoder(folder, 32)
     theirs = SentenceTransformer(folder, device="cpu").encode(TEXTS)
     vectors = own.encode(TEXTS)
-    assert vectors.shape == theirs.shape == (len(TEXTS), own.width)
+    assert vectors.shape == theirs.shape == (len(TEXTS), own.embedding_dim)
     np.testing.assert_allclose(unit(vectors), unit(theirs), atol=1e-5)
     np.testing.assert_allclose(own.encode(TEXTS, tmp_path / "cache"), vectors, atol=1e-5)
 
@@ -69,10 +69,10 @@ def test_vectors_point_where_those_of_sentence_transformers_do(
 def test_an_export_reads_texts_through_the_same_layers(tiny_bert: str, tmp_path: Path) -> None:
     layers = st.Pooling(32, ("cls", "mean")), st.Dense(64, 8)
     folder = save(tmp_path / "own", tiny_bert, *layers)
-    student = make(Encoder(name=folder, hidden=4), TEXTS)
+    student = make(EncoderModel(name=folder, hidden_size=4), TEXTS)
     student.save(tmp_path / "student", LABELS)
     export = export_onnx(tmp_path / "student", tmp_path / "export" / "model.onnx")
-    assert export.difference <= TOLERANCE
+    assert export.max_abs_error <= TOLERANCE
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_check_files_rejects_broken_modules(
         place.unlink()
     else:
         write_json(place, read_json(place) | value)
-    for model in (Encoder(name=str(folder)), Static(name=str(folder))):
+    for model in (EncoderModel(name=str(folder)), StaticEmbeddingModel(name=str(folder))):
         with pytest.raises(ModelError):
             model.check_files()
 

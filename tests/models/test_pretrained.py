@@ -13,14 +13,16 @@ import pytest
 import torch
 from transformers import AutoModel, AutoModelForSequenceClassification, AutoTokenizer
 
+from fedkd._utils.files import write_json, write_text
 from fedkd.errors import ModelError
-from fedkd.files import write_json, write_text
-from fedkd.models import classifier, hub, training
-from fedkd.models.encoder import Encoder
-from fedkd.models.pretrained import local_folder, token_limit
-from fedkd.models.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
-from fedkd.models.tokens import tokenise, train_tokenizer
-from fedkd.models.transformer import Transformer
+from fedkd.models import classifier
+from fedkd.models.hf import hub
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.loading import resolve_model_dir, token_limit
+from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
+from fedkd.models.hf.tokenization import tokenize, train_tokenizer
+from fedkd.models.hf.transformer import Transformer
+from fedkd.training import trainer as training
 from tests.fake_hub import serve_hub
 
 from .conftest import LABELS, make, sentences
@@ -38,9 +40,9 @@ def test_plain_transformers_give_the_same_probabilities(
     named: bool, tiny_bert: str, tmp_path: Path
 ):
     size = {"name": tiny_bert} if named else {"layers": 1, "width": 16, "vocabulary": 300}
-    model = Transformer(epochs=2, max_tokens=16, **size)
+    model = Transformer(epochs=2, max_length=16, **size)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_labels(TRUTH), model, seed=0)
+    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
     built.save(tmp_path, LABELS)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path)
     plain = AutoModelForSequenceClassification.from_pretrained(tmp_path).eval()
@@ -50,15 +52,19 @@ def test_plain_transformers_give_the_same_probabilities(
             **tokenizer(texts, padding=True, truncation=True, return_tensors="pt")
         ).logits
     np.testing.assert_allclose(
-        torch.softmax(logits.double(), dim=-1).numpy(), training.predict(built, texts), atol=1e-6
+        torch.softmax(logits.double(), dim=-1).numpy(),
+        training.predict_proba(built, texts),
+        atol=1e-6,
     )
     assert plain.config.id2label == dict(enumerate(LABELS))
 
 
 def test_a_finished_classifier_lends_its_body_and_not_its_head(tmp_path: Path):
-    model = Transformer(layers=1, width=16, vocabulary=300, steps=5, learning_rate=0.01)
+    model = Transformer(
+        num_layers=1, hidden_size=16, vocab_size=300, max_steps=5, learning_rate=0.01
+    )
     finished = make(model, TEXTS)
-    training.fit(finished, TEXTS, training.hard_labels(TRUTH), model, seed=0)
+    training.fit(finished, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
     finished.save(tmp_path, LABELS)
     begun = make(Transformer(name=str(tmp_path)), TEXTS)
     bodies = (dict(built.module.bert.named_parameters()) for built in (finished, begun))
@@ -69,17 +75,17 @@ def test_a_finished_classifier_lends_its_body_and_not_its_head(tmp_path: Path):
 
 def test_a_tokenizer_is_trained_on_public_text_alone():
     private = ["zyzzyva zyzzyva zyzzyva quixotry quixotry"] * 50
-    model = Transformer(layers=1, width=16, vocabulary=400)
-    built = model.build(3, seed=0, public_text=TEXTS, fit_text=private)
+    model = Transformer(num_layers=1, hidden_size=16, vocab_size=400)
+    built = model.build(3, seed=0, public_texts=TEXTS, fit_texts=private)
     alone = train_tokenizer(TEXTS, 400, 128)
     assert built.tokenizer.get_vocab() == alone.get_vocab()
     with pytest.raises(ModelError, match="hold text to train a tokenizer on"):
-        model.build(3, seed=0, public_text=["", " "], fit_text=private)
+        model.build(3, seed=0, public_texts=["", " "], fit_texts=private)
 
 
 def test_the_trained_tokenizer_loses_nothing_but_case():
     tokenizer = train_tokenizer(TEXTS, 300, 128)
-    rows = tokenise(tokenizer, ["Ünusual 文字 🙂", ""], 128)
+    rows = tokenize(tokenizer, ["Ünusual 文字 🙂", ""], 128)
     assert tokenizer.decode(rows.ids[: rows.lengths[0]], skip_special_tokens=True) == (
         " ünusual 文字 🙂"
     )
@@ -87,7 +93,7 @@ def test_the_trained_tokenizer_loses_nothing_but_case():
 
 
 def test_batches_are_padded_to_their_own_longest_row_and_cut_at_the_limit():
-    rows = tokenise(train_tokenizer(TEXTS, 300, 128), ["box", "the box on monday", "box " * 99], 9)
+    rows = tokenize(train_tokenizer(TEXTS, 300, 128), ["box", "the box on monday", "box " * 99], 9)
     assert rows.batch(np.array([0, 1]))["input_ids"].shape[1] == rows.lengths[1] < 9
     mask = rows.batch(np.array([2, 0]))["attention_mask"]
     assert mask.sum(dim=1).tolist() == [9, rows.lengths[0]]
@@ -105,35 +111,44 @@ def test_an_embedding_is_the_mean_over_a_texts_own_tokens(tiny_bert: str):
 
 def test_what_an_embedding_depends_on_is_in_the_identity(tiny_bert: str, tmp_path: Path):
     copy = copy_without(tiny_bert, tmp_path / "copy")
-    assert load_sentence_encoder(copy, 32).identity == load_sentence_encoder(tiny_bert, 32).identity
-    assert load_sentence_encoder(copy, 16).identity != load_sentence_encoder(copy, 32).identity
+    assert (
+        load_sentence_encoder(copy, 32).fingerprint
+        == load_sentence_encoder(tiny_bert, 32).fingerprint
+    )
+    assert (
+        load_sentence_encoder(copy, 16).fingerprint != load_sentence_encoder(copy, 32).fingerprint
+    )
     body = AutoModel.from_pretrained(tiny_bert)
     with torch.no_grad():
         next(body.parameters())[0, 0] += 1
     body.save_pretrained(tmp_path / "copy")
     load_sentence_encoder.cache_clear()
-    assert load_sentence_encoder(copy, 32).identity != load_sentence_encoder(tiny_bert, 32).identity
+    assert (
+        load_sentence_encoder(copy, 32).fingerprint
+        != load_sentence_encoder(tiny_bert, 32).fingerprint
+    )
 
 
 def test_a_head_is_not_loaded_onto_another_encoder(tiny_bert: str, tmp_path: Path):
-    model = Encoder(name=copy_without(tiny_bert, tmp_path / "body"), max_tokens=32)
+    model = EncoderModel(name=copy_without(tiny_bert, tmp_path / "body"), max_length=32)
     built = make(model, TEXTS)
     assert isinstance(built.encoder, SentenceEncoder)
     built.save(tmp_path / "head", LABELS)
     shutil.rmtree(tmp_path / "body")
     load_sentence_encoder.cache_clear()
     with pytest.raises(ModelError, match="be a folder that exists"):
-        classifier.load(tmp_path / "head")
+        classifier.load_classifier(tmp_path / "head")
     beside = tmp_path / "head" / "encoder"
     copy_without(tiny_bert, beside)
     assert np.array_equal(
-        training.predict(classifier.load(tmp_path / "head"), TEXTS), training.predict(built, TEXTS)
+        training.predict_proba(classifier.load_classifier(tmp_path / "head"), TEXTS),
+        training.predict_proba(built, TEXTS),
     )
     tokenizer = train_tokenizer(["other words entirely"], 290, 64)
     tokenizer.save_pretrained(beside)
     load_sentence_encoder.cache_clear()
     with pytest.raises(ModelError, match="be the one that the head was trained on"):
-        classifier.load(tmp_path / "head")
+        classifier.load_classifier(tmp_path / "head")
 
 
 def test_label_names_can_be_embedded(tiny_bert: str, tmp_path: Path):
@@ -142,7 +157,7 @@ def test_label_names_can_be_embedded(tiny_bert: str, tmp_path: Path):
     assert vectors.dtype == np.float64
 
 
-@pytest.mark.parametrize("kind", [Encoder, Transformer])
+@pytest.mark.parametrize("kind", [EncoderModel, Transformer])
 @pytest.mark.parametrize(
     ("missing", "named"),
     [
@@ -152,7 +167,7 @@ def test_label_names_can_be_embedded(tiny_bert: str, tmp_path: Path):
     ],
 )
 def test_a_missing_file_is_named(
-    kind: type[Encoder | Transformer],
+    kind: type[EncoderModel | Transformer],
     missing: tuple[str, ...],
     named: str,
     tiny_bert: str,
@@ -168,7 +183,7 @@ def test_a_damaged_file_is_named(file: str, tiny_bert: str, tmp_path: Path):
     folder = copy_without(tiny_bert, tmp_path / "part")
     (Path(folder) / file).write_text("{")
     with pytest.raises(ModelError, match=f"hold a readable {file}"):
-        make(Encoder(name=folder), TEXTS)
+        make(EncoderModel(name=folder), TEXTS)
 
 
 @pytest.fixture
@@ -193,7 +208,7 @@ def test_a_model_of_the_hub_comes_once_with_what_is_needed(
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(hub, "LARGE_DOWNLOAD", 1000)
+    monkeypatch.setattr(hub, "LARGE_DOWNLOAD_BYTES", 1000)
     folder = Path(copy_without(tiny_bert, tmp_path / "own"))
     write_json(folder / "1_Pooling" / "config.json", {"pooling_mode": "cls"})
     needed = {file.relative_to(folder).as_posix() for file in folder.rglob("*.*")}
@@ -201,15 +216,15 @@ def test_a_model_of_the_hub_comes_once_with_what_is_needed(
         write_text(folder / other, "not needed")
     with serve_hub("somebody/bert", folder) as (address, sent):
         ask_hub(address)
-        first = local_folder("somebody/bert")
+        first = resolve_model_dir("somebody/bert")
         assert set(sent) == needed and len(sent) == len(needed)
         size = (folder / "model.safetensors").stat().st_size / 1e6
         assert f"Downloading somebody/bert from the hub: {size:.0f} MB" in capfd.readouterr().err
         with pytest.raises(ModelError, match="which does not have it, or not for everybody"):
-            local_folder("somebody/else")
+            resolve_model_dir("somebody/else")
     assert (first / "1_Pooling" / "config.json").is_file()
-    hub.fetch_model.cache_clear()
-    assert local_folder("somebody/bert") == first  # the hub is gone
+    hub.download_model.cache_clear()
+    assert resolve_model_dir("somebody/bert") == first  # the hub is gone
     assert not capfd.readouterr().err
 
 
@@ -218,7 +233,7 @@ def test_an_unreachable_hub_says_how_to_use_a_local_copy(ask_hub: Callable[[str]
     with pytest.raises(
         ModelError, match=r"cannot be reached.*hf download nobody/nothing --local-dir nothing"
     ):
-        make(Encoder(name="nobody/nothing"), TEXTS)
+        make(EncoderModel(name="nobody/nothing"), TEXTS)
     with pytest.raises(ModelError, match="be a folder that exists"):
         make(Transformer(name="./not/here"), TEXTS)
 
@@ -251,7 +266,7 @@ def test_an_older_encoder_is_read_as_it_was_trained_to_be(
     own = load_sentence_encoder(str(folder), 32)
     (vector,) = own.encode(TEXTS[:1])
     with torch.inference_mode():
-        (states,) = own.body(**own.tokenizer(TEXTS[:1], return_tensors="pt")).last_hidden_state
+        (states,) = own.backbone(**own.tokenizer(TEXTS[:1], return_tensors="pt")).last_hidden_state
     expected = states.mean(dim=0) if token is None else states[token]
     np.testing.assert_allclose(vector, expected, atol=1e-5)
-    assert (own.identity == load_sentence_encoder(tiny_bert, 32).identity) == (token is None)
+    assert (own.fingerprint == load_sentence_encoder(tiny_bert, 32).fingerprint) == (token is None)

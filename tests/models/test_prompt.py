@@ -11,11 +11,11 @@ import psutil
 import pytest
 import torch
 
+from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
-from fedkd.files import read_json, write_json
-from fedkd.models import prompt
-from fedkd.models.finished import TeacherContext, ask_teacher, draw_examples
-from fedkd.models.prompt import PromptTeacher
+from fedkd.teachers import prompt
+from fedkd.teachers.base import TeacherContext, query_teacher, sample_few_shot
+from fedkd.teachers.prompt import CausalLMTeacher
 from tests.tiny_gguf import write_gguf
 from tests.tiny_llama import write_tiny_llama
 
@@ -25,8 +25,8 @@ TEXTS, TRUTH = sentences(40)
 
 
 def home(each: int, seed: int = 3) -> TeacherContext:
-    """A party that shows its teacher so many of its rows of each label."""
-    rows = draw_examples(each, TRUTH, len(LABELS), seed)
+    """A client that shows its teacher so many of its rows of each label."""
+    rows = sample_few_shot(each, TRUTH, len(LABELS), seed)
     return TeacherContext(LABELS, tuple((TEXTS[row], int(TRUTH[row])) for row in rows))
 
 
@@ -40,20 +40,20 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> str:
     return write_tiny_llama(tmp_path_factory.mktemp("llama"), texts)
 
 
-def teacher(folder: str, **settings: Any) -> PromptTeacher:
-    return PromptTeacher(**{"name": folder, "examples": 1, "calibrate": False} | settings)
+def teacher(folder: str, **settings: Any) -> CausalLMTeacher:
+    return CausalLMTeacher(**{"name": folder, "examples": 1, "calibrate": False} | settings)
 
 
 def test_it_says_what_the_model_says_of_the_whole_prompt(folder: str) -> None:
     asked, shown = teacher(folder, examples=2, batch_size=3), home(2).examples
-    answers, _ = ask_teacher(asked, TEXTS[:7], home(asked.shown))
-    reader = prompt.load_causal_model(Path(folder), Path(folder).stat().st_mtime_ns, folder)
+    answers, _ = query_teacher(asked, TEXTS[:7], home(asked.num_shots))
+    reader = prompt.load_causal_lm(Path(folder), Path(folder).stat().st_mtime_ns, folder)
     assert sorted(label for _, label in shown) == [0, 0, 1, 1, 2, 2]
     examples = "".join(f"Text: {text}\nLabel: {LABELS[label]}\n\n" for text, label in shown)
     head = f"Choose the label of each text: {', '.join(LABELS)}.\n\n{examples}"
-    words = [reader.tokens(f" {label}")[0] for label in LABELS]
+    words = [reader.encode(f" {label}")[0] for label in LABELS]
     for text, answer in zip(TEXTS, answers, strict=False):
-        ids = torch.tensor([reader.tokens(head) + reader.tokens(f"Text: {text}\nLabel:")])
+        ids = torch.tensor([reader.encode(head) + reader.encode(f"Text: {text}\nLabel:")])
         with torch.inference_mode():
             logits = reader.module(ids).logits[0, -1, words]
         np.testing.assert_allclose(answer, torch.softmax(logits.double(), 0), atol=1e-5)
@@ -61,16 +61,18 @@ def test_it_says_what_the_model_says_of_the_whole_prompt(folder: str) -> None:
 
 def test_calibration_takes_out_what_it_says_of_no_text(folder: str) -> None:
     plain, calibrated = teacher(folder), teacher(folder, calibrate=True)
-    neutral = ask_teacher(plain, ["N/A", "", "[MASK]"], HOME)[0].mean(axis=0)
-    expected = ask_teacher(plain, TEXTS[:5], HOME)[0] / (neutral + 1e-4)
+    neutral = query_teacher(plain, ["N/A", "", "[MASK]"], HOME)[0].mean(axis=0)
+    expected = query_teacher(plain, TEXTS[:5], HOME)[0] / (neutral + 1e-4)
     expected /= expected.sum(axis=1, keepdims=True)
-    np.testing.assert_allclose(ask_teacher(calibrated, TEXTS[:5], HOME)[0], expected, atol=1e-5)
+    np.testing.assert_allclose(query_teacher(calibrated, TEXTS[:5], HOME)[0], expected, atol=1e-5)
 
 
 def test_another_seed_shows_other_examples_and_has_another_digest(folder: str) -> None:
     asked, other = teacher(folder), home(1, seed=4)
-    assert asked.digest(HOME) == teacher(folder).digest(HOME) != asked.digest(other)
-    assert not np.allclose(*(ask_teacher(asked, TEXTS[:2], own)[0] for own in (HOME, other)))
+    assert (
+        asked.content_hash(HOME) == teacher(folder).content_hash(HOME) != asked.content_hash(other)
+    )
+    assert not np.allclose(*(query_teacher(asked, TEXTS[:2], own)[0] for own in (HOME, other)))
 
 
 @pytest.mark.parametrize(
@@ -120,7 +122,7 @@ def test_a_model_larger_than_memory_is_refused(
     class Memory:
         total = (2 if kind == "gguf" else 0.9) * file.stat().st_size
 
-    prompt.load_causal_model.cache_clear()
+    prompt.load_causal_lm.cache_clear()
     monkeypatch.setattr(psutil, "virtual_memory", Memory)
     with pytest.raises(ModelError, match="to fit into 0"):
         teacher(str(file) if kind == "gguf" else folder).check(TEXTS, HOME)
@@ -136,6 +138,8 @@ def test_a_gguf_file_answers_as_the_folder_does(
     tokenizer["pre_tokenizer"]["add_prefix_space"] = False
     write_json(plain / "tokenizer.json", tokenizer)
     file = write_gguf(str(plain), tmp_path / "tiny.gguf", kind)
-    expected, answers = (ask_teacher(teacher(name), TEXTS, HOME)[0] for name in (str(plain), file))
+    expected, answers = (
+        query_teacher(teacher(name), TEXTS, HOME)[0] for name in (str(plain), file)
+    )
     np.testing.assert_allclose(answers, expected, atol=tolerance)
     assert np.ptp(expected, axis=0).max() > 5 * tolerance

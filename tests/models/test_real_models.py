@@ -7,11 +7,11 @@ import torch
 
 from fedkd.errors import ModelError
 from fedkd.methods.base import cross_entropy
-from fedkd.models import training
-from fedkd.models.encoder import Encoder
-from fedkd.models.finished import TeacherContext, ask_teacher
-from fedkd.models.frozen import FrozenTeacher
-from fedkd.models.prompt import PromptTeacher
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.teachers.base import TeacherContext, query_teacher
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.training import trainer as training
 from tests.hub import MINILM, SMOLLM2, SST2, from_hub
 
 PLEASED = [
@@ -29,30 +29,30 @@ pytestmark = pytest.mark.slow
 
 
 def test_a_student_on_minilm_understands_words_that_no_target_was_about() -> None:
-    model = Encoder(name=from_hub(MINILM), steps=100)
+    model = EncoderModel(name=from_hub(MINILM), max_steps=100)
     texts = [*PLEASED, *ANNOYED]
     targets = torch.tensor([[0.9, 0.1]] * len(PLEASED) + [[0.1, 0.9]] * len(ANNOYED))
-    student = model.build(2, seed=0, public_text=texts, fit_text=texts)
+    student = model.build(2, seed=0, public_texts=texts, fit_texts=texts)
     training.fit(student, texts, lambda z, rows: cross_entropy(z, targets[rows]), model, seed=0)
-    assert training.predict(student, UNSEEN).argmax(axis=1).tolist() == [0, 0, 1, 1]
+    assert training.predict_proba(student, UNSEEN).argmax(axis=1).tolist() == [0, 0, 1, 1]
 
 
 def test_a_finished_classifier_teaches_once_its_labels_have_our_names() -> None:
     name, home = from_hub(SST2), TeacherContext(LABELS)
     with pytest.raises(ModelError, match=r"\['NEGATIVE', 'POSITIVE'\] to be among .*good, bad"):
-        ask_teacher(FrozenTeacher(name=name), UNSEEN, home)
-    teacher = FrozenTeacher(name=name, labels={"POSITIVE": "good", "NEGATIVE": "bad"})
-    assert ask_teacher(teacher, UNSEEN, home)[0].argmax(axis=1).tolist() == [0, 0, 1, 1]
+        query_teacher(FrozenTeacher(name=name), UNSEEN, home)
+    teacher = FrozenTeacher(name=name, label_map={"POSITIVE": "good", "NEGATIVE": "bad"})
+    assert query_teacher(teacher, UNSEEN, home)[0].argmax(axis=1).tolist() == [0, 0, 1, 1]
 
 
 def test_a_small_language_model_learns_the_labels_from_private_examples() -> None:
     pairs = zip(PLEASED, ANNOYED, strict=True)
     examples = tuple((text, label) for pair in pairs for label, text in enumerate(pair))
-    teacher = PromptTeacher(
+    teacher = CausalLMTeacher(
         name=from_hub(SMOLLM2),
-        words={"good": "positive", "bad": "negative"},
+        verbalizer={"good": "positive", "bad": "negative"},
         template="Review: {text}\nSentiment:",
         instruction="",
     )
-    answers, _ = ask_teacher(teacher, UNSEEN, TeacherContext(LABELS, examples))
+    answers, _ = query_teacher(teacher, UNSEEN, TeacherContext(LABELS, examples))
     assert answers.argmax(axis=1).tolist() == [0, 0, 1, 1]

@@ -12,10 +12,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array
 from fedkd.models.determinism import single_thread
-from fedkd.models.sentence_encoder import SentenceEncoder, full_batches, load_sentence_encoder
-from fedkd.models.vector_cache import share_public_vectors
+from fedkd.models.hf.embedding_cache import link_public_cache
+from fedkd.models.hf.sentence_encoder import (
+    SentenceEncoder,
+    fixed_shape_batches,
+    load_sentence_encoder,
+)
 
 from .conftest import sentences
 
@@ -31,13 +35,13 @@ def embed(folder: str, texts: list[str], cache: Path | None = None) -> Float32Ar
 def computed(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """How often each text is given to an encoder."""
     counts: Counter[str] = Counter()
-    embed_alike = SentenceEncoder.embed_alike
+    embed_batch_invariant = SentenceEncoder.embed_batch_invariant
 
     def embed_and_count(encoder: SentenceEncoder, texts: list[str]) -> Float32Array:
         counts.update(texts)
-        return embed_alike(encoder, texts)
+        return embed_batch_invariant(encoder, texts)
 
-    monkeypatch.setattr(SentenceEncoder, "embed_alike", embed_and_count)
+    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", embed_and_count)
     return counts
 
 
@@ -83,7 +87,7 @@ def test_caches_share_the_vectors_of_public_texts_alone(
 ):
     public, private = TEXTS[:30], TEXTS[30:50]
     caches = [tmp_path / name for name in ("server", "one", "two")]
-    share_public_vectors(public, caches, tmp_path / "shared")
+    link_public_cache(public, caches, tmp_path / "shared")
     for cache in caches:
         embed(tiny_bert, [*public[::-1], *private], cache)
     assert computed == Counter(public) + Counter(private * 3)
@@ -103,5 +107,5 @@ def test_a_damaged_cache_is_made_anew(
 
 def test_batches_are_full_and_of_one_length():
     lengths = np.array([8, 4, 8, 8, 600, 4, 8])
-    batches = [rows.tolist() for rows in full_batches(lengths, 24)]
+    batches = [rows.tolist() for rows in fixed_shape_batches(lengths, 24)]
     assert batches == [[4], [0, 2, 3], [6, 6, 6], [1, 5, 1, 5, 1, 5]]

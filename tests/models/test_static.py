@@ -9,13 +9,14 @@ import pytest
 from safetensors.numpy import save_file
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
+from fedkd._utils.files import write_json
 from fedkd.errors import ModelError
-from fedkd.files import write_json
-from fedkd.models import classifier, training
-from fedkd.models.encoder import Encoder
-from fedkd.models.networks.static import weigh_components
-from fedkd.models.sentence_encoder import load_sentence_encoder
-from fedkd.models.static import Static
+from fedkd.models import classifier
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.models.hf.static_network import sif_weighted_pca
+from fedkd.training import trainer as training
 
 from .conftest import LABELS, make, sentences
 
@@ -35,7 +36,7 @@ def write_tokenizer(folder: Path) -> None:
 
 @pytest.fixture(params=["model2vec", "model2vec, shared vectors", "sentence-transformers"])
 def static_folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """A folder of static embeddings, which are those of :data:`VECTORS` in every layout."""
+    """A folder of static embeddings, which are those of :data:`NPZ_SUFFIX` in every layout."""
     root = tmp_path / "static"
     place = root / "0_StaticEmbedding" if request.param == "sentence-transformers" else root
     place.mkdir(parents=True)
@@ -68,39 +69,41 @@ def test_a_text_lies_at_the_mean_of_its_known_words(static_folder: str):
     np.testing.assert_allclose(with_unknown, known * 4 / 5, atol=1e-6)
 
 
-@pytest.mark.parametrize("kind", [Encoder, Static])
+@pytest.mark.parametrize("kind", [EncoderModel, StaticEmbeddingModel])
 def test_static_embeddings_serve_frozen_and_trained(
-    kind: type[Encoder | Static], static_folder: str, tmp_path: Path
+    kind: type[EncoderModel | StaticEmbeddingModel], static_folder: str, tmp_path: Path
 ):
-    model = kind(name=static_folder, hidden=8, steps=150, learning_rate=0.01)
+    model = kind(name=static_folder, hidden_size=8, max_steps=150, learning_rate=0.01)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_labels(TRUTH), model, seed=0)
-    probs = training.predict(built, TEXTS)
+    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    probs = training.predict_proba(built, TEXTS)
     assert (probs.argmax(axis=1) == TRUTH).mean() > 0.9
     built.save(tmp_path / "saved", LABELS)
-    assert np.array_equal(training.predict(classifier.load(tmp_path / "saved"), TEXTS), probs)
+    assert np.array_equal(
+        training.predict_proba(classifier.load_classifier(tmp_path / "saved"), TEXTS), probs
+    )
 
 
 def test_a_trained_student_is_a_folder_of_static_embeddings(tiny_bert: str, tmp_path: Path):
-    first = make(Static(name=tiny_bert, width=16), TEXTS)
+    first = make(StaticEmbeddingModel(name=tiny_bert, embedding_dim=16), TEXTS)
     first.save(tmp_path / "first", LABELS)
-    second = make(Static(name=str(tmp_path / "first")), TEXTS)
+    second = make(StaticEmbeddingModel(name=str(tmp_path / "first")), TEXTS)
     tables = (built.module.state_dict()["table.weight"] for built in (first, second))
     np.testing.assert_allclose(*tables, atol=1e-5)
 
 
 def test_common_tokens_weigh_less_and_components_keep_distances():
     vectors = np.random.default_rng(0).normal(size=(500, 8)).astype(np.float32)
-    whole = weigh_components(vectors, 8)
+    whole = sif_weighted_pca(vectors, 8)
     centred = vectors - vectors.mean(axis=0)
     weights = np.linalg.norm(whole, axis=1) / np.linalg.norm(centred, axis=1)
     assert (np.diff(weights) > 0).all()
     unweighted = whole / weights[:, None]
     np.testing.assert_allclose(unweighted @ unweighted.T, centred @ centred.T, atol=1e-3)
-    np.testing.assert_allclose(weigh_components(vectors, 3), whole[:, :3])
+    np.testing.assert_allclose(sif_weighted_pca(vectors, 3), whole[:, :3])
 
 
 def test_missing_vectors_are_named(static_folder: str):
     next(Path(static_folder).rglob("*.safetensors")).unlink()
     with pytest.raises(ModelError, match=r"hold model\.safetensors"):
-        make(Static(name=static_folder), TEXTS)
+        make(StaticEmbeddingModel(name=static_folder), TEXTS)

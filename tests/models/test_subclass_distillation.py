@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from fedkd.models.subclass_distillation import subclass_auxiliary_loss, subclass_training_loss
 from fedkd.models.subclass_head import OutputLayout
+from fedkd.training.subclass_distillation import subclass_auxiliary_loss, subclass_training_loss
 
 DRAW = torch.Generator().manual_seed(0)
 
@@ -33,7 +33,7 @@ def test_scale_and_shift_of_a_row_do_not_matter():
     )
 
 
-def test_the_labels_are_learnt_as_sums_of_subclasses():
+def test_the_labels_are_learned_as_sums_of_subclasses():
     values, label = outputs(8, 6).requires_grad_(), np.arange(8) % 2
     found = subclass_training_loss(label, OutputLayout(1, 3))(values, torch.arange(8))
     sums = F.softmax(values, dim=1).reshape(8, 2, 3).sum(dim=2)

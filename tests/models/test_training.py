@@ -11,14 +11,15 @@ import pytest
 import torch
 
 from fedkd.errors import ModelError
-from fedkd.models import classifier, training
-from fedkd.models.base import Model
-from fedkd.models.bow import Bow
+from fedkd.models import classifier
+from fedkd.models.base import TrainableModel
+from fedkd.models.bow.config import BagOfWords
 from fedkd.models.determinism import single_thread
-from fedkd.models.encoder import Encoder
-from fedkd.models.inputs import reading_batches, training_batches
-from fedkd.models.mlp import Mlp
-from fedkd.models.transformer import Transformer
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.inputs import eval_batches, training_batches
+from fedkd.models.mlp.config import MLP
+from fedkd.training import trainer as training
 
 from .conftest import LABELS, make, sentences
 
@@ -26,12 +27,12 @@ TEXTS, TRUTH = sentences(120)
 
 
 def test_a_teacher_learns_what_its_texts_show():
-    model = Bow(epochs=8)
+    model = BagOfWords(epochs=8)
     texts, truth = sentences(400)
     built = make(model, texts)
-    training.fit(built, texts, training.hard_labels(truth), model, seed=0)
+    training.fit(built, texts, training.hard_label_loss(truth), model, seed=0)
     texts, truth = sentences(200, seed=1)
-    assert (training.predict(built, texts).argmax(axis=1) == truth).mean() > 0.9
+    assert (training.predict_proba(built, texts).argmax(axis=1) == truth).mean() > 0.9
 
 
 def test_a_student_comes_close_to_soft_targets():
@@ -40,27 +41,29 @@ def test_a_student_comes_close_to_soft_targets():
     def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
         return -(target[rows] * torch.log_softmax(logits, dim=-1)).sum(dim=-1).mean()
 
-    model = Bow(epochs=50, patience=50)
+    model = BagOfWords(epochs=50, patience=50)
     built = make(model, TEXTS)
     training.fit(built, TEXTS, loss, model, seed=0)
-    assert np.abs(training.predict(built, TEXTS) - target.numpy()).mean() < 0.05
+    assert np.abs(training.predict_proba(built, TEXTS) - target.numpy()).mean() < 0.05
 
 
 def test_a_loss_that_only_rises_leaves_the_untrained_model():
-    held = set(training.split_rows(len(TEXTS), Bow().held_out, 0)[1].tolist())
-    right = training.hard_labels(TRUTH)
-    wrong = training.hard_labels((TRUTH + 1) % 3)
+    held = set(
+        training.train_val_split(len(TEXTS), BagOfWords().validation_fraction, 0)[1].tolist()
+    )
+    right = training.hard_label_loss(TRUTH)
+    wrong = training.hard_label_loss((TRUTH + 1) % 3)
 
     def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
         return (right if set(rows.tolist()) <= held else wrong)(logits, rows)
 
-    model = Bow(patience=4)
+    model = BagOfWords(patience=4)
     built = make(model, TEXTS)
-    before = training.predict(built, TEXTS)
+    before = training.predict_proba(built, TEXTS)
     history = training.fit(built, TEXTS, loss, model, seed=0)
-    assert history.best == 0
-    assert len(history.held_out_loss) == 1 + 4
-    assert np.array_equal(training.predict(built, TEXTS), before)
+    assert history.best_epoch == 0
+    assert len(history.val_loss) == 1 + 4
+    assert np.array_equal(training.predict_proba(built, TEXTS), before)
 
 
 def test_a_loss_that_breaks_midway_keeps_the_best_weights_before():
@@ -70,14 +73,14 @@ def test_a_loss_that_breaks_midway_keeps_the_best_weights_before():
         nonlocal calls
         calls += 1
         broken = float("nan") if calls > 12 else 0.0
-        return training.hard_labels(TRUTH)(logits, rows) + broken * logits.sum()
+        return training.hard_label_loss(TRUTH)(logits, rows) + broken * logits.sum()
 
-    model = Bow(batch_size=32)
+    model = BagOfWords(batch_size=32)
     built = make(model, TEXTS)
     history = training.fit(built, TEXTS, loss, model, seed=0)
-    assert np.isnan(history.held_out_loss[-1])
-    assert history.best > 0
-    assert np.isfinite(training.predict(built, TEXTS)).all()
+    assert np.isnan(history.val_loss[-1])
+    assert history.best_epoch > 0
+    assert np.isfinite(training.predict_proba(built, TEXTS)).all()
 
 
 @pytest.mark.parametrize("steps", [None, 7])
@@ -85,10 +88,12 @@ def test_the_parts_of_an_epoch_are_timed(steps, monkeypatch):
     """By a clock that moves a second whenever it is read."""
     clock = itertools.count()
     monkeypatch.setattr(training, "time", SimpleNamespace(perf_counter=lambda: next(clock)))
-    model = Mlp(widths=(8,), batch_size=40, epochs=2, held_out=1 / 3, steps=steps)
+    model = MLP(
+        hidden_sizes=(8,), batch_size=40, epochs=2, validation_fraction=1 / 3, max_steps=steps
+    )
 
     def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        return training.hard_labels(TRUTH)(logits, rows)
+        return training.hard_label_loss(TRUTH)(logits, rows)
 
     vectors = [f"{number} {number % 3}" for number in range(len(TEXTS))]
     history = training.fit(make(model, vectors), vectors, loss, model, seed=0)
@@ -98,19 +103,19 @@ def test_the_parts_of_an_epoch_are_timed(steps, monkeypatch):
 
 
 def test_targets_that_are_not_numbers_are_refused_at_the_start():
-    built = make(Bow(), TEXTS)
+    built = make(BagOfWords(), TEXTS)
     with pytest.raises(ModelError, match="held-out loss=nan to be finite"):
-        training.fit(built, TEXTS, lambda z, _: z.sum() * float("nan"), Bow(), seed=0)
+        training.fit(built, TEXTS, lambda z, _: z.sum() * float("nan"), BagOfWords(), seed=0)
 
 
 def test_unknown_labels_are_refused():
     with pytest.raises(ModelError, match="rows without a label=2"):
-        training.hard_labels(np.array([0, -1, 1, -1]))
+        training.hard_label_loss(np.array([0, -1, 1, -1]))
 
 
 def test_the_loss_sees_rows_of_the_whole_set_and_never_trains_on_the_held_out():
     seen: list[int] = []
-    right = training.hard_labels(TRUTH)
+    right = training.hard_label_loss(TRUTH)
 
     def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
         assert rows.dtype == torch.int64
@@ -119,16 +124,16 @@ def test_the_loss_sees_rows_of_the_whole_set_and_never_trains_on_the_held_out():
             seen.extend(rows.tolist())
         return right(logits, rows)
 
-    history = training.fit(make(Bow(), TEXTS), TEXTS, loss, Bow(epochs=1), seed=5)
-    rows, held = training.split_rows(len(TEXTS), Bow().held_out, 5)
+    history = training.fit(make(BagOfWords(), TEXTS), TEXTS, loss, BagOfWords(epochs=1), seed=5)
+    rows, held = training.train_val_split(len(TEXTS), BagOfWords().validation_fraction, 5)
     assert sorted(seen) == rows.tolist()
-    assert (history.train_rows, history.held_out_rows) == (len(rows), len(held))
+    assert (history.num_train, history.num_val) == (len(rows), len(held))
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 7, 10, 40, 100, 1000])
 @pytest.mark.parametrize("share", [0.01, 0.12, 0.99])
 def test_held_out_rows_are_apart_and_few(count: int, share: float):
-    rows, held = training.split_rows(count, share, 0)
+    rows, held = training.train_val_split(count, share, 0)
     assert len(rows) and len(held)
     if count < 4:
         assert rows.tolist() == held.tolist() == list(range(count))
@@ -153,7 +158,7 @@ def test_training_batches_hold_every_row_once_and_rows_of_like_length():
 
 def test_reading_batches_go_from_long_to_short():
     lengths = np.array([3, 9, 1, 9, 4])
-    batches = list(reading_batches(np.arange(5), lengths, 2))
+    batches = list(eval_batches(np.arange(5), lengths, 2))
     assert [batch.tolist() for batch in batches] == [[1, 3], [4, 0], [2]]
 
 
@@ -171,14 +176,14 @@ def test_bfloat16_is_near_and_float32_is_what_a_cpu_does_anyway(
     small = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300, "max_tokens": 16}
     answers = {}
     for precision in (None, "float32", "bfloat16"):
-        model: Model = Transformer(precision=precision, steps=3, **small)
+        model: TrainableModel = Transformer(dtype=precision, max_steps=3, **small)
         if kind == "encoder":
-            model = Encoder(name=tiny_bert, precision=precision, steps=3)
+            model = EncoderModel(name=tiny_bert, dtype=precision, max_steps=3)
         built = make(model, TEXTS)
-        training.fit(built, TEXTS, training.hard_labels(TRUTH), model, seed=0)
-        answers[precision] = training.predict(built, TEXTS)
+        training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+        answers[precision] = training.predict_proba(built, TEXTS)
         built.save(tmp_path / str(precision), LABELS)
-        loaded = classifier.load(tmp_path / str(precision))
-        np.testing.assert_array_equal(training.predict(loaded, TEXTS), answers[precision])
+        loaded = classifier.load_classifier(tmp_path / str(precision))
+        np.testing.assert_array_equal(training.predict_proba(loaded, TEXTS), answers[precision])
     np.testing.assert_array_equal(answers["float32"], answers[None])
     assert 0 < np.abs(answers["bfloat16"] - answers[None]).max() < 0.05

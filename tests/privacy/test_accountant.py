@@ -14,9 +14,9 @@ from scipy.stats import norm
 
 from fedkd.errors import FedkdError
 from fedkd.privacy.accountant import (
-    Event,
-    calibrate,
-    calibrate_response,
+    PrivacyEvent,
+    calibrate_noise,
+    calibrate_randomized_response,
     epsilon_pld,
     epsilon_rdp,
     keep_probability,
@@ -24,15 +24,15 @@ from fedkd.privacy.accountant import (
 
 DELTA = 1e-5
 EVENTS = {
-    "gaussian": Event("gaussian", 8.0),
-    "laplace": Event("laplace", 10.0),
-    "randomised-response": Event("randomised-response", 0.3, labels=4),
-    "sampled-gaussian": Event("sampled-gaussian", 2.0, rate=0.1),
+    "gaussian": PrivacyEvent("gaussian", 8.0),
+    "laplace": PrivacyEvent("laplace", 10.0),
+    "randomized-response": PrivacyEvent("randomized-response", 0.3, labels=4),
+    "sampled-gaussian": PrivacyEvent("sampled-gaussian", 2.0, rate=0.1),
 }
 
 
-def times(event: Event, count: int) -> Event:
-    return Event.of(event.values() | {"count": count})
+def times(event: PrivacyEvent, count: int) -> PrivacyEvent:
+    return PrivacyEvent.from_dict(event.to_dict() | {"count": count})
 
 
 @pytest.mark.parametrize("name", EVENTS)
@@ -76,7 +76,7 @@ def exact_gaussian(noise: float, delta: float) -> float:
 @settings(deadline=None, max_examples=15)
 @given(st.floats(0.5, 20), st.integers(1, 200))
 def test_gaussian_meets_its_closed_form(scale, count):
-    event = Event("gaussian", scale * math.sqrt(count), count)
+    event = PrivacyEvent("gaussian", scale * math.sqrt(count), count)
     exact = exact_gaussian(scale, DELTA)
     assert epsilon_pld([event], DELTA) == pytest.approx(exact, rel=2e-3, abs=2e-3)
     assert epsilon_rdp([event], DELTA) >= exact - 1e-9
@@ -86,8 +86,8 @@ def test_gaussian_meets_its_closed_form(scale, count):
 def test_pure_mechanisms_meet_their_closed_form(epsilon):
     """At a delta of nearly nothing, one Laplace of scale 1/ε or one response of ε costs ε."""
     for event in (
-        Event("laplace", 1 / epsilon),
-        Event("randomised-response", epsilon, labels=4),
+        PrivacyEvent("laplace", 1 / epsilon),
+        PrivacyEvent("randomized-response", epsilon, labels=4),
     ):
         assert epsilon_pld([event], 1e-12) == pytest.approx(epsilon, rel=1e-3, abs=2e-4)
         assert epsilon_rdp([event], 1e-12) >= epsilon - 1e-6
@@ -96,26 +96,26 @@ def test_pure_mechanisms_meet_their_closed_form(epsilon):
 @pytest.mark.parametrize("epsilon", [0.0005, 0.004, 0.1, 3.0])
 def test_small_budgets_ask_for_no_more_noise_than_others(epsilon):
     """Beside the exact Gaussian, and beside plain addition for what needs no delta."""
-    noise = calibrate(lambda noise: Event("gaussian", noise), epsilon, DELTA)
+    noise = calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, DELTA)
     assert epsilon >= exact_gaussian(noise, DELTA) > 0.75 * epsilon
     for count in (1, 3):
-        laplace = Event("laplace", count / epsilon, count)
-        answers = Event("randomised-response", epsilon / count, count, labels=4)
+        laplace = PrivacyEvent("laplace", count / epsilon, count)
+        answers = PrivacyEvent("randomized-response", epsilon / count, count, labels=4)
         for event in (laplace, answers):
             assert epsilon_rdp([event], DELTA) <= epsilon * (1 + 1e-9)
-        alone = epsilon_rdp([Event("gaussian", noise)], DELTA)
-        both = epsilon_rdp([Event("gaussian", noise), laplace], DELTA)
+        alone = epsilon_rdp([PrivacyEvent("gaussian", noise)], DELTA)
+        both = epsilon_rdp([PrivacyEvent("gaussian", noise), laplace], DELTA)
         assert alone < both <= alone + epsilon * (1 + 1e-9)
 
 
 def test_a_small_budget_of_sampled_steps_is_within_reach():
-    event = Event("sampled-gaussian", 4300.0, count=100, rate=0.2)
+    event = PrivacyEvent("sampled-gaussian", 4300.0, count=100, rate=0.2)
     assert epsilon_rdp([event], DELTA) < 0.001
 
 
-def test_randomised_response_composes():
+def test_randomized_response_composes():
     """The measured values of 100 binary answers at epsilon 1: 53.65 by PLD, 56.1 by Renyi."""
-    answers = Event("randomised-response", 1.0, 100, labels=2)
+    answers = PrivacyEvent("randomized-response", 1.0, 100, labels=2)
     assert epsilon_rdp([answers], DELTA) > 50
     few = times(answers, 30)
     single = epsilon_pld([times(answers, 1)], DELTA)
@@ -136,16 +136,16 @@ def test_the_library_still_counts_a_repeated_response_once():
 @pytest.mark.parametrize("epsilon", [0.5, 3.0, 10.0])
 @pytest.mark.parametrize("name", ["gaussian", "laplace", "sampled-gaussian"])
 def test_calibration_uses_the_budget_and_no_more(name, epsilon):
-    def make(noise: float) -> Event:
-        return Event(name, noise, 100, rate=0.1 if name == "sampled-gaussian" else 0.0)
+    def make(noise: float) -> PrivacyEvent:
+        return PrivacyEvent(name, noise, 100, rate=0.1 if name == "sampled-gaussian" else 0.0)
 
-    noise = calibrate(make, epsilon, DELTA)
+    noise = calibrate_noise(make, epsilon, DELTA)
     assert 0.98 * epsilon <= epsilon_rdp([make(noise)], DELTA) <= epsilon
 
 
 def test_calibrated_responses_use_the_budget_and_no_more():
-    each = calibrate_response(500, 4, 3.0, DELTA)
-    spent = epsilon_rdp([Event("randomised-response", each, 500, labels=4)], DELTA)
+    each = calibrate_randomized_response(500, 4, 3.0, DELTA)
+    spent = epsilon_rdp([PrivacyEvent("randomized-response", each, 500, labels=4)], DELTA)
     assert 2.9 < spent <= 3.0
 
 
@@ -154,11 +154,14 @@ def test_calibrated_responses_use_the_budget_and_no_more():
 )
 def test_budgets_that_mean_nothing_are_refused(epsilon, delta):
     with pytest.raises(FedkdError, match="Expected"):
-        calibrate(lambda noise: Event("gaussian", noise), epsilon, delta)
+        calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, delta)
 
 
 def test_mixed_relations_cost_at_least_each_alone():
-    gaussian, response = Event("gaussian", 4.0), Event("randomised-response", 0.5, labels=3)
+    gaussian, response = (
+        PrivacyEvent("gaussian", 4.0),
+        PrivacyEvent("randomized-response", 0.5, labels=3),
+    )
     both = epsilon_rdp([gaussian, response], DELTA)
     assert both > max(epsilon_rdp([gaussian], DELTA), epsilon_rdp([response], DELTA))
     assert epsilon_rdp([], DELTA) == 0.0

@@ -1,39 +1,39 @@
-"""What all releases of a party promise together, wherever that is said."""
+"""What all releases of a client promise together, wherever that is said."""
 
 from __future__ import annotations
 
 import pytest
 
-from fedkd.files import append_json, write_json
-from fedkd.privacy.guarantee import Guarantee, promised, weakest_guarantee
+from fedkd._utils.files import append_jsonl, write_json
+from fedkd.privacy.guarantee import Guarantee, compose_guarantee, weakest_guarantee
 from fedkd.report.results import load_results
 from fedkd.sweep.privacy import privacy_utility
 
 
-def release(unit, epsilon, *, pld=None, mechanism="gaussian", delta=1e-5, party="a"):
+def release(unit, epsilon, *, pld=None, mechanism="gaussian", delta=1e-5, client="a"):
     account = {"unit": unit, "delta": delta, "epsilon_rdp": epsilon, "epsilon_pld": pld}
-    entry = {"party": party, "kind": "probabilities", "rows": [0, 9], "figures": []}
+    entry = {"client": client, "kind": "probabilities", "rows": [0, 9], "figures": []}
     return entry | {"mechanism": mechanism} | account
 
 
 def figures(kind, *names):
-    entry = {"party": "a", "kind": kind, "rows": None, "figures": list(names)}
+    entry = {"client": "a", "kind": kind, "rows": None, "figures": list(names)}
     return entry | {"mechanism": "none", "unit": None, "epsilon_rdp": None}
 
 
-NOTHING, NONE = Guarantee("party", 0.0, 0.0, 0.0), Guarantee()
+NOTHING, NONE = Guarantee("client", 0.0, 0.0, 0.0), Guarantee()
 CASES = {
     "nothing but the number of rows": ([figures("describe", "rows")], NOTHING),
     "one unit": (
-        [release("party", 1.0, pld=0.9), release("party", 2.0, pld=1.5)],
-        Guarantee("party", 1e-5, 2.0, 1.5),
+        [release("client", 1.0, pld=0.9), release("client", 2.0, pld=1.5)],
+        Guarantee("client", 1e-5, 2.0, 1.5),
     ),
     "mixed units": (
-        [release("party", 4.73), release("record", 5.625)],
+        [release("client", 4.73), release("record", 5.625)],
         Guarantee("record", 1e-5, 5.625, None),
     ),
     "mixed units the other way round": (
-        [release("record", 3.0), release("party", 5.625)],
+        [release("record", 3.0), release("client", 5.625)],
         Guarantee("record", 1e-5, 5.625, None),
     ),
     "an earlier run without a mechanism": ([release(None, None), release("record", 3.0)], NONE),
@@ -68,8 +68,8 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_a_total_is_for_those_whom_every_release_protects(name):
     entries, guarantee = CASES[name]
-    found = promised(entries)
-    assert found == promised(entries[::-1])
+    found = compose_guarantee(entries)
+    assert found == compose_guarantee(entries[::-1])
     assert found.unit == guarantee.unit
     for key in ("delta", "epsilon_rdp", "epsilon_pld"):
         assert getattr(found, key) == pytest.approx(getattr(guarantee, key)), key
@@ -80,27 +80,27 @@ def test_another_budget_begins_with_what_it_takes_over():
         return figures("budget") | {"begins": {"units": list(units), "events": []}}
 
     before, after = release(None, None), release("record", 3.0)
-    assert promised([before, begin(), after]) == Guarantee("record", 1e-5, 3.0, None)
-    assert promised([before, begin("nobody"), after]) == NONE
-    assert promised([release("party", 2.0), begin("party")]).epsilon_rdp == 2.0
+    assert compose_guarantee([before, begin(), after]) == Guarantee("record", 1e-5, 3.0, None)
+    assert compose_guarantee([before, begin("nobody"), after]) == NONE
+    assert compose_guarantee([release("client", 2.0), begin("client")]).epsilon_rdp == 2.0
 
 
-def test_what_holds_for_all_parties_is_the_weakest():
-    party, record = Guarantee("party", 1e-5, 9.0, 8.0), Guarantee("record", 1e-6, 3.0, 2.0)
-    assert weakest_guarantee([party, record]) == Guarantee("record", 1e-5, 9.0, 8.0)
-    assert weakest_guarantee([party, record, NONE]) == NONE
+def test_what_holds_for_all_clients_is_the_weakest():
+    client, record = Guarantee("client", 1e-5, 9.0, 8.0), Guarantee("record", 1e-6, 3.0, 2.0)
+    assert weakest_guarantee([client, record]) == Guarantee("record", 1e-5, 9.0, 8.0)
+    assert weakest_guarantee([client, record, NONE]) == NONE
 
 
-def test_one_unprotected_party_voids_the_guarantee_of_a_sweep_point(tmp_path):
+def test_one_unprotected_client_voids_the_guarantee_of_a_sweep_point(tmp_path):
     for seed in range(2):
         folder = tmp_path / "x" / str(seed)
         write_json(folder / "result.json", {"seed": seed, "methods": {"knot": {}}})
         (folder / "DONE").touch()
-        append_json(folder / "ledger.jsonl", release("record", 3.0))
+        append_jsonl(folder / "ledger.jsonl", release("record", 3.0))
     point = privacy_utility(load_results(tmp_path))
     assert point.unit == "record" and point.metrics["epsilon_rdp"].mean == 3.0
     assert point.cells()[3:5] == ["3", "–"], "the other accountant was too dear"
-    append_json(folder / "ledger.jsonl", release(None, None, party="b"))
+    append_jsonl(folder / "ledger.jsonl", release(None, None, client="b"))
     point = privacy_utility(load_results(tmp_path))
     assert point.unit is None and point.metrics["epsilon_rdp"] is None
     assert point.cells()[3:5] == ["none", "none"]

@@ -8,44 +8,46 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.errors import LedgerError
-from fedkd.files import append_json, read_json_lines
-from fedkd.privacy.accountant import Event
+from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.guarantee import Guarantee
 from fedkd.privacy.ledger import (
     Ledger,
-    facts,
-    figures_entry,
+    comparable_fields,
+    metrics_entry,
     read_ledger,
     release_entry,
 )
-from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
-from fedkd.protocol.release import Account, Release
-from fedkd.report.ledger import print_ledger
-from fedkd.run_folder import run_name
+from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.protocol.release import PrivacyCost, Release
+from fedkd.report.terminal.ledger import print_ledger
+from fedkd.run_directory import run_name
 
 
-def entry(number: int, party: str = "a", event: Event | None = None, total: float | None = None):
+def entry(
+    number: int, client: str = "a", event: PrivacyEvent | None = None, total: float | None = None
+):
     probs = np.full((4, 2), 0.5, np.float32) + np.float32(number) / 1000
     rows = (4 * number, 4 * number + 4)
-    account = Account(
+    account = PrivacyCost(
         "gaussian" if event else "none",
         {},
-        "party" if event else None,
+        "client" if event else None,
         1e-5,
-        event.values() if event else None,
+        event.to_dict() if event else None,
         total,
         total,
     )
-    release = Release("probabilities", {"probs": probs}, "t", "l", rows, account=account)
-    return release_entry(party, f"answer/{number}", release, 100 + number)
+    release = Release("probabilities", {"probs": probs}, "t", "l", rows, privacy_cost=account)
+    return release_entry(client, f"answer/{number}", release, 100 + number)
 
 
 def filled(path: Path, count: int = 6) -> Ledger:
     ledger = Ledger(path)
-    ledger.append(figures_entry("a", "describe/0", "describe", ["rows"], b"content"))
+    ledger.append(metrics_entry("a", "describe/0", "describe", ["rows"], b"content"))
     for number in range(count):
-        ledger.append(entry(number, event=Event("gaussian", 5.0, 4), total=number + 1.0))
+        ledger.append(entry(number, event=PrivacyEvent("gaussian", 5.0, 4), total=number + 1.0))
     return ledger
 
 
@@ -58,19 +60,19 @@ def test_entries_say_what_left(tmp_path):
     assert second["event"] == {"name": "gaussian", "noise": 5.0, "count": 4}
     assert "epsilon 1 in all" in second["plain"]
     assert second["previous"] == first["hash"]
-    assert ledger.events == (Event("gaussian", 5.0, 24),)
-    assert ledger.rows_out == 24
-    assert ledger.bytes_out == len(b"content") + sum(range(100, 106))
+    assert ledger.events == (PrivacyEvent("gaussian", 5.0, 24),)
+    assert ledger.samples_released == 24
+    assert ledger.bytes_sent == len(b"content") + sum(range(100, 106))
 
 
 def test_the_same_reply_stands_once(tmp_path):
     ledger = filled(tmp_path / "ledger.jsonl")
     before = ledger.path.read_bytes()
-    line = ledger.append(entry(3, event=Event("gaussian", 5.0, 4), total=9.0))
+    line = ledger.append(entry(3, event=PrivacyEvent("gaussian", 5.0, 4), total=9.0))
     lines = read_ledger(ledger.path)
     assert line == lines[4] and Ledger(ledger.path).append(entry(0)) == lines[1]
     assert ledger.path.read_bytes() == before
-    assert ledger.append(entry(3, party="b"))["number"] == len(lines)
+    assert ledger.append(entry(3, client="b"))["number"] == len(lines)
 
 
 def test_equal_answers_for_other_rows_are_other_replies(tmp_path):
@@ -78,7 +80,7 @@ def test_equal_answers_for_other_rows_are_other_replies(tmp_path):
     ledger, answer = Ledger(tmp_path / "ledger.jsonl"), entry(0)
     for start in range(3):
         ledger.append(answer | {"rows": [start, start + 1]})
-    assert ledger.rows_out == 3
+    assert ledger.samples_released == 3
 
 
 @pytest.mark.parametrize("change", ["value", "drop", "swap", "event", "insert", "garble"])
@@ -123,40 +125,40 @@ def test_a_long_ledger_is_read_once(tmp_path, monkeypatch):
     monkeypatch.setattr(json, "loads", lambda line: parsed.append(1) or loads(line))
     ledger = Ledger(tmp_path / "ledger.jsonl")
     for number in range(1000):
-        ledger.append(figures_entry("a", f"train/{number}", "train", ["rows"], b"x"))
+        ledger.append(metrics_entry("a", f"train/{number}", "train", ["rows"], b"x"))
     assert len(parsed) == 1000
 
 
 def sides(tmp_path: Path, own, theirs, *, done: bool = True, events=()) -> Path:
     run = tmp_path / "run"
-    party, server = Ledger(run / "parties" / "0000" / "ledger.jsonl"), Ledger(run / "ledger.jsonl")
+    client, server = Ledger(run / "clients" / "0000" / "ledger.jsonl"), Ledger(run / "ledger.jsonl")
     for one in own:
-        party.append(one)
+        client.append(one)
     for one in theirs:
         server.append(one)
     for event in events:
-        append_json(run / "events.jsonl", event)
+        append_jsonl(run / "events.jsonl", event)
     if done:
         (run / "DONE").touch()
     return run
 
 
 def test_agreeing_sides_are_totalled(tmp_path, capsys):
-    entries = [entry(n, event=Event("gaussian", 5.0, 4), total=n + 1.0) for n in range(3)]
+    entries = [entry(n, event=PrivacyEvent("gaussian", 5.0, 4), total=n + 1.0) for n in range(3)]
     run = sides(tmp_path, entries, reversed(entries))
     found = compare_ledgers(run)
-    check_agreement(found)
+    check_ledgers_match(found)
     (total,) = found.totals
-    assert (total.rows, total.releases) == (12, 3)
-    assert total.guarantee == Guarantee("party", 1e-5, 3.0, 3.0)
+    assert (total.num_samples, total.num_releases) == (12, 3)
+    assert total.guarantee == Guarantee("client", 1e-5, 3.0, 3.0)
     print_ledger(found, entries=True)
     out = capsys.readouterr().out
     assert "epsilon 3 (RDP)" in out and "both sides agree" in out and "answer/2" in out
 
 
-def test_a_total_holds_for_all_runs_of_a_party(tmp_path):
+def test_a_total_holds_for_all_runs_of_a_client(tmp_path):
     """A run without a guarantee leaves none for the others, whichever is looked at."""
-    covered = entry(0, event=Event("gaussian", 5.0, 4), total=3.0)
+    covered = entry(0, event=PrivacyEvent("gaussian", 5.0, 4), total=3.0)
     run = sides(tmp_path, [], [covered])
     assert compare_ledgers(run).totals[0].guarantee.epsilon == 3.0
     ledger = Ledger(tmp_path / "state" / "ledger.jsonl")
@@ -173,25 +175,25 @@ def test_differences_are_named(tmp_path):
     found = compare_ledgers(run)
     assert sorted(found.differences) == [
         "a, answer/1: the sides differ in mechanism",
-        "a, answer/2: the server has what its party never recorded",
-        "a, answer/3: left the party, and the server has no entry",
+        "a, answer/2: the server has what its client never recorded",
+        "a, answer/3: left the client, and the server has no entry",
     ]
     with pytest.raises(LedgerError, match="answer/3"):
-        check_agreement(found)
+        check_ledgers_match(found)
 
 
-def test_one_party_alone_is_compared_with_its_own_part_of_the_servers_ledger(tmp_path, capsys):
+def test_one_client_alone_is_compared_with_its_own_part_of_the_servers_ledger(tmp_path, capsys):
     run, ledger = tmp_path / "run", Ledger(tmp_path / "state" / "ledger.jsonl")
-    covered = entry(0, event=Event("gaussian", 5.0, 4), total=3.0)
-    for one in (entry(0), entry(1), covered | {"party": "b"}):
+    covered = entry(0, event=PrivacyEvent("gaussian", 5.0, 4), total=3.0)
+    for one in (entry(0), entry(1), covered | {"client": "b"}):
         Ledger(run / "ledger.jsonl").append(one)
     ledger.append(entry(0) | {"run": run_name(run)})
     found = compare_ledgers(run, [ledger.path])
-    assert found.differences == ("a, answer/1: the server has what its party never recorded",)
+    assert found.differences == ("a, answer/1: the server has what its client never recorded",)
     ledger.append(entry(1) | {"run": run_name(run)})
     found = compare_ledgers(run, [ledger.path.parent])
     assert not found.differences and found.absent == ("b",)
-    assert [total.replies for total in found.totals] == [2, 1]
+    assert [total.num_replies for total in found.totals] == [2, 1]
     assert [total.guarantee.epsilon for total in found.totals] == [None, 3.0]
     print_ledger(found)
     assert "both sides agree, but for b: server only" in capsys.readouterr().out
@@ -199,7 +201,7 @@ def test_one_party_alone_is_compared_with_its_own_part_of_the_servers_ledger(tmp
         compare_ledgers(run, [tmp_path])
 
 
-def test_a_party_that_recorded_nothing_of_a_run_differs(tmp_path):
+def test_a_client_that_recorded_nothing_of_a_run_differs(tmp_path):
     run, ledger = tmp_path / "run", Ledger(tmp_path / "ledger.jsonl")
     Ledger(run / "ledger.jsonl").append(entry(0))
     ledger.append(entry(0) | {"run": "0123456789ab/0"})
@@ -207,7 +209,7 @@ def test_a_party_that_recorded_nothing_of_a_run_differs(tmp_path):
 
 
 def test_a_reply_lost_on_the_way_is_no_difference(tmp_path):
-    event = {"event": "unusable reply", "party": "a", "request": "answer/1", "reason": "late"}
+    event = {"event": "unusable reply", "client": "a", "request": "answer/1", "reason": "late"}
     run = sides(tmp_path, [entry(0), entry(1)], [entry(0)], events=[event])
     found = compare_ledgers(run)
     assert found.lost == 1 and not found.differences
@@ -220,8 +222,8 @@ def test_no_ledger_is_an_error(tmp_path):
 
 def test_facts_leave_out_the_chain_and_the_words(tmp_path):
     path = filled(tmp_path / "ledger.jsonl").path
-    for line in read_json_lines(path):
-        assert set(line) - set(facts(line)) == {
+    for line in read_jsonl(path):
+        assert set(line) - set(comparable_fields(line)) == {
             "number",
             "format_version",
             "previous",

@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from fedkd.errors import FedkdError
-from fedkd.privacy.accountant import Event
-from fedkd.privacy.budget import begin_budget, open_budget
-from fedkd.privacy.ledger import figures_entry, open_ledger
-from fedkd.privacy.ledger_comparison import check_agreement, check_signatures, compare_ledgers
-from fedkd.report.ledger import print_ledger
+from fedkd.privacy.accountant import PrivacyEvent
+from fedkd.privacy.budget import open_budget, start_new_budget
+from fedkd.privacy.ledger import metrics_entry, open_ledger
+from fedkd.privacy.ledger_comparison import check_ledgers_match, check_signatures, compare_ledgers
+from fedkd.report.terminal.ledger import print_ledger
 from tests.privacy.test_ledger import entry
 
 VALUES = (
@@ -43,15 +43,17 @@ VALUES = (
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory) -> Path:
-    """A party's root with a ledger and ``spent.json``."""
+    """A client's root with a ledger and ``spent.json``."""
     root = tmp_path_factory.mktemp("root")
     budget = open_budget(root, "aaaaaaaaaaaa/0")
-    budget.record(budget.place(figures_entry("a", "describe/0", "describe", ["rows"], b"content")))
+    budget.record(
+        budget.tag_entry(metrics_entry("a", "describe/0", "describe", ["rows"], b"content"))
+    )
     for number in range(4):
-        cost = Event("gaussian", 5.0, 4)
-        budget.record(budget.place(entry(number, event=cost, total=number + 1.0), "noise"))
+        cost = PrivacyEvent("gaussian", 5.0, 4)
+        budget.record(budget.tag_entry(entry(number, event=cost, total=number + 1.0), "noise"))
         if number == 1:
-            begin_budget(root, "a", "other rows", ["a text"])
+            start_new_budget(root, "a", "other rows", ["a text"])
     return root
 
 
@@ -83,9 +85,11 @@ def forge(text: bytes, generator: np.random.Generator) -> bytes:
 
 
 def spend(root: Path) -> None:
-    """What a party does before it answers, and after."""
+    """What a client does before it answers, and after."""
     budget = open_budget(root, "bbbbbbbbbbbb/1")
-    budget.record(budget.place(entry(9, event=Event("gaussian", 5.0, 4), total=9.0), "noise"))
+    budget.record(
+        budget.tag_entry(entry(9, event=PrivacyEvent("gaussian", 5.0, 4), total=9.0), "noise")
+    )
 
 
 def read(root: Path) -> None:
@@ -93,7 +97,7 @@ def read(root: Path) -> None:
     comparison = compare_ledgers(root)
     print_ledger(comparison, entries=True)
     check_signatures(root / "ledger.jsonl", root)
-    check_agreement(comparison)
+    check_ledgers_match(comparison)
 
 
 def test_fuzzed_ledgers_give_messages(root, tmp_path, capsys):
@@ -117,7 +121,7 @@ def fuzz(numbers: range, root: Path, place: Path) -> int:
         file.write_bytes(change(file.read_bytes(), generator))
         uses: tuple[Callable[[Path], Any], ...] = (
             *(read, spend),
-            lambda home: begin_budget(home, "a", "a damaged ledger", ["a text"]),
+            lambda home: start_new_budget(home, "a", "a damaged ledger", ["a text"]),
             spend,
         )
         for use in uses:

@@ -10,7 +10,7 @@ import pytest
 
 from fedkd.experiment.runner import open_engine, run_seed
 from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
+from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.privacy.mechanisms import base
 from fedkd.scenario.load import load_scenario
 from tests.snippets import code_blocks
@@ -34,10 +34,10 @@ def test_pasted_example_protects_every_answer(
     with open_engine(scenario) as grid_for:
         folder = run_seed(scenario, 0, grid_for)
     comparison = compare_ledgers(folder.root)
-    check_agreement(comparison)
+    check_ledgers_match(comparison)
     assert {total.mechanism for total in comparison.totals} == {"noisy-label"}
     assert all(7.9 < float(total.guarantee.epsilon_rdp or 0) <= 8 for total in comparison.totals)
     answers = [e for e in read_ledger(folder.root / "ledger.jsonl") if e["kind"] == "probabilities"]
     assert all("as noisy labels; spent with this" in entry["plain"] for entry in answers)
-    probs = np.load(folder.intake / comparison.totals[0].party / "probs.npy")
+    probs = np.load(folder.transfer_predictions / comparison.totals[0].client / "probs.npy")
     assert set(np.unique(probs)) == {0.0, 1.0}

@@ -14,42 +14,42 @@ from scipy.stats import kstest, laplace, norm
 from torch.nn import functional as F
 
 from fedkd.errors import ModelError, PolicyError
-from fedkd.models import training
-from fedkd.models.base import Model
-from fedkd.models.bow import Bow
-from fedkd.models.mlp import Mlp
-from fedkd.privacy.accountant import Event, epsilon_rdp, keep_probability
-from fedkd.privacy.dp_sgd_training import fit_privately
-from fedkd.privacy.keystream import NoiseKey, noise_secret, unit_interval
-from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, mechanism_of, pate
+from fedkd.models.base import TrainableModel
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.mlp.config import MLP
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp, keep_probability
+from fedkd.privacy.dp_sgd_training import fit_dp_sgd
+from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
+from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism, pate
 from fedkd.privacy.mechanisms.additive_noise import clip_to_uniform, project_to_simplex
 from fedkd.privacy.mechanisms.base import TeacherSetup
-from fedkd.privacy.mechanisms.dp_sgd import DpSgd
+from fedkd.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.privacy.mechanisms.gaussian import Gaussian
 from fedkd.privacy.mechanisms.heuristics import Argmax, Rounding, Temperature, TopK
 from fedkd.privacy.mechanisms.laplace import Laplace
 from fedkd.privacy.mechanisms.none import Unprotected
-from fedkd.privacy.mechanisms.pate import Pate
-from fedkd.privacy.mechanisms.randomised_response import RandomisedResponse
+from fedkd.privacy.mechanisms.pate import PATE
+from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 from fedkd.privacy.policy import calibrate_policy
+from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.tables import ModelSpec
+from fedkd.training import trainer as training
 
-KEY = NoiseKey(0, "party")
+KEY = NoiseKey(0, "client")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(4), 3000)
 EXAMPLES: list[Mechanism] = [
-    Pate(noise=2, teachers=20),
-    RandomisedResponse(epsilon_each=1),
-    Laplace(noise=0.5),
-    Gaussian(noise=0.5, clip=0.3),
+    PATE(noise_scale=2, num_teachers=20),
+    RandomizedResponse(epsilon_per_query=1),
+    Laplace(noise_scale=0.5),
+    Gaussian(noise_scale=0.5, clip_norm=0.3),
     Temperature(temperature=3),
-    TopK(keep=2),
+    TopK(k=2),
     Rounding(decimals=1),
     Argmax(),
-    DpSgd(),
+    DPSGD(),
     Unprotected(),
 ]
-PER_RELEASE = ("pate", "randomised-response", "laplace", "gaussian")
+PER_RELEASE = ("pate", "randomized-response", "laplace", "gaussian")
 
 
 @pytest.mark.parametrize("mechanism", EXAMPLES, ids=lambda mechanism: mechanism.name)
@@ -60,23 +60,27 @@ def test_every_answer_is_on_the_simplex_and_can_be_repeated(mechanism):
     assert values.min() >= 0
     np.testing.assert_allclose(values.sum(axis=1), 1, atol=1e-9)
     np.testing.assert_array_equal(values, mechanism.apply(PROBS, stream))
-    assert np.array_equal(values, PROBS) != mechanism.changes_answers
+    assert np.array_equal(values, PROBS) != mechanism.perturbs_predictions
 
 
 def test_only_what_is_proved_has_a_unit_and_a_price():
     assert sorted(MECHANISMS.built_in()) == sorted(example.name for example in EXAMPLES)
     for mechanism in EXAMPLES:
         event = mechanism.event(7, 4)
-        assert mechanism.per_release == (event is not None) == (mechanism.name in PER_RELEASE)
-        assert (mechanism.unit is not None) == (mechanism.per_release or mechanism.name == "dp-sgd")
-        assert bool(mechanism.proof) == (mechanism.unit is not None)
+        assert (
+            mechanism.spends_per_release == (event is not None) == (mechanism.name in PER_RELEASE)
+        )
+        assert (mechanism.unit is not None) == (
+            mechanism.spends_per_release or mechanism.name == "dp-sgd"
+        )
+        assert bool(mechanism.rationale) == (mechanism.unit is not None)
         assert event is None or event.count == 7
 
 
 @pytest.mark.parametrize("name", PER_RELEASE)
 def test_calibrated_noise_spends_the_budget_and_no_more(name):
     policy = calibrate_policy(PrivacyPolicy(epsilon=3, mechanism={"name": name}), 200, 4)
-    event = mechanism_of(policy).event(200, 4)
+    event = get_mechanism(policy).event(200, 4)
     assert event is not None
     assert 2.95 < epsilon_rdp([event], policy.delta) <= 3
     assert calibrate_policy(policy, 999, 4) == policy
@@ -86,7 +90,7 @@ def test_calibrated_noise_spends_the_budget_and_no_more(name):
 
 def test_uniform_numbers_lie_strictly_between_0_and_1():
     """All bits set came out as 1, and its normal as infinite."""
-    ends = unit_interval(np.array([0, 2**64 - 1], np.uint64))
+    ends = bits_to_uniform(np.array([0, 2**64 - 1], np.uint64))
     assert ends.tolist() == [2.0**-54, 1 - 2.0**-53]
 
 
@@ -98,16 +102,16 @@ def test_noise_has_its_distribution_and_belongs_to_its_request(tmp_path):
     others = [
         KEY.stream("a", "c"),
         KEY.stream("b", "b"),
-        NoiseKey(1, "party").stream("a", "b"),
+        NoiseKey(1, "client").stream("a", "b"),
         NoiseKey(0, "other").stream("a", "b"),
-        NoiseKey(0, "party", b"s").stream("a", "b"),
+        NoiseKey(0, "client", b"s").stream("a", "b"),
     ]
     for other in others:
         assert abs(np.corrcoef(stream.normal((4000,)), other.normal((4000,)))[0, 1]) < 0.06
-    secret = noise_secret(tmp_path)
-    assert len(secret) == 32 and noise_secret(tmp_path) == secret
+    secret = load_noise_secret(tmp_path)
+    assert len(secret) == 32 and load_noise_secret(tmp_path) == secret
     (tmp_path / "noise.key").unlink()
-    assert noise_secret(tmp_path) != secret
+    assert load_noise_secret(tmp_path) != secret
 
 
 @settings(deadline=None, max_examples=60)
@@ -118,8 +122,8 @@ def test_clipped_rows_are_never_further_apart_than_the_sensitivity(seed, labels,
     soft = rng.dirichlet(np.full(labels, 0.2), (2, 50))
     for one, two in (sharp, soft, (sharp[0], soft[0])):
         for order, bound in (
-            (1, Laplace(clip=clip).sensitivity),
-            (2, Gaussian(clip=clip).sensitivity),
+            (1, Laplace(clip_norm=clip).sensitivity),
+            (2, Gaussian(clip_norm=clip).sensitivity),
         ):
             apart = clip_to_uniform(one, clip, order) - clip_to_uniform(two, clip, order)
             assert np.linalg.norm(apart, ord=order, axis=1).max() <= bound + 1e-9
@@ -137,8 +141,8 @@ def test_projection_is_the_nearest_point_of_the_simplex(seed, labels):
     np.testing.assert_allclose(project_to_simplex(nearest), nearest, atol=1e-12)
 
 
-def test_randomised_keep_probability_a_label_as_often_as_it_says():
-    released = RandomisedResponse(epsilon_each=1).apply(PROBS, KEY.stream("", ""))
+def test_randomized_keep_probability_a_label_as_often_as_it_says():
+    released = RandomizedResponse(epsilon_per_query=1).apply(PROBS, KEY.stream("", ""))
     kept = (released.argmax(axis=1) == PROBS.argmax(axis=1)).mean()
     want = keep_probability(1, 4)
     assert abs(kept - want) < 4 * math.sqrt(want * (1 - want) / len(PROBS))
@@ -153,7 +157,7 @@ def test_heuristics_do_what_they_say():
     softer = Temperature(temperature=4).apply(PROBS, stream)
     undone = softer**4 / (softer**4).sum(axis=1, keepdims=True)
     np.testing.assert_allclose(undone, PROBS, atol=1e-9)
-    top = TopK(keep=2).apply(PROBS, stream)
+    top = TopK(k=2).apply(PROBS, stream)
     assert ((top > 0).sum(axis=1) == 2).all()
     assert (top.argmax(axis=1) == PROBS.argmax(axis=1)).all()
     steps = Rounding(decimals=1).apply(PROBS, stream) * 10
@@ -164,11 +168,11 @@ def test_heuristics_do_what_they_say():
 
 TEXTS = [f"{word} {word}er thing {i % 5}" for i in range(60) for word in ("good", "bad")]
 LABEL = np.tile([0, 1], 60)
-KINDS = [Bow(), Bow(hidden=4), Mlp(widths=(5,))]
+KINDS = [BagOfWords(), BagOfWords(hidden_size=4), MLP(hidden_sizes=(5,))]
 
 
-def texts_for(model: Model) -> list[str]:
-    if not model.prose:
+def texts_for(model: TrainableModel) -> list[str]:
+    if not model.text_inputs:
         return [f"{1 - 2 * y} {i % 7} 1" for i, y in enumerate(LABEL)]
     return TEXTS
 
@@ -176,7 +180,7 @@ def texts_for(model: Model) -> list[str]:
 @pytest.mark.parametrize("model", KINDS, ids=["linear", "hidden", "vectors"])
 def test_one_step_moves_along_the_sum_of_clipped_gradients(model):
     texts, clip, truth = texts_for(model), 0.2, torch.from_numpy(LABEL)
-    teacher = model.build(2, seed=1, public_text=texts, fit_text=texts)
+    teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
     inputs, network = teacher.inputs(texts), teacher.dense()
     before = [parameter.detach().clone() for parameter in network.layers.parameters()]
     expected = [torch.zeros_like(parameter) for parameter in before]
@@ -187,21 +191,26 @@ def test_one_step_moves_along_the_sum_of_clipped_gradients(model):
         length = math.sqrt(sum(float((gradient**2).sum()) for gradient in gradients))
         for total, gradient in zip(expected, gradients, strict=True):
             total.add_(gradient, alpha=min(1.0, clip / length))
-    everyone = Event("sampled-gaussian", 1e-9, count=1, rate=1.0)
-    fit_privately(teacher, inputs, LABEL, event=everyone, clip=clip, learning_rate=1, key=KEY)
+    everyone = PrivacyEvent("sampled-gaussian", 1e-9, count=1, rate=1.0)
+    fit_dp_sgd(teacher, inputs, LABEL, event=everyone, max_grad_norm=clip, learning_rate=1, key=KEY)
     for old, new, total in zip(before, teacher.dense().layers.parameters(), expected, strict=True):
         torch.testing.assert_close((old - new) * len(texts), total, atol=1e-4, rtol=1e-3)
 
 
 def test_a_record_too_large_for_a_norm_counts_as_nothing():
-    model, everyone = Mlp(widths=(5,)), Event("sampled-gaussian", 1e-9, count=2, rate=1.0)
+    model, everyone = (
+        MLP(hidden_sizes=(5,)),
+        PrivacyEvent("sampled-gaussian", 1e-9, count=2, rate=1.0),
+    )
     texts = texts_for(model)
 
     def train(first: str) -> list[torch.Tensor]:
-        teacher = model.build(2, seed=1, public_text=texts, fit_text=texts)
-        inputs = teacher.inputs([first, *texts[1:]])
-        fit_privately(teacher, inputs, LABEL, event=everyone, clip=1, learning_rate=1, key=KEY)
-        return list(teacher.dense().layers.parameters())
+        teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
+        inputs = teacher.featurize([first, *texts[1:]])
+        fit_dp_sgd(
+            teacher, inputs, LABEL, event=everyone, max_grad_norm=1, learning_rate=1, key=KEY
+        )
+        return list(teacher.as_dense().layers.parameters())
 
     # Answered rightly, such a record has a gradient of infinity times 0.
     right = train("-1e25 3 1")
@@ -215,37 +224,39 @@ def test_private_training_learns_repeats_itself_and_needs_its_noise(model):
     texts = texts_for(model)
 
     def train(noise: float, key: NoiseKey) -> tuple[float, np.ndarray]:
-        own = model.build(2, seed=1, public_text=texts, fit_text=texts)
-        event = Event("sampled-gaussian", noise, 30, 0.5)
-        fit_privately(
-            own, own.inputs(texts), LABEL, event=event, clip=1.0, learning_rate=1, key=key
+        own = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
+        event = PrivacyEvent("sampled-gaussian", noise, 30, 0.5)
+        fit_dp_sgd(
+            own, own.inputs(texts), LABEL, event=event, max_grad_norm=1.0, learning_rate=1, key=key
         )
-        probs = training.predict(own, texts)
+        probs = training.predict_proba(own, texts)
         return float((probs.argmax(axis=1) == LABEL).mean()), probs
 
     accuracy, first = train(0.3, KEY)
     assert accuracy > 0.9
     np.testing.assert_array_equal(first, train(0.3, KEY)[1])
-    assert np.abs(first - train(0.3, NoiseKey(5, "party"))[1]).max() > 1e-3
+    assert np.abs(first - train(0.3, NoiseKey(5, "client"))[1]).max() > 1e-3
     assert np.abs(first - train(30.0, KEY)[1]).max() > 2e-3
 
 
 def test_private_training_is_calibrated_and_says_what_it_cannot_train(tmp_path):
     model = ModelSpec(model="transformer", layers=1, width=8, heads=1, vocabulary=64)
     setup = TeacherSetup(tmp_path, model, ("bad", "good"), 1, KEY, epsilon=3.0, delta=1e-5)
-    event = DpSgd().training_event(setup)
+    event = DPSGD().training_event(setup)
     assert (event.count, event.rate) == (100, 0.2)
     assert 2.9 < epsilon_rdp([event], 1e-5) <= 3
-    assert DpSgd(noise=7, steps=9).training_event(setup) == Event("sampled-gaussian", 7, 9, 0.2)
+    assert DPSGD(noise_multiplier=7, steps=9).training_event(setup) == PrivacyEvent(
+        "sampled-gaussian", 7, 9, 0.2
+    )
     with pytest.raises(PolicyError, match="epsilon"):
-        DpSgd().training_event(replace(setup, epsilon=None))
+        DPSGD().training_event(replace(setup, epsilon=None))
     with pytest.raises(ModelError, match="bow"):
-        DpSgd().fit_teacher(setup, TEXTS, LABEL, TEXTS)
+        DPSGD().fit_teacher(setup, TEXTS, LABEL, TEXTS)
 
 
 def test_a_record_more_changes_one_shard_alone():
-    before = pate.shards(TEXTS, 10, 3)
-    after = pate.shards([*TEXTS[:40], "something new", *TEXTS[40:]], 10, 3)
+    before = pate.assign_shards(TEXTS, 10, 3)
+    after = pate.assign_shards([*TEXTS[:40], "something new", *TEXTS[40:]], 10, 3)
     np.testing.assert_array_equal(np.delete(after, 40), before)
     assert len(np.unique(before)) > 5
 
@@ -256,10 +267,10 @@ ORDERS = np.array([1.5, 2.0, 4.0, 8.0, 16.0])
 @pytest.mark.parametrize("noise", [2.0, 4.0, 10.0])
 @pytest.mark.parametrize("lead", [0, 5, 20, 40])
 def test_dependent_curve_bounds_the_true_divergence_and_is_below_the_plain_one(noise, lead):
-    """Two labels, so that the winner's true distribution is known for both neighbours."""
+    """Two labels, so that the winner's true distribution is known for both neighbors."""
     votes = np.array([25.0 + lead / 2, 25.0 - lead / 2])
-    log_q = pate.log_other_winner(votes, noise)
-    curve = pate.dependent_rdp(log_q, noise, ORDERS)
+    log_q = pate.compute_log_q(votes, noise)
+    curve = pate.data_dependent_rdp(log_q, noise, ORDERS)
     assert (curve <= ORDERS / noise**2 + 1e-12).all()
     own = norm.logcdf([-lead / (math.sqrt(2) * noise), lead / (math.sqrt(2) * noise)])
     assert log_q >= own[0] - 1e-9 or log_q == pytest.approx(math.log(0.5))
@@ -271,34 +282,39 @@ def test_dependent_curve_bounds_the_true_divergence_and_is_below_the_plain_one(n
 
 
 def test_votes_among_one_label_tell_nothing():
-    assert pate.log_other_winner(np.array([50.0]), 4.0) == -math.inf
-    assert pate.dependent_epsilon(np.full((9, 1), 50.0), 4.0, 1e-5) < 0.01
+    assert pate.compute_log_q(np.array([50.0]), 4.0) == -math.inf
+    assert pate.data_dependent_epsilon(np.full((9, 1), 50.0), 4.0, 1e-5) < 0.01
 
 
 def test_rows_that_only_stop_the_training_are_told_from_members(tmp_path):
     texts = [f"text {i}" for i in range(300)]
     setup = TeacherSetup(tmp_path, ModelSpec(model="bow"), ("a", "b"), 7, KEY, 3.0, 1e-5)
-    unseen = Unprotected().unseen_rows(setup, texts)
-    assert np.array_equal(unseen, training.split_rows(300, Bow().held_out, 7)[1])
-    assert not len(DpSgd().unseen_rows(setup, texts))
-    owner = pate.shards(texts, 3, 7)
-    rows = np.sort(Pate(teachers=3).unseen_rows(setup, texts))
-    sizes = [len(training.split_rows(n, Bow().held_out, 7)[1]) for n in np.bincount(owner)]
+    unseen = Unprotected().validation_indices(setup, texts)
+    assert np.array_equal(
+        unseen, training.train_val_split(300, BagOfWords().validation_fraction, 7)[1]
+    )
+    assert not len(DPSGD().validation_indices(setup, texts))
+    owner = pate.assign_shards(texts, 3, 7)
+    rows = np.sort(PATE(num_teachers=3).validation_indices(setup, texts))
+    sizes = [
+        len(training.train_val_split(n, BagOfWords().validation_fraction, 7)[1])
+        for n in np.bincount(owner)
+    ]
     assert np.bincount(owner[rows]).tolist() == sizes
 
 
 def test_dependent_epsilon_rewards_agreement():
     agreed, split = np.tile([[48.0, 1, 1]], (100, 1)), np.tile([[18.0, 16, 16]], (100, 1))
-    plain = epsilon_rdp([Pate(noise=4).event(100, 3)], 1e-5)
-    assert pate.dependent_epsilon(agreed, 4.0, 1e-5) < 0.5 * plain
-    assert pate.dependent_epsilon(split, 4.0, 1e-5) > 0.9 * plain
+    plain = epsilon_rdp([PATE(noise_scale=4).event(100, 3)], 1e-5)
+    assert pate.data_dependent_epsilon(agreed, 4.0, 1e-5) < 0.5 * plain
+    assert pate.data_dependent_epsilon(split, 4.0, 1e-5) > 0.9 * plain
 
 
 def test_sub_teachers_without_rows_have_no_vote(tmp_path):
-    votes = Pate(teachers=8)
+    votes = PATE(num_teachers=8)
     setup = TeacherSetup(tmp_path, ModelSpec(model="bow"), ("a", "b", "c"), 0, KEY, None, 1e-5)
     texts = ["good shop", "good day"]
     votes.fit_teacher(setup, texts, np.array([2, 2]), texts)
-    shares = votes.answer(setup, texts)
+    shares = votes.predict_ensemble(setup, texts)
     assert (shares[:, :2] == 0).all()
     assert (shares[:, 2] > 0).all() and (shares[:, 2] <= 2 / 8).all()

@@ -1,4 +1,4 @@
-"""A party's policy: what parses, what is refused, and that a scenario can only be stricter."""
+"""A client's policy: what parses, what is refused, and that a scenario can only be stricter."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.privacy.description import describe_guarantee, disclaimers, mechanism_label
 from fedkd.privacy.policy import check_policy, merge_policies, read_policy, write_policy
-from fedkd.scenario.privacy import Privacy, PrivacyPolicy
+from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
 from tests.errors import raises
 from tests.system.small import small
 
@@ -21,7 +21,7 @@ BAD = {
     "epsilon negative": ("mechanism = { name = 'dp-sgd' }\nepsilon = -2\n", {"line": 2}),
     "delta one": ("delta = 1\n", {"line": 1}),
     "unit": ("unit = 'record'\nmechanism = { name = 'laplace' }\n", {"key": "unit"}),
-    "other unit": ("unit = 'party'\nmechanism = { name = 'dp-sgd' }\n", {"key": "unit"}),
+    "other unit": ("unit = 'client'\nmechanism = { name = 'dp-sgd' }\n", {"key": "unit"}),
     "no such mechanism": ("mechanism = { name = 'magic' }\n", {"line": 1}),
     "parameter": (
         "mechanism = { name = 'dp-sgd', temperature = 2 }\n",
@@ -58,9 +58,9 @@ def test_a_policy_is_read_as_it_was_written(tmp_path):
         epsilon=3,
         delta=1e-6,
         mechanism={"name": "pate", "noise": 20},
-        most_rows=10,
-        near_duplicates=0.0,
-        requests=("describe", "train", "answer"),
+        max_queries=10,
+        max_near_duplicate_fraction=0.0,
+        allowed_requests=("describe", "train", "answer"),
     )
     write_policy(tmp_path, terms)
     assert read_policy(tmp_path) == terms
@@ -72,29 +72,29 @@ def test_a_policy_is_read_as_it_was_written(tmp_path):
         (PrivacyPolicy(epsilon=3), 100, "bound epsilon"),
         (PrivacyPolicy(epsilon=3, mechanism={"name": "argmax"}), 100, "bound epsilon"),
         (PrivacyPolicy(epsilon=3, delta=0.01, mechanism={"name": "dp-sgd"}), 100, "1 / rows"),
-        (PrivacyPolicy(minimum_rows=50), 49, "minimum_rows=50"),
+        (PrivacyPolicy(min_train_samples=50), 49, "min_train_samples=50"),
     ],
 )
-def test_terms_that_mean_nothing_for_a_party_are_refused(terms, rows, told):
+def test_terms_that_mean_nothing_for_a_client_are_refused(terms, rows, told):
     with pytest.raises(PolicyError, match=told):
         check_policy(terms, rows)
 
 
 def test_a_scenario_can_only_be_stricter():
     own = PrivacyPolicy(
-        epsilon=3, delta=1e-6, most_rows=100, mechanism={"name": "gaussian", "noise": 2}
+        epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "gaussian", "noise": 2}
     )
     asked = PrivacyPolicy(
         epsilon=9,
         delta=1e-5,
-        most_rows=5000,
-        minimum_rows=7,
-        requests=("answer",),
+        max_queries=5000,
+        min_train_samples=7,
+        allowed_requests=("answer",),
         mechanism={"name": "gaussian", "noise": 1},
     )
     both = merge_policies(own, asked)
-    assert (both.epsilon, both.delta, both.most_rows, both.minimum_rows) == (3, 1e-6, 100, 7)
-    assert both.mechanism.noise == 2 and both.requests == ("answer",)
+    assert (both.epsilon, both.delta, both.max_queries, both.min_train_samples) == (3, 1e-6, 100, 7)
+    assert both.mechanism.noise == 2 and both.allowed_requests == ("answer",)
     stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "gaussian", "noise": 5})
     assert merge_policies(own, stronger).epsilon == 1
     assert merge_policies(own, stronger).mechanism.noise == 5
@@ -126,9 +126,9 @@ def test_a_scenario_can_only_be_stricter():
             {"name": "laplace", "noise": 2, "clip": 0.1},
         ),
         (
-            {"name": "randomised-response", "epsilon_each": 0.2},
-            {"name": "randomised-response", "epsilon_each": 5},
-            {"name": "randomised-response", "epsilon_each": 0.2},
+            {"name": "randomized-response", "epsilon_per_query": 0.2},
+            {"name": "randomized-response", "epsilon_per_query": 5},
+            {"name": "randomized-response", "epsilon_per_query": 0.2},
         ),
         ({"name": "top-k", "keep": 2}, {"name": "top-k", "keep": 5}, {"name": "top-k", "keep": 2}),
     ],
@@ -139,9 +139,9 @@ def test_a_scenario_fills_nothing_with_less_than_the_default(own, asked, merged)
 
 
 def test_a_scenarios_mechanism_leaves_only_requests_that_it_covers():
-    own = PrivacyPolicy(requests=("answer", "bias", "evaluate"))
+    own = PrivacyPolicy(allowed_requests=("answer", "bias", "evaluate"))
     asked = PrivacyPolicy(mechanism={"name": "pate", "noise": 9})
-    assert merge_policies(own, asked).requests == ("answer",)
+    assert merge_policies(own, asked).allowed_requests == ("answer",)
 
 
 def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
@@ -149,12 +149,16 @@ def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
     with pytest.raises(PolicyError, match="dp-sgd"):
         merge_policies(own, PrivacyPolicy(mechanism={"name": "argmax"}))
     with pytest.raises(PolicyError, match="unit"):
-        merge_policies(PrivacyPolicy(unit="record"), PrivacyPolicy(unit="party"))
+        merge_policies(PrivacyPolicy(unit="record"), PrivacyPolicy(unit="client"))
     with pytest.raises(PolicyError, match="accepts"):
         merge_policies(
-            PrivacyPolicy(accepts=("dp-sgd",)), PrivacyPolicy(mechanism={"name": "laplace"})
+            PrivacyPolicy(allowed_mechanisms=("dp-sgd",)),
+            PrivacyPolicy(mechanism={"name": "laplace"}),
         )
-    assert merge_policies(PrivacyPolicy(accepts=("dp-sgd",)), own).mechanism.name == "dp-sgd"
+    assert (
+        merge_policies(PrivacyPolicy(allowed_mechanisms=("dp-sgd",)), own).mechanism.name
+        == "dp-sgd"
+    )
 
 
 @pytest.mark.parametrize(
@@ -171,39 +175,39 @@ def test_a_scenario_with_impossible_privacy_is_refused(privacy, tmp_path):
         small(tmp_path, privacy=privacy)
 
 
-def test_a_party_with_another_mechanism_answers_what_that_covers_of_the_common_requests():
+def test_a_client_with_another_mechanism_answers_what_that_covers_of_the_common_requests():
     """It was a fault of its own policy, in `fedkd check` already."""
-    own = {"parties": [0], "mechanism": {"name": "randomised-response"}}
-    privacy = Privacy(requests=["train", "answer", "measure"], override=[own])
-    requests = [privacy.for_party(index, "a").requests for index in (0, 1)]
+    own = {"clients": [0], "mechanism": {"name": "randomized-response"}}
+    privacy = PrivacyConfig(allowed_requests=["train", "answer", "measure"], override=[own])
+    requests = [privacy.for_client(index, "a").allowed_requests for index in (0, 1)]
     assert requests == [("train", "answer"), ("train", "answer", "measure")]
 
 
-def test_a_common_unit_holds_for_every_party():
-    own = {"parties": [0], "mechanism": {"name": "gaussian"}}
-    with pytest.raises(ValidationError, match=r"unit='record' to be absent .* protects a party"):
-        Privacy(unit="record", mechanism={"name": "dp-sgd"}, override=[own])
+def test_a_common_unit_holds_for_every_client():
+    own = {"clients": [0], "mechanism": {"name": "gaussian"}}
+    with pytest.raises(ValidationError, match=r"unit='record' to be absent .* protects a client"):
+        PrivacyConfig(unit="record", mechanism={"name": "dp-sgd"}, override=[own])
 
 
-def test_a_party_that_names_no_protection_has_no_use_for_the_common_epsilon():
-    open_party = {"parties": [0], "mechanism": {"name": "none"}}
-    privacy = Privacy(epsilon=3, mechanism={"name": "dp-sgd"}, override=[open_party])
-    assert [privacy.for_party(index, "a").epsilon for index in (0, 1)] == [None, 3]
-    check_policy(privacy.for_party(0, "a"), 100)
-    own = Privacy(mechanism={"name": "dp-sgd"}, override=[open_party | {"epsilon": 3}])
+def test_a_client_that_names_no_protection_has_no_use_for_the_common_epsilon():
+    load_client = {"clients": [0], "mechanism": {"name": "none"}}
+    privacy = PrivacyConfig(epsilon=3, mechanism={"name": "dp-sgd"}, override=[load_client])
+    assert [privacy.for_client(index, "a").epsilon for index in (0, 1)] == [None, 3]
+    check_policy(privacy.for_client(0, "a"), 100)
+    own = PrivacyConfig(mechanism={"name": "dp-sgd"}, override=[load_client | {"epsilon": 3}])
     with pytest.raises(PolicyError, match="bound epsilon"):
-        check_policy(own.for_party(0, "a"), 100)
+        check_policy(own.for_client(0, "a"), 100)
 
 
-def test_overrides_reach_their_party_and_no_table_keeps_the_configuration(tmp_path):
-    privacy = Privacy(
+def test_overrides_reach_their_client_and_no_table_keeps_the_configuration(tmp_path):
+    privacy = PrivacyConfig(
         epsilon=3,
         mechanism={"name": "dp-sgd"},
-        override=[{"parties": [1], "epsilon": 1}, {"parties": ["c"], "minimum_rows": 9}],
+        override=[{"clients": [1], "epsilon": 1}, {"clients": ["c"], "min_train_samples": 9}],
     )
-    assert privacy.for_party(0, "a").epsilon == 3
-    assert privacy.for_party(1, "b").epsilon == 1
-    assert privacy.for_party(2, "c").minimum_rows == 9
+    assert privacy.for_client(0, "a").epsilon == 3
+    assert privacy.for_client(1, "b").epsilon == 1
+    assert privacy.for_client(2, "c").min_train_samples == 9
     plain, private = small(tmp_path), small(tmp_path, privacy={"delta": 1e-6})
     assert plain.config_hash != private.config_hash
     assert plain.privacy is None
@@ -216,7 +220,7 @@ def test_words_claim_what_is_proved_and_no_more():
     )
     text = describe_guarantee(PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"}))
     assert "epsilon 3" in text and "one training record" in text
-    claims = " ".join(disclaimers(Privacy(epsilon=3, mechanism={"name": "pate"})))
+    claims = " ".join(disclaimers(PrivacyConfig(epsilon=3, mechanism={"name": "pate"})))
     assert "not publishable" in claims and "number of private rows" in claims
     assert "Without a guarantee" in " ".join(disclaimers(None))
 
@@ -224,7 +228,7 @@ def test_words_claim_what_is_proved_and_no_more():
 def test_reports_mark_output_perturbations_and_negative_baselines():
     for name in ("rounding", "temperature", "top-k", "argmax"):
         assert mechanism_label(name).startswith("none")
-    for name in ("laplace", "gaussian", "randomised-response"):
+    for name in ("laplace", "gaussian", "randomized-response"):
         assert "negative baseline" in mechanism_label(name)
     for name in ("none", "dp-sgd", "pate", "not-installed"):
         assert mechanism_label(name) == name

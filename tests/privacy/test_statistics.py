@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.privacy.accountant import Event, calibrate, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, epsilon_rdp
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.statistics import (
     LOG_RATIO_NOISE,
@@ -55,9 +55,9 @@ def test_training_and_statistics_share_one_budget():
     events = statistic_events(policy)
     assert statistic_events(PrivacyPolicy()) == () and statistic_noise(PrivacyPolicy()) is None
 
-    def training(noise: float) -> Event:
-        return Event("sampled-gaussian", noise, 100, 0.2)
+    def training(noise: float) -> PrivacyEvent:
+        return PrivacyEvent("sampled-gaussian", noise, 100, 0.2)
 
-    noise = calibrate(training, 2.0, 1e-5, events)
+    noise = calibrate_noise(training, 2.0, 1e-5, events)
     assert 1.98 < epsilon_rdp([training(noise), *events], 1e-5) <= 2
-    assert noise < 1.15 * calibrate(training, 2.0, 1e-5)
+    assert noise < 1.15 * calibrate_noise(training, 2.0, 1e-5)

@@ -8,9 +8,15 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ReleaseError
-from fedkd.protocol.encoding import as_stored, decode, describe_encoding, encode, largest_error
+from fedkd.protocol.encoding import (
+    decode,
+    describe_encoding,
+    encode,
+    max_quantization_error,
+    to_storage_format,
+)
 from fedkd.protocol.release import Release, check_release
-from fedkd.scenario.tables import Encoding
+from fedkd.scenario.config import Encoding
 
 ROWS, LABELS = 40, 9
 PROBS = np.random.default_rng(0).dirichlet(np.full(LABELS, 0.2), ROWS)
@@ -18,7 +24,7 @@ FACTS: Any = {"kind": "probabilities", "transfer_id": "t", "label_id": "l", "row
 
 
 def check(arrays: dict[str, Any]) -> None:
-    check_release(Release(arrays=arrays, **FACTS), labels=LABELS, **FACTS)
+    check_release(Release(arrays=arrays, **FACTS), num_classes=LABELS, **FACTS)
 
 
 @pytest.mark.parametrize(
@@ -29,7 +35,7 @@ def test_encoded_probabilities_pass_and_decode_within_the_stated_error(
 ) -> None:
     arrays = encode(PROBS, encoding, 4)
     check(arrays)
-    assert np.abs(decode(as_stored(arrays), LABELS) - PROBS).max() <= error
+    assert np.abs(decode(to_storage_format(arrays), LABELS) - PROBS).max() <= error
 
 
 @pytest.mark.parametrize(
@@ -46,15 +52,15 @@ def test_bytes_are_off_by_no_more_than_is_stated_once_rows_sum_to_one(
     rest = np.repeat(halves[(labels - 1) * halves**2 < 1, None] ** 2, labels, axis=1)
     rest[:, 0] = 1 - rest[:, 1:].sum(axis=1)
     probs = np.concatenate([*random, rest])
-    decoded = decode(as_stored(encode(probs, "uint8", 4)), labels).astype(np.float64)
+    decoded = decode(to_storage_format(encode(probs, "uint8", 4)), labels).astype(np.float64)
     errors = np.abs(decoded / decoded.sum(axis=1, keepdims=True) - probs)
-    assert 0.7 * stated < errors.max() <= largest_error(labels)
+    assert 0.7 * stated < errors.max() <= max_quantization_error(labels)
 
 
 def test_the_largest_labels_are_kept_and_the_others_share_the_rest() -> None:
     arrays = encode(PROBS, "top-k", 4)
     check(arrays)
-    decoded = decode(as_stored(arrays), LABELS)
+    decoded = decode(to_storage_format(arrays), LABELS)
     order = np.argsort(-PROBS, axis=1)
     kept, others = (np.take_along_axis(decoded, part, 1) for part in (order[:, :4], order[:, 4:]))
     np.testing.assert_allclose(kept, np.take_along_axis(PROBS, order[:, :4], 1), atol=4e-3)

@@ -9,18 +9,18 @@ from flwr.app import ConfigRecord, RecordDict
 from fedkd._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.errors import ReleaseError
 from fedkd.protocol.messages import (
-    FACTS,
+    METADATA,
     Failure,
-    content_release,
     description_content,
-    figure_names,
+    get_metric_names,
     metrics_content,
-    metrics_figures,
+    parse_metrics,
+    parse_release,
     refusal_content,
     refusal_reason,
     release_content,
 )
-from fedkd.protocol.release import Account, Release
+from fedkd.protocol.release import PrivacyCost, Release
 
 EVENT = {"name": "gaussian", "noise": 2.0, "count": 3}
 RELEASE = Release(
@@ -31,13 +31,13 @@ RELEASE = Release(
     (5, 10),
     mechanism="gaussian",
     epsilon_spent=0.1 + 0.2,
-    account=Account("gaussian", {"noise": 2.0}, "party", 1e-5, EVENT, 0.3, 0.2),
+    privacy_cost=PrivacyCost("gaussian", {"noise": 2.0}, "client", 1e-5, EVENT, 0.3, 0.2),
 )
 
 
 def test_a_release_is_the_same_on_the_other_side():
     data = encode_content(release_content(RELEASE, "r"))
-    received = content_release(decode_content(data), "r")
+    received = parse_release(decode_content(data), "r")
     assert received.arrays["probs"].tobytes() == RELEASE.arrays["probs"].tobytes()
     for name in ("kind", "rows", "mechanism", "epsilon_spent", "account", "label_id"):
         assert getattr(received, name) == getattr(RELEASE, name)
@@ -46,7 +46,7 @@ def test_a_release_is_the_same_on_the_other_side():
 
 def test_a_release_answers_one_request():
     with pytest.raises(ReleaseError, match="request_id"):
-        content_release(release_content(RELEASE, "another"), "r")
+        parse_release(release_content(RELEASE, "another"), "r")
 
 
 @pytest.mark.parametrize(
@@ -63,22 +63,22 @@ def test_a_release_answers_one_request():
 )
 def test_a_garbled_release_is_rejected(fact, value, reason):
     content = release_content(RELEASE, "r")
-    content.config_records[FACTS][fact] = value
+    content.config_records[METADATA][fact] = value
     with pytest.raises(ReleaseError, match=reason):
-        content_release(content, "r")
+        parse_release(content, "r")
 
 
 def test_figures_come_alone():
-    assert metrics_figures(metrics_content({"rows": 3, "nll": 0.5})) == {"rows": 3.0, "nll": 0.5}
+    assert parse_metrics(metrics_content({"rows": 3, "nll": 0.5})) == {"rows": 3.0, "nll": 0.5}
     for other in (
         refusal_content(Failure("no")),
         RecordDict({"metrics": ConfigRecord({"rows": "3"})}),
     ):
         with pytest.raises(ReleaseError):
-            metrics_figures(other)
+            parse_metrics(other)
 
 
 def test_a_refusal_has_a_reason_and_nothing_else_has():
     assert refusal_reason(refusal_content(Failure("too much"))) == "too much"
     assert refusal_reason(metrics_content({"rows": 3})) is None
-    assert figure_names(description_content({"party": "a", "rows": 3})) == ["party", "rows"]
+    assert get_metric_names(description_content({"client": "a", "rows": 3})) == ["client", "rows"]

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ReleaseError
-from fedkd.protocol.release import WIDEST_EMBEDDING, Release, check_release, fingerprint
+from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, check_release, fingerprint
 
 ROWS, LABELS, COLUMNS = 6, 2, 3
 FINE = np.full((ROWS, LABELS, COLUMNS), 1 / COLUMNS, np.float32)
@@ -27,8 +27,8 @@ def check(given: Release, kind: Any = None) -> None:
         kind=kind or given.kind,
         transfer_id="t",
         label_id="l",
-        rows=(0, ROWS),
-        labels=LABELS,
+        row_range=(0, ROWS),
+        num_classes=LABELS,
         columns=COLUMNS,
     )
 
@@ -69,7 +69,7 @@ def test_honest_releases_pass(honest):
         (release("embeddings", embeddings=EMBEDDINGS), "arrays"),
         (
             release(
-                "embeddings", embeddings=np.ones((ROWS, WIDEST_EMBEDDING + 1), "f2"), probs=PROBS
+                "embeddings", embeddings=np.ones((ROWS, MAX_EMBEDDING_DIM + 1), "f2"), probs=PROBS
             ),
             "shape",
         ),

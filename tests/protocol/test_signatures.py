@@ -6,20 +6,20 @@ import pytest
 
 from fedkd.deploy.certificates import make_node_key
 from fedkd.errors import DeployError
-from fedkd.protocol.signatures import is_signed, sign
+from fedkd.protocol.signatures import sign, verify_signature
 
 
 def test_a_signature_is_that_of_one_node_and_one_text(tmp_path):
     for name in ("a", "b"):
         (tmp_path / f"{name}.pub").write_bytes(make_node_key(tmp_path / f"{name}.key", name))
     signature = sign(tmp_path / "a.key", b"text")
-    assert is_signed(tmp_path / "a.pub", b"text", signature)
-    assert not is_signed(tmp_path / "a.pub", b"other", signature)
-    assert not is_signed(tmp_path / "b.pub", b"text", signature)
-    assert not is_signed(tmp_path / "a.pub", b"text", "no signature")
+    assert verify_signature(tmp_path / "a.pub", b"text", signature)
+    assert not verify_signature(tmp_path / "a.pub", b"other", signature)
+    assert not verify_signature(tmp_path / "b.pub", b"text", signature)
+    assert not verify_signature(tmp_path / "a.pub", b"text", "no signature")
     for call in (
         lambda: sign(tmp_path / "a.pub", b""),
-        lambda: is_signed(tmp_path / "c.pub", b"", ""),
+        lambda: verify_signature(tmp_path / "c.pub", b"", ""),
     ):
         with pytest.raises(DeployError, match="deploy init"):
             call()

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fedkd.files import write_json
+from fedkd._utils.files import write_json
 
 
-def write_fake_audit(seed: Path, parties: Sequence[str], auc: float) -> None:
-    """Write the ``audit.json`` of a seed in which the best attack on each party reaches ``auc``."""
+def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
+    """Write the ``audit.json`` of a seed in which the best attack on each client reaches ``auc``."""
 
     def attack(auc: float) -> dict[str, Any]:
         rates = {f"tpr_at_{level}{end}": 0.1 for level in ("1pct", "0.1pct") for end in _ENDS}
@@ -21,13 +21,13 @@ def write_fake_audit(seed: Path, parties: Sequence[str], auc: float) -> None:
     guess = {"tv": 0.1, "tv_inverted": 0.05, "constant_tv": 0.2, "uniform_tv": 0.3}
     values = {
         "seed": int(seed.name),
-        "label_inference": dict.fromkeys(parties, guess),
-        "membership": dict.fromkeys(parties, attacks),
+        "label_inference": dict.fromkeys(clients, guess),
+        "membership": dict.fromkeys(clients, attacks),
         "membership_pooled": attacks,
         "identification": {"chance": 0.25, "linked": 0.5},
         "embeddings": {},
-        "broken_promises": [],
-        "notes": ["Only the sum over parties reached the server."],
+        "violations": [],
+        "notes": ["Only the sum over clients reached the server."],
     }
     write_json(seed / "audit.json", values)
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array, softmax
+from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.format_version import write_marker
-from fedkd.metrics.scores import label_scores, score
+from fedkd.metrics.scores import compute_scores, per_class_scores
 
 STARS = ("one star", "two stars", "three stars", "four stars", "five stars")
-PARTIES = ("books", "dvd", "electronics", "kitchen")
-METHODS = ("cross-entropy", "knot/sum/size", "knot/mix/size", "logit-average", "barycentre/size")
+CLIENTS = ("books", "dvd", "electronics", "kitchen")
+METHODS = ("cross-entropy", "knot/sum/size", "knot/mix/size", "logit-average", "barycenter/size")
 CONTROL = "sharpness-control/knot/sum/size"
 
 # (how well the student knows the label, how sharp it is, how far its mistakes spread)
@@ -29,7 +29,7 @@ _SKILL = {
     "knot/sum/size": (1.02, 1.45, 0.85),
     "knot/mix/size": (1.01, 1.1, 0.95),
     "logit-average": (1.0, 1.15, 1.0),
-    "barycentre/size": (1.0, 1.05, 0.95),
+    "barycenter/size": (1.0, 1.05, 0.95),
     CONTROL: (1.0, 1.45, 1.0),
 }
 
@@ -39,7 +39,7 @@ def write_fake_run(
     *,
     seeds: Sequence[int] = (0, 1, 2, 3, 4),
     scenario: str = "amazon-stars",
-    parties: Sequence[str] = PARTIES,
+    clients: Sequence[str] = CLIENTS,
     labels: Sequence[str] = STARS,
     methods: Sequence[str] = (*METHODS, CONTROL),
     rows: int = 400,
@@ -47,7 +47,7 @@ def write_fake_run(
     """Write seed folders below ``folder`` and return it."""
     for seed in seeds:
         _write_seed(
-            folder / str(seed), seed, scenario, tuple(parties), tuple(labels), methods, rows
+            folder / str(seed), seed, scenario, tuple(clients), tuple(labels), methods, rows
         )
     return folder
 
@@ -56,7 +56,7 @@ def _write_seed(  # noqa: PLR0917
     folder: Path,
     seed: int,
     scenario: str,
-    parties: Sequence[str],
+    clients: Sequence[str],
     labels: Sequence[str],
     methods: Sequence[str],
     rows: int,
@@ -68,9 +68,9 @@ def _write_seed(  # noqa: PLR0917
     cost /= cost.max()
     prior = generator.dirichlet(np.full(len(labels), 4.0))
     truth = generator.choice(len(labels), size=rows, p=prior)
-    party = np.arange(rows) % len(parties)
+    client = np.arange(rows) % len(clients)
     noise = generator.normal(size=(rows, len(labels)))
-    references = [*(f"teacher/{name}" for name in parties), *list(_SKILL)[:4]]
+    references = [*(f"teacher/{name}" for name in clients), *list(_SKILL)[:4]]
     probs = {
         name: _predict(name, truth, noise, generator, np.log(prior))
         for name in (*methods, *references)
@@ -78,16 +78,16 @@ def _write_seed(  # noqa: PLR0917
     np.savez_compressed(
         folder / "predictions.npz",
         truth=truth,
-        party=party,
+        client=client,
         **{f"probs/{name}": p.astype(np.float16) for name, p in probs.items()},
     )
     measured = {}
     for name, p in probs.items():
         own = {
-            other: asdict(score(p[party == i], truth[party == i], cost, points))
-            for i, other in enumerate(parties)
+            other: asdict(compute_scores(p[client == i], truth[client == i], cost, points))
+            for i, other in enumerate(clients)
         }
-        measured[name] = asdict(score(p, truth, cost, points)) | {"parties": own}
+        measured[name] = asdict(compute_scores(p, truth, cost, points)) | {"clients": own}
     _write_json(
         folder / "result.json",
         {
@@ -98,18 +98,18 @@ def _write_seed(  # noqa: PLR0917
             "methods": {name: measured[name] for name in methods},
             "references": {name: measured[name] for name in references},
             "by_label": {
-                n: label_scores(truth, p.argmax(axis=1), labels) for n, p in probs.items()
+                n: per_class_scores(truth, p.argmax(axis=1), labels) for n, p in probs.items()
             },
-            "bytes": {p: {"up": 43_100 + 900 * i, "down": 288_000} for i, p in enumerate(parties)},
+            "bytes": {p: {"up": 43_100 + 900 * i, "down": 288_000} for i, p in enumerate(clients)},
             "seconds": _seconds(generator),
             "epoch_seconds": {
                 name: {"forward": 0.25, "loss": 0.5, "backward": 1.0 + seed, "step": 0.125}
                 for name in methods
             },
-            "parties": {
+            "clients": {
                 p: {
                     "rows": 1200 // (i + 1),
-                    "test_rows": int(np.sum(party == i)),
+                    "test_rows": int(np.sum(client == i)),
                     "label_counts": generator.multinomial(1200 // (i + 1), prior).tolist(),
                     "teacher": "bow",
                     "agreement": 0.5 - 0.4 * (p == "dvd"),
@@ -117,7 +117,7 @@ def _write_seed(  # noqa: PLR0917
                     "influence": 0.25 if p == "dvd" else 0.1,
                     "outsider": p == "dvd" and seed > 0,
                 }
-                for i, p in enumerate(parties)
+                for i, p in enumerate(clients)
             },
             "hashes": {"intake": "ab" * 32, "student": dict.fromkeys(methods, "cd" * 32)},
             "transfer_rows": 1600,
@@ -162,7 +162,7 @@ def _predict(
 
 
 def _seconds(generator: np.random.Generator) -> dict[str, float]:
-    stages = {"deal": 0.4, "teachers": 6.1, "answers": 1.2, "distil": 14.0, "measure": 0.9}
+    stages = {"deal": 0.4, "teachers": 6.1, "answers": 1.2, "distill": 14.0, "measure": 0.9}
     return {stage: t * float(generator.uniform(0.9, 1.1)) for stage, t in stages.items()}
 
 

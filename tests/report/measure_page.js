@@ -5,7 +5,7 @@
     faults.push(`the page scrolls sideways: ${document.documentElement.scrollWidth} px`);
 
   const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
-  const colour = text => {  // any of CSS as [red, green, blue, alpha]
+  const color = text => {  // any of CSS as [red, green, blue, alpha]
     canvas.clearRect(0, 0, 1, 1);
     canvas.fillStyle = text;
     canvas.fillRect(0, 0, 1, 1);
@@ -17,7 +17,7 @@
   };
   const paper = element => {  // what lies behind a text, layer on layer
     const layers = [];
-    for (let e = element; e; e = e.parentElement) layers.unshift(colour(getComputedStyle(e).backgroundColor));
+    for (let e = element; e; e = e.parentElement) layers.unshift(color(getComputedStyle(e).backgroundColor));
     return layers.reduce((under, over) => under.map((part, i) => part + (over[i] - part) * over[3]), [255, 255, 255]);
   };
 
@@ -28,7 +28,7 @@
     const style = getComputedStyle(parent), svg = parent.closest("svg"), name = `"${words.slice(0, 40)}"`;
     const size = parseFloat(style.fontSize) * (svg ? svg.getScreenCTM().a : 1);
     if (size < 10) faults.push(`${name} is ${size.toFixed(1)} px high`);
-    const ink = luminance(colour(svg ? style.fill : style.color)), ground = luminance(paper(svg ? svg : parent));
+    const ink = luminance(color(svg ? style.fill : style.color)), ground = luminance(paper(svg ? svg : parent));
     const contrast = (Math.max(ink, ground) + 0.05) / (Math.min(ink, ground) + 0.05);
     if (contrast < 4.5) faults.push(`${name} has a contrast of ${contrast.toFixed(1)}`);
     for (const word of node.data.matchAll(/[^\s\/_-]+/g)) {

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.experiment.comparison import open_runs
+from fedkd.experiment.comparison import load_runs
 from fedkd.report.comparison import compare_runs
 from fedkd.report.comparison_page import comparison_page
 from fedkd.report.page import write_report
@@ -25,7 +25,7 @@ QUIET = (  # a browser that asks nothing of the network
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
 )
 FAULTS = Path(__file__).with_name("measure_page.js").read_text(encoding="utf-8")
-PARTIES = ("books", "kitchen_and_housewares", "electronics-and-computers")
+CLIENTS = ("books", "kitchen_and_housewares", "electronics-and-computers")
 LABELS = tuple(f"reason_{number}_for_calling" for number in range(14))
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no chromium is on PATH")
 
@@ -54,21 +54,21 @@ def open_page(browser, width: int):
 
 def label_page(folder: Path) -> Path:
     run = write_fake_run(folder, seeds=(0, 1), methods=METHODS[:3], rows=90)
-    write_fake_subclasses(run / "0", METHODS[1], PARTIES)
+    write_fake_subclasses(run / "0", METHODS[1], CLIENTS)
     return write_report(run)
 
 
 def audit_page(folder: Path) -> Path:
     methods = ("cross-entropy", "knot/sum/size", "sharpness-control/knot/sum/size")
     run = write_fake_run(
-        folder, seeds=(0,), parties=PARTIES, labels=LABELS, methods=methods, rows=400
+        folder, seeds=(0,), clients=CLIENTS, labels=LABELS, methods=methods, rows=400
     )
-    write_fake_audit(run / "0", PARTIES, 0.78)
+    write_fake_audit(run / "0", CLIENTS, 0.78)
     return write_report(run)
 
 
 def topic_page(folder: Path) -> Path:
-    return write_topic_report(write_topic_run(folder, parties=4))
+    return write_topic_report(write_topic_run(folder, clients=4))
 
 
 def compared_page(folder: Path) -> Path:
@@ -76,7 +76,7 @@ def compared_page(folder: Path) -> Path:
         write_fake_run(folder / name, seeds=(0, 1), methods=METHODS[:3], rows=90 + 9 * place)
         for place, name in enumerate(("one", "two", "three"))
     ]
-    runs = open_runs(folders)
+    runs = load_runs(folders)
     settings = [("method.0.weights", '"size"', '"uniform"', '"size"')]
     names = {run.name: f"runs/amazon-stars/{run.name}" for run in runs}
     page = folder / "comparison.html"
@@ -85,7 +85,7 @@ def compared_page(folder: Path) -> Path:
 
 
 def sweep_page(folder: Path) -> Path:
-    return write_fake_privacy_page(folder, PARTIES)
+    return write_fake_privacy_page(folder, CLIENTS)
 
 
 def settings_page(folder: Path) -> Path:

@@ -10,11 +10,11 @@ import matplotlib as mpl
 import numpy as np
 import pytest
 
+from fedkd.report.charts.clients import project_labels
+from fedkd.report.charts.svg import draw_svg
+from fedkd.report.layout import write_page
 from fedkd.report.page import write_report
-from fedkd.report.party_plots import label_plane
 from fedkd.report.results import LabelGeometry, load_predictions, load_results
-from fedkd.report.skeleton import write_page
-from fedkd.report.svg import draw_svg
 from tests.report.fake_run import CONTROL, METHODS, write_fake_run
 from tests.report.html_page import HOSTILE, Page
 
@@ -41,7 +41,7 @@ def test_page_is_whole_and_loads_nothing(html: str) -> None:
 def test_page_names_every_row_and_figure(html: str, five_seeds: Path) -> None:
     text = Page(html).text
     result = json.loads((five_seeds / "0" / "result.json").read_text())
-    for name in (*METHODS, CONTROL, *result["references"], *result["parties"], *result["labels"]):
+    for name in (*METHODS, CONTROL, *result["references"], *result["clients"], *result["labels"]):
         assert name in text
     assert "left out" not in text.replace("were left out", "").replace("are left out.", "")
     assert "(seed 1)" in text
@@ -96,7 +96,7 @@ def test_names_from_outside_cannot_become_markup(tmp_path: Path) -> None:
         tmp_path / "config",
         seeds=(0, 1),
         scenario=HOSTILE,
-        parties=(HOSTILE, "$x_1$ \" onload='y'"),
+        clients=(HOSTILE, "$x_1$ \" onload='y'"),
         labels=(HOSTILE, "a & b", "$5 to $9", "喜び"),
         methods=("cross-entropy", HOSTILE),
         rows=60,
@@ -115,7 +115,7 @@ def test_what_is_missing_is_said(tmp_path: Path) -> None:
         (folder / "4" / name).unlink()
     file = folder / "4" / "result.json"
     values = json.loads(file.read_text())
-    for key in ("bytes", "seconds", "parties", "hashes", "references", "warnings"):
+    for key in ("bytes", "seconds", "clients", "hashes", "references", "warnings"):
         del values[key]
     file.write_text(json.dumps(values))
     page = Page(write_report(folder).read_text(encoding="utf-8"))
@@ -140,11 +140,11 @@ def test_broken_predictions_are_left_out_not_drawn(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_many_parties_and_labels_still_make_a_page(tmp_path: Path) -> None:
+def test_many_clients_and_labels_still_make_a_page(tmp_path: Path) -> None:
     folder = write_fake_run(
         tmp_path / "config",
         seeds=(0,),
-        parties=[f"party-{i}" for i in range(41)],
+        clients=[f"client-{i}" for i in range(41)],
         labels=[f"label {i}" for i in range(31)],
         methods=("cross-entropy", *(f"variant-{i}" for i in range(11))),
         rows=300,
@@ -165,7 +165,7 @@ def test_drawing_leaves_no_state_behind() -> None:
 def test_scaling_recovers_distances_of_a_plane() -> None:
     points = np.array([[0.0, 0.0], [3.0, 0.0], [0.0, 4.0], [3.0, 5.0]])
     cost = np.linalg.norm(points[:, None] - points[None], axis=-1)
-    plane = label_plane(LabelGeometry(("a", "b", "c", "d"), "matrix", cost, None))
+    plane = project_labels(LabelGeometry(("a", "b", "c", "d"), "matrix", cost, None))
     assert plane is not None
     found = np.linalg.norm(plane.points[:, None] - plane.points[None], axis=-1)
     assert found == pytest.approx(cost)
@@ -173,4 +173,4 @@ def test_scaling_recovers_distances_of_a_plane() -> None:
 
 
 def test_equal_costs_are_no_map() -> None:
-    assert label_plane(LabelGeometry(("a", "b", "c"), "onehot", 1 - np.eye(3), None)) is None
+    assert project_labels(LabelGeometry(("a", "b", "c"), "onehot", 1 - np.eye(3), None)) is None

@@ -6,22 +6,22 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.report.plan_table import MOST_LABELS, Plan, PlannedParty, plan_text
+from fedkd.report.terminal.plan import MAX_CLASSES, Plan, PlannedClient, format_plan
 from tests.system.small import small
 
 
 def plan_with(tmp_path: Path, labels: int) -> Plan:
     names = tuple(f"label-{number}" for number in range(labels))
-    parties = tuple(
-        PlannedParty(name, "bow", 1000, 200, tuple(range(labels)), 12_345)
+    clients = tuple(
+        PlannedClient(name, "bow", 1000, 200, tuple(range(labels)), 12_345)
         for name in ("food", "music and sport")
     )
     return Plan(
         scenario=small(tmp_path),
-        labels=names,
-        transfer_rows=150,
-        test_rows=400,
-        parties=parties,
+        class_names=names,
+        num_transfer=150,
+        num_test=400,
+        clients=clients,
         data=(("engine", "inline"),),
         releases=(("sends", "word " * 40),),
         students=(("knot", "probabilities"),),
@@ -29,12 +29,12 @@ def plan_with(tmp_path: Path, labels: int) -> Plan:
     )
 
 
-@pytest.mark.parametrize("labels", [1, 7, MOST_LABELS, MOST_LABELS + 1])
+@pytest.mark.parametrize("labels", [1, 7, MAX_CLASSES, MAX_CLASSES + 1])
 def test_tables_fit_80_columns_and_lose_no_count(tmp_path: Path, labels: int) -> None:
-    text = plan_text(plan_with(tmp_path, labels), width=80)
+    text = format_plan(plan_with(tmp_path, labels), width=80)
     assert max(len(line) for line in text.splitlines()) <= 80
     words = text.split()
-    if labels <= MOST_LABELS:
+    if labels <= MAX_CLASSES:
         assert {f"label-{number}" for number in range(labels)} <= set(words)
     else:
         assert f"{labels - 1} of {labels}" in text
@@ -42,6 +42,6 @@ def test_tables_fit_80_columns_and_lose_no_count(tmp_path: Path, labels: int) ->
 
 def test_sentences_stay_on_one_line_unless_a_width_is_given(tmp_path: Path) -> None:
     plan = plan_with(tmp_path, 2)
-    assert len(str(plan).splitlines()) < len(plan_text(plan, width=60).splitlines())
+    assert len(str(plan).splitlines()) < len(format_plan(plan, width=60).splitlines())
     assert "knot: probabilities" in str(plan)
     assert str(plan).endswith("something is odd")

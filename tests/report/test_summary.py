@@ -10,15 +10,15 @@ import pytest
 from scipy import stats
 
 from fedkd.errors import DataError
-from fedkd.metrics.scores import MEASURES
+from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.report.results import load_results, mean_bytes_sent
-from fedkd.report.sharpness import controls
-from fedkd.report.summary import summarise, summary_values
+from fedkd.report.sections.sharpness import find_sharpness_controls
+from fedkd.report.summary import summarize, summary_to_dict
 from fedkd.report.summary_text import headline, print_results
 
 
 def scores(sd: float | None, accuracy: float = 0.5) -> dict[str, Any]:
-    return dict.fromkeys(MEASURES, 0.25) | {"semantic_distance": sd, "accuracy": accuracy}
+    return dict.fromkeys(METRIC_NAMES, 0.25) | {"semantic_distance": sd, "accuracy": accuracy}
 
 
 def write_seed(folder: Path, seed: int, methods: dict[str, Any], **others: Any) -> None:
@@ -38,7 +38,7 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
             {"cross-entropy": scores(p), "knot": scores(k)},
             references={"teachers-mean": scores(k - 0.1)},
         )
-    values = summary_values(summarise(load_results(tmp_path)))
+    values = summary_to_dict(summarize(load_results(tmp_path)))
     assert {
         "format_version",
         "scenario",
@@ -65,9 +65,9 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
 
 def test_first_method_stands_in_where_cross_entropy_did_not_run(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"logit-average": scores(0.5), "knot": scores(0.4)})
-    summary = summarise(load_results(tmp_path))
+    summary = summarize(load_results(tmp_path))
     assert summary.baseline == "logit-average"
-    found = summary_values(summary)["paired"]["methods"]["knot"]["semantic_distance"]
+    found = summary_to_dict(summary)["paired"]["methods"]["knot"]["semantic_distance"]
     assert found["mean"] == pytest.approx(-0.1)
     assert found["interval"] is None
 
@@ -75,28 +75,28 @@ def test_first_method_stands_in_where_cross_entropy_did_not_run(tmp_path: Path) 
 def test_a_row_missing_on_one_seed_is_compared_on_the_others(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"cross-entropy": scores(0.5), "knot": scores(0.3)})
     write_seed(tmp_path, 1, {"cross-entropy": scores(0.9)})
-    knot = summarise(load_results(tmp_path)).row("knot")
+    knot = summarize(load_results(tmp_path)).row("knot")
     assert knot is not None
-    assert knot.measures["semantic_distance"].values == (0.3, None)
+    assert knot.metrics["semantic_distance"].values == (0.3, None)
     assert knot.paired["semantic_distance"].interval.mean == pytest.approx(-0.2)
-    assert knot.paired["semantic_distance"].interval.seeds == 1
+    assert knot.paired["semantic_distance"].interval.num_seeds == 1
 
 
 def test_labels_without_coordinates_have_no_semantic_distance(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"cross-entropy": scores(None), "knot": scores(None)})
-    summary = summarise(load_results(tmp_path))
-    assert summary_values(summary)["methods"]["knot"]["semantic_distance"] is None
-    assert summary.primary_measure == "w1"
+    summary = summarize(load_results(tmp_path))
+    assert summary_to_dict(summary)["methods"]["knot"]["semantic_distance"] is None
+    assert summary.primary_metric == "w1"
     assert "W1" in headline(summary)[0]
 
 
-def test_parties_keep_their_own_figures(five_seeds: Path) -> None:
-    values = summary_values(summarise(load_results(five_seeds)))
+def test_clients_keep_their_own_figures(five_seeds: Path) -> None:
+    values = summary_to_dict(summarize(load_results(five_seeds)))
     results = [
         json.loads((five_seeds / str(seed) / "result.json").read_text()) for seed in range(5)
     ]
-    found = values["methods"]["knot/sum/size"]["parties"]["dvd"]["nll"]["values"]
-    own = [r["methods"]["knot/sum/size"]["parties"]["dvd"]["nll"] for r in results]
+    found = values["methods"]["knot/sum/size"]["clients"]["dvd"]["nll"]["values"]
+    own = [r["methods"]["knot/sum/size"]["clients"]["dvd"]["nll"] for r in results]
     assert found == own
 
 
@@ -104,11 +104,11 @@ def test_control_shares_the_gain_between_sharpness_and_meaning(tmp_path: Path) -
     rows = {"cross-entropy": 0.8, "knot": 0.4, "sharpness-control/knot": 0.5}
     for seed, step in enumerate((-0.01, 0.0, 0.01)):
         write_seed(tmp_path, seed, {name: scores(sd * (1 + step)) for name, sd in rows.items()})
-    summary = summarise(load_results(tmp_path))
-    (control,) = controls(summary)
+    summary = summarize(load_results(tmp_path))
+    (control,) = find_sharpness_controls(summary)
     assert control.recovered["semantic_distance"] == pytest.approx(0.75)
     assert "w1" not in control.recovered
-    assert control.beyond["semantic_distance"].interval.mean == pytest.approx(-0.1)
+    assert control.gain_over_control["semantic_distance"].interval.mean == pytest.approx(-0.1)
     text = " ".join(headline(summary)).replace("\N{NO-BREAK SPACE}", " ")
     assert "knot has the lowest semantic distance over 3 seeds: 0.400" in text
     assert "0.400 lower than cross-entropy" in text
@@ -120,13 +120,16 @@ def test_control_shares_the_gain_between_sharpness_and_meaning(tmp_path: Path) -
 def test_both_intervals_are_told_apart_and_the_best_of_many_is_corrected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    errors = {"row_error": {"accuracy": 0.03}, "paired_row_error": {"semantic_distance": 0.001}}
+    errors = {
+        "bootstrap_error": {"accuracy": 0.03},
+        "paired_row_error": {"semantic_distance": 0.001},
+    }
     for seed, step in enumerate((-0.02, 0.0, 0.03)):
         rows = {"cross-entropy": scores(0.5)} | {
             f"knot/{i}": scores(0.4 + step * (i + 1) + i / 50) | errors for i in range(6)
         }
         write_seed(tmp_path, seed, rows)
-    text = " ".join(headline(summarise(load_results(tmp_path)))).replace("\N{NO-BREAK SPACE}", " ")
+    text = " ".join(headline(summarize(load_results(tmp_path)))).replace("\N{NO-BREAK SPACE}", " ")
     assert "other test rows: ± 0.001); as the largest of 6 differences it may be chance" in text
     print_results(tmp_path)
     printed = " ".join(capsys.readouterr().out.split())
@@ -138,14 +141,14 @@ def test_both_intervals_are_told_apart_and_the_best_of_many_is_corrected(
 def test_headline_claims_nothing_that_the_interval_does_not_hold(tmp_path: Path) -> None:
     for seed, (plain, knot) in enumerate([(0.5, 0.2), (0.5, 0.6), (0.5, 0.5)]):
         write_seed(tmp_path, seed, {"cross-entropy": scores(plain), "knot": scores(knot)})
-    text = " ".join(headline(summarise(load_results(tmp_path))))
+    text = " ".join(headline(summarize(load_results(tmp_path))))
     assert "do not tell it from cross-entropy" in text
 
 
 def test_headline_says_so_where_the_baseline_is_best(tmp_path: Path) -> None:
     gaps = {"accuracy_gap": 0.03}
     write_seed(tmp_path, 0, {"cross-entropy": scores(0.2) | gaps, "knot": scores(0.6)})
-    text = " ".join(headline(summarise(load_results(tmp_path))))
+    text = " ".join(headline(summarize(load_results(tmp_path))))
     assert "cross-entropy has the lowest" in text
     assert "No other method improves on it" in text
     assert "Against the teachers that taught it, cross-entropy loses 0.030 of accuracy" in text
@@ -167,13 +170,13 @@ def test_clients_named_differently_across_seeds_are_counted_once(tmp_path: Path)
             tmp_path,
             seed,
             {"knot": scores(0.5)},
-            parties={name: {} for name in names},
+            clients={name: {} for name in names},
             references={f"teacher/{name}": scores(0.5, 0.2 + 0.4 * seed) for name in names},
             bytes={name: {"up": 100 * (seed + 1)} for name in names},
         )
     results = load_results(tmp_path)
     assert mean_bytes_sent(results) == (300 + 600) / 2
-    accuracies = {row.name: row.mean("accuracy") for row in summarise(results).references}
+    accuracies = {row.name: row.mean("accuracy") for row in summarize(results).baselines}
     assert accuracies == pytest.approx(
         {"teacher/a": 0.4, "teacher/b+c or b+d": 0.4, "teacher/c or d": 0.4}
     )

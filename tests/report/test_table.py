@@ -12,7 +12,7 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from fedkd.report.summary_text import print_results
-from fedkd.report.table import print_table
+from fedkd.report.terminal.table import print_table
 from tests.report.fake_run import write_fake_run
 
 HEADER = ["", "accuracy", "Δ to cross-entropy"]
@@ -28,7 +28,7 @@ class Terminal(StringIO):
 
 
 def printed_on_terminal(monkeypatch: pytest.MonkeyPatch, width: int, *rows: list[str]) -> list[str]:
-    """Return the lines of the table, without colours, on a terminal of this width."""
+    """Return the lines of the table, without colors, on a terminal of this width."""
     terminal = Terminal()
     monkeypatch.setattr(sys, "stdout", terminal)
     monkeypatch.setenv("COLUMNS", str(width))
@@ -99,9 +99,9 @@ def test_references_come_first_and_controls_follow_their_method(
 def test_of_many_teachers_only_the_best_is_printed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    parties = [f"party-{number}" for number in range(9)]
+    clients = [f"client-{number}" for number in range(9)]
     methods = ("cross-entropy",)
-    print_results(write_fake_run(tmp_path, seeds=[0], parties=parties, methods=methods, rows=90))
+    print_results(write_fake_run(tmp_path, seeds=[0], clients=clients, methods=methods, rows=90))
     names = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
     assert sum(name.startswith("teacher/") for name in names) == 1
 

@@ -5,42 +5,45 @@ from __future__ import annotations
 import pytest
 
 from fedkd.errors import DeployError, ScenarioError
-from fedkd.scenario.adversaries import Adversary, Attack, attacks_of
-from fedkd.task import task_of
+from fedkd.scenario.adversaries import AdversaryConfig, AttackConfig, attacks_by_client
+from fedkd.task import get_task
 from tests.system.small import small
 
 NAMES = ("north", "south", "1")
 
 
-def test_parties_are_named_or_numbered():
-    tables = (Adversary(parties=(0, "1"), kind="flip"), Adversary(parties=("south",), kind="noise"))
-    assert attacks_of(tables, NAMES) == {
-        "north": Attack(kind="flip"),
-        "1": Attack(kind="flip"),
-        "south": Attack(kind="noise"),
+def test_clients_are_named_or_numbered():
+    tables = (
+        AdversaryConfig(clients=(0, "1"), kind="flip"),
+        AdversaryConfig(clients=("south",), kind="noise"),
+    )
+    assert attacks_by_client(tables, NAMES) == {
+        "north": AttackConfig(kind="flip"),
+        "1": AttackConfig(kind="flip"),
+        "south": AttackConfig(kind="noise"),
     }
 
 
 @pytest.mark.parametrize(
-    ("parties", "relation"),
+    ("clients", "relation"),
     [
         ([], "name somebody"),
-        (["east"], "adversary.0.parties='east' to name a party"),
-        ([3], "adversary.0.parties=3 to name a party"),
-        ([0, "north"], "adversary.0.parties='north' to be named once"),
+        (["east"], "adversary.0.clients='east' to name a client"),
+        ([3], "adversary.0.clients=3 to name a client"),
+        ([0, "north"], "adversary.0.clients='north' to be named once"),
     ],
 )
-def test_adversaries_that_are_nobody_or_twice_somebody_are_refused(parties, relation):
-    with pytest.raises(ValueError if not parties else ScenarioError, match=relation):
-        attacks_of([Adversary(parties=parties, kind="flip")], NAMES)
+def test_adversaries_that_are_nobody_or_twice_somebody_are_refused(clients, relation):
+    with pytest.raises(ValueError if not clients else ScenarioError, match=relation):
+        attacks_by_client([AdversaryConfig(clients=clients, kind="flip")], NAMES)
 
 
 def test_adversaries_are_refused_where_their_answers_would_not_be_theirs(tmp_path):
-    table = [{"parties": [0], "kind": "flip"}]
+    table = [{"clients": [0], "kind": "flip"}]
     scenario = small(tmp_path, adversary=table)
-    task_of(scenario).check(scenario)
-    with pytest.raises(DeployError, match=r"party\.toml"):
-        task_of(scenario).check(scenario, deployed=True)
+    get_task(scenario).check(scenario)
+    with pytest.raises(DeployError, match=r"client\.toml"):
+        get_task(scenario).check(scenario, deployed=True)
     topics = small(tmp_path, adversary=table, topics={}, method=[{"name": "topics"}])
     with pytest.raises(ScenarioError, match="be absent with"):
-        task_of(topics).check(topics)
+        get_task(topics).check(topics)

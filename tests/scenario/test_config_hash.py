@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from fedkd.models.bow import Bow
+from fedkd.models.bow.config import BagOfWords
 from fedkd.scenario import config_hash
 from fedkd.scenario.load import dump_scenario, example_scenarios, load_scenario, parse_scenario
 
 BASE: dict[str, Any] = {
     "name": "any",
     "data": {"source": "generated:moods"},
-    "parties": {"count": 2},
+    "clients": {"count": 2},
     "method": [{"name": "knot"}],
 }
 
@@ -35,7 +35,7 @@ def test_hash_survives_saving_and_loading(name):
     [
         ({}, {"seeds": [1, 2], "run": {"out": "elsewhere", "workers": 2}}),
         ({}, {"sweep": {"grid": {"student.epochs": [1, 2]}}}),
-        ({}, {"release": {"encoding": "float16"}, "student": {"epochs": Bow().epochs}}),
+        ({}, {"release": {"encoding": "float16"}, "student": {"epochs": BagOfWords().epochs}}),
         ({"teacher": {"epochs": 2, "patience": 1}}, {"teacher": {"patience": 1, "epochs": 2}}),
         ({"teacher": {"learning_rate": 1}}, {"teacher": {"learning_rate": 1.0}}),
         (
@@ -51,11 +51,11 @@ def test_equivalent_configurations_have_the_same_hash(first, second):
 def test_settings_that_change_results_change_the_hash():
     changes = [
         {},
-        {"run": {"block_rows": 7}},
+        {"run": {"chunk_size": 7}},
         {"student": {"epochs": 2}},
         {"teacher": {"epochs": 2}},
-        {"teacher": {"override": [{"parties": [0], "epochs": 2}]}},
-        {"teacher": {"override": [{"parties": [1], "epochs": 2}]}},
+        {"teacher": {"override": [{"clients": [0], "epochs": 2}]}},
+        {"teacher": {"override": [{"clients": [1], "epochs": 2}]}},
         {"method": [{"name": "knot", "weights": "bias"}]},
         {"privacy": {"mechanism": {"name": "argmax"}}},
         {"rounds": {"participate": 1}},

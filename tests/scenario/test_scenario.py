@@ -10,8 +10,13 @@ import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
-from fedkd.models import check_tables
-from fedkd.scenario.load import example_scenarios, load_scenario, naming_lines, parse_scenario
+from fedkd.models import check_model_specs
+from fedkd.scenario.load import (
+    add_error_locations,
+    example_scenarios,
+    load_scenario,
+    parse_scenario,
+)
 from fedkd.task import make_plan
 from tests.errors import raises
 
@@ -20,7 +25,7 @@ PLAIN = """
 name = "plain"
 [data]
 source = "generated:moods"
-[parties]
+[clients]
 count = 4
 [[method]]
 name = "knot"
@@ -44,7 +49,7 @@ def test_shipped_scenarios_load_and_say_what_they_show(file):
 def test_models_and_methods_of_shipped_scenarios_have_the_keys_that_they_are_given(file):
     scenario = load_scenario(file)
     if scenario.topics is None:
-        check_tables(scenario.teacher, scenario.student)
+        check_model_specs(scenario.teacher, scenario.student)
         parse_methods(scenario.method)
 
 
@@ -64,16 +69,16 @@ def test_effective_scenario_reads_back_unchanged(tmp_path):
 
 def test_hash_ignores_where_and_which_seeds_but_not_what(tmp_path):
     base = load_scenario(write(tmp_path, PLAIN))
-    same = load_scenario(tmp_path / "scenario.toml", ["run.out=elsewhere", "seeds=[7]"])
+    same = load_scenario(tmp_path / "scenario.toml", ["run.output_dir=elsewhere", "seeds=[7]"])
     other = load_scenario(tmp_path / "scenario.toml", ["method.0.objective=sum"])
     assert base.config_hash == same.config_hash != other.config_hash
 
 
 def test_overrides_reach_lists_and_keep_types(tmp_path):
     file = write(tmp_path, PLAIN)
-    scenario = load_scenario(file, ["method.0.weights=uniform", "labels.normalise=false"])
+    scenario = load_scenario(file, ["method.0.weights=uniform", "labels.normalize=false"])
     assert scenario.method[0].model_extra == {"weights": "uniform"}
-    assert scenario.labels.normalise is False
+    assert scenario.labels.normalize is False
 
 
 @pytest.mark.parametrize(
@@ -81,10 +86,10 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
     [
         ('[labels]\ngeometri = "ordinal"', {"key": "labels.geometri", "suggestion": "geometry"}),
         ('[labels]\ngeometry = "round"', {"key": "labels.geometry"}),
-        ("[run]\nblock_rows = 0", {"key": "run.block_rows"}),
+        ("[run]\nblock_rows = 0", {"key": "run.chunk_size"}),
         ('seeds = ["a"]', {"key": "seeds.0"}),
         ("seeds = [true]", {"key": "seeds"}),
-        ("[[privacy.override]]\nparties = [true]", {"key": "privacy.override.0.parties"}),
+        ("[[privacy.override]]\nparties = [true]", {"key": "privacy.override.0.clients"}),
         ("[targets]\nprior_strength = 1.5", {"key": "targets.prior_strength"}),
         (
             "[targets]\nprior_strength = 'tune'",
@@ -94,17 +99,17 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
         ("[faults]\nrate = 1.0\nkinds = ['drop']", {"key": "faults.rate"}),
         ("seeds = [1, 1]", {"key": "seeds"}),
         ("seeds = []", {"key": "seeds"}),
-        ('[parties.partition]\nby = "dirichlet"', {"key": "parties.partition.alpha"}),
-        ('[parties.partition]\nby = "dirichlet"\nalpha = 0', {"key": "parties.partition.alpha"}),
-        ('[parties.partition]\nby = "dirichlet"\nalpha = -1.0', {"key": "parties.partition.alpha"}),
-        ('[parties.partition]\nby = "iid"\nalpha = 1.0', {"key": "parties.partition.alpha"}),
-        ('[parties.partition]\nby = "domain"', {"key": "data.domain"}),
-        ("[[teacher.override]]\nparties = [4]", {"key": "teacher.override.0.parties"}),
-        ("[[privacy.override]]\nparties = [4]", {"key": "privacy.override.0.parties"}),
-        ("[[privacy.override]]\nparties = []", {"key": "privacy.override.0.parties"}),
-        ("[parties.partition]\nby = 'shards'\nalpha = 1", {"key": "parties.partition.alpha"}),
+        ('[clients.partition]\nby = "dirichlet"', {"key": "clients.partition.alpha"}),
+        ('[clients.partition]\nby = "dirichlet"\nalpha = 0', {"key": "clients.partition.alpha"}),
+        ('[clients.partition]\nby = "dirichlet"\nalpha = -1.0', {"key": "clients.partition.alpha"}),
+        ('[clients.partition]\nby = "iid"\nalpha = 1.0', {"key": "clients.partition.alpha"}),
+        ('[clients.partition]\nby = "domain"', {"key": "data.domain_column"}),
+        ("[[teacher.override]]\nparties = [4]", {"key": "teacher.override.0.clients"}),
+        ("[[privacy.override]]\nparties = [4]", {"key": "privacy.override.0.clients"}),
+        ("[[privacy.override]]\nparties = []", {"key": "privacy.override.0.clients"}),
+        ("[clients.partition]\nby = 'shards'\nalpha = 1", {"key": "clients.partition.alpha"}),
         ("[labels]\nvalues = ['a']", {"key": "labels.values.0"}),
-        ("[run]\ndeadline = inf", {"key": "run.deadline"}),
+        ("[run]\ndeadline = inf", {"key": "run.timeout"}),
         ("[labels]\nvalues = [0, nan]", {"key": "labels.values.1"}),
         (
             "[privacy]\nmechanism = { name = 'dp-sgd', noise = inf }",
@@ -122,7 +127,7 @@ def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, fields
     head, sep, tail = PLAIN.partition("[data]")
     if change.startswith("["):
         text = PLAIN + change
-        if "[parties." in change:
+        if "[clients." in change:
             text = PLAIN.replace("count = 4", f"count = 4\n{change}")
     else:
         text = f"{head}{change}\n{sep}{tail}"
@@ -139,17 +144,19 @@ def test_a_table_is_found_wherever_it_stands_in_the_file(tmp_path):
 
 
 @pytest.mark.parametrize("table", ["teacher", "privacy"])
-def test_an_override_for_a_party_that_is_not_there_is_refused(tmp_path, table):
-    override = f"[[{table}.override]]\nparties = ['party-O']\n"
-    scenario = load_scenario(write(tmp_path, PLAIN + override), ["data.transfer.rows=9"])
-    key = rf"{table}\.override\.0\.parties='party-O'"
-    with pytest.raises(ScenarioError, match=rf"{key}.* Try 'party-.', or one of party-0, party-1"):
+def test_an_override_for_a_client_that_is_not_there_is_refused(tmp_path, table):
+    override = f"[[{table}.override]]\nparties = ['client-O']\n"
+    scenario = load_scenario(write(tmp_path, PLAIN + override), ["data.transfer.max_samples=9"])
+    key = rf"{table}\.override\.0\.clients='client-O'"
+    with pytest.raises(
+        ScenarioError, match=rf"{key}.* Try 'client-.', or one of client-0, client-1"
+    ):
         make_plan(scenario)
 
 
 def test_quorum_above_count_is_refused(tmp_path):
     with pytest.raises(ScenarioError, match="quorum=5 to be at most count=4"):
-        load_scenario(write(tmp_path, PLAIN), ["parties.quorum=5"])
+        load_scenario(write(tmp_path, PLAIN), ["clients.quorum=5"])
 
 
 def test_missing_keys_and_files_are_named(tmp_path):
@@ -179,11 +186,14 @@ def test_shipped_scenarios_hold_no_path():
 def test_mistakes_found_after_loading_name_their_line(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(
-        'name = "mine"\n[data]\nsource = "generated:moods"\n[parties]\ncount = 2\n'
+        'name = "mine"\n[data]\nsource = "generated:moods"\n[clients]\ncount = 2\n'
         '[teacher]\nepoch = 4\n[[method]]\nname = "knot"\n'
     )
     scenario = load_scenario(file)
-    with raises(ScenarioError, key="teacher.epoch", file=str(file), line=7), naming_lines(file):
+    with (
+        raises(ScenarioError, key="teacher.epoch", file=str(file), line=7),
+        add_error_locations(file),
+    ):
         make_plan(scenario)
 
 
@@ -202,7 +212,7 @@ def test_long_values_are_cut_in_messages(tmp_path: Path) -> None:
         ("labels.keep=joy", "['joy']"),
         ("privacy.mechanism=argmax", "{ name = 'argmax' }"),
         ("student=bow", "{ model = 'bow' }"),
-        ("parties.partition=iid", "{ by = 'iid' }"),
+        ("clients.partition=iid", "{ by = 'iid' }"),
         ("method=knot", "[{ name = 'knot' }]"),
     ],
 )
@@ -221,7 +231,7 @@ def test_no_line_is_blamed_for_an_override_that_fails_after_loading(tmp_path: Pa
     file, changes = write(tmp_path, PLAIN), ["teacher.epoch=4"]
     scenario = load_scenario(file, changes)
     blamed = raises(ScenarioError, key="teacher.epoch", line=None)
-    with blamed, naming_lines(file, changes):
+    with blamed, add_error_locations(file, changes):
         make_plan(scenario)
 
 
@@ -230,5 +240,5 @@ def test_no_other_table_is_blamed_where_an_override_brought_the_whole(tmp_path: 
         write(tmp_path, PLAIN + "[teacher]\n"),
         raises(ScenarioError, line=None),
     )
-    with blamed, naming_lines(file, ["server.rows=9"]):
-        raise ScenarioError("$key must be false.", key="server.teacher")
+    with blamed, add_error_locations(file, ["server.max_samples=9"]):
+        raise ScenarioError("$key must be false.", key="server.use_as_teacher")

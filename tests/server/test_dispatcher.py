@@ -10,12 +10,12 @@ from fedkd.errors import PolicyError, QuorumError, ReleaseError
 from fedkd.protocol.messages import (
     Failure,
     metrics_content,
-    metrics_figures,
+    parse_metrics,
     refusal_content,
     release_content,
 )
-from fedkd.protocol.release import Account, Release
-from server.classification.store import ProbabilityStore
+from fedkd.protocol.release import PrivacyCost, Release
+from server.classification.store import PredictionStore
 from server.requests import (
     Request,
     RequestDispatcher,
@@ -25,31 +25,31 @@ from server.requests import (
 )
 from server.store import PublicSet
 from tests.errors import codes, events
-from tests.server.parties import PARTIES, dispatcher, reasons
+from tests.server.clients import CLIENTS, dispatcher, reasons
 
 PUBLIC = PublicSet("transfer", ["one", "two"], 2)
 HONEST = metrics_content({"rows": 3})
 
 
 def ask_all(asker: RequestDispatcher, message_type: str = "train.teacher") -> list[str]:
-    requests = [Request(party, message_type, f"{message_type}/{party}") for party in PARTIES]
-    return asker.ask(requests, lambda request, content: None)
+    requests = [Request(client, message_type, f"{message_type}/{client}") for client in CLIENTS]
+    return asker.send(requests, lambda request, content: None)
 
 
 def test_a_rejected_reply_is_asked_for_again_with_the_reason(tmp_path):
     told = []
 
-    def reply(party, fields):
-        told.append((party, fields["attempt"], fields.get("rejected")))
-        return metrics_content({"rows": -1 if party == "b" and fields["attempt"] < 2 else 3})
+    def reply(client, fields):
+        told.append((client, fields["attempt"], fields.get("rejected")))
+        return metrics_content({"rows": -1 if client == "b" and fields["attempt"] < 2 else 3})
 
     def accept(request, content):
-        if metrics_figures(content)["rows"] < 0:
+        if parse_metrics(content)["rows"] < 0:
             raise ReleaseError("Expected more rows.")
 
     asker = dispatcher(tmp_path, reply)
-    requests = [Request(party, "train.teacher", f"train/{party}") for party in PARTIES]
-    assert asker.ask(requests, accept) == ["a", "b", "c"]
+    requests = [Request(client, "train.teacher", f"train/{client}") for client in CLIENTS]
+    assert asker.send(requests, accept) == ["a", "b", "c"]
     reason = "rejected: Expected more rows."
     assert told == [
         ("a", 0, None),
@@ -63,9 +63,9 @@ def test_a_rejected_reply_is_asked_for_again_with_the_reason(tmp_path):
     assert [entry["request"] for entry in entries] == ["train/a", "train/c", "train/b"]
 
 
-def test_a_party_that_fails_every_time_is_left_out(tmp_path):
-    def reply(party, fields):
-        if party == "c":
+def test_a_client_that_fails_every_time_is_left_out(tmp_path):
+    def reply(client, fields):
+        if client == "c":
             raise RuntimeError("a secret")
         return HONEST
 
@@ -75,29 +75,29 @@ def test_a_party_that_fails_every_time_is_left_out(tmp_path):
 
 
 def test_a_reply_above_its_limit_is_rejected(tmp_path):
-    asker = dispatcher(tmp_path, lambda party, fields: HONEST, retries=0)
-    requests = [Request(party, "train.teacher", party, limit=4) for party in PARTIES]
-    assert asker.ask(requests, lambda request, content: None) == []
+    asker = dispatcher(tmp_path, lambda client, fields: HONEST, retries=0)
+    requests = [Request(client, "train.teacher", client, max_reply_bytes=4) for client in CLIENTS]
+    assert asker.send(requests, lambda request, content: None) == []
     assert all("be at most 4" in reason for reason in reasons(asker))
 
 
 def test_what_a_policy_forbids_is_asked_once(tmp_path):
     asker = dispatcher(
-        tmp_path, lambda party, fields: refusal_content(Failure("PolicyError: no", "PolicyError"))
+        tmp_path, lambda client, fields: refusal_content(Failure("PolicyError: no", "PolicyError"))
     )
     assert ask_all(asker) == []
     assert reasons(asker) == ["refused: PolicyError: no"] * 3
 
 
-def test_a_party_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
+def test_a_client_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
     asked = []
 
-    def reply(party, fields):
-        asked.append((party, fields["request_id"]))
+    def reply(client, fields):
+        asked.append((client, fields["request_id"]))
         costs = str(fields["request_id"]).startswith("query")
         return (
             refusal_content(Failure("BudgetError: spent", "BudgetError"))
-            if party == "a" and costs
+            if client == "a" and costs
             else HONEST
         )
 
@@ -106,14 +106,14 @@ def test_a_party_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
     asked.clear()
     assert ask_all(asker, "query.bias") == ["b", "c"]
     assert ask_all(asker, "evaluate.teacher") == ["a", "b", "c"]
-    assert [request for party, request in asked if party == "a"] == ["evaluate.teacher/a"]
+    assert [request for client, request in asked if client == "a"] == ["evaluate.teacher/a"]
     assert codes(asker.folder.warnings()) == ["budget_exhausted"]
 
 
 def test_refusal_fields_reach_the_event_log_without_the_value(tmp_path):
     error = PolicyError("No.", key="requests", value="secret", code="forbidden")
     content = refusal_content(Failure.from_error(error))
-    asker = dispatcher(tmp_path, lambda party, fields: content)
+    asker = dispatcher(tmp_path, lambda client, fields: content)
     ask_all(asker)
     assert len(events(asker.folder, error="PolicyError", key="requests", code="forbidden")) == 3
     assert "secret" not in repr(content)
@@ -122,7 +122,7 @@ def test_refusal_fields_reach_the_event_log_without_the_value(tmp_path):
 def test_hostile_refusal_fields_are_sanitized(tmp_path):
     text = "\x1b\n" * 2000
     content = refusal_content(Failure(text, text, text, text))
-    asker = dispatcher(tmp_path, lambda party, fields: content, retries=0)
+    asker = dispatcher(tmp_path, lambda client, fields: content, retries=0)
     ask_all(asker)
     event = events(asker.folder)[0]
     for name in ("reason", "error", "key", "code"):
@@ -130,10 +130,10 @@ def test_hostile_refusal_fields_are_sanitized(tmp_path):
 
 
 def test_every_content_is_counted(tmp_path):
-    asker = dispatcher(tmp_path, lambda party, fields: HONEST)
+    asker = dispatcher(tmp_path, lambda client, fields: HONEST)
     ask_all(asker)
-    counts = [(r["party"], r["direction"]) for r in asker.folder.records("wire")]
-    assert counts == [(p, "down") for p in PARTIES] + [(p, "up") for p in PARTIES]
+    counts = [(r["client"], r["direction"]) for r in asker.folder.records("wire")]
+    assert counts == [(p, "down") for p in CLIENTS] + [(p, "up") for p in CLIENTS]
 
 
 def released(fields, **changes) -> RecordDict:
@@ -145,27 +145,27 @@ def released(fields, **changes) -> RecordDict:
 @pytest.mark.parametrize(
     "account",
     [
-        Account(event={"name": "gaussian", "noise": 1, "often": 3}),
-        Account(epsilon_rdp="much"),  # type: ignore[arg-type]
-        Account(epsilon_rdp=1.0, delta=0.1, unit="village"),
+        PrivacyCost(event={"name": "gaussian", "noise": 1, "often": 3}),
+        PrivacyCost(epsilon_rdp="much"),  # type: ignore[arg-type]
+        PrivacyCost(epsilon_rdp=1.0, delta=0.1, unit="village"),
     ],
 )
-def test_an_account_that_no_party_writes_harms_nobody_else(account, tmp_path):
-    def reply(party, fields):
-        return released(fields, account=account if party == "a" else Account())
+def test_an_account_that_no_client_writes_harms_nobody_else(account, tmp_path):
+    def reply(client, fields):
+        return released(fields, account=account if client == "a" else PrivacyCost())
 
     asker = dispatcher(tmp_path, reply, retries=0)
-    store = ProbabilityStore(tmp_path / "intake", PUBLIC, "l", 2)
-    requests = [Request(party, "query.answer", party) for party in PARTIES]
-    asker.ask_for_block(store, (0, 2), requests, "answers")
-    assert [party for party in PARTIES if store.delivered_blocks(party)] == ["b", "c"]
-    assert [entry["party"] for entry in asker.folder.records("ledger")] == ["b", "c"]
+    store = PredictionStore(tmp_path / "intake", PUBLIC, "l", 2)
+    requests = [Request(client, "query.answer", client) for client in CLIENTS]
+    asker.request_chunk(store, (0, 2), requests, "answers")
+    assert [client for client in CLIENTS if store.received_chunks(client)] == ["b", "c"]
+    assert [entry["client"] for entry in asker.folder.records("ledger")] == ["b", "c"]
     assert "account" in reasons(asker)[0]
 
 
 def test_a_quorum_is_enough_and_less_is_not(tmp_path, monkeypatch):
     monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0.0)
-    grid = dispatcher(tmp_path, lambda party, fields: HONEST).grid
+    grid = dispatcher(tmp_path, lambda client, fields: HONEST).grid
     assert len(wait_for_nodes(grid, 5, 3)) == 3
     with pytest.raises(QuorumError, match="be at least 4"):
         wait_for_nodes(grid, 5, 4)
@@ -177,12 +177,12 @@ def test_a_quorum_is_enough_and_less_is_not(tmp_path, monkeypatch):
 def test_the_last_failures_are_told_with_their_reasons(tmp_path):
     asker = dispatcher(
         tmp_path,
-        lambda party, fields: refusal_content(Failure(f"ValueError: no {party}", "ValueError")),
+        lambda client, fields: refusal_content(Failure(f"ValueError: no {client}", "ValueError")),
     )
     ask_all(asker, "query.bias")
     ask_all(asker)
     told = failure_reasons(asker.folder)
-    assert [line.partition(": ")[0] for line in told] == list(PARTIES)
+    assert [line.partition(": ")[0] for line in told] == list(CLIENTS)
     assert told[0].endswith("no a")
     before = len(list(asker.folder.records("events")))
     assert failure_reasons(asker.folder, before) == [], "they may be mended"

@@ -1,4 +1,4 @@
-"""What a server takes for a step of a secure sum, and what it rejects."""
+"""What a server takes for a step of a secure aggregation, and what it rejects."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import json
 
 import pytest
 
+from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.files import write_json
-from fedkd.run_folder import RunFolder
-from server.classification.secure_sum import (
+from fedkd.run_directory import RunDirectory
+from server.classification.secure_aggregation import (
+    check_encrypted_shares,
     check_keys,
-    check_opened,
-    check_sealed,
-    earlier_members,
+    check_revealed_shares,
+    eligible_members,
 )
 
 KEY, OTHER = "0a" * 32, "0b" * 32
@@ -26,19 +26,19 @@ def table(*names: str, value: object = "0a0b") -> str:
 
 def test_honest_replies_pass():
     check_keys("a", {"mask": KEY, "seal": OTHER})
-    check_sealed(ROSTER, "a", {"commitment": KEY, "sealed": table("b", "c")})
-    check_opened(ROSTER, "a", {"shares": table("a", "b", "c")})
+    check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": table("b", "c")})
+    check_revealed_shares(ROSTER, "a", {"shares": table("a", "b", "c")})
 
 
 def test_later_seeds_have_the_members_of_the_first(tmp_path):
-    first, later = (RunFolder(tmp_path / str(seed)) for seed in range(2))
+    first, later = (RunDirectory(tmp_path / str(seed)) for seed in range(2))
     sizes = {"a": 3, "b": 4, "c": 5, "d": 6}
-    write_json(first.root / "secure" / "transfer-0" / "opened.json", {"parties": ["a", "b", "c"]})
-    assert earlier_members(later, sizes) == sizes, "a simulation's parties know no other seed"
+    write_json(first.root / "secure" / "transfer-0" / "opened.json", {"clients": ["a", "b", "c"]})
+    assert eligible_members(later, sizes) == sizes, "a simulation's clients know no other seed"
     write_json(later.deployment, {})
-    assert earlier_members(later, sizes) == {"a": 3, "b": 4, "c": 5}
+    assert eligible_members(later, sizes) == {"a": 3, "b": 4, "c": 5}
     with pytest.raises(QuorumError, match=r"\['c'\]"):
-        earlier_members(later, {"a": 3, "b": 4, "d": 6})
+        eligible_members(later, {"a": 3, "b": 4, "d": 6})
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ def test_keys_are_two_of_32_bytes(reply):
         "[]",
     ],
 )
-def test_shares_are_there_for_every_other_party(text):
+def test_shares_are_there_for_every_other_client(text):
     with pytest.raises(ReleaseError, match="shares"):
-        check_sealed(ROSTER, "a", {"commitment": KEY, "sealed": text})
+        check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": text})
     with pytest.raises(ReleaseError, match="shares"):
-        check_opened({"b", "c", "d"}, "a", {"shares": text})
+        check_revealed_shares({"b", "c", "d"}, "a", {"shares": text})

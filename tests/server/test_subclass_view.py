@@ -9,17 +9,17 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.files import read_json, write_json
-from fedkd.methods.base import Targets, stack
+from fedkd._utils.files import read_json, write_json
+from fedkd.methods.base import Targets, concat_chunks
 from fedkd.methods.decoupled import SubclassTargets
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.report.results import load_results
-from fedkd.report.subclasses import draw_plane, subclass_section
-from fedkd.run_folder import RunFolder
+from fedkd.report.sections.subclasses import draw_projection, subclass_section
+from fedkd.run_directory import RunDirectory
 from server.classification.subclass_view import (
     choose_examples,
-    map_rows,
-    subclass_shares,
+    project_samples,
+    subclass_distribution,
     write_subclasses,
 )
 from tests.report.fake_run import write_fake_run
@@ -35,18 +35,18 @@ def targets(heads: int = HEADS) -> SubclassTargets:
     inside[:, 0] = 0.04
     inside[np.arange(ROWS), 0, :, np.arange(ROWS) % 3] = 0.92
     fine = probs[:, None, :, None] * inside / heads
-    soft = stack([probs])
+    soft = concat_chunks([probs])
     return SubclassTargets(
         probs=soft,
-        soft=soft,
-        subclasses=stack([fine]),
+        soft_probs=soft,
+        subclasses=concat_chunks([fine]),
         weight=1.0,
         layout=OutputLayout(heads, S),
     )
 
 
-def write(folder: RunFolder, method: str, made: Targets, texts: Sequence[str]) -> None:
-    names = {"labels": ("no", "yes"), "parties": ("one", "two")}
+def write(folder: RunDirectory, method: str, made: Targets, texts: Sequence[str]) -> None:
+    names = {"labels": ("no", "yes"), "clients": ("one", "two")}
     write_subclasses(folder, method, made, texts=texts, **names)
 
 
@@ -63,7 +63,9 @@ def test_use_is_the_mean_over_the_rows_of_a_label():
     found = targets()
     fine = found.subclasses.numpy()
     inside = fine / fine.sum(axis=3, keepdims=True)
-    shares = subclass_shares(inside.astype(np.float64), found.probs.numpy().astype(np.float64))
+    shares = subclass_distribution(
+        inside.astype(np.float64), found.probs.numpy().astype(np.float64)
+    )
     np.testing.assert_allclose(shares.sum(axis=2), 1, atol=1e-6)
     np.testing.assert_allclose(shares[1], 1 / S, atol=1e-6)
     np.testing.assert_allclose(shares[0], 1 / S, atol=0.02)
@@ -81,7 +83,7 @@ def test_examples_are_the_rows_that_lie_furthest_and_are_likely_of_the_label():
 def test_rows_lie_where_their_subclass_pulls():
     inside = np.full((ROWS, S), 0.01)
     inside[np.arange(ROWS), np.arange(ROWS) % S] = 0.98
-    found = map_rows(inside, np.ones(ROWS))
+    found = project_samples(inside, np.ones(ROWS))
     for x, y, subclass in found["points"]:
         pulls = np.asarray(found["arrows"]) @ [x, y]
         assert pulls.argmax() == subclass
@@ -103,12 +105,12 @@ def test_no_subclasses_or_broken_ones_leave_the_page_as_it_was(run, tmp_path):
         write_json(file, {"method": read_json(file)["method"], "usage": "none"})
     assert subclass_section(load_results(folder)) == ""
     plain = Targets(torch.ones(3, 2))
-    write(RunFolder(tmp_path), "kd", plain, TEXTS)
+    write(RunDirectory(tmp_path), "kd", plain, TEXTS)
     assert not (tmp_path / "subclasses").exists()
 
 
 def test_vectors_are_no_examples(tmp_path):
-    write(RunFolder(tmp_path), "lelp", targets(1), [])
+    write(RunDirectory(tmp_path), "lelp", targets(1), [])
     facts = read_json(tmp_path / "subclasses" / "lelp.json")
     assert facts["heads"] == ["all teachers"] and facts["examples"] == [[], []]
 
@@ -118,4 +120,4 @@ def test_vectors_are_no_examples(tmp_path):
 def test_the_plane_is_drawn_however_little_the_rows_differ(spread):
     points = np.column_stack([spread * np.eye(2)[[0, 1, 0]], [0, 1, 2]])
     plane = {"points": points, "arrows": np.eye(3)[:, :2], "label": 0, "head": 0}
-    assert "<svg" in str(draw_plane(plane, ["one"], ["no"]).svg)
+    assert "<svg" in str(draw_projection(plane, ["one"], ["no"]).svg)

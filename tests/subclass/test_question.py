@@ -1,4 +1,4 @@
-"""The consensus on its way to the parties, and the name that it gives to a question."""
+"""The consensus on its way to the clients, and the name that it gives to a question."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ReleaseError
-from fedkd.subclass.assignment import Split
-from fedkd.subclass.question import decode_membership, encode_membership, question_name
+from fedkd.subclass.assignment import SubclassConfig
+from fedkd.subclass.query import decode_membership, encode_membership, query_name
 
 MEMBERSHIP = np.random.default_rng(0).random((5, 2)).astype(np.float16)
 
@@ -21,9 +21,9 @@ def test_the_consensus_survives_the_way():
 
 def test_a_question_is_named_after_all_that_its_answer_depends_on():
     names = {
-        question_name("subclasses", Split(), MEMBERSHIP),
-        question_name("embeddings", Split(), MEMBERSHIP),
-        question_name("subclasses", Split(beta=0.5), MEMBERSHIP),
-        question_name("subclasses", Split(), MEMBERSHIP + np.float16(0.1)),
+        query_name("subclasses", SubclassConfig(), MEMBERSHIP),
+        query_name("embeddings", SubclassConfig(), MEMBERSHIP),
+        query_name("subclasses", SubclassConfig(beta=0.5), MEMBERSHIP),
+        query_name("subclasses", SubclassConfig(), MEMBERSHIP + np.float16(0.1)),
     }
     assert len(names) == 4

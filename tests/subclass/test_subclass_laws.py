@@ -7,22 +7,22 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedkd.arrays import softmax
+from fedkd._utils.arrays import softmax
 from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.subclass.assignment import (
-    Split,
-    conditionals,
+    SubclassConfig,
+    subclass_conditionals,
     subclass_scores,
     supported_subclasses,
 )
 from fedkd.subclass.basis import (
     head_directions,
-    low_rank_basis,
-    principal_basis,
+    pca_basis,
     project_out,
+    randomized_pca_basis,
     rotate,
 )
-from fedkd.subclass.statistics import block_moments, class_moments
+from fedkd.subclass.statistics import chunk_moments, class_moments
 
 RNG = np.random.default_rng(0)
 
@@ -54,7 +54,7 @@ def test_directions_of_every_label_are_hidden_from_the_head():
     embeddings, head, membership = teacher()
     rows = project_out(embeddings, head_directions(head))
     for moments in class_moments(rows, membership):
-        basis = rotate(principal_basis(moments, 5), np.random.default_rng(1))
+        basis = rotate(pca_basis(moments, 5), np.random.default_rng(1))
         assert np.abs((head - head.mean(axis=0)) @ basis.directions).max() < 1e-10
 
 
@@ -63,9 +63,9 @@ def test_directions_of_every_label_are_hidden_from_the_head():
 def test_chunked_merged_and_one_pass_moments_agree(cuts, seed):
     draw = np.random.default_rng(seed)
     rows, weights = draw.normal(size=(200, 7)) + 5, draw.random(200)
-    whole = block_moments(rows, weights)
+    whole = chunk_moments(rows, weights)
     parts = zip(np.split(rows, sorted(cuts)), np.split(weights, sorted(cuts)), strict=True)
-    found = [block_moments(part, share) for part, share in parts]
+    found = [chunk_moments(part, share) for part, share in parts]
     merged = found[0]
     for part in found[1:]:
         merged = merged.merge(part)
@@ -73,7 +73,7 @@ def test_chunked_merged_and_one_pass_moments_agree(cuts, seed):
     np.testing.assert_allclose(merged.mean, whole.mean, rtol=1e-12)
     plain = np.cov(rows.T, aweights=weights, ddof=0)
     np.testing.assert_allclose(whole.covariance, plain, rtol=1e-10, atol=1e-12)
-    (streamed,) = class_moments(rows, weights[:, None], block_rows=33)
+    (streamed,) = class_moments(rows, weights[:, None], chunk_size=33)
     np.testing.assert_allclose(streamed.covariance, plain, rtol=1e-10, atol=1e-12)
 
 
@@ -83,7 +83,7 @@ def test_a_memory_mapped_float16_file_is_fitted_as_the_array(tmp_path):
     mapped = np.load(tmp_path / "h.npy", mmap_mode="r")
     weights = RNG.dirichlet([1, 1], 500)
     for half, exact in zip(
-        class_moments(mapped, weights, block_rows=64),
+        class_moments(mapped, weights, chunk_size=64),
         class_moments(rows.astype(np.float64), weights),
         strict=True,
     ):
@@ -95,7 +95,7 @@ def test_a_memory_mapped_float16_file_is_fitted_as_the_array(tmp_path):
 def test_rotation_preserves_span_and_mean_variance():
     embeddings, _, membership = teacher()
     moments = class_moments(embeddings, membership)[0]
-    plain = principal_basis(moments, 4)
+    plain = pca_basis(moments, 4)
     turned = rotate(plain, np.random.default_rng(2))
     angles = np.linalg.svd(plain.directions.T @ turned.directions)[1]
     np.testing.assert_allclose(angles, 1, atol=1e-12)
@@ -105,7 +105,7 @@ def test_rotation_preserves_span_and_mean_variance():
 
 def test_scores_have_unit_mean_square_whatever_the_scale_of_the_teacher():
     embeddings, head, membership = teacher()
-    split = Split()
+    split = SubclassConfig()
     first = subclass_scores(embeddings, head, membership, split, "a")
     scaled = subclass_scores(1000 * embeddings, head, membership, split, "a")
     np.testing.assert_allclose(first, scaled, rtol=1e-7, atol=1e-9)
@@ -116,8 +116,8 @@ def test_scores_have_unit_mean_square_whatever_the_scale_of_the_teacher():
 
 def test_low_rank_fit_finds_the_exact_subspace():
     embeddings, _, membership = teacher(600, 60)
-    exact = principal_basis(class_moments(embeddings, membership)[1], 3)
-    found = low_rank_basis(embeddings, membership[:, 1], 3, seed=0)
+    exact = pca_basis(class_moments(embeddings, membership)[1], 3)
+    found = randomized_pca_basis(embeddings, membership[:, 1], 3, seed=0)
     cosines = np.linalg.svd(exact.directions.T @ found.directions)[1]
     assert cosines.min() > 0.999
     assert found.radius == pytest.approx(exact.radius, rel=1e-2)
@@ -126,16 +126,16 @@ def test_low_rank_fit_finds_the_exact_subspace():
 @pytest.mark.parametrize("splitter", ["pca", "random-projection", "k-means", "random", "uniform"])
 def test_subclasses_of_a_label_have_probabilities_that_repeat(splitter):
     embeddings, head, membership = teacher()
-    split = Split(splitter=splitter)
-    conditional = conditionals(embeddings, head, membership, split, "a")
+    split = SubclassConfig(splitter=splitter)
+    conditional = subclass_conditionals(embeddings, head, membership, split, "a")
     np.testing.assert_allclose(conditional.sum(axis=2), 1, atol=1e-12)
-    again = conditionals(embeddings, head, membership, split, "a")
+    again = subclass_conditionals(embeddings, head, membership, split, "a")
     np.testing.assert_array_equal(conditional, again)
 
 
 def test_temperature_goes_from_hard_to_uniform():
     embeddings, head, membership = teacher()
-    values = subclass_scores(embeddings, head, membership, Split(), "a")
+    values = subclass_scores(embeddings, head, membership, SubclassConfig(), "a")
     np.testing.assert_allclose(softmax(values, 1e9), 0.2, atol=1e-7)
     hard = softmax(values, 1e-6)
     np.testing.assert_array_equal(hard.argmax(axis=2), values.argmax(axis=2))
@@ -148,27 +148,31 @@ def test_few_rows_reduce_the_subclasses_and_leave_the_rest_empty():
     membership = np.zeros((60, 2))
     membership[:54, 0] = 1
     membership[54:, 1] = 1
-    conditional = conditionals(embeddings, head, membership, Split(), "a")
+    conditional = subclass_conditionals(embeddings, head, membership, SubclassConfig(), "a")
     assert (conditional[:, 1, 2:] == 0).all() and (conditional[:, 1, :2] > 0).any()
     np.testing.assert_allclose(conditional.sum(axis=2), 1)
     nobody = np.zeros((60, 2))
     nobody[:, 0] = 1
-    empty = conditionals(embeddings, head, nobody, Split(), "a")
+    empty = subclass_conditionals(embeddings, head, nobody, SubclassConfig(), "a")
     assert (empty[:, 1, 0] == 1).all()
 
 
 def test_constant_columns_and_rows_alike_are_no_obstacle():
     embeddings, head, membership = teacher()
     embeddings[:, :10] = 7
-    assert np.isfinite(conditionals(embeddings, head, membership, Split(), "a")).all()
+    assert np.isfinite(
+        subclass_conditionals(embeddings, head, membership, SubclassConfig(), "a")
+    ).all()
     alike = np.ones_like(embeddings)
-    conditional = conditionals(alike, head, membership, Split(), "a")
+    conditional = subclass_conditionals(alike, head, membership, SubclassConfig(), "a")
     np.testing.assert_allclose(conditional.sum(axis=2), 1)
 
 
 def test_one_subclass_is_no_split():
     embeddings, head, membership = teacher()
-    conditional = conditionals(embeddings, head, membership, Split(subclasses=1), "a")
+    conditional = subclass_conditionals(
+        embeddings, head, membership, SubclassConfig(subclasses=1), "a"
+    )
     np.testing.assert_array_equal(conditional, 1)
 
 
@@ -177,10 +181,12 @@ def test_bad_embeddings_and_settings_are_told():
     broken = embeddings.copy()
     broken[3, 2] = np.nan
     with pytest.raises(ReleaseError, match="non-finite embeddings=1"):
-        conditionals(broken, head, membership, Split(), "a")
+        subclass_conditionals(broken, head, membership, SubclassConfig(), "a")
     with pytest.raises(ScenarioError, match=r"subclasses \+ labels = 7"):
-        conditionals(embeddings[:, :6], head[:, :6], membership, Split(), "a")
+        subclass_conditionals(embeddings[:, :6], head[:, :6], membership, SubclassConfig(), "a")
     for wrong in ({"subclasses": 0}, {"beta": 0.0}, {"beta": float("nan")}):
         with pytest.raises(ReleaseError, match="subclasses, beta"):
-            Split.of(Split().fields() | wrong)
-    assert Split.of(Split(beta=0.5).fields()) == Split(beta=0.5)
+            SubclassConfig.from_fields(SubclassConfig().to_fields() | wrong)
+    assert SubclassConfig.from_fields(SubclassConfig(beta=0.5).to_fields()) == SubclassConfig(
+        beta=0.5
+    )

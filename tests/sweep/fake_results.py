@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd.files import append_json
-from fedkd.report.measures import Measure
-from fedkd.sweep.measuring import PointResult
+from fedkd._utils.files import append_jsonl
+from fedkd.report.metrics import Metric
+from fedkd.sweep.evaluation import TrialResult
 from fedkd.sweep.page import write_sweep_page
-from fedkd.sweep.points import SweepFile, SweepPoint
-from fedkd.sweep.results import MeasuredPoint, SweepResults
+from fedkd.sweep.points import SweepFile, Trial
+from fedkd.sweep.results import EvaluatedTrial, SweepResults
 from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
@@ -25,17 +25,17 @@ def fake_results(
     """Return settings with one student each, by their scores over seeds and their costs."""
     scenario, seeds = small(folder), range(len(scores[0]))
     points = [
-        MeasuredPoint(
-            SweepPoint(
+        EvaluatedTrial(
+            Trial(
                 {"student.hidden": 2**number},
                 scenario.model_copy(update={"name": f"point-{number}"}),
             ),
-            PointResult({seed: {"knot": {SCORE: row[seed], COST: cost}} for seed in seeds}),
+            TrialResult({seed: {"knot": {SCORE: row[seed], COST: cost}} for seed in seeds}),
         )
         for number, (row, cost) in enumerate(zip(scores, costs, strict=True))
     ]
-    measures = {SCORE: Measure("Agreement", higher), COST: Measure("Bytes", False)}
-    measures["size"] = Measure("Size", False)
+    measures = {SCORE: Metric("Agreement", higher), COST: Metric("Bytes", False)}
+    measures["size"] = Metric("Size", False)
     keys, method = ("student.hidden",), 0
     return SweepResults(
         "small", folder / "sweep", keys, tuple(seeds), measures, method, tuple(points)
@@ -45,31 +45,31 @@ def fake_results(
 def write_fake_page(folder: Path, scores: list[list[float]], costs: list[float]) -> Path:
     """Write the page of such results, and the runs that it leads to."""
     found = fake_results(folder, scores, costs)
-    for measured in found.points:
-        place = measured.point.scenario.folder()
+    for measured in found.trials:
+        place = measured.trial.scenario.folder()
         write_fake_run(place, seeds=found.seeds, rows=60)
         (place / "report.html").write_text("its own")
     return write_sweep_page(found, SweepFile("small.toml"))
 
 
-def write_fake_privacy_page(folder: Path, parties: Sequence[str]) -> Path:
-    """Write the page of an audited sweep with no, record-level and party-level privacy."""
+def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
+    """Write the page of an audited sweep with no, record-level and client-level privacy."""
     found, points = fake_results(folder, [[0.8, 0.9], [0.7, 0.8], [0.5, 0.6]], [1, 2, 3]), []
     for index, (name, unit) in enumerate(
-        {"none": None, "dp-sgd": "record", "laplace": "party"}.items()
+        {"none": None, "dp-sgd": "record", "laplace": "client"}.items()
     ):
         values = {"privacy": {"mechanism": {"name": name}}}
-        point = SweepPoint(values, small(folder, seeds=found.seeds, **values))
+        point = Trial(values, small(folder, seeds=found.seeds, **values))
         write_fake_run(
-            point.scenario.folder(), seeds=found.seeds, parties=parties, rows=120 - 30 * index
+            point.scenario.folder(), seeds=found.seeds, clients=clients, rows=120 - 30 * index
         )
         epsilon = 10.0**index if unit else None
         entry = {"kind": "probabilities", "rows": [0, 9], "figures": [], "mechanism": name}
         entry |= {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": epsilon}
         for seed in point.folders:
-            write_fake_audit(seed.root, parties, 0.8 - 0.1 * index)
-            for party in parties:
-                append_json(seed.root / "ledger.jsonl", entry | {"party": party})
-        points.append(replace(found.points[index], point=point))
-    found = replace(found, keys=("privacy",), points=tuple(points))
+            write_fake_audit(seed.root, clients, 0.8 - 0.1 * index)
+            for client in clients:
+                append_jsonl(seed.root / "ledger.jsonl", entry | {"client": client})
+        points.append(replace(found.trials[index], trial=point))
+    found = replace(found, keys=("privacy",), trials=tuple(points))
     return write_sweep_page(found, SweepFile("small.toml"))

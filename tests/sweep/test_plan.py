@@ -11,16 +11,16 @@ import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.scenario.load import load_scenario
-from fedkd.scenario.sweep import SweepSettings
+from fedkd.scenario.sweep import SweepConfig
 from fedkd.sweep.plan import SweepPlan, plan_sweep
 from fedkd.sweep.points import (
     SweepFile,
-    SweepPoint,
-    corner_values,
+    Trial,
     describe_size,
-    grid_values,
-    name_values,
-    toml_text,
+    format_params,
+    iter_boundary_params,
+    iter_grid,
+    to_toml,
 )
 from fedkd.sweep.search import require_optuna
 from tests.errors import raises
@@ -33,8 +33,8 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_point_is_the_scenario_that_the_same_set_options_give(file: Path) -> None:
-    values = {"student.hidden": 8, "parties.partition": {"by": "dirichlet", "alpha": 0.1}}
-    point = SweepFile(file, ("seeds=[1]",)).point(values)
+    values = {"student.hidden": 8, "clients.partition": {"by": "dirichlet", "alpha": 0.1}}
+    point = SweepFile(file, ("seeds=[1]",)).make_trial(values)
     same = load_scenario(file, ["seeds=[1]", *point.overrides])
     assert point.scenario == same
     assert point.scenario.folder() == same.folder() != load_scenario(file).folder()
@@ -50,13 +50,13 @@ def test_sweep_table_changes_no_run(file: Path) -> None:
     "value", [0.1, 1e-05, 3, True, 'a "b" = c', [1, [2]], {"by": "x", "n": [{"a": 1}]}]
 )
 def test_values_survive_the_command_line(value: object) -> None:
-    assert tomllib.loads(f"v = {toml_text(value)}") == {"v": value}
+    assert tomllib.loads(f"v = {to_toml(value)}") == {"v": value}
 
 
 def test_all_bad_settings_are_told_at_once_with_what_is_wrong(file: Path) -> None:
     grid = {"student.hiden": [8], "student.epochs": [1, 0, -1]}
     with pytest.raises(ScenarioError) as error:
-        SweepFile(file).check(grid_values(grid))
+        SweepFile(file).check(iter_grid(grid))
     errors = error.value.flatten()
     assert errors[0].suggestion == "hidden"
     assert [e.value for e in errors if e.key == "student.epochs"] == [0, -1]
@@ -64,19 +64,19 @@ def test_all_bad_settings_are_told_at_once_with_what_is_wrong(file: Path) -> Non
 
 def test_grid_has_every_combination_and_its_corners_every_value() -> None:
     grid = {"a": [1, 2, 3], "b": ["x", "y"], "c": [True, False]}
-    points = list(grid_values(grid))
+    points = list(iter_grid(grid))
     assert [tuple(point.values()) for point in points] == list(product(*grid.values()))
-    corners = list(corner_values(SweepSettings(grid=grid)))
+    corners = list(iter_boundary_params(SweepConfig(grid=grid)))
     assert all(
         any(corner[key] == value for corner in corners) for key in grid for value in grid[key]
     )
     assert len(corners) == 1 + 2 + 1 + 1
-    assert describe_size(SweepSettings(grid=grid), 3) == "12 settings × 3 seeds = 36 runs"
+    assert describe_size(SweepConfig(grid=grid), 3) == "12 settings × 3 seeds = 36 runs"
 
 
 def test_keys_are_named_as_short_as_they_can_be_told_apart() -> None:
-    values = {"student.hidden": 1, "teacher.hidden": 2, "parties.partition.alpha": 0.1}
-    assert name_values(values) == "student.hidden = 1, teacher.hidden = 2, alpha = 0.1"
+    values = {"student.hidden": 1, "teacher.hidden": 2, "clients.partition.alpha": 0.1}
+    assert format_params(values) == "student.hidden = 1, teacher.hidden = 2, alpha = 0.1"
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_keys_are_named_as_short_as_they_can_be_told_apart() -> None:
         (["run.backend=remote"], ["student.hidden=[8]"], "remote"),
         (["sweep.objective=transfer/agrement"], ["student.epochs=[1]"], "'transfer/agreement'"),
         (["sweep.objective=server/accuracy"], ["student.epochs=[1]"], "transfer/agreement"),
-        (["sweep.method=2"], ["student.epochs=[1]"], "number of methods"),
+        (["sweep.method_index=2"], ["student.epochs=[1]"], "number of methods"),
         ([], ['student=[{ model = "bow" }, { model = "bow", steps = 9 }]'], "'test/accuracy'"),
     ],
 )
@@ -112,7 +112,9 @@ def test_points_with_the_same_resolved_configuration_are_refused() -> None:
 @pytest.mark.parametrize("key", ["objective", "against"])
 def test_topic_models_have_no_epsilon_to_go_by(key: str) -> None:
     with pytest.raises(ScenarioError, match=f"{key}='epsilon' to be a measure"):
-        plan_sweep("topics-quickstart", [f"sweep.{key}=epsilon"], grid=["topics.public=[0.3,0.4]"])
+        plan_sweep(
+            "topics-quickstart", [f"sweep.{key}=epsilon"], grid=["topics.public_fraction=[0.3,0.4]"]
+        )
 
 
 @pytest.mark.parametrize(
@@ -130,12 +132,12 @@ def test_tables_that_cannot_be_are_refused(
     table: dict[str, object], fields: dict[str, str]
 ) -> None:
     with raises(ValueError, **fields):
-        SweepSettings(**table)
+        SweepConfig(**table)
 
 
 def test_keys_need_no_quotes() -> None:
-    quoted = SweepSettings(grid={"student.hidden": [1]}, objective="test/accuracy")
-    assert SweepSettings(grid={"student": {"hidden": [1]}}, objective="test/accuracy") == quoted
+    quoted = SweepConfig(grid={"student.hidden": [1]}, objective="test/accuracy")
+    assert SweepConfig(grid={"student": {"hidden": [1]}}, objective="test/accuracy") == quoted
 
 
 def test_search_without_its_package_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,16 +148,16 @@ def test_search_without_its_package_says_what_to_install(monkeypatch: pytest.Mon
 
 def plan(file: Path, overrides: tuple[str, ...], grid: dict[str, list[object]]) -> SweepPlan:
     """Return a plan without looking at the data."""
-    source, settings = SweepFile(file, overrides), SweepSettings(grid=grid)
+    source, settings = SweepFile(file, overrides), SweepConfig(grid=grid)
     scenario = load_scenario(file, overrides)
-    points: tuple[SweepPoint, ...] = source.check(grid_values(grid))
+    points: tuple[Trial, ...] = source.check(iter_grid(grid))
     return SweepPlan(source, scenario, settings, points, {"transfer/agreement": None})  # type: ignore[dict-item]
 
 
 def test_sweep_says_what_has_changed_but_not_for_more_values_and_seeds(file: Path) -> None:
-    assert plan(file, (), {"student.hidden": [8]}).begin() == []
+    assert plan(file, (), {"student.hidden": [8]}).write_manifest() == []
     more = ("seeds=[0,1]", "student.hidden=3")
-    assert plan(file, more, {"student.hidden": [8, 16]}).begin() == []
+    assert plan(file, more, {"student.hidden": [8, 16]}).write_manifest() == []
     other = plan(file, ("teacher.epochs=5",), {"student.hidden": [8]})
-    assert other.begin() == ["teacher.epochs"]
-    assert other.begin() == []
+    assert other.write_manifest() == ["teacher.epochs"]
+    assert other.write_manifest() == []

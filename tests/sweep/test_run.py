@@ -12,24 +12,24 @@ import numpy as np
 import psutil
 import pytest
 
-from fedkd.data.rows import Rows
-from fedkd.data.server_rows import ServerRows
-from fedkd.files import read_arrays, read_json, read_rows, write_json
-from fedkd.run_folder import RunFolder
+from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
+from fedkd.data.samples import TextDataset
+from fedkd.data.server_data import ServerDataset
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
-from fedkd.scenario.tables import Scenario
-from fedkd.sweep.measuring import is_complete
+from fedkd.sweep.evaluation import is_complete
 from fedkd.sweep.plan import plan_sweep
-from fedkd.sweep.points import SweepPoint
+from fedkd.sweep.points import Trial
 from fedkd.sweep.runner import run_sweep
-from fedkd.task import task_of
+from fedkd.task import get_task
 from tests.system.small import COMMAND, same_result, small, write_scenario
 
 WITHOUT_LABELS = ("transfer/agreement", "transfer/cross_entropy")
 
 
 @pytest.fixture
-def finished(honest: RunFolder, tmp_path: Path) -> Scenario:
+def finished(honest: RunDirectory, tmp_path: Path) -> Scenario:
     """A scenario with a finished seed in a folder that a test may change."""
     scenario = small(tmp_path)
     shutil.copytree(honest.root, scenario.folder(0))
@@ -37,42 +37,42 @@ def finished(honest: RunFolder, tmp_path: Path) -> Scenario:
 
 
 def test_measures_without_labels_read_no_test_row(finished: Scenario) -> None:
-    folder, task = RunFolder(finished.folder(0)), task_of(finished)
-    before = task.measure(finished, 0, WITHOUT_LABELS)
+    folder, task = RunDirectory(finished.folder(0)), get_task(finished)
+    before = task.evaluate(finished, 0, WITHOUT_LABELS)
     assert set(before) == {"knot/mixture/size", "cross-entropy"}
     assert all(0 <= student["transfer/agreement"] <= 1 for student in before.values())
-    tested = task.measure(finished, 0, ["test/accuracy"])
-    for file in (folder.truth, folder.predictions, folder.public / "test.jsonl"):
+    tested = task.evaluate(finished, 0, ["test/accuracy"])
+    for file in (folder.test_labels, folder.predictions_file, folder.public / "test.jsonl"):
         file.unlink()
-    shutil.rmtree(folder.evaluation)
+    shutil.rmtree(folder.test_predictions)
     result = read_json(folder.result)
     for figures in result["methods"].values():
         figures["accuracy"] = 0.0
     write_json(folder.result, result)
-    assert task.measure(finished, 0, WITHOUT_LABELS) == before
-    assert task.measure(finished, 0, ["test/accuracy"]) != tested
+    assert task.evaluate(finished, 0, WITHOUT_LABELS) == before
+    assert task.evaluate(finished, 0, ["test/accuracy"]) != tested
 
 
 def test_agreement_is_with_what_the_teachers_say(finished: Scenario) -> None:
     """Students agree less with teachers whose answers are turned round."""
-    folder, task = RunFolder(finished.folder(0)), task_of(finished)
-    before = task.measure(finished, 0, WITHOUT_LABELS)
-    for file in folder.intake.glob("*/probs.npy"):
+    folder, task = RunDirectory(finished.folder(0)), get_task(finished)
+    before = task.evaluate(finished, 0, WITHOUT_LABELS)
+    for file in folder.transfer_predictions.glob("*/probs.npy"):
         np.save(file, np.load(file)[:, ::-1])
-    after = task.measure(finished, 0, WITHOUT_LABELS)
+    after = task.evaluate(finished, 0, WITHOUT_LABELS)
     for key, student in before.items():
         assert after[key]["transfer/cross_entropy"] > student["transfer/cross_entropy"]
 
 
 def test_measures_on_the_server_s_rows_are_those_of_the_report(finished: Scenario) -> None:
     """Students are as right on them as they were when these were test rows."""
-    folder, rows = RunFolder(finished.folder(0)), 60
+    folder, rows = RunDirectory(finished.folder(0)), 60
     texts = read_rows(folder.public / "test.jsonl")["text"][:rows]
-    truth = np.load(folder.truth)["test"][:rows].astype(np.int64)
-    judged = Rows(tuple(texts), truth, ("",) * rows)
-    ServerRows(judged.take([]), judged).write(folder.server)
-    measured = task_of(finished).measure(finished, 0, ["server/accuracy"])
-    predictions = read_arrays(folder.predictions)
+    truth = np.load(folder.test_labels)["test"][:rows].astype(np.int64)
+    judged = TextDataset(tuple(texts), truth, ("",) * rows)
+    ServerDataset(judged.select([]), judged).write(folder.server)
+    measured = get_task(finished).evaluate(finished, 0, ["server/accuracy"])
+    predictions = read_arrays(folder.predictions_file)
     for key, student in measured.items():
         right = predictions[f"probs/{key}"][:rows].argmax(axis=1) == truth
         assert student == {"server/accuracy": pytest.approx(right.mean())}
@@ -111,9 +111,9 @@ def test_sweep_is_the_same_on_any_number_of_workers_after_a_kill_and_as_single_r
     assert one == two
     for hidden in (0, 8):
         single = load_scenario(tmp_path / "1" / "small.toml", [f"student.hidden={hidden}"])
-        assert is_complete(SweepPoint({}, single)), "`fedkd run` would find it"
+        assert is_complete(Trial({}, single)), "`fedkd run` would find it"
         other = load_scenario(tmp_path / "2" / "small.toml", [f"student.hidden={hidden}"])
-        assert same_result(RunFolder(single.folder(0)), RunFolder(other.folder(0)))
+        assert same_result(RunDirectory(single.folder(0)), RunDirectory(other.folder(0)))
 
 
 @pytest.mark.slow
@@ -122,9 +122,9 @@ def test_faulty_setting_is_told_and_the_others_are_compared(
 ) -> None:
     file = write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
     plan = plan_sweep(file, grid=["student.hidden=[0,8]"])
-    broken = plan.points[1].scenario.folder()
+    broken = plan.trials[1].scenario.folder()
 
-    from fedkd.sweep import measuring
+    from fedkd.sweep import evaluation as measuring
 
     run = measuring.run_scenario
 
@@ -135,7 +135,7 @@ def test_faulty_setting_is_told_and_the_others_are_compared(
 
     monkeypatch.setattr(measuring, "run_scenario", run_or_fail)
     results = run_sweep(plan)
-    fine, faulty = (measured.outcome.fault for measured in results.points)
+    fine, faulty = (measured.result.error for measured in results.trials)
     assert fine == ""
     assert faulty.startswith("ValueError: no room, test_run.py:")
     assert results.ranking == [0]

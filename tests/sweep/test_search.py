@@ -8,31 +8,31 @@ from pathlib import Path
 import optuna
 import pytest
 
-from fedkd.scenario.sweep import SweepSettings
-from fedkd.sweep.points import PointValues
-from fedkd.sweep.search import Search
+from fedkd.scenario.sweep import SweepConfig
+from fedkd.sweep.points import TrialParams
+from fedkd.sweep.search import OptunaSearch
 
 SPACE = {
     "student.learning_rate": {"low": 1e-4, "high": 1.0, "log": True},
     "student.hidden": {"low": 8, "high": 64},
-    "parties.partition": [{"by": "iid"}, {"by": "shards", "shards": 2}],
+    "clients.partition": [{"by": "iid"}, {"by": "shards", "shards": 2}],
 }
-Asked = list[tuple[int, int, PointValues]]
+Asked = list[tuple[int, int, TrialParams]]
 
 
-def settings(**changes: object) -> SweepSettings:
-    return SweepSettings(**{"space": SPACE, "trials": 14, "batch": 3} | changes)
+def settings(**changes: object) -> SweepConfig:
+    return SweepConfig(**{"space": SPACE, "trials": 14, "batch": 3} | changes)
 
 
-def loss(values: PointValues, seeds: int) -> float:
-    by = 0.1 if values["parties.partition"] == {"by": "iid"} else 0.0
+def loss(values: TrialParams, seeds: int) -> float:
+    by = 0.1 if values["clients.partition"] == {"by": "iid"} else 0.0
     return (values["student.hidden"] - 40) ** 2 / 900 + by + 0.01 * seeds
 
 
-def search(folder: Path, table: SweepSettings, asked: Asked, calls: int = 10**6) -> None:
+def search(folder: Path, table: SweepConfig, asked: Asked, calls: int = 10**6) -> None:
     """Search with three seeds; the process is gone after so many calls."""
 
-    def evaluate(drawn: Mapping[int, PointValues], seeds: int) -> Mapping[int, float | None]:
+    def evaluate(drawn: Mapping[int, TrialParams], seeds: int) -> Mapping[int, float | None]:
         nonlocal calls
         calls -= 1
         if calls < 0:
@@ -41,7 +41,7 @@ def search(folder: Path, table: SweepSettings, asked: Asked, calls: int = 10**6)
         return {number: loss(values, seeds) for number, values in drawn.items()}
 
     folder.mkdir(exist_ok=True)
-    Search(table, 3, seed=0, maximise=False, folder=folder).run(evaluate)
+    OptunaSearch(table, 3, seed=0, maximize=False, folder=folder).run(evaluate)
 
 
 def test_search_that_was_killed_draws_the_same_settings_again(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_every_setting_lies_in_the_space_and_has_all_seeds_unless_it_was_given_u
     for _, _, values in asked:
         assert 1e-4 <= values["student.learning_rate"] <= 1
         assert isinstance(values["student.hidden"], int)
-        assert values["parties.partition"] in SPACE["parties.partition"]
+        assert values["clients.partition"] in SPACE["clients.partition"]
     study = optuna.load_study(study_name=None, storage=f"sqlite:///{tmp_path / 'study.db'}")
     states = {trial.number: trial.state.name for trial in study.trials}
     assert states == {n: "COMPLETE" if seeds == 3 else "PRUNED" for n, seeds in runs.items()}
@@ -83,9 +83,9 @@ def test_search_without_pruning_runs_all_seeds_of_a_setting_at_once(tmp_path: Pa
 def test_setting_that_cannot_be_measured_does_not_stop_the_search(tmp_path: Path) -> None:
     drawn: list[int] = []
 
-    def evaluate(values: Mapping[int, PointValues], seeds: int) -> Mapping[int, float | None]:
+    def evaluate(values: Mapping[int, TrialParams], seeds: int) -> Mapping[int, float | None]:
         drawn.extend(values)
         return dict.fromkeys(values)
 
-    Search(settings(trials=5), 1, seed=0, maximise=True, folder=tmp_path).run(evaluate)
+    OptunaSearch(settings(trials=5), 1, seed=0, maximize=True, folder=tmp_path).run(evaluate)
     assert drawn == list(range(5))

@@ -13,20 +13,20 @@ from pathlib import Path
 import psutil
 import tomli_w
 
+from fedkd._utils.processes import terminate_tree
 from fedkd.deploy import lifecycle
 from fedkd.deploy.init import init_deployment
 from fedkd.deploy.settings import TOKEN_FILE
 from fedkd.experiment.runner import run_scenario
-from fedkd.models import is_finished
-from fedkd.models.finished import PLACES
-from fedkd.processes import end_tree
-from fedkd.run_folder import RunFolder
+from fedkd.models import is_pretrained
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
-from fedkd.scenario.privacy import Privacy
-from fedkd.scenario.tables import Scenario
+from fedkd.scenario.privacy import PrivacyConfig
+from fedkd.teachers.base import LOCATION_KEYS
 from tests.system.small import write_scenario
 
-PARTIES = ("food", "music+sport", "travel", "work")
+CLIENTS = ("food", "music+sport", "travel", "work")
 UP_SECONDS = 240
 
 
@@ -36,9 +36,9 @@ class Deployment:
 
     root: Path
     scenario: Scenario
-    inline: RunFolder
+    inline: RunDirectory
     address: str
-    names: tuple[str, ...] = PARTIES
+    names: tuple[str, ...] = CLIENTS
 
     @property
     def server(self) -> Path:
@@ -52,12 +52,12 @@ class Deployment:
     def token(self) -> Path:
         return self.server / TOKEN_FILE
 
-    def party(self, name: str) -> Path:
-        return self.root / "parties" / name
+    def client(self, name: str) -> Path:
+        return self.root / "clients" / name
 
     @property
     def folders(self) -> list[Path]:
-        return [*(self.party(name) for name in self.names), self.server]
+        return [*(self.client(name) for name in self.names), self.server]
 
 
 def free_ports(count: int) -> list[int]:
@@ -68,7 +68,7 @@ def free_ports(count: int) -> list[int]:
 
 def bring_up(*folders: Path) -> None:
     """`fedkd deploy up` for several folders at once, each in a process of its own."""
-    command = [sys.executable, "-c", "from fedkd.cli import main; main()", "deploy", "up"]
+    command = [sys.executable, "-c", "from fedkd.cli.app import main; main()", "deploy", "up"]
     started = [
         subprocess.Popen(
             [*command, str(folder)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -96,8 +96,8 @@ def processes_of(root: Path) -> list[psutil.Process]:
 def deployed(
     base: Path,
     scenario: Scenario,
-    private: RunFolder | None = None,
-    names: tuple[str, ...] = PARTIES,
+    private: RunDirectory | None = None,
+    names: tuple[str, ...] = CLIENTS,
 ) -> Iterator[Deployment]:
     """Deploy a scenario with the private rows of an inline run, made here unless it is given."""
     inline = private or run_scenario(scenario).seeds[0]
@@ -105,31 +105,35 @@ def deployed(
     root, file = base / "made", write_scenario(base / "small.toml", scenario)
     init_deployment(root, names, "localhost", port, file)
     for index, name in enumerate(names):
-        own = inline.party(index)
-        settings = root / "parties" / name / "party.toml"
+        own = inline.client(index)
+        settings = root / "clients" / name / "client.toml"
         text = settings.read_text().replace('path = ""', f'path = "{own / "private.jsonl"}"')
         text = text.replace('# test = "test.csv"', f'test = "{own / "test.jsonl"}"')
-        teacher = scenario.teacher.for_party(index, name)
-        if is_finished(teacher.model):  # its party says where it lies
-            places = {k: v for k, v in teacher.settings.items() if k in PLACES}
+        teacher = scenario.teacher.for_client(index, name)
+        if is_pretrained(teacher.model):  # its client says where it lies
+            places = {k: v for k, v in teacher.settings.items() if k in LOCATION_KEYS}
             text = text.replace("[teacher]\n", f"[teacher]\n{tomli_w.dumps(places)}")
         settings.write_text(text)
-        allowed = (scenario.privacy or Privacy()).for_party(index, name)
+        allowed = (scenario.privacy or PrivacyConfig()).for_client(index, name)
         policy = settings.with_name("policy.toml")
         for key, asked, accepts in (
-            ("accepts_digest", scenario.rounds, allowed.accepts_digest),
-            ("accepts_rows", scenario.server, allowed.accepts_rows),
-            ("accepts_student", scenario.parties.measure_student, allowed.accepts_student),
+            ("allow_codistillation", scenario.rounds, allowed.allow_codistillation),
+            ("allow_pretraining", scenario.server, allowed.allow_pretraining),
+            (
+                "allow_student_evaluation",
+                scenario.clients.evaluate_student,
+                allowed.allow_student_evaluation,
+            ),
         ):
             if asked and accepts is not False:
                 policy.write_text(f"{policy.read_text()}\n{key} = true\n")
     here = Deployment(root, load_scenario(file), inline, f"localhost:{port}", names)
     try:
         bring_up(here.server)
-        bring_up(*(here.party(name) for name in names))
+        bring_up(*(here.client(name) for name in names))
         yield here
     finally:
         for folder in here.folders:
             lifecycle.down(folder, lambda line: None)
         for process in processes_of(root):
-            end_tree(process)
+            terminate_tree(process)

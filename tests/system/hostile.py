@@ -1,4 +1,4 @@
-"""Sixty-five replies that no honest party sends, and parties that send them."""
+"""Sixty-five replies that no honest client sends, and clients that send them."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from flwr.app import (
 from flwr.clientapp import ClientApp
 
 from clients.app import app
-from clients.faults import PartyCrashError
+from clients.faults import ClientCrashError
 from fedkd._flower.serde import decode_content, encode_content
-from fedkd.protocol.messages import ARRAYS, DESCRIPTION, FACTS, METRICS, refusal_content
+from fedkd.protocol.messages import ARRAYS, DESCRIPTION, METADATA, METRICS, refusal_content
 
 Spoil = Callable[[RecordDict], RecordDict | None]  # changes an honest reply, or returns another
 Table = Mapping[str, Mapping[str, Spoil]]
@@ -39,7 +39,7 @@ def told(record: str, **changes: Any) -> Spoil:
 
 
 def account(text: str) -> Spoil:
-    return told(FACTS, account=text)
+    return told(METADATA, account=text)
 
 
 def array(change: Callable[[np.ndarray], np.ndarray], name: str = "probs") -> Spoil:
@@ -102,9 +102,9 @@ def same(data: bytes) -> bytes:
 
 
 DESCRIPTIONS: Mapping[str, Spoil] = {
-    "another party's name": told(DESCRIPTION, party="food"),
-    "a path for a name": told(DESCRIPTION, party="../../intake"),
-    "no name": told(DESCRIPTION, party=None),
+    "another client's name": told(DESCRIPTION, client="food"),
+    "a path for a name": told(DESCRIPTION, client="../../intake"),
+    "no name": told(DESCRIPTION, client=None),
     "fewer rows than none": told(DESCRIPTION, rows=-1),
     "more rows than there are": told(DESCRIPTION, rows=10**15),
     "a boolean for a number": told(DESCRIPTION, rows=True),
@@ -150,13 +150,13 @@ ANSWERS: Mapping[str, Spoil] = {
     "rows that sum to two": array(lambda probs: probs * 2),
     "codes out of range": array(lambda probs: np.full(probs.shape, 255, np.uint8)),
     "an array too many": beside(ARRAYS, ArrayRecord({"x": Array(np.zeros(3, "f4"))})),
-    "an answer to another request": told(FACTS, request_id="answer/transfer/food/0-64"),
-    "other rows": told(FACTS, start=1),
-    "another public set": told(FACTS, transfer_id="0" * 64),
-    "another kind of release": told(FACTS, kind="topics"),
+    "an answer to another request": told(METADATA, request_id="answer/transfer/food/0-64"),
+    "other rows": told(METADATA, start=1),
+    "another public set": told(METADATA, transfer_id="0" * 64),
+    "another kind of release": told(METADATA, kind="topics"),
     "an account as deep as a well": account("[" * 9_000),
     "an account that is no number": account('{"epsilon_rdp": NaN}'),
-    "a negative account": account('{"epsilon_rdp": -5, "delta": 1e-5, "unit": "party"}'),
+    "a negative account": account('{"epsilon_rdp": -5, "delta": 1e-5, "unit": "client"}'),
     "an account of an unknown event": account('{"event": {"name": "magic", "noise": 1}}'),
     "an event that happens 10^40 times": account(
         json.dumps({"event": {"name": "gaussian", "noise": 1, "count": 10**40}})
@@ -167,7 +167,7 @@ ANSWERS: Mapping[str, Spoil] = {
 FOLLOW_UPS: Mapping[str, Spoil] = {
     "subclasses that are no numbers": array(cell(np.nan), "subclasses"),
     "subclasses of other labels": array(lambda values: values[:, 1:], "subclasses"),
-    "a follow-up to another question": told(FACTS, request_id="further/other"),
+    "a follow-up to another question": told(METADATA, request_id="further/other"),
 }
 CLASSIFICATION: Table = {
     "describe": DESCRIPTIONS,
@@ -184,7 +184,7 @@ TOPICS: Table = {
     "summary": {"words beyond the vocabulary": array(cell(65_535), "top_words")},
     "topics": {"a variance beyond all numbers": array(cell(60_000), "log_variance")},
 }
-SECURE_SUM: Table = {
+SECURE_AGGREGATION: Table = {
     "keys": {"half a key": told(DESCRIPTION, mask="0a" * 16)},
     "shares": {"shares for nobody": told(DESCRIPTION, sealed="[]")},
     "masked": {"an answer without a mask": array(lambda values: values / 2.0**32, "masked")},
@@ -192,14 +192,14 @@ SECURE_SUM: Table = {
 }
 
 
-class HostileParties(ClientApp):
-    """The real app, of which two parties send every reply of a table once.
+class HostileClients(ClientApp):
+    """The real app, of which two clients send every reply of a table once.
 
-    The second party of the run answers the requests of one stage so and never as it should; the
+    The second client of the run answers the requests of one stage so and never as it should; the
     third does so in all other stages, and tells the truth in the end.
 
     Attributes:
-        silent: the first party's stage.
+        silent: the first client's stage.
         sent: request, attempt and name of every hostile reply.
     """
 
@@ -216,7 +216,7 @@ class HostileParties(ClientApp):
         is_hostile = context.node_config["partition-id"] == (1 if stage == self.silent else 2)
         replies = self._left.get(stage, []) if is_hostile else []
         if is_hostile and stage == self.silent and not replies:
-            raise PartyCrashError
+            raise ClientCrashError
         reply = app(message, context)
         if replies:
             name, spoil = replies.pop(0)

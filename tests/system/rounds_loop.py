@@ -10,14 +10,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd.seeds import numpy_generator, seed_for
+from fedkd._utils.seeds import derive_seed, make_rng
 
 FLOOR = 1e-6
 
 
 @dataclass
 class Member:
-    """A party of the loop: its network on vectors, and its rows."""
+    """A client of the loop: its network on vectors, and its rows."""
 
     name: str
     network: nn.Module
@@ -39,8 +39,8 @@ def fedmd(
         consensus = (sum(floored) / len(members)).half().float()
         consensus /= consensus.sum(1, keepdim=True)
         for member in members:
-            draw = seed_for(seed, member.name, number, "digest")
-            first = seed_for(seed, member.name, 0, "teacher")
+            draw = derive_seed(seed, member.name, number, "digest")
+            first = derive_seed(seed, member.name, 0, "teacher")
             fit(member.network, public, consensus, seeds=(draw, draw), epochs=epochs, rate=rate)
             own = member.vectors, member.label
             fit(member.network, *own, seeds=(first, draw), epochs=epochs, rate=rate)
@@ -57,10 +57,10 @@ def fit(
 ) -> None:
     """Train with AdamW on batches of 64; ``seeds`` draw the held-out rows and the batches."""
     count = len(vectors)
-    order = numpy_generator(seeds[0], "", 0, "held-out rows").permutation(count)
+    order = make_rng(seeds[0], "", 0, "held-out rows").permutation(count)
     size = max(round(0.12 * count), 8)
     held_out, rows = np.sort(order[:size]), np.sort(order[size:])
-    batches = numpy_generator(seeds[1], "", 0, "batches")
+    batches = make_rng(seeds[1], "", 0, "batches")
     optimizer = torch.optim.AdamW(network.parameters(), lr=rate, weight_decay=0.01)
     judge: Callable[[], float] = lambda: float(  # noqa: E731
         F.cross_entropy(network(vectors[held_out]), truth[held_out]).detach()

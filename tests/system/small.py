@@ -10,23 +10,23 @@ from typing import Any
 from flwr.app import Message
 from flwr.clientapp import ClientApp
 
-from fedkd.data.generated import moods
-from fedkd.data.tables import ColumnNames
-from fedkd.engines.inline import Tap
+from fedkd._utils.files import read_json
+from fedkd.data.generated import generate_moods
+from fedkd.data.readers.tables import ColumnNames
+from fedkd.engines.inline import MessageHook
 from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.files import read_json
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import dump_scenario, parse_scenario
-from fedkd.scenario.tables import Scenario
 
 UNLIKE_TEACHERS = {
     "model": "bow",
     "epochs": 4,
     "override": [
-        {"parties": [1], "hidden": 8},
-        {"parties": [2], "model": "callable", "function": "tests.own_teacher:guess_moods"},
+        {"clients": [1], "hidden": 8},
+        {"clients": [2], "model": "callable", "function": "tests.custom_teacher:guess_moods"},
         {
-            "parties": [3],
+            "clients": [3],
             "model": "transformer",
             "layers": 1,
             "width": 16,
@@ -40,7 +40,7 @@ UNLIKE_TEACHERS = {
 
 
 def small(out: Path, **changes: Any) -> Scenario:
-    """Return four light parties on the generated corpus; ``changes`` replace whole tables."""
+    """Return four light clients on the generated corpus; ``changes`` replace whole tables."""
     values: dict[str, Any] = {
         "name": "small",
         "seeds": [0],
@@ -51,26 +51,26 @@ def small(out: Path, **changes: Any) -> Scenario:
             "rows": 800,
         },
         "labels": {"geometry": "coordinates"},
-        "parties": {"count": 4, "partition": {"by": "domain"}},
+        "clients": {"count": 4, "partition": {"by": "domain"}},
         "teacher": {"model": "bow", "epochs": 4},
         "student": {"model": "bow", "epochs": 4},
         "method": [{"name": "knot"}, {"name": "cross-entropy"}],
-        "run": {"out": str(out), "block_rows": 64},
+        "run": {"out": str(out), "chunk_size": 64},
     }
     return parse_scenario(values | changes)
 
 
 def run(
-    scenario: Scenario, *, tap: Tap | None = None, client_app: ClientApp | None = None
-) -> RunFolder:
+    scenario: Scenario, *, tap: MessageHook | None = None, client_app: ClientApp | None = None
+) -> RunDirectory:
     """Run the first seed up to its result, without references and report, which take longer."""
     with open_engine(scenario, tap, client_app) as grid_for:
         return run_seed(scenario, scenario.seeds[0], grid_for)
 
 
 def own_rows(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
-    """Write labelled moods that no other part of the small scenario has."""
-    tables, _, _ = moods(ColumnNames("text", "label", None))
+    """Write labeled moods that no other part of the small scenario has."""
+    tables, _, _ = generate_moods(ColumnNames("text", "label", None))
     table = tables["train"]
     assert table.label is not None
     pairs = zip(table.text[:300], table.label[:300], strict=True)
@@ -80,7 +80,7 @@ def own_rows(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
     return file
 
 
-def same_result(one: RunFolder, two: RunFolder) -> bool:
+def same_result(one: RunDirectory, two: RunDirectory) -> bool:
     """Whether intake, students and every measure of two runs are the same."""
     first, second = read_json(one.result), read_json(two.result)
     return all(first[key] == second[key] for key in ("hashes", "methods", "references"))
@@ -89,7 +89,7 @@ def same_result(one: RunFolder, two: RunFolder) -> bool:
 # A shell's background jobs inherit deafness to interrupts, and so would the command they test.
 COMMAND = (
     "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
-    "from fedkd.cli import main; main()"
+    "from fedkd.cli.app import main; main()"
 )
 
 
@@ -98,18 +98,18 @@ class PowerCutError(BaseException):
 
 
 class Recorder:
-    """A tap that keeps every message as (direction, type, party's node, bytes that crossed)."""
+    """A tap that keeps every message as (direction, type, client's node, bytes that crossed)."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[str, str, int, bytes]] = []
 
     def __call__(self, direction: str, message: Message, data: bytes) -> None:
         node = message.metadata
-        party = node.dst_node_id if direction == "down" else node.src_node_id
-        self.messages.append((direction, node.message_type, party, data))
+        client = node.dst_node_id if direction == "down" else node.src_node_id
+        self.messages.append((direction, node.message_type, client, data))
 
 
-def power_cut(after: int) -> Tap:
+def power_cut(after: int) -> MessageHook:
     """Return a tap that ends the server after so many messages."""
     left = [after]
 

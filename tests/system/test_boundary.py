@@ -1,4 +1,4 @@
-"""What crosses between a party and the server, read message by message."""
+"""What crosses between a client and the server, read message by message."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from fedkd._flower.serde import decode_content
-from fedkd.files import read_json, read_json_lines, read_rows
-from fedkd.privacy.ledger import facts
-from fedkd.protocol.messages import content_release, request_fields
+from fedkd._utils.files import read_json, read_jsonl, read_rows
+from fedkd.privacy.ledger import comparable_fields
+from fedkd.protocol.messages import parse_release, parse_request
 from fedkd.protocol.release import fingerprint
 from fedkd.task import make_plan
 from tests.system.small import Recorder, run, small
@@ -37,10 +37,10 @@ def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
         content, told = decode_content(data), names[direction, message_type]
         if direction == "down":
             assert set(content) == {"request"}
-            told |= set(request_fields(content)) - {"request_id", "attempt", "limit"}
+            told |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
         elif message_type in ("query.answer", *VECTORS):
             identifier = str(content.config_records["release.facts"]["request_id"])
-            release = content_release(content, identifier)
+            release = parse_release(content, identifier)
             told |= set(release.arrays)
             assert release.transfer_id in public
         else:
@@ -49,7 +49,7 @@ def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
             told |= set(record)
     assert names == {
         ("down", "query.describe"): set(),
-        ("up", "query.describe"): {"party", "rows", "label_id", "teacher"},
+        ("up", "query.describe"): {"client", "rows", "label_id", "teacher"},
         ("down", "train.teacher"): set(),
         ("up", "train.teacher"): {"rows", "epochs"},
         ("down", "query.answer"): {"set", "start", "stop", "transfer_id"},
@@ -68,13 +68,13 @@ def test_no_private_text_and_no_weights_on_the_wire(traffic):
     stream = b"\0".join(data for *_, data in messages)
     private = 0
     for index in range(4):
-        for text in read_rows(folder.party(index) / "private.jsonl")["text"]:
+        for text in read_rows(folder.client(index) / "private.jsonl")["text"]:
             private += 1
             assert text.encode() not in stream
     assert private > 300
     from safetensors.numpy import load_file
 
-    for file in folder.parties.rglob("*.safetensors"):
+    for file in folder.clients.rglob("*.safetensors"):
         for name, tensor in load_file(file).items():
             if tensor.size >= 8 and np.unique(tensor).size > 4:
                 start = tensor.ravel()[:8].tobytes()
@@ -84,21 +84,21 @@ def test_no_private_text_and_no_weights_on_the_wire(traffic):
 def test_result_counts_the_bytes_of_the_wire(traffic):
     folder, messages = traffic
     result = read_json(folder.result)
-    nodes = sorted({party for _, _, party, _ in messages})
+    nodes = sorted({client for _, _, client, _ in messages})
     counted = {node: defaultdict(int) for node in nodes}
     for direction, _, node, data in messages:
         counted[node][direction] += len(data)
-    order = list(result["parties"])
+    order = list(result["clients"])
     for index, node in enumerate(nodes):
         assert result["bytes"][order[index]] == dict(counted[node])
 
 
 def test_both_ledgers_agree(traffic):
     folder, _ = traffic
-    server = list(map(facts, folder.records("ledger")))
-    files = [folder.party(i) / "ledger.jsonl" for i in range(4)]
-    own = [facts(entry) for file in files for entry in read_json_lines(file)]
-    key = lambda entry: (entry["party"], entry["request"])  # noqa: E731
+    server = list(map(comparable_fields, folder.records("ledger")))
+    files = [folder.client(i) / "ledger.jsonl" for i in range(4)]
+    own = [comparable_fields(entry) for file in files for entry in read_jsonl(file)]
+    key = lambda entry: (entry["client"], entry["request"])  # noqa: E731
     assert sorted(server, key=key) == sorted(own, key=key)
     assert {entry["kind"] for entry in own} == {
         "describe",
@@ -115,11 +115,11 @@ def test_plan_foretells_the_bytes_of_the_answers(traffic, tmp_path):
     methods = [{"name": "knot", "weights": "bias"}]
     plan = make_plan(small(tmp_path, method=methods, targets=TARGETS))
     for node, planned in zip(
-        sorted({node for _, _, node, _ in messages}), plan.parties, strict=True
+        sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
             len(data)
-            for way, kind, party, data in messages
-            if way == "up" and party == node and kind in ("query.answer", *VECTORS)
+            for way, kind, client, data in messages
+            if way == "up" and client == node and kind in ("query.answer", *VECTORS)
         )
         assert abs(sent - planned.sent_bytes) <= 0.02 * sent

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from fedkd._utils.files import read_json
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from tests.system.small import run, same_result, small
 
 pytestmark = pytest.mark.slow  # each compares several runs
 
 
-def files_below(folder: Path) -> dict[str, bytes]:
+def list_files(folder: Path) -> dict[str, bytes]:
     return {
         file.relative_to(folder).as_posix(): file.read_bytes()
         for file in sorted(folder.rglob("*"))
@@ -25,20 +25,20 @@ def files_below(folder: Path) -> dict[str, bytes]:
 
 def test_twice_gives_the_same_intake_and_student(honest, tmp_path):
     again = run(small(tmp_path))
-    assert files_below(honest.intake) == files_below(again.intake)
-    assert files_below(honest.students) == files_below(again.students)
+    assert list_files(honest.intake) == list_files(again.transfer_predictions)
+    assert list_files(honest.students) == list_files(again.students)
     assert same_result(honest, again)
     assert read_json(honest.result)["bytes"] == read_json(again.result)["bytes"]
 
 
-def test_party_order_changes_nothing(tmp_path):
+def test_client_order_changes_nothing(tmp_path):
     names = ["food", "music", "sport", "travel"]
     hashes = []
     for order in (names, [names[2], names[0], names[3], names[1]]):
-        override = {"parties": [names[1]], "hidden": 8}
+        override = {"clients": [names[1]], "hidden": 8}
         scenario = small(
             tmp_path / "-".join(order),
-            parties={"count": 4, "partition": {"by": "domain"}, "names": order},
+            clients={"count": 4, "partition": {"by": "domain"}, "names": order},
             teacher={"model": "bow", "epochs": 4, "override": [override]},
         )
         hashes.append(read_json(run(scenario).result)["hashes"])
@@ -52,9 +52,9 @@ def test_another_seed_gives_another_student(honest, tmp_path):
     assert not set(other["student"].values()) & set(first["student"].values())
 
 
-def copy_of(folder: RunFolder, out: Path) -> RunFolder:
+def copy_of(folder: RunDirectory, out: Path) -> RunDirectory:
     """Return the run as it was before its result was written, where ``small(out)`` looks for it."""
-    copy = RunFolder(small(out).folder(0))
+    copy = RunDirectory(small(out).folder(0))
     shutil.copytree(folder.root, copy.root, symlinks=True)
     for name in ("DONE", "result.json"):
         (copy.root / name).unlink()
@@ -72,9 +72,9 @@ def test_references_that_were_lost_are_trained_again_and_nothing_else_is(tmp_pat
     folder = run_scenario(scenario).seeds[0]
     before = read_json(folder.result)
     notes: list[str] = []
-    run_scenario(scenario, note=notes.append)
+    run_scenario(scenario, log=notes.append)
     assert notes == ["seed 0: complete already"]
-    shutil.rmtree(folder.bounds)
+    shutil.rmtree(folder.baselines)
     (folder.root / "DONE").unlink()
     run_scenario(scenario)
     after = read_json(folder.result)

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.files import read_json
+from fedkd._utils.files import read_json
 from tests.system.small import run, small
 
 
@@ -19,14 +19,14 @@ def test_a_run_with_codes_gives_nearly_the_student_of_a_run_without(
     encoding: str, names: tuple[str, ...] | None, loss: str, honest, tmp_path: Path
 ) -> None:
     folder = run(small(tmp_path, release={"encoding": encoding, "top": 3}))
-    for party in read_json(folder.result)["parties"]:
-        stored = np.load(folder.intake / party / "probs.npy", mmap_mode="r").dtype
+    for client in read_json(folder.result)["clients"]:
+        stored = np.load(folder.transfer_predictions / client / "probs.npy", mmap_mode="r").dtype
         assert stored.names == names and (names or stored == np.uint8)
     released = [entry["made"] for entry in folder.records("ledger") if entry["rows"]]
     assert released and all(loss in made for made in released)
     whole, fewer = read_json(honest.result), read_json(folder.result)
-    for party, counts in fewer["bytes"].items():
-        assert counts["up"] < whole["bytes"][party]["up"]
+    for client, counts in fewer["bytes"].items():
+        assert counts["up"] < whole["bytes"][client]["up"]
     for method, scores in whole["methods"].items():
         accuracy = fewer["methods"][method]["accuracy"]
         assert accuracy == pytest.approx(scores["accuracy"], abs=0.05)

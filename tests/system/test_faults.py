@@ -1,4 +1,4 @@
-"""A party that misbehaves is told why and left out; the others go on with a quorum."""
+"""A client that misbehaves is told why and left out; the others go on with a quorum."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from flwr.app import Array, ArrayRecord, Context, Message
 from flwr.clientapp import ClientApp
 
 from clients.app import app
+from fedkd._utils.files import read_json
 from fedkd.errors import QuorumError
-from fedkd.files import read_json
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from tests.system.small import run, same_result, small
 
 Corruption = Callable[[Message], None]
-BAD_NODE = 1  # the second party
+BAD_NODE = 1  # the second client
 
 
 class Faulty(ClientApp):
-    """The real app, with one party's answers spoilt."""
+    """The real app, with one client's answers spoilt."""
 
     def __init__(self, corrupt: Corruption, attempts: int | None = None) -> None:
         super().__init__()
@@ -45,26 +45,26 @@ def not_a_number(reply: Message) -> None:
     reply.content["release.arrays"] = ArrayRecord({"probs": Array(probs)})
 
 
-def test_quorum_goes_on_without_the_bad_party(honest, tmp_path):
+def test_quorum_goes_on_without_the_bad_client(honest, tmp_path):
     scenario = small(
         tmp_path,
-        parties={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
+        clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         method=[{"name": "cross-entropy"}],
     )
     client = Faulty(not_a_number)
     folder = run(scenario, client_app=client)
-    bad, *good = np.roll(list(read_json(honest.result)["parties"]), -BAD_NODE).tolist()
+    bad, *good = np.roll(list(read_json(honest.result)["clients"]), -BAD_NODE).tolist()
     events = [e for e in folder.records("events") if e["event"] == "unusable reply"]
-    assert {event["party"] for event in events} == {bad}
+    assert {event["client"] for event in events} == {bad}
     assert all("non-finite" in event["reason"] for event in events)
-    assert any("non-finite" in told for told in client.told), "the party was told why"
-    assert not (folder.intake / bad / "received.jsonl").exists()
-    for party in good:
-        answers = (honest.intake / party / "probs.npy").read_bytes()
-        assert (folder.intake / party / "probs.npy").read_bytes() == answers
+    assert any("non-finite" in told for told in client.told), "the client was told why"
+    assert not (folder.transfer_predictions / bad / "received.jsonl").exists()
+    for client_ in good:
+        answers = (honest.intake / client_ / "probs.npy").read_bytes()
+        assert (folder.transfer_predictions / client_ / "probs.npy").read_bytes() == answers
     references = read_json(folder.result)["references"]
     teachers = {name for name in references if name.startswith("teacher/")}
-    assert teachers == {f"teacher/{party}" for party in good}
+    assert teachers == {f"teacher/{client_}" for client_ in good}
 
 
 def test_a_passing_fault_costs_a_retry_and_nothing_else(honest, tmp_path):
@@ -79,7 +79,7 @@ def test_lost_quorum_says_so_and_keeps_what_came(honest, tmp_path):
     scenario = small(tmp_path)
     with pytest.raises(QuorumError, match="quorum=4"):
         run(scenario, client_app=Faulty(not_a_number))
-    folder = RunFolder(scenario.folder(0))
-    assert len(list(folder.intake.glob("*/received.jsonl"))) == 3
+    folder = RunDirectory(scenario.folder(0))
+    assert len(list(folder.transfer_predictions.glob("*/received.jsonl"))) == 3
     assert not folder.done
     assert same_result(honest, run(scenario))

@@ -8,16 +8,16 @@ from pathlib import Path
 
 from flwr.app import Context, RecordDict
 
+from fedkd._utils.files import read_json
 from fedkd.engines.apps import client_app, server_app
 from fedkd.engines.inline import InlineGrid
-from fedkd.files import read_json
 from fedkd.scenario.load import dump_scenario
 from tests.system.small import run, small
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_run_configuration_names_a_scenario_and_the_parties_find_their_folders(tmp_path):
+def test_run_configuration_names_a_scenario_and_the_clients_find_their_folders(tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     scenario = small(tmp_path / "named")
     (tmp_path / "small.toml").write_text(dump_scenario(scenario))

@@ -8,21 +8,22 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from clients.classification.party import ClassifierParty
-from clients.party import open_party
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
 from fedkd._flower.serde import decode_content
+from fedkd._utils.files import read_json, read_jsonl, read_rows
 from fedkd.errors import ReleaseError
-from fedkd.experiment.results import label_texts
+from fedkd.experiment.results import predict_texts
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json, read_json_lines, read_rows
-from fedkd.models import classifier, training
+from fedkd.models import classifier
 from fedkd.models.embeddings import embed, head_weights
-from fedkd.privacy.ledger import facts
-from fedkd.protocol.messages import content_release, request_fields
+from fedkd.privacy.ledger import comparable_fields
+from fedkd.protocol.messages import parse_release, parse_request
 from fedkd.scenario.load import load_scenario
-from fedkd.subclass.assignment import Split
-from fedkd.subclass.question import question_name
+from fedkd.subclass.assignment import SubclassConfig
+from fedkd.subclass.query import query_name
 from fedkd.task import make_plan
+from fedkd.training import trainer as training
 from tests.system.small import Recorder, run, small
 
 pytestmark = pytest.mark.slow  # each compares several runs
@@ -61,7 +62,7 @@ def lelp(out: Path, **changes):
 @pytest.fixture(scope="module")
 def traffic(tmp_path_factory):
     recorder = Recorder()
-    finished = run_scenario(lelp(tmp_path_factory.mktemp("lelp")), tap=recorder)
+    finished = run_scenario(lelp(tmp_path_factory.mktemp("lelp")), on_message=recorder)
     return finished.seeds[0], recorder.messages
 
 
@@ -71,10 +72,12 @@ def test_each_variant_trains_a_student(traffic):
     expected = {"kd/4", "lelp/client/decoupled", "lelp/client/joint", "lelp/server/decoupled"}
     assert set(result["methods"]) == expected
     for key in expected:
-        probs = training.predict(classifier.load(folder.student(key)), ["the day was long"])
+        probs = training.predict_proba(
+            classifier.load_classifier(folder.student(key)), ["the day was long"]
+        )
         assert probs.shape == (1, len(result["labels"]))
         np.testing.assert_allclose(probs.sum(), 1)
-        (line,) = label_texts(folder.root, ["the day was long"], key)
+        (line,) = predict_texts(folder.root, ["the day was long"], key)
         assert line.split()[0] in result["labels"]
 
 
@@ -86,12 +89,12 @@ def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
             continue
         content = decode_content(data)
         if direction == "down":
-            assert set(request_fields(content)) <= FURTHER_FIELDS
+            assert set(parse_request(content)) <= FURTHER_FIELDS
         elif kind == "query.agree":
             assert set(content) == {"metrics"}
         else:
             identifier = str(content.config_records["release.facts"]["request_id"])
-            release = content_release(content, identifier)
+            release = parse_release(content, identifier)
             kinds.add((release.kind, tuple(sorted(release.arrays))))
     assert kinds == {
         ("subclasses", ("subclasses",)),
@@ -99,18 +102,18 @@ def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
     }
     stream = b"\0".join(data for *_, data in messages)
     for index in range(4):
-        party = open_party(folder.party(index))
-        head = head_weights(classifier.load(party.folder / "teacher"))
+        client = load_client(folder.client(index))
+        head = head_weights(classifier.load_classifier(client.folder / "teacher"))
         assert head.astype(np.float32).tobytes()[:32] not in stream
         assert head.astype(np.float16).tobytes()[:32] not in stream
 
 
 def test_embeddings_that_leave_hide_what_the_head_reads(traffic):
     folder, _ = traffic
-    party = open_party(folder.party(1))
-    teacher = classifier.load(party.folder / "teacher")
+    client = load_client(folder.client(1))
+    teacher = classifier.load_classifier(client.folder / "teacher")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    (file,) = (folder.intake / party.config.name).glob("embeddings-*.npy")
+    (file,) = (folder.transfer_predictions / client.config.name).glob("embeddings-*.npy")
     released = np.load(file).astype(np.float64)
     head = head_weights(teacher)
     seen = released @ (head - head.mean(axis=0)).T
@@ -120,10 +123,10 @@ def test_embeddings_that_leave_hide_what_the_head_reads(traffic):
 
 def test_ledgers_agree_and_the_wire_is_counted(traffic):
     folder, messages = traffic
-    server = list(map(facts, folder.records("ledger")))
-    files = [folder.party(i) / "ledger.jsonl" for i in range(4)]
-    own = [facts(entry) for file in files for entry in read_json_lines(file)]
-    key = lambda entry: (entry["party"], entry["request"])  # noqa: E731
+    server = list(map(comparable_fields, folder.records("ledger")))
+    files = [folder.client(i) / "ledger.jsonl" for i in range(4)]
+    own = [comparable_fields(entry) for file in files for entry in read_jsonl(file)]
+    key = lambda entry: (entry["client"], entry["request"])  # noqa: E731
     assert sorted(server, key=key) == sorted(own, key=key)
     assert {entry["kind"] for entry in own} == {
         "describe",
@@ -144,7 +147,7 @@ def test_identical_follow_up_requests_are_sent_once(traffic):
     folder, _ = traffic
     names = sorted(
         file.name
-        for file in (folder.intake / open_party(folder.party(0)).config.name).glob(
+        for file in (folder.transfer_predictions / load_client(folder.client(0)).config.name).glob(
             "*-????????????.npy"
         )
     )
@@ -153,28 +156,30 @@ def test_identical_follow_up_requests_are_sent_once(traffic):
 
 def test_a_repeated_question_gives_the_same_bytes_and_a_wrong_one_is_refused(traffic):
     folder, _ = traffic
-    party = open_party(folder.party(0))
+    client = load_client(folder.client(0))
     (entry,) = {
         e["request"].split("/")[1]
         for e in folder.records("ledger")
-        if e["kind"] == "subclasses" and e["party"] == party.config.name
+        if e["kind"] == "subclasses" and e["client"] == client.config.name
     }
-    files = sorted((party.folder / "consensus" / entry).glob("*.npy"))
+    files = sorted((client.folder / "consensus" / entry).glob("*.npy"))
     member = np.concatenate([np.load(file) for file in files])
-    split = Split(3, 0.25, "pca", True, "random", 0)
-    assert question_name("subclasses", split, member) == entry
-    fields = {**split.fields(), "kind": "subclasses", "name": entry}
+    split = SubclassConfig(3, 0.25, "pca", True, "random", 0)
+    assert query_name("subclasses", split, member) == entry
+    fields = {**split.to_fields(), "kind": "subclasses", "name": entry}
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
     from fedkd.protocol.release import fingerprint
 
     own = fingerprint(texts)
-    first, again = (ClassifierParty(party).follow_up(fields, (0, 5), own) for _ in range(2))
+    first, again = (
+        ClassifierClient(client).release_follow_up(fields, (0, 5), own) for _ in range(2)
+    )
     assert first.arrays["subclasses"].tobytes() == again.arrays["subclasses"].tobytes()
     for wrong in ({"beta": 0.5}, {"subclasses": 0}, {"name": "../x"}, {"kind": "topics"}):
         with pytest.raises(ReleaseError):
-            ClassifierParty(party).follow_up(fields | wrong, (0, 5), own)
+            ClassifierClient(client).release_follow_up(fields | wrong, (0, 5), own)
     with pytest.raises(ReleaseError):
-        ClassifierParty(party).follow_up(fields, (0, 5), "0" * 64)
+        ClassifierClient(client).release_follow_up(fields, (0, 5), "0" * 64)
 
 
 def test_two_runs_give_the_same_bits_and_a_resumed_one_too(traffic, tmp_path):
@@ -189,17 +194,17 @@ def test_two_runs_give_the_same_bits_and_a_resumed_one_too(traffic, tmp_path):
     def tap(direction: str, message: Message, data: bytes) -> None:
         asked.append(message.metadata.message_type)
 
-    run_scenario(lelp(tmp_path), tap=tap)
+    run_scenario(lelp(tmp_path), on_message=tap)
     assert read_json(again.result)["hashes"] == first
     assert "query.further" not in asked and "query.agree" not in asked
 
 
-def test_a_party_that_fails_the_question_leaves_the_others_going(tmp_path):
+def test_a_client_that_fails_the_question_leaves_the_others_going(tmp_path):
     scenario = lelp(
         tmp_path,
         method=[{"name": "lelp"}],
-        parties={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
-        teacher={**BOW, "override": [{"parties": [2], "hidden": 0}]},
+        clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
+        teacher={**BOW, "override": [{"clients": [2], "hidden": 0}]},
     )
     result = read_json(run(scenario).result)
     assert "150 rows lack the subclasses of a teacher" in "\n".join(result["warnings"])
@@ -217,12 +222,12 @@ def test_the_plan_tells_the_bytes_of_the_answers(traffic, tmp_path):
     _, messages = traffic
     plan = make_plan(lelp(tmp_path))
     for node, planned in zip(
-        sorted({node for _, _, node, _ in messages}), plan.parties, strict=True
+        sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
             len(data)
-            for way, kind, party, data in messages
-            if way == "up" and party == node and kind in ("query.answer", "query.further")
+            for way, kind, client, data in messages
+            if way == "up" and client == node and kind in ("query.answer", "query.further")
         )
         assert abs(sent - planned.sent_bytes) <= 0.05 * sent
 
@@ -232,7 +237,7 @@ def test_the_plan_tells_the_bytes_of_the_answers(traffic, tmp_path):
 )
 def test_shipped_scenarios_run(name, tmp_path):
     file = Path(__file__).parents[2] / "scenarios" / f"{name}.toml"
-    changes = [f"run.out={tmp_path}", "seeds=[0]", "student.steps=20", "teacher.steps=40"]
+    changes = [f"run.output_dir={tmp_path}", "seeds=[0]", "student.steps=20", "teacher.steps=40"]
     result = read_json(run(load_scenario(file, changes)).result)
     assert result["transfer_rows"] == {"lelp-digits": 150}.get(name, 300)
     assert all(figures["accuracy"] > 0.4 for figures in result["methods"].values())
@@ -242,26 +247,26 @@ def test_teachers_may_learn_their_subclasses_with_their_labels(tmp_path):
     method = {"name": "lelp", "splitter": "learned", "subclasses": 3, "objective": "joint"}
     scenario = lelp(tmp_path, teacher=BOW | {"subclasses": 3}, method=[method])
     folder = run(scenario)
-    party = open_party(folder.party(0))
-    teacher = classifier.load(party.folder / "teacher")
+    client = load_client(folder.client(0))
+    teacher = classifier.load_classifier(client.folder / "teacher")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    fine = training.predict(teacher.inner, texts).reshape(len(texts), -1, 3)
-    np.testing.assert_allclose(fine.sum(axis=2), training.predict(teacher, texts), atol=1e-6)
-    (file,) = (folder.intake / party.config.name).glob("subclasses-*.npy")
+    fine = training.predict_proba(teacher.inner, texts).reshape(len(texts), -1, 3)
+    np.testing.assert_allclose(fine.sum(axis=2), training.predict_proba(teacher, texts), atol=1e-6)
+    (file,) = (folder.transfer_predictions / client.config.name).glob("subclasses-*.npy")
     inside = (fine ** (1 / 0.25)) / (fine ** (1 / 0.25)).sum(axis=2, keepdims=True)
     np.testing.assert_allclose(np.load(file), inside, atol=2e-3)
-    told = {e.get("made") for e in read_json_lines(party.folder / "ledger.jsonl")}
-    assert "3 subclasses that the teacher learnt with its labels" in told
+    told = {e.get("made") for e in read_jsonl(client.folder / "ledger.jsonl")}
+    assert "3 subclasses that the teacher learned with its labels" in told
 
 
-def test_what_is_learnt_beside_a_student_is_not_kept(tmp_path):
+def test_what_is_learned_beside_a_student_is_not_kept(tmp_path):
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     scenario = lelp(tmp_path, method=[{"name": n, "label": n} for n in ["kd", *names]])
     folder = run(scenario)
     assert set(read_json(folder.result)["methods"]) == {"kd", *names}
     asked = {e["request"] for e in folder.records("ledger") if e["kind"] == "embeddings"}
     assert len({request.split("/")[1] for request in asked}) == 1
-    plain = classifier.load(folder.student("kd")).module.state_dict()
+    plain = classifier.load_classifier(folder.student("kd")).module.state_dict()
     for name in names:
-        known = classifier.load(folder.student(name)).module.state_dict()
+        known = classifier.load_classifier(folder.student(name)).module.state_dict()
         assert {k: v.shape for k, v in known.items()} == {k: v.shape for k, v in plain.items()}

@@ -1,4 +1,4 @@
-"""Parties' teachers learn labelled rows of the server's before their own, as in FedMD."""
+"""Clients' teachers learn labeled rows of the server's before their own, as in FedMD."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
+from fedkd._utils.files import read_json
 from fedkd.errors import ScenarioError
-from fedkd.files import read_json
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Scenario
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from fedkd.task import make_plan
 from tests.system.small import PowerCutError, own_rows, run, same_result, small
 
@@ -20,20 +20,20 @@ SERVER: dict[str, Any] = {"teacher": False, "start": "scratch", "pretrain_teache
 
 
 def pretrained(out: Path, **changes: Any) -> Scenario:
-    """Return a scenario whose last party takes no rows; the others learn 225 of the server's."""
+    """Return a scenario whose last client takes no rows; the others learn 225 of the server's."""
     server = SERVER | {"source": str(own_rows(out.parent / "own.csv"))}
-    privacy = {"override": [{"parties": ["work"], "accepts_rows": False}]}
+    privacy = {"override": [{"clients": ["work"], "allow_pretraining": False}]}
     method = [{"name": "cross-entropy"}]
     return small(out, **{"server": server, "privacy": privacy, "method": method} | changes)
 
 
 @pytest.fixture(scope="module")
-def taught(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
+def taught(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return run(pretrained(tmp_path_factory.mktemp("taught") / "runs"))
 
 
-def accuracies(folder: RunFolder) -> dict[str, float]:
-    """Return what each teacher reaches on the test rows of all parties."""
+def accuracies(folder: RunDirectory) -> dict[str, float]:
+    """Return what each teacher reaches on the test rows of all clients."""
     references = read_json(folder.result)["references"]
     return {name: r["accuracy"] for name, r in references.items() if name.startswith("teacher/")}
 
@@ -42,12 +42,12 @@ def test_teachers_know_more_than_their_own_rows(taught, honest):
     before, after = accuracies(honest), accuracies(taught)
     assert after.pop("teacher/work") == before.pop("teacher/work")
     assert all(after[name] > before[name] + 0.05 for name in before)
-    assert any("work learnt no rows of the server's" in text for text in taught.warnings())
+    assert any("work learned no rows of the server's" in text for text in taught.warnings())
 
 
 def test_a_server_that_was_stopped_sends_the_rest(taught, tmp_path):
     def cut(direction: str, message: Message, data: bytes) -> None:
-        if message.metadata.message_type == "query.labelled":
+        if message.metadata.message_type == "query.labeled":
             sent.append(message)
             if len(sent) == 11:  # in the second of four blocks
                 raise PowerCutError
@@ -61,8 +61,8 @@ def test_a_server_that_was_stopped_sends_the_rest(taught, tmp_path):
 
 def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_path):
     folder = run(pretrained(tmp_path / "runs", rounds={"count": 2, "rows": 70}))
-    intake = folder.at_round(1).intake
-    assert all(len(np.load(party / "probs.npy")) == 70 for party in intake.iterdir())
+    intake = folder.at_round(1).transfer_predictions
+    assert all(len(np.load(client / "probs.npy")) == 70 for client in intake.iterdir())
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_pat
     [
         ({"server": SERVER | {"path": "student"}}, "its rows only judge"),
         (
-            {"teacher": {"hidden": 8, "override": [{"parties": [1], "subclasses": 2}]}},
+            {"teacher": {"hidden": 8, "override": [{"clients": [1], "subclasses": 2}]}},
             r"teacher\.override\.0\.subclasses=2 to be absent where teachers learn more",
         ),
         (

@@ -17,13 +17,13 @@ from flwr.clientapp import ClientApp
 from ray.thirdparty_files import psutil
 
 from clients.app import app
+from fedkd._utils.files import read_json
 from fedkd.engines import ray_cluster
-from fedkd.engines.placement import this_machine
+from fedkd.engines.placement import detect_resources
 from fedkd.errors import EngineError
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.tables import Scenario
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from tests.system.small import COMMAND, UNLIKE_TEACHERS, small, write_scenario
 
 SERVER = {"rows": 100, "choose": True}
@@ -31,9 +31,9 @@ RAY = ("raylet", "gcs_server", "ray::")
 
 
 def on_ray(out: Path, *, actors: int = 2, **changes: object) -> Scenario:
-    cores = this_machine().cores
+    cores = detect_resources().cores
     cpus = cores / actors if cores < actors else cores // actors
-    run = {"out": str(out), "block_rows": 64, "backend": "ray", "resources": {"cpus": cpus}}
+    run = {"out": str(out), "chunk_size": 64, "backend": "ray", "resources": {"cpus": cpus}}
     return small(out, teacher=UNLIKE_TEACHERS, server=SERVER, run=run, **changes)
 
 
@@ -69,12 +69,12 @@ def nothing_left(monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def inline(tmp_path_factory) -> RunFolder:
+def inline(tmp_path_factory) -> RunDirectory:
     out = tmp_path_factory.mktemp("inline")
     return run_scenario(small(out, teacher=UNLIKE_TEACHERS, server=SERVER)).seeds[0]
 
 
-def same(one: RunFolder, two: RunFolder) -> None:
+def same(one: RunDirectory, two: RunDirectory) -> None:
     assert one.root.name == two.root.name
     assert one.root.parent.name == two.root.parent.name, "the engine changed the configuration"
     first, second = read_json(one.result), read_json(two.result)
@@ -82,8 +82,11 @@ def same(one: RunFolder, two: RunFolder) -> None:
         assert first[key] == second[key]
     sent = [{p: count["up"] for p, count in r["bytes"].items()} for r in (first, second)]
     assert sent[0] == sent[1]
-    for file in sorted(one.intake.rglob("*.npy")):
-        assert file.read_bytes() == (two.intake / file.relative_to(one.intake)).read_bytes()
+    for file in sorted(one.transfer_predictions.rglob("*.npy")):
+        assert (
+            file.read_bytes()
+            == (two.transfer_predictions / file.relative_to(one.transfer_predictions)).read_bytes()
+        )
 
 
 @pytest.mark.slow
@@ -123,10 +126,10 @@ class Mortal(ClientApp):
 def test_dead_actor_ends_the_run_at_once(tmp_path, nothing_left):
     scenario = on_ray(tmp_path)
     start = time.monotonic()
-    with pytest.raises(EngineError, match=r"died.*Try fewer parties"):
+    with pytest.raises(EngineError, match=r"died.*Try fewer clients"):
         run_scenario(scenario, client_app=Mortal())
-    assert time.monotonic() - start < scenario.run.deadline
-    assert not RunFolder(scenario.folder(0)).done
+    assert time.monotonic() - start < scenario.run.timeout
+    assert not RunDirectory(scenario.folder(0)).done
 
 
 @pytest.mark.slow
@@ -161,7 +164,7 @@ def wait_for_actors(run: subprocess.Popen[str]) -> list[psutil.Process]:
 
 @pytest.mark.slow
 def test_address_that_does_not_answer(tmp_path, monkeypatch, nothing_left):
-    monkeypatch.setattr(ray_cluster, "CLUSTER_SECONDS", 1.0)
+    monkeypatch.setattr(ray_cluster, "CLUSTER_TIMEOUT", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         address = f"127.0.0.1:{mute.getsockname()[1]}"
         with pytest.raises(EngineError, match="be a Ray cluster"):

@@ -13,20 +13,20 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from clients.app import app
-from clients.faults import draw_fault
-from fedkd._flower.control import control_of
+from clients.faults import sample_fault
+from fedkd._flower.control import connect_control
+from fedkd._utils.files import read_json, read_jsonl
+from fedkd._utils.processes import wait_for_exit
 from fedkd.deploy import lifecycle
 from fedkd.deploy.certificates import read_public_key
 from fedkd.deploy.submit import run_remote
 from fedkd.errors import DeployError
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json, read_json_lines
-from fedkd.processes import survivors
-from fedkd.protocol.party_config import read_party_config
-from fedkd.run_folder import RunFolder
-from fedkd.scenario.faults import Faults
-from fedkd.scenario.tables import Scenario
-from tests.system.deployment import PARTIES, Deployment, bring_up, deployed
+from fedkd.protocol.client_config import read_client_config
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.faults import FaultsConfig
+from tests.system.deployment import CLIENTS, Deployment, bring_up, deployed
 from tests.system.small import small
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ PATIENCE = 240.0
 
 
 class LosesOneBlock(ClientApp):
-    """The real app, where the lost party's first answer never gets out."""
+    """The real app, where the lost client's first answer never gets out."""
 
     def __call__(self, message: Message, context: Context) -> Message:
         fields = message.content.config_records["request"]
@@ -48,16 +48,18 @@ class LosesOneBlock(ClientApp):
         return app(message, context)
 
 
-def slow_first_block(folder: RunFolder, scenario: Scenario) -> int:
-    """Return the seed of faults that delays the first answers of two parties and no other."""
-    configs = {name: read_party_config(folder.party(PARTIES.index(name))) for name in (LOST, SLOW)}
+def slow_first_block(folder: RunDirectory, scenario: Scenario) -> int:
+    """Return the seed of faults that delays the first answers of two clients and no other."""
+    configs = {
+        name: read_client_config(folder.client(CLIENTS.index(name))) for name in (LOST, SLOW)
+    }
     tests = [f"answer/test/{{}}/{start}-{stop}" for start, stop in TEST_BLOCKS]
 
     def hits(seed: int, name: str, request: str) -> bool:
-        faults = Faults(seed=seed, **scenario.faults.model_dump(exclude={"seed"}))
+        faults = FaultsConfig(seed=seed, **scenario.faults.model_dump(exclude={"seed"}))
         config = type(configs[name])(**(vars(configs[name]) | {"faults": faults}))
         fields = {"request_id": request.format(name), "attempt": 0}
-        return draw_fault(config, ("answer",), fields) is not None
+        return sample_fault(config, ("answer",), fields) is not None
 
     for seed in range(10_000):
         if all(
@@ -78,17 +80,17 @@ def wait_for(what: Callable[[], bool], seconds: float = PATIENCE) -> None:
 
 def kill(folder: Path) -> None:
     """End a folder's process and all it started as a power cut does."""
-    process = lifecycle.daemon_of(folder).process()
+    process = lifecycle.get_daemon(folder).process()
     assert process is not None
     family = [process, *process.children(recursive=True)]
     for one in family:
         one.send_signal(signal.SIGKILL)
-    assert not survivors(family, 30)
+    assert not wait_for_exit(family, 30)
 
 
 def node_status(here: Deployment, name: str) -> str:
     key = read_public_key(here.server / "nodes" / f"{name}.pub")
-    with control_of(here.address, here.ca, here.token) as control:
+    with connect_control(here.address, here.ca, here.token) as control:
         return {node.key: node.status for node in control.nodes()}[key]
 
 
@@ -101,10 +103,10 @@ def test_node_and_server_die_and_nothing_is_lost(tmp_path: Path) -> None:
             "rows": 1600,
             "transfer": {"from": "train", "rows": BLOCKS[-1][1]},
         },
-        parties={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
+        clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         run={
             "out": str(tmp_path / "runs"),
-            "block_rows": BLOCKS[0][1],
+            "chunk_size": BLOCKS[0][1],
             "retries": 0,
             "deadline": PATIENCE,
         },
@@ -112,20 +114,20 @@ def test_node_and_server_die_and_nothing_is_lost(tmp_path: Path) -> None:
             "rate": 0.5,
             "kinds": ["delay"],
             "stages": ["answer"],
-            "parties": [LOST, SLOW],
+            "clients": [LOST, SLOW],
             "delay": DELAY,
         },
     )
-    quick = scenario.model_copy(update={"faults": Faults()})
+    quick = scenario.model_copy(update={"faults": FaultsConfig()})
     expected = run_scenario(
         quick.model_copy(update={"name": "expected"}), client_app=LosesOneBlock()
     ).seeds[0]
     seed = slow_first_block(expected, scenario)
-    faults = Faults(seed=seed, **scenario.faults.model_dump(exclude={"seed"}))
+    faults = FaultsConfig(seed=seed, **scenario.faults.model_dump(exclude={"seed"}))
     slowed = scenario.model_copy(update={"faults": faults})
     with deployed(tmp_path, slowed, private=expected) as here:
         (home,) = (here.server / "work").glob("runs/small/*/0")
-        folder = RunFolder(home)
+        folder = RunDirectory(home)
         told: list[BaseException] = []
 
         def submit() -> None:
@@ -136,8 +138,8 @@ def test_node_and_server_die_and_nothing_is_lost(tmp_path: Path) -> None:
 
         run = threading.Thread(target=submit)
         run.start()
-        own = here.party(LOST)
-        # The party has written its ledger and sleeps before it sends: the middle of an answer.
+        own = here.client(LOST)
+        # The client has written its ledger and sleeps before it sends: the middle of an answer.
         request = REQUESTS[0].format(LOST)
         ledger = own / "state" / "ledger.jsonl"
         wait_for(lambda: ledger.is_file() and request in ledger.read_text())
@@ -149,9 +151,9 @@ def test_node_and_server_die_and_nothing_is_lost(tmp_path: Path) -> None:
         kill(here.server)
         run.join(PATIENCE)
         assert told and not folder.done
-        assert {p.name for p in folder.intake.iterdir()} == set(PARTIES)
+        assert {p.name for p in folder.transfer_predictions.iterdir()} == set(CLIENTS)
         bring_up(here.server)
-        wait_for(lambda: all(node_status(here, name) == "online" for name in PARTIES))
+        wait_for(lambda: all(node_status(here, name) == "online" for name in CLIENTS))
         before = len(list(folder.records("wire")))
         run_remote(here.scenario, here.address, here.ca, here.token)
         assert folder.done
@@ -159,16 +161,18 @@ def test_node_and_server_die_and_nothing_is_lost(tmp_path: Path) -> None:
         check_against(folder, expected, own)
 
 
-def check_against(folder: RunFolder, expected: RunFolder, lost: Path) -> None:
+def check_against(folder: RunDirectory, expected: RunDirectory, lost: Path) -> None:
     """The run equals the one without the lost reply, and the ledgers tell of everything."""
     one, two = read_json(folder.result), read_json(expected.result)
     assert one["hashes"] == two["hashes"]
-    delivered = [e["rows"] for e in read_json_lines(folder.intake / LOST / "received.jsonl")]
+    delivered = [
+        e["rows"] for e in read_jsonl(folder.transfer_predictions / LOST / "received.jsonl")
+    ]
     assert delivered == [list(BLOCKS[1])], "it came back for the next block"
     ledger = lost / "state" / "ledger.jsonl"
-    requests = [entry["request"] for entry in read_json_lines(ledger)]
+    requests = [entry["request"] for entry in read_jsonl(ledger)]
     assert len(requests) == len(set(requests)) == ledger.read_text().count("\n")
-    taken = {entry["request"] for entry in folder.records("ledger") if entry["party"] == LOST}
+    taken = {entry["request"] for entry in folder.records("ledger") if entry["client"] == LOST}
     assert set(requests) - taken == {REQUESTS[0].format(LOST)}
     reasons = [e for e in folder.records("events") if e["event"] == "unusable reply"]
-    assert {(e["party"], e["request"]) for e in reasons} == {(LOST, REQUESTS[0].format(LOST))}
+    assert {(e["client"], e["request"]) for e in reasons} == {(LOST, REQUESTS[0].format(LOST))}

@@ -1,4 +1,4 @@
-"""Rounds: parties learn from a digest of all answers, and answer again."""
+"""Rounds: clients learn from a digest of all answers, and answer again."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import torch
 from flwr.app import Context, Message
 
 from clients.app import app
+from fedkd._utils.files import read_json, read_rows
 from fedkd.errors import DataError, ScenarioError
-from fedkd.files import read_json, read_rows
 from fedkd.models import classifier
-from fedkd.models.networks.mlp import read_vectors
-from fedkd.privacy.accountant import Event, epsilon_rdp
-from fedkd.privacy.guarantee import promised_by_party
-from fedkd.protocol.messages import request_fields
+from fedkd.models.mlp.network import parse_vectors
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.guarantee import guarantees_by_client
+from fedkd.protocol.messages import parse_request
 from fedkd.report.page import write_report
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from fedkd.task import make_plan
 from tests.system.rounds_loop import Member, fedmd
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
@@ -27,23 +27,23 @@ METHODS = [{"name": "cross-entropy"}]
 
 
 def in_rounds(out, rounds: dict[str, Any], **changes: Any):
-    run_ = {"out": str(out), "block_rows": 150}
+    run_ = {"out": str(out), "chunk_size": 150}
     return small(out, method=METHODS, rounds=rounds, run=run_, **changes)
 
 
-def course(folder: RunFolder) -> list[Any]:
+def course(folder: RunDirectory) -> list[Any]:
     """Return what each round came to; requests that were made twice count as bytes alone."""
     rounds = read_json(folder.result)["rounds"]
     return [{name: value for name, value in r.items() if name != "bytes"} for r in rounds]
 
 
-def same_course(one: RunFolder, two: RunFolder) -> bool:
+def same_course(one: RunDirectory, two: RunDirectory) -> bool:
     """Whether two runs are the same in every round."""
     return same_result(one, two) and course(one) == course(two)
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory) -> RunFolder:
+def three(tmp_path_factory) -> RunDirectory:
     return run(in_rounds(tmp_path_factory.mktemp("three"), {"count": 3}))
 
 
@@ -53,10 +53,10 @@ def test_one_round_is_a_run_without_rounds(honest, tmp_path):
     assert not read_json(folder.result)["rounds"]
 
 
-def test_parties_learn_from_each_other(three):
+def test_clients_learn_from_each_other(three):
     rounds = read_json(three.result)["rounds"]
     alone, after = (
-        np.array([party["accuracy"] for party in rounds[number]["parties"].values()])
+        np.array([client["accuracy"] for client in rounds[number]["clients"].values()])
         for number in (0, 2)
     )
     assert len(alone) == 4 and (after > alone).all()
@@ -65,19 +65,19 @@ def test_parties_learn_from_each_other(three):
     assert three.root.joinpath("student").resolve().is_relative_to(three.root / "rounds" / "2")
 
 
-def test_a_party_keeps_the_model_that_suits_its_own_rows(three):
+def test_a_client_keeps_the_model_that_suits_its_own_rows(three):
     result = read_json(three.result)
-    for index, figures in enumerate(result["parties"].values()):
-        personal = (three.party(index) / "personal").resolve()
-        assert classifier.load(personal).labels == 7
+    for index, figures in enumerate(result["clients"].values()):
+        personal = (three.client(index) / "personal").resolve()
+        assert classifier.load_classifier(personal).num_classes == 7
         assert figures["own_test"]["personal_accuracy"] > figures["alone"]["accuracy"]
-        newest = personal == three.party(index) / "rounds/2/teacher"
+        newest = personal == three.client(index) / "rounds/2/teacher"
         assert newest == (figures["own_test"]["personal_nll"] == figures["own_test"]["nll"])
 
 
-def test_report_tells_what_the_parties_got_out_of_it(three):
+def test_report_tells_what_the_clients_got_out_of_it(three):
     page = write_report(three.root.parent).read_text(encoding="utf-8")
-    assert "No party was better alone." in page and "After the rounds" in page
+    assert "No client was better alone." in page and "After the rounds" in page
 
 
 def test_only_releases_come_up(three):
@@ -87,19 +87,19 @@ def test_only_releases_come_up(three):
     assert len(digests) == 8 and all(entry["figures"] == ["rows"] for entry in digests)
 
 
-# In the first round; while parties learn; answer in the second; learn and answer in the third.
+# In the first round; while clients learn; answer in the second; learn and answer in the third.
 @pytest.mark.parametrize("message", [12, 42, pytest.param(55, marks=pytest.mark.slow), 78, 100])
 def test_killed_in_any_round_it_goes_on_to_the_same_end(message, three, tmp_path):
     scenario = in_rounds(tmp_path, {"count": 3})
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
-    assert not RunFolder(scenario.folder(0)).done
+    assert not RunDirectory(scenario.folder(0)).done
     assert same_course(three, run(scenario))
 
 
 def test_each_round_asks_about_other_rows(tmp_path):
     folder = run(
-        in_rounds(tmp_path, {"count": 2, "rows": 70, "participate": 3, "digest": "learnt"})
+        in_rounds(tmp_path, {"count": 2, "rows": 70, "participate": 3, "digest": "learned"})
     )
     rows = {
         (entry["request"].endswith("/round-1"), *entry["rows"])
@@ -108,16 +108,17 @@ def test_each_round_asks_about_other_rows(tmp_path):
     }
     assert rows == {(False, 0, 70), (True, 70, 140)}
     answered = [
-        sorted(path.name for path in folder.at_round(number).intake.iterdir()) for number in (0, 1)
+        sorted(path.name for path in folder.at_round(number).transfer_predictions.iterdir())
+        for number in (0, 1)
     ]
-    assert [len(parties) for parties in answered] == [3, 3] and answered[0] != answered[1]
+    assert [len(clients) for clients in answered] == [3, 3] and answered[0] != answered[1]
 
 
-def test_absent_parties_count_with_their_last_answers(tmp_path):
+def test_absent_clients_count_with_their_last_answers(tmp_path):
     def few(name: str, **rounds: Any):
         return in_rounds(tmp_path / name, {"count": 3, "participate": 2} | rounds)
 
-    kept, cut = few("kept", keep_answers=True), few("cut", keep_answers=True)
+    kept, cut = few("kept", reuse_stale_predictions=True), few("cut", reuse_stale_predictions=True)
     folder, left_out = run(kept), run(few("left-out"))
     names = [
         [set(read_json(run_.at_round(n).checkpoint)["sizes"]) for n in range(3)]
@@ -126,9 +127,11 @@ def test_absent_parties_count_with_their_last_answers(tmp_path):
     drawn = names[1]
     assert names[0] == [drawn[0], drawn[0] | drawn[1], drawn[0] | drawn[1] | drawn[2]]
     assert names[0][2] > drawn[2]
-    for party in names[0][2]:
-        last = max(n for n in range(3) if party in drawn[n])
-        now, then = (folder.at_round(n).intake / party / "probs.npy" for n in (2, last))
+    for client in names[0][2]:
+        last = max(n for n in range(3) if client in drawn[n])
+        now, then = (
+            folder.at_round(n).transfer_predictions / client / "probs.npy" for n in (2, last)
+        )
         assert now.read_bytes() == then.read_bytes()
     with pytest.raises(PowerCutError):
         run(cut, tap=power_cut(50))
@@ -141,7 +144,7 @@ def test_rounds_are_those_of_fedmd(tmp_path):
         tmp_path,
         data={"source": "generated:digits", "transfer": {"from": "transfer"}},
         labels={},
-        parties={"count": 3},
+        clients={"count": 3},
         teacher=settings,
         student=settings,
         method=[{"name": "cross-entropy", "weights": "uniform"}],
@@ -151,15 +154,19 @@ def test_rounds_are_those_of_fedmd(tmp_path):
     )
     folder = run(scenario)
     members = []
-    for index, name in enumerate(read_json(folder.root / "federation.json")["parties"]):
-        home = folder.party(index)
+    for index, name in enumerate(read_json(folder.root / "federation.json")["clients"]):
+        home = folder.client(index)
         rows = read_rows(home / "private.jsonl")
-        vectors, label = torch.from_numpy(read_vectors(rows["text"])), torch.tensor(rows["label"])
-        members.append(Member(name, classifier.load(home / "teacher").module, vectors, label))
-    public = torch.from_numpy(read_vectors(read_rows(folder.public / "transfer.jsonl")["text"]))
+        vectors, label = torch.from_numpy(parse_vectors(rows["text"])), torch.tensor(rows["label"])
+        members.append(
+            Member(name, classifier.load_classifier(home / "teacher").module, vectors, label)
+        )
+    public = torch.from_numpy(parse_vectors(read_rows(folder.public / "transfer.jsonl")["text"]))
     fedmd(members, public, seed=0, rounds=3, epochs=2, rate=0.005)
     for index, member in enumerate(members):
-        ours = classifier.load(folder.party(index) / "rounds/2/teacher").module.state_dict()
+        ours = classifier.load_classifier(
+            folder.client(index) / "rounds/2/teacher"
+        ).module.state_dict()
         for name, tensor in member.network.state_dict().items():
             torch.testing.assert_close(ours[name], tensor, rtol=0, atol=1e-5)
 
@@ -168,9 +175,9 @@ PRIVATE = {"name": "dp-sgd", "noise": 1.0, "steps": 5, "sample_rate": 0.1}
 SMALL = {"model": "bow", "features": 512}  # DP-SGD reads every column
 
 
-def spent(folder: RunFolder) -> dict[str, float]:
-    guarantees = promised_by_party(folder.records("ledger"))
-    return {party: guarantee.epsilon_rdp for party, guarantee in guarantees.items()}
+def spent(folder: RunDirectory) -> dict[str, float]:
+    guarantees = guarantees_by_client(folder.records("ledger"))
+    return {client: guarantee.epsilon_rdp for client, guarantee in guarantees.items()}
 
 
 @pytest.mark.slow
@@ -178,27 +185,29 @@ def test_private_training_is_paid_for_each_time_or_once(tmp_path):
     costs = {}
     for name, rounds in {
         "one": {"count": 1},
-        "first-round": {"count": 3, "private_steps": "first-round"},
+        "first-round": {"count": 3, "private_training": "first-round"},
         "every-round": {"count": 3},
     }.items():
         privacy = {"mechanism": PRIVATE}
         costs[name] = spent(run(in_rounds(tmp_path / name, rounds, privacy=privacy, teacher=SMALL)))
     assert costs["first-round"] == costs["one"]
-    event = Event("sampled-gaussian", PRIVATE["noise"], 3 * PRIVATE["steps"], 0.1)
+    event = PrivacyEvent("sampled-gaussian", PRIVATE["noise"], 3 * PRIVATE["steps"], 0.1)
     assert set(costs["every-round"].values()) == {epsilon_rdp([event], 1e-5)}
 
 
 def test_noise_on_answers_is_paid_for_in_every_round(tmp_path):
     privacy = {"mechanism": {"name": "gaussian", "noise": 2.0}}
-    override = [{"parties": ["work"], "accepts_digest": False}]
+    override = [{"clients": ["work"], "allow_codistillation": False}]
     scenario = in_rounds(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
     folder = run(scenario)
-    both, once = (epsilon_rdp([Event("gaussian", 2.0 / 2**0.5, rows)], 1e-5) for rows in (300, 150))
+    both, once = (
+        epsilon_rdp([PrivacyEvent("gaussian", 2.0 / 2**0.5, rows)], 1e-5) for rows in (300, 150)
+    )
     costs = spent(folder)
     assert costs.pop("work") == pytest.approx(once), "it said the same again"
     assert list(costs.values()) == pytest.approx([both] * 3)
     page = write_report(scenario.folder()).read_text(encoding="utf-8")
-    assert "What each round took" in page and "What each party got out of it" not in page
+    assert "What each round took" in page and "What each client got out of it" not in page
 
 
 def test_cap_ends_the_rounds_that_it_does_not_pay_for(tmp_path):
@@ -212,20 +221,22 @@ def test_cap_ends_the_rounds_that_it_does_not_pay_for(tmp_path):
     assert any("round 3" in warning for warning in folder.warnings())
 
 
-def test_a_party_that_is_late_joins_the_next_round(tmp_path):
+def test_a_client_that_is_late_joins_the_next_round(tmp_path):
     def late(message: Message, context: Context) -> Message:
-        first = "round_number" not in request_fields(message.content)
+        first = "round_number" not in parse_request(message.content)
         if first and context.node_config["partition-id"] == 3:
             raise RuntimeError("still asleep")
         return app(message, context)
 
-    parties = {"count": 4, "partition": {"by": "domain"}, "quorum": 3}
-    scenario = in_rounds(tmp_path, {"count": 2}, parties=parties)
+    clients = {"count": 4, "partition": {"by": "domain"}, "quorum": 3}
+    scenario = in_rounds(tmp_path, {"count": 2}, clients=clients)
     folder = run(scenario, client_app=late)  # type: ignore[arg-type]
-    present = [{path.name for path in folder.at_round(n).intake.iterdir()} for n in (0, 1)]
+    present = [
+        {path.name for path in folder.at_round(n).transfer_predictions.iterdir()} for n in (0, 1)
+    ]
     (name,) = present[1] - present[0]
     assert name == "work" and len(present[1]) == 4
-    requests = [e["request"] for e in folder.records("ledger") if e["party"] == name]
+    requests = [e["request"] for e in folder.records("ledger") if e["client"] == name]
     assert requests[1:3] == [f"train/{name}/round-1", f"digest/{name}/0/round-1"]
 
 
@@ -242,13 +253,16 @@ def test_rounds_end_once_they_gain_nothing(tmp_path):
     [
         ({"rounds": {"rows": 60}}, "rows=60 to be at most 50: 3 rounds share 150"),
         (
-            {"rounds": {"participate": 0.5}, "parties": {"count": 4, "quorum": 3}},
-            "be at most the 2 parties that are drawn",
+            {"rounds": {"participate": 0.5}, "clients": {"count": 4, "quorum": 3}},
+            "be at most the 2 clients that are drawn",
         ),
-        ({"rounds": {"rows": 50, "keep_answers": True}}, "where every round asks about other rows"),
+        (
+            {"rounds": {"rows": 50, "reuse_stale_predictions": True}},
+            "where every round asks about other rows",
+        ),
         ({"rounds": {}, "method": [{"name": "lelp"}]}, "learn from probabilities alone"),
-        ({"rounds": {}, "privacy": {"secure_sum": True}}, "secure_sum"),
-        ({"rounds": {"until": {"measure": "server"}}}, "whose labelled rows it needs"),
+        ({"rounds": {}, "privacy": {"secure_aggregation": True}}, "secure_aggregation"),
+        ({"rounds": {"until": {"measure": "server"}}}, "whose labeled rows it needs"),
         ({"rounds": {"until": {"measure": "coherence"}}}, "be another without .topics."),
     ],
 )

@@ -1,4 +1,4 @@
-"""Secure sums in whole runs: the same students, no single answer, parties that fall silent."""
+"""Secure aggregation in whole runs: the same students, no single answer, clients that fall silent."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ import numpy as np
 import pytest
 
 from clients.app import app as client_app
-from clients.classification.secure_sum import SecureSumClient
-from clients.faults import PartyCrashError
-from clients.party import open_party
+from clients.classification.secure_aggregation import SecureAggregationClient
+from clients.client import load_client
+from clients.faults import ClientCrashError
 from fedkd._flower.serde import decode_content
+from fedkd._utils.files import read_json, read_jsonl
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import combine_as
+from fedkd.aggregation.priors import apply_aggregation_config
 from fedkd.aggregation.weights import teacher_weights
 from fedkd.audit.run import audit_seed
 from fedkd.errors import QuorumError, ReleaseError, ScenarioError
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json, read_json_lines
 from fedkd.methods import parse_methods
-from fedkd.methods.secure_sum import SumPlan, plan_secure_sum
-from fedkd.privacy.ledger import facts as entry_facts
-from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
-from fedkd.protocol.intake import FLOOR, Intake
-from fedkd.protocol.messages import request_fields
-from fedkd.scenario.targets import Combination
+from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
+from fedkd.privacy.ledger import comparable_fields as entry_facts
+from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.protocol.messages import parse_request
+from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions
+from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.task import make_plan
 from tests.system.small import run, small
 
 pytestmark = pytest.mark.slow  # each compares several runs
 
-SECURE = {"secure_sum": True}
+SECURE = {"secure_aggregation": True}
 WEIGHTS = "confidence"
 METHODS = [
     {"name": "cross-entropy", "weights": WEIGHTS},
@@ -41,7 +41,7 @@ METHODS = [
 
 
 class Silent:
-    """The parties' app, of which some parties do not answer some messages, or only so often."""
+    """The clients' app, of which some clients do not answer some messages, or only so often."""
 
     def __init__(self, silent: dict[tuple[int, str], int]):
         self.silent, self.seen = silent, {}
@@ -50,7 +50,7 @@ class Silent:
         key = (int(context.node_config["partition-id"]), message.metadata.message_type)
         self.seen[key] = self.seen.get(key, 0) + 1
         if self.seen[key] > self.silent.get(key, 10**9):
-            raise PartyCrashError("silent")
+            raise ClientCrashError("silent")
         return client_app(message, context)
 
 
@@ -58,12 +58,12 @@ def ten(out: Path, **changes):
     transfer = {"from": "train", "rows": 150}
     values = {
         "data": {"source": "generated:moods", "transfer": transfer, "rows": 550},
-        "parties": {"count": 10, "partition": {"by": "dirichlet", "alpha": 0.3}, "quorum": 6},
+        "clients": {"count": 10, "partition": {"by": "dirichlet", "alpha": 0.3}, "quorum": 6},
         "teacher": {"model": "bow", "epochs": 2},
         "student": {"model": "bow", "epochs": 1},
         "method": METHODS,
         "targets": {"prior": "none"},  # a tuned one is tuned on the sum, so that sums differ
-        "run": {"out": str(out), "block_rows": 64, "retries": 0},
+        "run": {"out": str(out), "chunk_size": 64, "retries": 0},
     }
     return small(out, **values | changes)
 
@@ -82,32 +82,37 @@ def secure(tmp_path_factory):
 
 
 def mixture_of(folder, names):
-    """Return what the unmasked run's intake makes of some parties."""
-    raw = [np.load(folder.intake / name / "probs.npy").astype(np.float64) for name in names]
-    probs = np.stack(raw) + FLOOR
+    """Return what the unmasked run's intake makes of some clients."""
+    raw = [
+        np.load(folder.transfer_predictions / name / "probs.npy").astype(np.float64)
+        for name in names
+    ]
+    probs = np.stack(raw) + PROB_FLOOR
     probs /= probs.sum(axis=-1, keepdims=True)
     weights = teacher_weights(WEIGHTS, probs, np.ones(len(names)))
     return np.einsum("tr,trc->rc", weights, probs)
 
 
 def summed(folder):
-    stored = np.load(folder.intake / "sum" / "probs.npy").astype(np.float64) + FLOOR
+    stored = (
+        np.load(folder.transfer_predictions / "sum" / "probs.npy").astype(np.float64) + PROB_FLOOR
+    )
     return stored / stored.sum(axis=1, keepdims=True)
 
 
 def facts(folder):
     (found,) = [
         e
-        for e in read_json_lines(folder.root / "events.jsonl")
-        if e["event"] == "secure sum" and e["set"] == "transfer"
+        for e in read_jsonl(folder.root / "events.jsonl")
+        if e["event"] == "secure aggregation" and e["set"] == "transfer"
     ]
     return found
 
 
 def test_sum_equals_the_plain_run(plain, secure):
     folder, *_ = secure
-    names = sorted(read_json(plain.result)["parties"])
-    error = facts(folder)["rounding_error"] + 1e-7  # float32 of the store
+    names = sorted(read_json(plain.result)["clients"])
+    error = facts(folder)["max_quantization_error"] + 1e-7  # float32 of the store
     assert error < 1e-6
     assert np.abs(summed(folder) - mixture_of(plain, names)).max() <= error
     ours, theirs = read_json(folder.result), read_json(plain.result)
@@ -120,14 +125,16 @@ def test_sum_equals_the_plain_run(plain, secure):
     )
 
 
-def test_parties_take_their_priors_out_before_the_sum(plain, tmp_path):
+def test_clients_take_their_priors_out_before_the_sum(plain, tmp_path):
     targets = {"prior": "mean-answer", "prior_strength": 0.5}
     folder = run(ten(tmp_path, privacy=SECURE, targets=targets))
-    names = tuple(sorted(read_json(plain.result)["parties"]))
-    store = {"folder": plain.intake, "parties": names, "sizes": np.ones(10)}
-    intake = combine_as(Intake(rows=150, labels=7, **store), Combination(**targets))
+    names = tuple(sorted(read_json(plain.result)["clients"]))
+    store = {"folder": plain.intake, "clients": names, "sizes": np.ones(10)}
+    intake = apply_aggregation_config(
+        TeacherPredictions(num_samples=150, num_classes=7, **store), AggregationConfig(**targets)
+    )
     wanted = mixture(intake, WEIGHTS)
-    assert np.abs(summed(folder) - wanted).max() <= facts(folder)["rounding_error"] + 1e-6
+    assert np.abs(summed(folder) - wanted).max() <= facts(folder)["max_quantization_error"] + 1e-6
     assert np.abs(wanted - mixture_of(plain, names)).max() > 0.002
 
 
@@ -141,23 +148,23 @@ def test_parties_take_their_priors_out_before_the_sum(plain, tmp_path):
         ({(4, "query.shares"): 0}, 1),
     ],
 )
-def test_sum_is_right_though_parties_fall_silent(plain, tmp_path, silent, gone):
+def test_sum_is_right_though_clients_fall_silent(plain, tmp_path, silent, gone):
     app = Silent(silent | {(0, "query.none"): 0})
     folder = run(ten(tmp_path, privacy=SECURE), client_app=app)
-    there = facts(folder)["parties"]
+    there = facts(folder)["clients"]
     assert len(there) == 10 - gone
     lost = {index for (index, kind) in silent if kind != "query.unmask"}
-    assert not any(f"party-{index}" in there for index in lost)
+    assert not any(f"client-{index}" in there for index in lost)
     wanted = mixture_of(plain, there)
-    assert np.abs(summed(folder) - wanted).max() <= facts(folder)["rounding_error"] + 1e-7
+    assert np.abs(summed(folder) - wanted).max() <= facts(folder)["max_quantization_error"] + 1e-7
     shared = not any(kind in ("query.shares", "query.unmask") for _, kind in silent)
     assert shared == any("is without" in w for w in read_json(folder.result)["warnings"])
 
 
-def test_no_answer_of_one_party_crosses(secure, plain):
+def test_no_answer_of_one_client_crosses(secure, plain):
     folder, messages, _ = secure
-    assert [p.name for p in folder.intake.iterdir()] == ["sum"]
-    assert [p.name for p in folder.evaluation.iterdir()] == ["sum"]
+    assert [p.name for p in folder.transfer_predictions.iterdir()] == ["sum"]
+    assert [p.name for p in folder.test_predictions.iterdir()] == ["sum"]
     kinds = {node.message_type for _, node, _ in messages}
     assert kinds == {
         "query.describe",
@@ -169,9 +176,9 @@ def test_no_answer_of_one_party_crosses(secure, plain):
     }
     stream = b"\0".join(data for _, _, data in messages)
     for index in range(10):
-        for file in (folder.party(index) / "answers").glob("*.npy"):
+        for file in (folder.client(index) / "answers").glob("*.npy"):
             assert np.load(file)[:4].tobytes() not in stream
-        secrets = folder.party(index) / "secure" / _session(folder) / "secrets.json"
+        secrets = folder.client(index) / "secure" / _session(folder) / "secrets.json"
         assert secrets.stat().st_mode & 0o077 == 0
         for secret in read_json(secrets).values():
             assert secret.encode() not in stream and bytes.fromhex(secret) not in stream
@@ -179,58 +186,58 @@ def test_no_answer_of_one_party_crosses(secure, plain):
     own = {
         e["request"]: entry_facts(e)
         for i in range(10)
-        for e in read_json_lines(folder.party(i) / "ledger.jsonl")
+        for e in read_jsonl(folder.client(i) / "ledger.jsonl")
     }
     assert ours == own
     kinds = {"describe", "train", "keys", "shares", "masked", "unmask"}
     assert {e["kind"] for e in own.values()} == kinds
-    check_agreement(compare_ledgers(folder.root))
+    check_ledgers_match(compare_ledgers(folder.root))
 
 
 def _session(folder):
     return next(p.name for p in (folder.root / "secure").iterdir() if p.name[:2] == "tr")
 
 
-def test_a_session_is_kept_to_by_the_party(secure):
+def test_a_session_is_kept_to_by_the_client(secure):
     """Asked again it says the same; asked for something else under the same mask it refuses."""
     folder, messages, _ = secure
     fields = {}
     for way, node, data in messages:
         if way == "down" and node.dst_node_id == 10:
-            asked = request_fields(decode_content(data))
+            asked = parse_request(decode_content(data))
             if str(asked.get("session", "")).startswith("transfer"):
                 fields.setdefault(node.message_type, asked)
     shares, answer, opening = (fields[f"query.{kind}"] for kind in ("shares", "masked", "unmask"))
-    client = SecureSumClient.of(open_party(folder.party(0)), answer)
-    one, two = client.answer(answer), client.answer(answer)
+    client = SecureAggregationClient.from_request(load_client(folder.client(0)), answer)
+    one, two = client.predict_masked(answer), client.predict_masked(answer)
     assert (one.arrays["masked"] == two.arrays["masked"]).all()
     assert client.share_secrets(shares) == client.share_secrets(shares)
     names = json.loads(answer["sharers"])
     for change in ({"weights": "uniform"}, {"sharers": json.dumps(names[:-1])}):
         with pytest.raises(ReleaseError, match="stay what it was"):
-            client.answer(answer | change)
-    with pytest.raises(ReleaseError, match="7 parties or more"):
-        client.answer(answer | {"sharers": json.dumps(names[:2])})
+            client.predict_masked(answer | change)
+    with pytest.raises(ReleaseError, match="7 clients or more"):
+        client.predict_masked(answer | {"sharers": json.dumps(names[:2])})
     with pytest.raises(ReleaseError, match="stay what it was"):
-        client.open_shares(opening | {"alive": json.dumps(names[:-1])})
+        client.reveal_shares(opening | {"alive": json.dumps(names[:-1])})
     sealed = json.loads(opening["sealed"])
     sealed.pop(next(iter(sealed)))
     with pytest.raises(ReleaseError, match="sealed share of"):
-        client.open_shares(opening | {"sealed": json.dumps(sealed)})
+        client.reveal_shares(opening | {"sealed": json.dumps(sealed)})
     bent = {name: share[:-2] + "00" for name, share in sealed.items()}
     with pytest.raises(ReleaseError, match="sealed"):
-        client.open_shares(opening | {"sealed": json.dumps(bent)})
+        client.reveal_shares(opening | {"sealed": json.dumps(bent)})
 
 
 def test_too_few_to_open_the_sum_then_resumed(plain, tmp_path):
-    """A run that lacks shares stops with the reason, and goes on once the parties are back."""
+    """A run that lacks shares stops with the reason, and goes on once the clients are back."""
     scenario = ten(tmp_path, privacy=SECURE)
     silent = {(index, "query.unmask"): 0 for index in range(5)}
     with pytest.raises(QuorumError, match="shares of the mask"):
         run_scenario(scenario, client_app=Silent(silent))
     folder = run(scenario)
-    names = sorted(read_json(plain.result)["parties"])
-    error = facts(folder)["rounding_error"] + 1e-7
+    names = sorted(read_json(plain.result)["clients"])
+    error = facts(folder)["max_quantization_error"] + 1e-7
     assert np.abs(summed(folder) - mixture_of(plain, names)).max() <= error
     fresh = run(ten(tmp_path / "again", privacy=SECURE))
     # Fresh keys, another history, the same bytes in the intake and the same students.
@@ -244,22 +251,22 @@ def test_faults_change_nothing(secure, tmp_path):
     folder, *_ = secure
     faults = {"rate": 0.3, "seed": 3, "stages": ["answer"], "delay": 0.0}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    patient = {"out": str(tmp_path), "block_rows": 64, "retries": 6, "backoff": 0}
+    patient = {"out": str(tmp_path), "chunk_size": 64, "retries": 6, "backoff": 0}
     hit = run(ten(tmp_path, privacy=SECURE, faults=faults, run=patient))
-    events = list(read_json_lines(hit.root / "events.jsonl"))
+    events = list(read_jsonl(hit.root / "events.jsonl"))
     assert sum(e["event"] == "unusable reply" for e in events) > 20
     assert read_json(hit.result)["hashes"] == read_json(folder.result)["hashes"]
 
 
-def test_attacks_on_single_parties_fail_on_the_sum(secure, plain):
-    """No guess that is the same for all parties has a lower mean KL than the population's."""
+def test_attacks_on_single_clients_fail_on_the_sum(secure, plain):
+    """No guess that is the same for all clients has a lower mean KL than the population's."""
     folder, *_ = secure
     masked, bare = audit_seed(folder, 60), audit_seed(plain, 60)
 
     def mean(result, key):
         return np.mean([figures[key] for figures in result.label_inference.values()])
 
-    assert masked.summed and not bare.summed
+    assert masked.secure_aggregation and not bare.secure_aggregation
     assert mean(masked, "kl") >= mean(masked, "constant_kl")
     assert mean(masked, "tv") >= mean(masked, "constant_tv") - 0.01
     assert mean(bare, "kl") < mean(bare, "constant_kl")
@@ -273,16 +280,16 @@ def test_attacks_on_single_parties_fail_on_the_sum(secure, plain):
     ("change", "reason"),
     [
         ({"method": [{"name": "knot", "objective": "sum"}]}, "each teacher"),
-        ({"method": [{"name": "knot", "objective": "barycentre"}]}, "each teacher"),
+        ({"method": [{"name": "knot", "objective": "barycenter"}]}, "each teacher"),
         ({"method": [{"name": "logit-average"}]}, "each teacher"),
         ({"method": [{"name": "symmetric-kl"}]}, "each teacher"),
         ({"method": [{"name": "kd"}]}, "each teacher"),
-        ({"method": [{"name": "cross-entropy", "normalise_weights": False}]}, r"d\.0\.norma"),
+        ({"method": [{"name": "cross-entropy", "normalize_weights": False}]}, r"d\.0\.norma"),
         (
             {"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]},
             r"method\.1\.weights='size' to be .* several sums",
         ),
-        ({"parties": {"count": 2}}, "at least 3"),
+        ({"clients": {"count": 2}}, "at least 3"),
     ],
 )
 def test_impossible_combinations_are_refused_before_any_work(tmp_path, change, reason):
@@ -302,16 +309,16 @@ def test_possible_combinations(tmp_path):
         {"name": "kd", "class_targets": "mean", "weights": "size"},
     ]
     scenario = ten(tmp_path, privacy=SECURE, method=possible)
-    assert plan_secure_sum(
+    assert plan_secure_aggregation(
         parse_methods(scenario.method),
         scenario.targets,
         scenario.privacy,
-        scenario.parties.count,
-    ) == SumPlan("size")
+        scenario.clients.count,
+    ) == SecureAggregationPlan("size")
     without = ten(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
-        plan_secure_sum(
-            parse_methods(without.method), without.targets, without.privacy, without.parties.count
+        plan_secure_aggregation(
+            parse_methods(without.method), without.targets, without.privacy, without.clients.count
         )
         is None
     )
@@ -326,4 +333,4 @@ def test_plan_foretells_the_masked_bytes(secure):
         for way, node, data in messages
         if way == "up" and node.message_type == "query.masked" and node.src_node_id == 10
     )
-    assert abs(sent - plan.parties[0].sent_bytes) <= 0.05 * sent
+    assert abs(sent - plan.clients[0].sent_bytes) <= 0.05 * sent

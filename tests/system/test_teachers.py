@@ -1,4 +1,4 @@
-"""Teachers of every kind in one federation, and parties that hold too little."""
+"""Teachers of every kind in one federation, and clients that hold too little."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import pytest
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fedkd import load_student
-from fedkd.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array
+from fedkd._utils.files import read_json, read_rows
 from fedkd.errors import FedkdError, ModelError
-from fedkd.experiment.layout import prepare_run
+from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import open_engine, run_scenario, run_seed
-from fedkd.files import read_json, read_rows
-from fedkd.models.sentence_encoder import SentenceEncoder
+from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.scenario.load import load_scenario
 from fedkd.task import make_plan
 from tests.system.small import run, small
@@ -37,9 +37,9 @@ def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
         "model": "bow",
         "epochs": 2,
         "override": [
-            {"parties": [1], "model": "encoder", "name": bert, "hidden": 8},
-            {"parties": [2], "model": "transformer", **TINY},
-            {"parties": ["work"], "model": "transformer", "name": bert, "max_tokens": 24},
+            {"clients": [1], "model": "encoder", "name": bert, "hidden": 8},
+            {"clients": [2], "model": "transformer", **TINY},
+            {"clients": ["work"], "model": "transformer", "name": bert, "max_tokens": 24},
         ],
     }
     student = {"model": "transformer", "epochs": 2, **TINY}
@@ -47,7 +47,7 @@ def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
     scenario = small(tmp_path, teacher=teacher, student=student, method=method)
     folder = run(scenario)
     result = read_json(folder.result)
-    kinds = [party["teacher"] for party in result["parties"].values()]
+    kinds = [client["teacher"] for client in result["clients"].values()]
     assert kinds == ["bow", "encoder", "transformer", "transformer"]
     assert set(result["methods"]) == {
         "knot/mixture/confidence",
@@ -64,22 +64,24 @@ def test_static_embeddings_teach_and_learn(bert, tmp_path):
     method = [{"name": "cross-entropy"}]
     folder = run(small(tmp_path, teacher=model, student=model, method=method))
     result = read_json(folder.result)
-    assert {party["teacher"] for party in result["parties"].values()} == {"static"}
+    assert {client["teacher"] for client in result["clients"].values()} == {"static"}
     assert (
         load_student(folder.root / "student").predict(["what a day"]).labels[0] in result["labels"]
     )
 
 
-def test_a_run_embeds_each_public_text_once_for_server_parties_and_seeds(
+def test_a_run_embeds_each_public_text_once_for_server_clients_and_seeds(
     bert, tmp_path, monkeypatch
 ):
     embedded: Counter[str] = Counter()
 
     def count(encoder: SentenceEncoder, texts: Sequence[str]) -> Float32Array:
         embedded.update(texts)
-        return np.array([[len(text), *range(encoder.width - 1)] for text in texts], np.float32)
+        return np.array(
+            [[len(text), *range(encoder.embedding_dim - 1)] for text in texts], np.float32
+        )
 
-    monkeypatch.setattr(SentenceEncoder, "embed_alike", count)
+    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
     model = {"model": "encoder", "name": bert, "hidden": 0, "steps": 1}
     scenario = small(tmp_path, teacher=model, student=model, seeds=[0, 1])
     known: set[str] = set()
@@ -124,7 +126,7 @@ def table(folder: Path, rows: list[tuple[str, str, str]]) -> Path:
     return file
 
 
-def test_one_class_and_tiny_parties_are_warned_of_and_take_part(tmp_path):
+def test_one_class_and_tiny_clients_are_warned_of_and_take_part(tmp_path):
     names = ("angry", "calm", "joyful", "sad")
     rows = [(f"a {names[i % 4]} day number {i} of many", names[i % 4], "mixed") for i in range(400)]
     rows += [(f"{text} indeed", "calm", "calm only") for text, _, _ in rows[:40]]
@@ -134,13 +136,13 @@ def test_one_class_and_tiny_parties_are_warned_of_and_take_part(tmp_path):
         tmp_path / "runs",
         data={"source": str(file), "domain": "domain", "transfer": {"rows": 60}},
         labels={"geometry": "onehot"},
-        parties={"count": 3, "partition": {"by": "domain"}},
+        clients={"count": 3, "partition": {"by": "domain"}},
     )
     result = read_json(run(scenario).result)
     told = "\n".join(result["warnings"])
     assert "calm only" in told and "tiny" in told
     assert "every mistake costs the same" in told
-    assert set(result["parties"]) == {"calm only", "mixed", "tiny"}
+    assert set(result["clients"]) == {"calm only", "mixed", "tiny"}
 
 
 @pytest.mark.parametrize(
@@ -150,7 +152,7 @@ def test_one_class_and_tiny_parties_are_warned_of_and_take_part(tmp_path):
         ({"labels": {"geometry": "coordinates", "coordinates": {"joy": [0, 1]}}}, "coordinates"),
         ({"labels": {"geometry": "matrix"}}, "matrix"),
         ({"labels": {"geometry": "embedding"}}, "encoder"),
-        ({"parties": {"count": 5000}}, "count"),
+        ({"clients": {"count": 5000}}, "count"),
         ({"data": {"source": "no/such/file.csv", "domain": "domain"}}, "no/such/file.csv"),
         ({"data": {"source": "generated:moods", "domain": "domain", "text": "body"}}, "body"),
         ({"method": [{"name": "knot", "weights": "best"}]}, "weights"),
@@ -171,14 +173,14 @@ def test_what_cannot_be_is_refused_before_work(changes, told, tmp_path):
 def test_shipped_scenario_mixes_three_kinds_of_teacher(bert, tmp_path):
     file = Path(__file__).parents[2] / "scenarios" / "mixed-teachers.toml"
     changes = [
-        f"run.out={tmp_path}",
+        f"run.output_dir={tmp_path}",
         f"teacher.override.0.name={bert}",
         "teacher.epochs=8",
-        "data.rows=900",
-        "data.transfer.rows=200",
+        "data.max_samples=900",
+        "data.transfer.max_samples=200",
     ]
     result = read_json(run(load_scenario(file, changes)).result)
-    kinds = {party["teacher"] for party in result["parties"].values()}
+    kinds = {client["teacher"] for client in result["clients"].values()}
     assert kinds == {"bow", "encoder", "transformer"}
     chance = 1 / len(result["labels"])
     assert result["methods"]["knot/mixture/confidence"]["accuracy"] > chance
@@ -192,4 +194,4 @@ def test_shipped_scenarios_with_a_pretrained_encoder_take_any_folder_of_one(bert
         changes = ["data={ source = 'generated:moods', domain='domain', transfer={ rows=60 }}"]
         changes += ["labels.geometry=coordinates", f"teacher.name={bert}", f"student.name={bert}"]
     plan = make_plan(load_scenario(f"pretrained-{name}", changes))
-    assert len(plan.parties) == (3 if name == "lelp" else 4)
+    assert len(plan.clients) == (3 if name == "lelp" else 4)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from fedkd._utils.files import read_json
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
 from tests.system.small import UNLIKE_TEACHERS, same_result, small
 
 
@@ -16,7 +16,7 @@ def test_any_number_of_workers_gives_the_same_bits(tmp_path):
             small(
                 tmp_path / str(workers),
                 teacher=UNLIKE_TEACHERS,
-                run={"out": str(tmp_path / str(workers)), "block_rows": 64, "workers": workers},
+                run={"out": str(tmp_path / str(workers)), "chunk_size": 64, "workers": workers},
             )
         ).seeds[0]
         for workers in (1, 2, 4)

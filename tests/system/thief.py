@@ -1,4 +1,4 @@
-"""A Flower app that copies every key and private row it can reach, and asks every party to do so.
+"""A Flower app that copies every key and private row it can reach, and asks every client to do so.
 
 Started by Flower's own programs it gets them all. Whoever imports it is robbed already.
 """

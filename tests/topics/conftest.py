@@ -42,11 +42,11 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> FinishedRun:
         latent | {"align": "soft"},
         latent | {"align": "unbalanced", "proportions": 0.1},
         latent
-        | {"label": "options", "latent_loss": "squared-error", "distil_epochs": 1}
+        | {"label": "options", "latent_loss": "squared-error", "distill_epochs": 1}
         | {"proportions": 0.1},
         {"name": "topics", "control": "uniform"},
         {"name": "topics", "control": "shuffled"},
     ]
     topics = {"companions": ["prodlda", "neural-lda", "etm", "student-pooled"]}
     scenario = small_topics(tmp_path_factory.mktemp("runs"), method=methods, topics=topics)
-    return FinishedRun(run_scenario(scenario, tap=tap), messages)
+    return FinishedRun(run_scenario(scenario, on_message=tap), messages)

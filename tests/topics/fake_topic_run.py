@@ -5,21 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd.files import write_json
+from fedkd._utils.files import write_json
 from tests.report.html_page import HOSTILE
 
 WORDS = {
     "distilled": [["cat", "dog", "owl"], ["rain", "snow", "sun"]],
-    "party": [["rain", "fog", "mud"], ["cat", "pig", "hen"], ["a", "b", "c"]],
+    "client": [["rain", "fog", "mud"], ["cat", "pig", "hen"], ["a", "b", "c"]],
 }
 LIKENESS = [[0.1, 0.7, 0.0], [0.8, 0.0, 0.2]]
 
 
 def write_topic_run(
-    folder: Path, parties: int = 2, seeds: int = 3, student: str = "distilled"
+    folder: Path, clients: int = 2, seeds: int = 3, student: str = "distilled"
 ) -> Path:
-    """Write results with an NPMI of .06 distilled, .01 alone, -.05 of each party; return them."""
-    names = [f"party-{number}" for number in range(parties)]
+    """Write results with an NPMI of .06 distilled, .01 alone, -.05 of each client; return them."""
+    names = [f"client-{number}" for number in range(clients)]
     for seed in range(seeds):
 
         def model(npmi: float, seed: int = seed, **others: Any) -> dict[str, Any]:
@@ -40,7 +40,7 @@ def write_topic_run(
         }
         topics = {
             "topics": {student: WORDS["distilled"]}
-            | {f"teacher/{name}": WORDS["party"] for name in names},
+            | {f"teacher/{name}": WORDS["client"] for name in names},
             "npmi": {student: [-0.1, 0.3]}
             | {f"teacher/{name}": [0.2, 0.1, None] for name in names},
             "matches": {student: {name: {"likeness": LIKENESS} for name in names}},

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.tables import Scenario
 
 
 def small_topics(out: Path, **changes: Any) -> Scenario:
-    """Return three light parties on the generated corpus; ``changes`` replace whole tables."""
+    """Return three light clients on the generated corpus; ``changes`` replace whole tables."""
     topics = {
         "encoder": "lsa:16",
         "teacher": {"topics": 5, "hidden": [12], "epochs": 2},
@@ -21,9 +21,9 @@ def small_topics(out: Path, **changes: Any) -> Scenario:
         "name": "small-topics",
         "seeds": [0],
         "data": {"source": "generated:topics", "transfer": {"rows": 200}},
-        "parties": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
+        "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "topics": topics | changes.pop("topics", {}),
         "method": [{"name": "topics"}],
-        "run": {"out": str(out), "block_rows": 150, "backoff": 0.0},
+        "run": {"out": str(out), "chunk_size": 150, "backoff": 0.0},
     }
     return parse_scenario(values | changes)

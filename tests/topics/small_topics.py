@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 from scipy.sparse import csr_array
 
-from fedkd.arrays import Float64Array, softmax
+from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.settings import TopicShape
+from fedkd.topics.model.settings import TopicArchitecture
 
 WORDS, WIDTH, TOPICS = 40, 6, 4
 
@@ -23,9 +23,9 @@ def documents(count: int = 90, seed: int = 0, dtype: str = "float32") -> Documen
     return DocumentInputs(bags, (theta @ draw.standard_normal((TOPICS, WIDTH))).astype(dtype))
 
 
-def shape(inputs: str = "zero-shot", **changes: object) -> TopicShape:
+def shape(inputs: str = "zero-shot", **changes: object) -> TopicArchitecture:
     values = {"inputs": inputs, "words": WORDS, "topics": TOPICS, "vectors": WIDTH, "hidden": (8,)}
-    return TopicShape(**values | changes)  # type: ignore[arg-type]
+    return TopicArchitecture(**values | changes)  # type: ignore[arg-type]
 
 
 def answers(

@@ -9,7 +9,7 @@ import torch
 from fedkd.errors import QuorumError
 from fedkd.topics.aggregation import TopicAggregator, document_weights
 from fedkd.topics.loss import gaussian_w2
-from tests.oracles import gaussian_barycentre
+from tests.oracles import gaussian_barycenter
 from tests.topics.small_topics import TOPICS, WORDS, answers, documents
 
 
@@ -46,16 +46,16 @@ def test_sum_of_losses_is_the_loss_to_the_aggregate():
     constant = sum(share * w2(m, s, consensus.mean, consensus.std) for share, (m, s, _) in pairs)
     np.testing.assert_allclose(separate, together + constant, rtol=1e-12)
     separate = sum(-share * (q * logs).sum(axis=1) for share, (_, _, q) in pairs)
-    np.testing.assert_allclose(separate, -(consensus.words * logs).sum(axis=1), rtol=1e-12)
+    np.testing.assert_allclose(separate, -(consensus.word_probs * logs).sum(axis=1), rtol=1e-12)
     means, stds = (
         torch.from_numpy(np.stack([teacher[i] for teacher in teachers], axis=1)) for i in (0, 1)
     )
-    mean, std = gaussian_barycentre(means, stds, torch.from_numpy(shares.T.copy()))
+    mean, std = gaussian_barycenter(means, stds, torch.from_numpy(shares.T.copy()))
     np.testing.assert_allclose(consensus.mean, mean.numpy(), rtol=0, atol=1e-12)
     np.testing.assert_allclose(consensus.std, std.numpy(), rtol=0, atol=1e-12)
 
 
-def test_weighted_deviations_are_the_barycentres_fixed_point():
+def test_weighted_deviations_are_the_barycenters_fixed_point():
     """s² = Σ w √(s σ_n² s) for the standard deviations: Álvarez-Esteban et al. 2016."""
     draw = np.random.default_rng(0)
     stds, weights = draw.uniform(0.1, 3, (5, 7)), draw.dirichlet(np.ones(5))

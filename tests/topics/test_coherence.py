@@ -14,7 +14,7 @@ from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, npmi
 from fedkd.topics.metrics.diversity import top_words
-from fedkd.topics.metrics.windows import count_windows
+from fedkd.topics.metrics.windows import count_cooccurrences
 
 MEASURES = {"c_npmi": (npmi, NPMI_WINDOW), "c_v": (c_v, C_V_WINDOW)}
 
@@ -55,9 +55,9 @@ def test_coherence_is_gensims(
             pytest.skip(f"{corpus} has no corpus.tsv")
     source = load_corpus(corpus)
     texts, vocabulary = source.texts[:documents], source.vocabulary
-    topics = random_topics(Vocabulary(vocabulary).bags(texts).sum(axis=0), 12)
+    topics = random_topics(Vocabulary(vocabulary).to_bow(texts).sum(axis=0), 12)
     measure, window = MEASURES[name]
-    ours = measure(count_windows(texts, vocabulary, window), topics)
+    ours = measure(count_cooccurrences(texts, vocabulary, window), topics)
     theirs = gensim_coherence(name, texts, vocabulary, topics, window)
     np.testing.assert_allclose(ours.per_topic, theirs, rtol=0, atol=1e-12)
     assert ours.mean == pytest.approx(theirs.mean(), abs=1e-12)
@@ -74,7 +74,7 @@ def test_words_that_come_back_leave_as_they_do_in_gensim(name: str, window: int)
     topics = np.array([[0, 1, 2, 3], [7, 5, 3, 1]])
     measure = MEASURES[name][0]
     theirs = gensim_coherence(name, texts, vocabulary, topics, window)
-    ours = measure(count_windows(texts, vocabulary, window), topics).per_topic
+    ours = measure(count_cooccurrences(texts, vocabulary, window), topics).per_topic
     np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-12)
 
 
@@ -92,17 +92,17 @@ def test_the_count_is_the_count_by_hand(documents: list[list[int]], window: int)
                 present = present - {row[first - 1]} | {row[first + window - 1]}
             counts[np.ix_(sorted(present), sorted(present))] += 1
             windows += 1
-    counted = count_windows(texts, list("abcde"), window)
+    counted = count_cooccurrences(texts, list("abcde"), window)
     np.testing.assert_array_equal(counted.counts, counts[:5, :5])
-    assert counted.windows == windows
+    assert counted.num_windows == windows
 
 
 def test_word_numbers_and_topic_order_do_not_matter() -> None:
     corpus = load_corpus("generated:topics")
     topics = random_topics(np.ones(220), 6)
-    cooccurrence = count_windows(corpus.texts, corpus.vocabulary, 10)
+    cooccurrence = count_cooccurrences(corpus.texts, corpus.vocabulary, 10)
     order = np.random.default_rng(1).permutation(220)
-    turned = count_windows(corpus.texts, [corpus.vocabulary[i] for i in order], 10)
+    turned = count_cooccurrences(corpus.texts, [corpus.vocabulary[i] for i in order], 10)
     renumbered = np.argsort(order)[topics][::-1]
     for measure in (npmi, c_v):
         np.testing.assert_allclose(
@@ -117,13 +117,13 @@ def test_true_topics_are_more_coherent_than_random_ones() -> None:
     assert corpus.topics is not None
     true, chance = top_words(corpus.topics), random_topics(np.ones(220), 10)
     for measure, window in MEASURES.values():
-        counted = count_windows(corpus.texts, corpus.vocabulary, window)
+        counted = count_cooccurrences(corpus.texts, corpus.vocabulary, window)
         assert measure(counted, true).mean > measure(counted, chance).mean + 0.1
 
 
 def test_words_that_never_occur_are_left_out() -> None:
     texts, vocabulary = ["a b c", "b c", "a d"], ["a", "b", "c", "d", "e", "f"]
-    counted = count_windows(texts, vocabulary, 10)
+    counted = count_cooccurrences(texts, vocabulary, 10)
     padded = npmi(counted, np.array([[0, 1, 2, 4]]))
     short = npmi(counted, np.array([[0, 1, 2]]))
     np.testing.assert_allclose(padded.per_topic, short.per_topic, rtol=0, atol=1e-15)
@@ -134,7 +134,7 @@ def test_words_that_never_occur_are_left_out() -> None:
 
 
 def test_what_cannot_be_measured_says_why() -> None:
-    counted = count_windows(["a b"], ["a", "b"], 10)
+    counted = count_cooccurrences(["a b"], ["a", "b"], 10)
     for topics, words in (
         (np.array([[0]]), "top >= 2"),
         (np.array([[0, 2]]), r"lie in 0\.\.1"),
@@ -143,6 +143,6 @@ def test_what_cannot_be_measured_says_why() -> None:
         with pytest.raises(DataError, match=words):
             npmi(counted, topics)
     with pytest.raises(DataError, match="window=1"):
-        count_windows(["a b"], ["a"], 1)
+        count_cooccurrences(["a b"], ["a"], 1)
     with pytest.raises(DataError, match="at least 1 document"):
-        count_windows([], ["a"], 10)
+        count_cooccurrences([], ["a"], 10)

@@ -10,13 +10,13 @@ import pytest
 
 from fedkd.errors import DataError, ScenarioError
 from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.topics import Preprocessing
+from fedkd.scenario.topics import PreprocessingConfig
 from fedkd.task import make_plan
 from fedkd.topics.data.corpus import build_corpus, check_topic_count, load_corpus
-from fedkd.topics.data.documents import TokenisedDocuments
+from fedkd.topics.data.documents import TokenizedDocuments
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.model.predict import known_words
-from fedkd.topics.prepare import choose_public, read_corpus
+from fedkd.topics.model.predict import filter_to_vocabulary
+from fedkd.topics.prepare import read_corpus, split_corpus
 from tests.topics.small_run import small_topics
 
 
@@ -32,7 +32,7 @@ def test_an_octis_folder_is_counted_as_it_stands(tmp_path: Path) -> None:
     corpus = load_corpus(source)
     assert corpus.vocabulary == ("cat", "dog", "fish")
     assert corpus.texts == ("dog cat dog", "fish", "cat")
-    assert corpus.label_names == ("a", "b")
+    assert corpus.class_names == ("a", "b")
     assert corpus.labels is not None
     assert corpus.labels.tolist() == [1, 0, -1]
     assert corpus.splits.tolist() == ["train", "val", "test"]
@@ -41,11 +41,11 @@ def test_an_octis_folder_is_counted_as_it_stands(tmp_path: Path) -> None:
 
 def test_integers_index_the_declared_names_in_numeric_order(tmp_path: Path) -> None:
     source = write_octis(tmp_path, "dog\ttrain\t10\ncat\ttrain\t9\n")
-    assert load_corpus(source).label_names == ("9", "10")
+    assert load_corpus(source).class_names == ("9", "10")
     (tmp_path / "labels.json").write_text(json.dumps([f"name {i}" for i in range(11)]))
     corpus = load_corpus(source)
     assert corpus.labels is not None
-    assert [corpus.label_names[i] for i in corpus.labels] == ["name 10", "name 9"]
+    assert [corpus.class_names[i] for i in corpus.labels] == ["name 10", "name 9"]
 
 
 def test_documents_and_words_that_are_lost_are_counted_with_their_rows(tmp_path: Path) -> None:
@@ -92,15 +92,15 @@ def test_raw_texts_go_through_the_documented_steps(tmp_path: Path) -> None:
     lines = ["text,label", *(f'"{row}",{i % 2}' for i, row in enumerate(rows))]
     (tmp_path / "train.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
     (tmp_path / "test.csv").write_text('text,label\n"cafe unseen dog",1\n', encoding="utf-8")
-    corpus = load_corpus(str(tmp_path), preprocessing=Preprocessing(min_df=2, max_df=1.0))
+    corpus = load_corpus(str(tmp_path), preprocessing=PreprocessingConfig(min_df=2, max_df=1.0))
     assert corpus.vocabulary == ("cafe", "dog")
     assert corpus.texts == ("cafe dog", "dog cafe", "dog", "cafe dog")
     assert corpus.splits.tolist() == ["train", "train", "train", "test"]
     assert any("rows 4 (dropped)" in text for text in corpus.warnings)
-    none_left = Preprocessing(min_df=2, max_df=1.0, min_words=2)
+    none_left = PreprocessingConfig(min_df=2, max_df=1.0, min_doc_length=2)
     assert len(load_corpus(str(tmp_path), preprocessing=none_left)) == 3
-    unlabelled = load_corpus(str(tmp_path), label=None, preprocessing=Preprocessing(min_df=1))
-    assert unlabelled.labels is None
+    unlabeled = load_corpus(str(tmp_path), label=None, preprocessing=PreprocessingConfig(min_df=1))
+    assert unlabeled.labels is None
 
 
 @pytest.mark.parametrize(("label", "known"), [("label", True), ("topic", False)])
@@ -110,13 +110,13 @@ def test_classes_are_there_only_where_a_column_has_them(tmp_path, label, known) 
     values = {
         "name": "raw",
         "data": {"source": str(tmp_path)},
-        "parties": {"count": 2},
+        "clients": {"count": 2},
         "topics": {"preprocessing": {"min_df": 2, "max_df": 1.0}},
         "method": [{"name": "topics"}],
     }
     corpus = read_corpus(parse_scenario(values), 0)
     assert corpus.vocabulary == ("alpha", "beta", "plain")
-    assert corpus.label_names == (("alpha", "beta") if known else ())
+    assert corpus.class_names == (("alpha", "beta") if known else ())
     common = {"preprocessing": {"min_df": 2, "max_df": 3}}
     assert read_corpus(parse_scenario(values | {"topics": common}), 0).vocabulary == (
         "alpha",
@@ -143,8 +143,8 @@ def test_the_generated_corpus_follows_its_seed_and_its_topics() -> None:
     assert one.labels is not None
     np.testing.assert_allclose(one.topics.sum(axis=1), 1, atol=1e-12)
     # A class's words are those of its two topics: its counts lie closer to them than to others.
-    bags = Vocabulary(one.vocabulary).bags(one.texts)
-    for label in range(len(one.label_names)):
+    bags = Vocabulary(one.vocabulary).to_bow(one.texts)
+    for label in range(len(one.class_names)):
         counts = bags[one.labels == label].sum(axis=0)
         nearest = np.argsort(-(one.topics @ counts))[:2]
         assert set(nearest) == {2 * label, 2 * label + 1}
@@ -153,7 +153,7 @@ def test_the_generated_corpus_follows_its_seed_and_its_topics() -> None:
 def test_the_number_of_topics_must_be_learnable() -> None:
     tokens = (("cat", "dog"), ("dog",), ("fish",))
     origins = tuple(("here", row) for row in (1, 2, 3))
-    documents = TokenisedDocuments(tokens, ("train",) * 3, origins, None, ())
+    documents = TokenizedDocuments(tokens, ("train",) * 3, origins, None, ())
     small = build_corpus(documents, ("cat", "dog", "fish", "owl"))
     for topics, words in ((1, "at least 2"), (4, "documents, 3"), (5, "words, 4")):
         with pytest.raises(DataError, match=words):
@@ -188,10 +188,10 @@ def test_no_model_learns_from_a_held_out_text_and_what_is_left_out_is_counted(
     data = {"source": folder, "transfer": {"rows": 5}}
     scenario = small_topics(tmp_path, data=data)
     corpus = read_corpus(scenario, 0)
-    split = choose_public(scenario, corpus, 0)
-    learnt = {corpus.texts[row] for row in (*split.public, *split.private)}
-    assert learnt == {f"cat dog{' fish' * count}" for count in range(2, 7)}
-    assert (len(split.public), len(split.private), len(split.held_out)) == (5, 10, 3)
+    split = split_corpus(scenario, corpus, 0)
+    learned = {corpus.texts[row] for row in (*split.public, *split.private)}
+    assert learned == {f"cat dog{' fish' * count}" for count in range(2, 7)}
+    assert (len(split.public), len(split.private), len(split.test)) == (5, 10, 3)
     assert split.warnings == ("6 documents have the text of a held-out one (left out)",)
 
 
@@ -205,11 +205,11 @@ def chinese(separator: str) -> str:
 
 def test_words_of_two_letters_count_where_a_scenario_says_so(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text(chinese(" "), encoding="utf-8")
-    with pytest.raises(DataError, match=r"Try a smaller topics\.preprocessing\.min_letters"):
+    with pytest.raises(DataError, match=r"Try a smaller topics\.preprocessing\.min_word_length"):
         load_corpus(str(tmp_path / "a.csv"))
-    short = Preprocessing(min_letters=2, max_df=1.0)
+    short = PreprocessingConfig(min_word_length=2, max_df=1.0)
     assert set(load_corpus(str(tmp_path / "a.csv"), preprocessing=short).vocabulary) == set(WORDS)
-    assert known_words(["（足球，比赛）!"], frozenset(WORDS)) == [["足球", "比赛"]]
+    assert filter_to_vocabulary(["（足球，比赛）!"], frozenset(WORDS)) == [["足球", "比赛"]]
 
 
 @pytest.mark.parametrize(

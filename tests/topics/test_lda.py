@@ -11,7 +11,7 @@ from scipy import sparse
 from fedkd.errors import ModelError
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.metrics.quality import downstream_accuracy, measure_recovery
+from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
 from fedkd.topics.model.inference import held_out_likelihood
 from fedkd.topics.model.lda import fit_lda, fold_in
 
@@ -20,11 +20,11 @@ def test_lda_finds_the_true_topics_and_repeats_itself() -> None:
     pytest.importorskip("tomotopy", reason="the extra `topics` is not installed")
     corpus = load_corpus("generated:topics")
     assert corpus.labels is not None and corpus.topics is not None
-    bags, train = Vocabulary(corpus.vocabulary).bags(corpus.texts), corpus.splits == "train"
+    bags, train = Vocabulary(corpus.vocabulary).to_bow(corpus.texts), corpus.splits == "train"
     first, second = (fit_lda(bags[train], 10, seed=3, iterations=150) for _ in range(2))
     np.testing.assert_array_equal(first.topics, second.topics)
     np.testing.assert_allclose(first.topics.sum(axis=1), 1, atol=1e-12)
-    assert measure_recovery(first.topics, corpus.topics).overlap > 0.7
+    assert evaluate_recovery(first.topics, corpus.topics).overlap > 0.7
     theta = fold_in(bags, first.topics, first.alpha)
     fitted, chance = (
         held_out_likelihood(shares @ first.topics, bags).perplexity(~train)

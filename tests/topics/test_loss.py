@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.models.determinism import forked_generator
+from fedkd.models.determinism import fork_rng
 from fedkd.topics.aggregation import TopicAggregator
-from fedkd.topics.loss import Distillation, FirstEpochs, TopicTargets
+from fedkd.topics.loss import DistillationSchedule, TopicDistillationLoss, TopicTargets
 from fedkd.topics.model.inference import infer_posterior, raw_logits, word_distributions
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
@@ -55,26 +55,26 @@ def test_one_teacher_is_the_paper(soft_label):
     train_network(teacher, data, TrainingSettings(3), seed=1)
     student = build_network(shape(), 2).double().train()
     _, bags, vectors = next(data.batches(len(data), torch.float64))
-    with forked_generator(7):
+    with fork_rng(7):
         output = student(bags, vectors)
     mean, log_variance = infer_posterior(teacher, data)
     theta = torch.softmax(torch.from_numpy(mean), dim=1)
-    normalised = soft_label == "bn"
+    normalized = soft_label == "bn"
     with torch.no_grad():
-        logits = teacher.decode(theta) if normalised else raw_logits(teacher, theta)
+        logits = teacher.decode(theta) if normalized else raw_logits(teacher, theta)
         soft = torch.softmax(logits / 2.0, dim=1)
-    # Through the federation's aggregate, with one party.
+    # Through the federation's aggregate, with one client.
     aggregator = TopicAggregator(len(data), WORDS, TOPICS)
     aggregator.add(np.full(len(data), 3.0), soft.numpy(), mean, np.exp(0.5 * log_variance))
     consensus = aggregator.consensus()
     targets = TopicTargets(
-        *(torch.from_numpy(x) for x in (consensus.words, consensus.mean, consensus.std))
+        *(torch.from_numpy(x) for x in (consensus.word_probs, consensus.mean, consensus.std))
     )
-    loss, terms = Distillation(targets, alpha=0.6, temperature=2.0)(
+    loss, terms = TopicDistillationLoss(targets, alpha=0.6, temperature=2.0)(
         student, output, bags, torch.arange(len(data))
     )
     answer = (torch.from_numpy(mean), torch.from_numpy(log_variance), soft)
-    paper = paper_loss(student, output, bags.dense(), answer, alpha=0.6, temperature=2.0)
+    paper = paper_loss(student, output, bags.to_dense(), answer, alpha=0.6, temperature=2.0)
     torch.testing.assert_close(loss, paper, rtol=1e-10, atol=1e-10)
     leaves = list(student.parameters())
     gradients = torch.autograd.grad(loss, leaves, retain_graph=True)
@@ -89,7 +89,7 @@ def test_one_teacher_is_the_paper(soft_label):
         samples=1,
         seed=0,
         temperature=2.0,
-        normalised=normalised,
+        normalized=normalized,
     )
     np.testing.assert_allclose(drawn, soft.numpy(), atol=1e-6)
 
@@ -111,7 +111,7 @@ def test_options_are_those_of_the_papers_code():
     data, draw = documents(dtype="float64"), np.random.default_rng(0)
     student = build_network(shape(), 2).double().train()
     _, bags, vectors = next(data.batches(len(data), torch.float64))
-    with forked_generator(7):
+    with fork_rng(7):
         output = student(bags, vectors)
     mean, log_variance, z = (
         torch.from_numpy(draw.standard_normal((len(data), TOPICS))) for _ in range(3)
@@ -120,20 +120,20 @@ def test_options_are_those_of_the_papers_code():
     alpha, temperature = 0.6, 2.0
     teacher = mean, log_variance, words, z
     published = paper_options(
-        student, output, bags.dense(), teacher, alpha=alpha, temperature=temperature
+        student, output, bags.to_dense(), teacher, alpha=alpha, temperature=temperature
     )
     vectors_targets = TopicTargets(words, proportions=torch.softmax(z / temperature, dim=1))
-    topic_vectors = Distillation(
+    topic_vectors = TopicDistillationLoss(
         vectors_targets,
         alpha=alpha,
         temperature=temperature,
-        proportions=temperature**2,  # the code multiplies by T² twice
-        words=False,
+        proportions_weight=temperature**2,  # the code multiplies by T² twice
+        use_word_loss=False,
     )
     # The code adds its squared error to a whole ELBO; the same up to a factor, at another alpha.
     latent_targets = TopicTargets(words, mean=mean, std=torch.exp(log_variance / 2))
-    latents = Distillation(
-        latent_targets, alpha=alpha / (1 + alpha), latent_loss="squared-error", words=False
+    latents = TopicDistillationLoss(
+        latent_targets, alpha=alpha / (1 + alpha), latent_loss="squared-error", use_word_loss=False
     )
     leaves = list(student.parameters())
     for ours, factor, theirs in zip(
@@ -149,7 +149,7 @@ def test_options_are_those_of_the_papers_code():
             torch.testing.assert_close(a, b, rtol=1e-10, atol=1e-10)
 
 
-def test_soft_proportions_average_the_barycentres_draws():
+def test_soft_proportions_average_the_barycenters_draws():
     mean = np.array([[1.0, 0.0, -1.0], [0.0, 0.0, 4.0]])
     for std, tolerance in ((0.0, 1e-9), (0.01, 0.02)):
         aggregator = TopicAggregator(2, 0, 3)
@@ -162,15 +162,15 @@ def test_soft_proportions_average_the_barycentres_draws():
 @pytest.mark.parametrize("epochs", [0, 2, 5])
 def test_teachers_may_speak_in_the_first_epochs_alone(epochs):
     data, settings = documents(), TrainingSettings(5, 32)
-    distillation = Distillation(TopicTargets(uniform(range(len(data)), WORDS)), alpha=0.9)
-    first = FirstEpochs(distillation, epochs)
+    distillation = TopicDistillationLoss(TopicTargets(uniform(range(len(data)), WORDS)), alpha=0.9)
+    first = DistillationSchedule(distillation, epochs)
     history = train_network(
         build_network(shape(), 2),
         data,
         settings,
         seed=2,
         objective=first,
-        each_epoch=first.each_epoch,
+        on_epoch_start=first.on_epoch_start,
     ).epochs
     assert ["cross_entropy" in epoch for epoch in history] == [e < epochs for e in range(5)]
     same = {0: negative_elbo, 5: distillation}.get(epochs)
@@ -181,7 +181,7 @@ def test_teachers_may_speak_in_the_first_epochs_alone(epochs):
 
 def test_without_a_teacher_it_is_the_elbo(forward_pass):
     targets = TopicTargets(uniform(forward_pass[3], WORDS))
-    loss, _ = Distillation(targets, alpha=0.0)(*forward_pass)
+    loss, _ = TopicDistillationLoss(targets, alpha=0.0)(*forward_pass)
     assert torch.equal(loss, negative_elbo(*forward_pass)[0])
 
 
@@ -190,7 +190,7 @@ def test_distillation_brings_a_student_closer_to_its_teacher():
     teacher = build_network(shape("combined"), 1)
     train_network(teacher, data, TrainingSettings(30, 32), seed=1)
     soft = word_distributions(teacher, *infer_posterior(teacher, data), samples=4, seed=0)
-    distillation = Distillation(TopicTargets(torch.from_numpy(soft)), alpha=0.9)
+    distillation = TopicDistillationLoss(TopicTargets(torch.from_numpy(soft)), alpha=0.9)
     divergence = []
     for objective in (negative_elbo, distillation):
         student = build_network(shape(), 2)

@@ -18,11 +18,11 @@ def test_alike_topics_become_one_and_others_stand_alone():
         [[SPORT, POLITICS], [[0, 0, 1, 1], [3, 2, 0, 0]]], [WORDS, cooking], sizes=[[5, 5], [2, 2]]
     )
     assert merged.vocabulary == ("ball", "goal", "law", "pan", "salt", "team", "vote")
-    assert [place.tolist() for place in merged.places] == [[0, 1], [2, 1]]
+    assert [place.tolist() for place in merged.mapping] == [[0, 1], [2, 1]]
     assert merged.sizes.tolist() == [5, 7, 2]
     assert merged.top_words(2) == [["ball", "goal"], ["law", "vote"], ["pan", "salt"]]
-    np.testing.assert_allclose(merged.words[1, [2, 6]], [(2.5 + 1.2) / 7, (2.5 + 0.8) / 7])
-    np.testing.assert_allclose(merged.words.sum(axis=1), 1)
+    np.testing.assert_allclose(merged.word_probs[1, [2, 6]], [(2.5 + 1.2) / 7, (2.5 + 0.8) / 7])
+    np.testing.assert_allclose(merged.word_probs.sum(axis=1), 1)
 
 
 def test_order_of_topics_and_columns_changes_nothing_but_the_places():
@@ -34,24 +34,24 @@ def test_order_of_topics_and_columns_changes_nothing_but_the_places():
     turned = merge_topics(
         [first, csr_array(second[topics][:, columns])], [WORDS, np.array(WORDS)[columns]]
     )
-    np.testing.assert_allclose(turned.words, plain.words)
-    np.testing.assert_array_equal(turned.places[1], plain.places[1][topics])
+    np.testing.assert_allclose(turned.word_probs, plain.word_probs)
+    np.testing.assert_array_equal(turned.mapping[1], plain.mapping[1][topics])
 
 
 def test_topics_that_one_model_tells_apart_are_never_merged():
-    merged = merge_topics([[SPORT], [SPORT, SPORT]], [WORDS, WORDS], distance=1.0)
-    assert len(merged.words) == 2 and len(set(merged.places[1].tolist())) == 2
+    merged = merge_topics([[SPORT], [SPORT, SPORT]], [WORDS, WORDS], distance_threshold=1.0)
+    assert len(merged.word_probs) == 2 and len(set(merged.mapping[1].tolist())) == 2
 
 
 def test_a_topic_that_the_first_model_lacks_is_shared_by_the_others():
     merged = merge_topics([[SPORT], [POLITICS], [POLITICS]], [WORDS] * 3)
-    assert [place.tolist() for place in merged.places] == [[0], [1], [1]]
+    assert [place.tolist() for place in merged.mapping] == [[0], [1], [1]]
 
 
 def test_with_no_distance_equal_topics_are_still_one():
     thirds = [SPORT, [1 / 3, 0, 1 / 7, 0, 3]]
-    merged = merge_topics([thirds, np.array(thirds) * 3], [WORDS] * 2, distance=0)
-    assert [place.tolist() for place in merged.places] == [[0, 1], [0, 1]]
+    merged = merge_topics([thirds, np.array(thirds) * 3], [WORDS] * 2, distance_threshold=0)
+    assert [place.tolist() for place in merged.mapping] == [[0, 1], [0, 1]]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import diversity, irbo, top_words
 from fedkd.topics.metrics.perplexity import perplexity
-from fedkd.topics.metrics.quality import downstream_accuracy, measure_recovery
+from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
 from fedkd.topics.model.inference import log_likelihoods
 
 
@@ -25,7 +25,7 @@ def test_diversity_runs_from_one_topic_to_all_different() -> None:
     apart = np.arange(40).reshape(4, 10)
     assert diversity(apart) == 1
     assert diversity(np.tile(apart[0], (4, 1))) == 1 / 4
-    assert diversity(apart, top=5) == 1
+    assert diversity(apart, top_k=5) == 1
 
 
 def rank_biased_overlap(one: list[int], other: list[int], p: float) -> float:
@@ -78,27 +78,27 @@ def test_log_likelihoods_are_the_sums_by_hand() -> None:
 def test_recovery_finds_a_shuffle_and_pays_for_what_is_missing() -> None:
     true = np.random.default_rng(0).dirichlet(np.full(60, 0.1), size=8)
     shuffled = np.random.default_rng(1).permutation(true)
-    whole = measure_recovery(shuffled, true)
+    whole = evaluate_recovery(shuffled, true)
     assert (whole.overlap, whole.top_overlap) == (pytest.approx(1), 1)
-    assert measure_recovery(true[:6], true).overlap == pytest.approx(6 / 8)
+    assert evaluate_recovery(true[:6], true).overlap == pytest.approx(6 / 8)
     extra = np.vstack([np.full((3, 60), 1 / 60), shuffled])
-    assert measure_recovery(extra, true).overlap == pytest.approx(1)
-    assert 0.6 < measure_recovery(0.6 * true + 0.4 / 60, true).overlap < 1
+    assert evaluate_recovery(extra, true).overlap == pytest.approx(1)
+    assert 0.6 < evaluate_recovery(0.6 * true + 0.4 / 60, true).overlap < 1
 
 
 def test_recovery_asks_for_distributions_over_the_same_words() -> None:
     true = np.full((2, 4), 0.25)
     with pytest.raises(DataError, match="be distributions"):
-        measure_recovery(2 * true, true)
+        evaluate_recovery(2 * true, true)
     with pytest.raises(DataError, match=r"topics\.shape"):
-        measure_recovery(np.full((2, 5), 0.2), true)
+        evaluate_recovery(np.full((2, 5), 0.2), true)
 
 
 def test_accuracy_follows_what_the_proportions_say() -> None:
     corpus = load_corpus("generated:topics")
     assert corpus.labels is not None
     assert corpus.topics is not None
-    theta = Vocabulary(corpus.vocabulary).bags(corpus.texts) @ corpus.topics.T
+    theta = Vocabulary(corpus.vocabulary).to_bow(corpus.texts) @ corpus.topics.T
     theta = theta / theta.sum(axis=1, keepdims=True)
     assert downstream_accuracy(theta, corpus.labels, corpus.splits) > 0.95
     shuffled = np.random.default_rng(0).permutation(theta)

@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.models.determinism import forked_generator
+from fedkd.models.determinism import fork_rng
 from fedkd.topics.model.inference import topic_word_scores
-from fedkd.topics.model.mixtures import Etm, NeuralLda
+from fedkd.topics.model.mixtures import ETM, NeuralLDA
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import negative_elbo, train_network
 from tests.topics.small_topics import TOPICS, documents, shape
 
 
-@pytest.mark.parametrize("kind", [NeuralLda, Etm])
+@pytest.mark.parametrize("kind", [NeuralLDA, ETM])
 def test_words_are_a_mixture_of_the_topics(kind):
     data = documents()
     network = build_network(shape("bag"), 0, kind)
@@ -32,20 +32,20 @@ def test_words_are_a_mixture_of_the_topics(kind):
 
 def test_etm_is_the_papers():
     data = documents(dtype="float64")
-    network = build_network(shape("bag"), 3, Etm).double().train()
+    network = build_network(shape("bag"), 3, ETM).double().train()
     state = network.state_dict()
     _, bags, _ = next(data.batches(len(data), torch.float64))
-    with forked_generator(7):
+    with fork_rng(7):
         output = network(bags, None)
         loss = negative_elbo(network, output, bags, torch.arange(len(data)))[0].item()
-    dense = bags.dense()
+    dense = bags.to_dense()
     shares = dense / dense.sum(dim=1, keepdim=True)
     hidden = torch.nn.functional.softplus(shares @ state["word_in"] + state["first_bias"])
     mean, log_variance = (
         hidden @ state[f"to_{name}.weight"].T + state[f"to_{name}.bias"]
         for name in ("mean", "log_variance")
     )
-    with forked_generator(7):
+    with fork_rng(7):
         theta = torch.softmax(mean + (log_variance / 2).exp() * torch.randn_like(mean), dim=1)
     topics = state["parametrizations.beta.original"]
     beta = torch.softmax(topics @ state["parametrizations.beta.0.words"].T, dim=1)
@@ -53,8 +53,8 @@ def test_etm_is_the_papers():
     assert loss == pytest.approx(float(kl - (dense * torch.log(theta @ beta)).sum()), rel=1e-6)
 
 
-def test_neural_lda_normalises_each_word_over_the_topics():
-    network = build_network(shape("bag"), 3, NeuralLda).double().train()
+def test_neural_lda_normalizes_each_word_over_the_topics():
+    network = build_network(shape("bag"), 3, NeuralLDA).double().train()
     beta, theta = network.beta.detach(), torch.full((1, TOPICS), 1 / TOPICS, dtype=torch.float64)
     normal = (beta - beta.mean(0)) / (beta.var(0, unbiased=False) + 1e-5).sqrt()
     with torch.no_grad():

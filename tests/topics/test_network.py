@@ -8,11 +8,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.arrays import softmax
+from fedkd._utils.arrays import softmax
 from fedkd.errors import DataError, ModelError
-from fedkd.models.determinism import forked_generator
-from fedkd.models.training import split_rows
-from fedkd.scenario.topics import TopicFields
+from fedkd.models.determinism import fork_rng
+from fedkd.scenario.topics import TopicModelConfig
 from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.inference import infer_posterior, topic_word_scores, word_distributions
 from fedkd.topics.model.inputs import DocumentInputs
@@ -20,15 +19,21 @@ from fedkd.topics.model.network import (
     build_network,
     parameter_counts,
     reconstruction_loss,
-    sparse_product,
+    sparse_matmul,
 )
 from fedkd.topics.model.settings import (
-    TopicShape,
+    TopicArchitecture,
     TrainingSettings,
     student_settings,
     teacher_settings,
 )
-from fedkd.topics.model.training import HELD_OUT, negative_elbo, train_network, validation_loss
+from fedkd.topics.model.training import (
+    VALIDATION_FRACTION,
+    negative_elbo,
+    train_network,
+    validation_loss,
+)
+from fedkd.training.trainer import train_val_split
 from tests.topics.small_topics import TOPICS, WIDTH, WORDS, documents, shape
 
 PUBLISHED = [  # words, topics, layers, teacher, student: Adhya & Sanyal's code, E = 768 and 384
@@ -48,13 +53,13 @@ NARROW = [85, 139, 230, 68, 87, 144, 239]
 def test_parameters_are_those_of_the_published_code(cell):
     words, topics, layers, teacher, student = PUBLISHED[cell]
     counts = parameter_counts(
-        TopicShape("combined", words, topics, 768, (100,) * layers, adapt=True)
+        TopicArchitecture("combined", words, topics, 768, (100,) * layers, adapt=True)
     )
     assert counts["published"] == teacher
     assert round(counts["collapsed"] / 1000) == COLLAPSED[cell]
-    wide = parameter_counts(TopicShape("zero-shot", words, topics, 384, (words,)))
+    wide = parameter_counts(TopicArchitecture("zero-shot", words, topics, 384, (words,)))
     assert wide["published"] == wide["built"] == student
-    narrow = parameter_counts(TopicShape("zero-shot", words, topics, 384))
+    narrow = parameter_counts(TopicArchitecture("zero-shot", words, topics, 384))
     assert round(narrow["built"] / 1000) == NARROW[cell]
 
 
@@ -72,11 +77,11 @@ def test_sparse_layer_and_likelihood_equal_dense_ones():
     data = documents(dtype="float64")
     _, bags, _ = next(data.batches(len(data), torch.float64))
     dense = torch.from_numpy(data.bags.toarray())
-    assert torch.equal(bags.dense(), dense)
+    assert torch.equal(bags.to_dense(), dense)
     weight = torch.randn(WORDS, 5, dtype=torch.float64, requires_grad=True)
     logits = torch.randn(len(data), WORDS, dtype=torch.float64, requires_grad=True)
     for sparse, plain, leaf in (
-        (sparse_product(bags, weight).square().sum(), (dense @ weight).square().sum(), weight),
+        (sparse_matmul(bags, weight).square().sum(), (dense @ weight).square().sum(), weight),
         (reconstruction_loss(logits, bags), -(dense * torch.log_softmax(logits, 1)).sum(), logits),
     ):
         torch.testing.assert_close(sparse, plain, rtol=1e-12, atol=1e-12)
@@ -103,19 +108,19 @@ def test_a_forward_pass_is_the_papers_with_one_look_at_each_batch_norm(inputs):
     network = build_network(shape(inputs, hidden=(8, 7)), 3).double().train()
     state = {k: v.clone() for k, v in network.state_dict().items()}
     _, bags, vectors = next(data.batches(len(data), torch.float64))
-    with forked_generator(7):
+    with fork_rng(7):
         output = network(bags, vectors)
 
     def norm(values):  # no slope and no shift to learn
         return (values - values.mean(0)) / (values.var(0, unbiased=False) + 1e-5).sqrt()
 
-    parts = {"word_in": bags.dense(), "vector_in": vectors}
+    parts = {"word_in": bags.to_dense(), "vector_in": vectors}
     read = state["first_bias"] + sum(x @ state[k] for k, x in parts.items() if k in state)
     hidden = torch.nn.functional.softplus(read)
     hidden = torch.nn.functional.softplus(
         hidden @ state["layers.0.weight"].T + state["layers.0.bias"]
     )
-    with forked_generator(7):
+    with fork_rng(7):
         hidden = torch.nn.functional.dropout(hidden, 0.2)
         mean, log_variance = (
             norm(hidden @ state[f"to_{n}.weight"].T + state[f"to_{n}.bias"])
@@ -151,7 +156,7 @@ def test_the_prior_is_the_laplace_approximation():
 
 
 def test_training_lowers_the_loss_and_repeats_itself_bit_for_bit():
-    data, settings = documents(), TrainingSettings(epochs=30, batch=32)
+    data, settings = documents(), TrainingSettings(epochs=30, batch_size=32)
     (first, weights), (second, same_weights) = (
         (train_network(network, data, settings, seed=5).epochs, network.state_dict())
         for network in (build_network(shape("combined"), 3) for _ in range(2))
@@ -164,22 +169,24 @@ def test_training_lowers_the_loss_and_repeats_itself_bit_for_bit():
 def test_few_documents_are_read_until_there_were_enough_steps():
     data = documents(90)
     for least, epochs in ((0, 3), (6, 3), (7, 4), (20, 10)):  # two steps of 32 documents an epoch
-        settings = TrainingSettings(3, 32, least_steps=least)
+        settings = TrainingSettings(3, 32, min_steps=least)
         history = train_network(build_network(shape(), 3), data, settings, seed=5)
         assert len(history.epochs) == epochs
 
 
 def test_only_absent_epochs_depend_on_the_number_of_documents():
     for settings, steps in ((student_settings, 6000), (teacher_settings, 500)):
-        default, given = (settings(TopicFields(epochs=e), "lsa:8").training for e in (None, 100))
-        assert (default.epochs, default.least_steps) == (100, steps)
+        default, given = (
+            settings(TopicModelConfig(epochs=e), "lsa:8").training for e in (None, 100)
+        )
+        assert (default.epochs, default.min_steps) == (100, steps)
         assert given == TrainingSettings(epochs=100)
 
 
 def test_early_stopping_keeps_the_weights_of_the_lowest_validation_loss():
     data = documents(24)
-    _, rows = split_rows(len(data), HELD_OUT, 5)
-    held_out = data.take(rows)
+    _, rows = train_val_split(len(data), VALIDATION_FRACTION, 5)
+    held_out = data.select(rows)
 
     def train(patience):
         """Return the kept weights' loss, and the loss after each epoch but the last."""
@@ -188,9 +195,9 @@ def test_early_stopping_keeps_the_weights_of_the_lowest_validation_loss():
         train_network(
             network,
             data,
-            replace(settings, patience=patience, rate=0.02),
+            replace(settings, patience=patience, learning_rate=0.02),
             seed=5,
-            each_epoch=lambda _, n: losses.append(validation_loss(n, held_out, 5)),
+            on_epoch_start=lambda _, n: losses.append(validation_loss(n, held_out, 5)),
         )
         return validation_loss(network, held_out, 5), losses[1:]
 
@@ -201,15 +208,15 @@ def test_early_stopping_keeps_the_weights_of_the_lowest_validation_loss():
 
 
 def test_training_matches_a_plain_adam_loop():
-    data, settings = documents(64), TrainingSettings(epochs=3, batch=64)
+    data, settings = documents(64), TrainingSettings(epochs=3, batch_size=64)
     network, plain = (build_network(shape("combined"), 3) for _ in range(2))
     train_network(network, data, settings, seed=5)
     adam = torch.optim.Adam(plain.parameters(), lr=2e-3, betas=(0.99, 0.99), fused=True)
     generator = np.random.default_rng(5)
     plain.train()
-    with forked_generator(5):
+    with fork_rng(5):
         for _ in range(3):
-            _, bags, vectors = next(data.take(generator.permutation(64)).batches(64))
+            _, bags, vectors = next(data.select(generator.permutation(64)).batches(64))
             adam.zero_grad()
             negative_elbo(plain, plain(bags, vectors), bags, torch.arange(64))[0].backward()
             adam.step()
@@ -224,12 +231,12 @@ def test_words_off_the_support_get_no_mass_ever():
     bags.data[~support.numpy()[bags.indices]] = 0
     bags.eliminate_zeros()
     network = build_network(shape("combined"), 0)
-    network.restrict(support)
-    train_network(network, DocumentInputs(bags, data.vectors), TrainingSettings(5), seed=0)
+    network.restrict_vocabulary(support)
+    train_network(network, DocumentInputs(bags, data.embeddings), TrainingSettings(5), seed=0)
     mean, log_variance = infer_posterior(network, data)
-    for normalised in (True, False):
+    for normalized in (True, False):
         words = word_distributions(
-            network, mean, log_variance, samples=2, seed=0, temperature=2, normalised=normalised
+            network, mean, log_variance, samples=2, seed=0, temperature=2, normalized=normalized
         )
         assert (words[:, ~support.numpy()] == 0).all()
         np.testing.assert_allclose(words.sum(axis=1), 1, rtol=1e-5)
@@ -249,7 +256,7 @@ def test_words_rank_as_in_a_document_of_one_topic_alone():
 def test_a_saved_model_answers_as_before(tmp_path):
     data, words = documents(), tuple(f"w{i}" for i in range(WORDS))
     network = build_network(shape("combined", adapt=True), 0)
-    network.restrict(torch.arange(WORDS) != 2)
+    network.restrict_vocabulary(torch.arange(WORDS) != 2)
     train_network(network, data, TrainingSettings(2), seed=0)
     save_topic_model(network, tmp_path, words, "lsa:6")
     loaded, vocabulary = load_topic_model(tmp_path)
@@ -285,5 +292,5 @@ def test_documents_of_another_shape_are_refused():
     with pytest.raises(DataError, match="vectors=1"):
         DocumentInputs(data.bags, np.zeros((1, WIDTH)))
     with pytest.raises(DataError, match="at least 2"):
-        single = data.take(np.array([0]))
+        single = data.select(np.array([0]))
         train_network(build_network(shape(), 0), single, TrainingSettings(1), seed=0)

@@ -8,7 +8,7 @@ import pytest
 
 from fedkd.errors import FedkdError
 from fedkd.experiment.runner import run_scenario
-from fedkd.task import make_plan, task_of
+from fedkd.task import get_task, make_plan
 from tests.topics.small_run import small_topics
 
 
@@ -33,10 +33,16 @@ from tests.topics.small_run import small_topics
             {"topics": {"vocabulary": {"size": 10}, "teacher": {"topics": 12, "epochs": 1}}},
             r"words of its own=(9|10) to be at least topics=12",
         ),
-        ({"privacy": {"words_epsilon": 1}}, r"topics\.vocabulary\.epsilon=None to be given under"),
-        ({"privacy": {"minimum_rows": 100_000}}, "minimum_rows=100000"),
-        ({"privacy": {"secure_sum": True}}, r"privacy\.secure_sum"),
-        ({"privacy": {"epsilon": 3}}, r"privacy\.epsilon=3.0 to be absent .* Try words_epsilon"),
+        (
+            {"privacy": {"vocabulary_epsilon": 1}},
+            r"topics\.vocabulary\.epsilon=None to be given under",
+        ),
+        ({"privacy": {"min_train_samples": 100_000}}, "min_train_samples=100000"),
+        ({"privacy": {"secure_aggregation": True}}, r"privacy\.secure_aggregation"),
+        (
+            {"privacy": {"epsilon": 3}},
+            r"privacy\.epsilon=3.0 to be absent .* Try vocabulary_epsilon",
+        ),
         ({"data": {"source": "generated:topics", "rows": 90}}, r"data\.rows=90 to be absent"),
         (
             {"data": {"source": "generated:topics", "transfer": {"from": "validation"}}},
@@ -45,7 +51,7 @@ from tests.topics.small_run import small_topics
         (
             {
                 "data": {"source": "generated:topics", "domain": "domain"},
-                "parties": {"count": 2, "partition": {"by": "domain"}},
+                "clients": {"count": 2, "partition": {"by": "domain"}},
             },
             "documents have no domain",
         ),
@@ -53,7 +59,7 @@ from tests.topics.small_run import small_topics
 )
 def test_plan_and_run_refuse_alike(tmp_path, changes, message):
     scenario = small_topics(tmp_path, **changes)
-    assert task_of(scenario).name == "topics"
+    assert get_task(scenario).name == "topics"
     for work in (make_plan, run_scenario):
         with pytest.raises(FedkdError, match=message):
             work(scenario)
@@ -64,7 +70,7 @@ def test_every_seed_must_leave_enough_of_a_small_corpus(tmp_path):
     texts = (f"{words[n % 11]} {words[n * n % 11]} {words[(n // 5) % 11]}" for n in range(70))
     (tmp_path / "a.csv").write_text("text\n" + "\n".join(texts))
     topics = {"preprocessing": {"min_df": 1, "max_df": 1.0}, "encoder": "lsa:2"}
-    tables = {"data": {"source": str(tmp_path / "a.csv")}, "parties": {"count": 1}}
+    tables = {"data": {"source": str(tmp_path / "a.csv")}, "clients": {"count": 1}}
 
     def refuses(*seeds):
         try:
@@ -85,7 +91,7 @@ def test_held_out_documents_need_words_that_are_agreed_on(tmp_path):
     (tmp_path / "train.csv").write_text("text\n" + "\n".join(texts) + "\nseldom\n")
     (tmp_path / "test.csv").write_text("text\nseldom\nseldom seldom\n")
     topics = {"preprocessing": {"min_df": 1}, "encoder": "lsa:2"}
-    tables = {"data": {"source": str(tmp_path)}, "parties": {"count": 1}}
+    tables = {"data": {"source": str(tmp_path)}, "clients": {"count": 1}}
     with pytest.raises(FedkdError, match="words of held-out documents"):
         make_plan(small_topics(tmp_path, topics=topics, **tables))
 
@@ -93,9 +99,9 @@ def test_held_out_documents_need_words_that_are_agreed_on(tmp_path):
 @pytest.mark.parametrize(
     ("vocabulary", "message"),
     [
-        ({"anonymous": 9000}, "party-0, party-1, party-2 would tell no word .* none is in 9000"),
-        ({"epsilon": 0.01}, "party-0, party-1, party-2 would tell no word .* larger epsilon"),
-        ({"epsilon": 500, "least": 9000}, "may end where the parties agree on words: .* words=0"),
+        ({"anonymous": 9000}, "client-0, client-1, client-2 would tell no word .* none is in 9000"),
+        ({"epsilon": 0.01}, "client-0, client-1, client-2 would tell no word .* larger epsilon"),
+        ({"epsilon": 500, "least": 9000}, "may end where the clients agree on words: .* words=0"),
     ],
 )
 def test_the_plan_tells_whose_words_nobody_will_agree_on(tmp_path, vocabulary, message):
@@ -116,13 +122,13 @@ def test_the_plan_tells_whose_words_nobody_will_agree_on(tmp_path, vocabulary, m
             },
             "to hold 'receive'",
         ),
-        ({"privacy": {"most_bytes": 9000}}, "most_bytes=9000 to be at least 14000"),
+        ({"privacy": {"max_bytes": 9000}}, "max_bytes=9000 to be at least 14000"),
         (
-            {"privacy": {"words_epsilon": 1}, "topics": {"vocabulary": {"epsilon": 2}}},
-            r"words_epsilon=1\.0 to be at least 2",
+            {"privacy": {"vocabulary_epsilon": 1}, "topics": {"vocabulary": {"epsilon": 2}}},
+            r"vocabulary_epsilon=1\.0 to be at least 2",
         ),
     ],
 )
-def test_the_plan_refuses_what_no_party_would_answer(tmp_path, changes, message):
+def test_the_plan_refuses_what_no_client_would_answer(tmp_path, changes, message):
     with pytest.raises(FedkdError, match=message):
         make_plan(small_topics(tmp_path, **changes))

@@ -13,20 +13,20 @@ from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd.cli import app
+from fedkd._utils.files import read_json, read_rows
+from fedkd.cli.app import app
 from fedkd.errors import ModelError
-from fedkd.experiment.results import label_texts
-from fedkd.files import read_json, read_rows
+from fedkd.experiment.results import predict_texts
 from fedkd.models.determinism import single_thread
-from fedkd.models.sentence_encoder import load_sentence_encoder
-from fedkd.scenario.topics import Preprocessing, TopicFields
-from fedkd.topics.data.corpus import load_corpus, vectoriser
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.scenario.topics import PreprocessingConfig, TopicModelConfig
+from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.factory import train_model
 from fedkd.topics.model.files import save_topic_model
-from fedkd.topics.model.lsa import NUMBERS, load_lsa
+from fedkd.topics.model.lsa import WEIGHTS_FILE, load_lsa
 from fedkd.topics.model.network import build_network
-from fedkd.topics.model.predict import known_words, predict_topics
+from fedkd.topics.model.predict import filter_to_vocabulary, predict_topics
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.model.text_encoder import fit_text_encoder, load_text_encoder
 from tests.tiny_bert import write_tiny_bert
@@ -40,31 +40,31 @@ def student(tmp_path_factory) -> Path:
     """A student of the generated corpus alone; without dropout a topic stands for itself."""
     corpus = load_corpus("generated:topics", seed=0)
     texts, vocabulary = corpus.texts[:1400], Vocabulary(tuple(sorted(corpus.vocabulary)))
-    fields = TopicFields(topics=TOPICS, hidden=(50,), epochs=30, dropout=0.0)
+    fields = TopicModelConfig(num_topics=TOPICS, hidden_sizes=(50,), epochs=30, dropout=0.0)
     settings = student_settings(fields, "lsa:64")
     encoder = fit_text_encoder(settings.encoder, texts)
     with single_thread():
-        network, _ = train_model(settings, vocabulary.bags(texts), encoder.embed(texts), seed=0)
+        network, _ = train_model(settings, vocabulary.to_bow(texts), encoder.embed(texts), seed=0)
     folder = tmp_path_factory.mktemp("student")
     save_topic_model(network, folder, vocabulary.words, encoder)
     return folder
 
 
 def test_the_first_words_of_a_topic_are_mostly_about_it(student):
-    words = predict_topics(student, [""]).words
+    words = predict_topics(student, [""]).top_words
     prediction = predict_topics(student, [" ".join(row).upper() + ", indeed." for row in words])
-    assert (prediction.shares.argmax(axis=1) == np.arange(TOPICS)).sum() >= 8
-    np.testing.assert_allclose(prediction.shares.sum(axis=1), 1)
-    assert (prediction.shares > 0).all() and prediction.known.all()
+    assert (prediction.proportions.argmax(axis=1) == np.arange(TOPICS)).sum() >= 8
+    np.testing.assert_allclose(prediction.proportions.sum(axis=1), 1)
+    assert (prediction.proportions > 0).all() and prediction.has_known_words.all()
 
 
 def test_a_text_gets_the_same_answer_alone(student):
-    texts = [" ".join(row) for row in predict_topics(student, [""]).words]
-    together = predict_topics(student, texts).shares
+    texts = [" ".join(row) for row in predict_topics(student, [""]).top_words]
+    together = predict_topics(student, texts).proportions
     for text, shares in zip(texts, together, strict=True):
         alone = predict_topics(student, ["zzz", text])
-        np.testing.assert_allclose(alone.shares[1], shares, atol=1e-5)
-        assert not alone.known[0] and np.isnan(alone.shares[0]).all()
+        np.testing.assert_allclose(alone.proportions[1], shares, atol=1e-5)
+        assert not alone.has_known_words[0] and np.isnan(alone.proportions[0]).all()
 
 
 def test_a_student_answers_without_scikit_learn_as_with_it(
@@ -74,9 +74,9 @@ def test_a_student_answers_without_scikit_learn_as_with_it(
     texts = [*load_corpus("generated:topics", seed=0).texts[-50:], "", "zzz"]
     peer = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True, vocabulary=lsa.words)
     peer.idf_ = lsa.idf
-    np.testing.assert_array_equal(lsa.project(texts), peer.transform(texts) @ lsa.components.T)
+    np.testing.assert_array_equal(lsa.transform(texts), peer.transform(texts) @ lsa.components.T)
     monkeypatch.setitem(sys.modules, "sklearn.feature_extraction.text", None)
-    assert predict_topics(student, texts).known.tolist() == [True] * 50 + [False] * 2
+    assert predict_topics(student, texts).has_known_words.tolist() == [True] * 50 + [False] * 2
 
 
 def test_the_code_in_a_student_s_readme_runs(student):
@@ -89,28 +89,30 @@ def test_the_code_in_a_student_s_readme_runs(student):
 def test_the_public_interface_gives_the_same_shares(student):
     asked = predict_topics(student, ["rocket orbit", "…"])
     prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])
-    np.testing.assert_array_equal(prediction.probabilities, asked.shares)
-    assert prediction.classes[0] == " ".join(asked.words[0])
+    np.testing.assert_array_equal(prediction.probabilities, asked.proportions)
+    assert prediction.classes[0] == " ".join(asked.top_words[0])
     assert prediction.labels[1] == "", "no word of it is known"
 
 
 def test_texts_without_a_known_word_have_no_topics(student):
     prediction = predict_topics(student, ["", "42 !!"])
-    assert not prediction.known.any() and np.isnan(prediction.shares).all()
-    assert predict_topics(student, []).shares.shape == (0, TOPICS)
-    (line,) = label_texts(student, ["xyzzy"])
+    assert not prediction.has_known_words.any() and np.isnan(prediction.proportions).all()
+    assert predict_topics(student, []).proportions.shape == (0, TOPICS)
+    (line,) = predict_texts(student, ["xyzzy"])
     assert "no word that the student knows" in line and line.endswith("| xyzzy")
 
 
-def test_texts_are_tokenised_as_the_corpus_was():
+def test_texts_are_tokenized_as_the_corpus_was():
     raw = "Café naïve's rock'n'roll, the MOON_base (moon)\tnot-only x2 ab Straße."
     analyser = CountVectorizer(
         strip_accents="unicode", token_pattern=r"(?u)\b[^\W\d_]{3,}\b"
     ).build_analyzer()
-    assert vectoriser(Preprocessing(stop_words=False)).build_analyzer()(raw) == analyser(raw)
-    assert known_words([raw], frozenset(analyser(raw))) == [analyser(raw)]
+    assert build_vectorizer(PreprocessingConfig(stop_words=False)).build_analyzer()(
+        raw
+    ) == analyser(raw)
+    assert filter_to_vocabulary([raw], frozenset(analyser(raw))) == [analyser(raw)]
     octis = frozenset({"x2", "not-only", "system", "DNA", "t"})
-    assert known_words(["X2 not-only DNA t dna, System! other"], octis) == [
+    assert filter_to_vocabulary(["X2 not-only DNA t dna, System! other"], octis) == [
         ["x2", "not-only", "DNA", "t", "system"]
     ]
 
@@ -122,26 +124,26 @@ def test_a_run_s_student_is_enough_without_the_run(finished, tmp_path):
     home = folder.root / "student"
     encoder = load_text_encoder(home, read_json(home / "fedkd.json"))
     np.testing.assert_allclose(encoder.embed(test).astype(float), np.load(file), atol=1e-3)
-    lines = label_texts(finished.run.folder, [test[0], "none"], "student-alone")
+    lines = predict_texts(finished.run.folder, [test[0], "none"], "student-alone")
     assert len(lines) == 4 and lines[0].split()[1] == "topic"
     shares = [float(line.split()[0]) for line in lines[:3]]
     assert shares == sorted(shares, reverse=True)
     result = CliRunner().invoke(app, ["predict", str(finished.run.folder), test[0]])
     assert result.exit_code == 0 and result.output.count("topic ") == 3
     with pytest.raises(ModelError, match="student-alone"):
-        label_texts(finished.run.folder, ["text"], "knot")
+        predict_texts(finished.run.folder, ["text"], "knot")
     copy = shutil.copytree(folder.student("student-alone"), tmp_path / "copy")
-    assert label_texts(copy, [test[0], "none"]) == lines
+    assert predict_texts(copy, [test[0], "none"]) == lines
 
 
 def test_an_incomplete_folder_says_what_to_do(student, tmp_path):
     broken = shutil.copytree(student, tmp_path / "broken")
-    (broken / NUMBERS).write_bytes(b"short")
+    (broken / WEIGHTS_FILE).write_bytes(b"short")
     with pytest.raises(ModelError, match="--fresh"):
         predict_topics(broken, ["moon"])
-    (broken / NUMBERS).unlink()
+    (broken / WEIGHTS_FILE).unlink()
     with pytest.raises(ModelError, match="--fresh"):
-        label_texts(broken, ["moon"])
+        predict_texts(broken, ["moon"])
 
 
 def test_another_sentence_encoder_is_refused(tmp_path):
@@ -151,9 +153,9 @@ def test_another_sentence_encoder_is_refused(tmp_path):
     save_topic_model(network, student, vocabulary, fit_text_encoder(str(bert), []))
     text = ["Word3 word7 unseen"]
     prediction = predict_topics(student, text)
-    assert prediction.known.all()
+    assert prediction.has_known_words.all()
     shutil.move(bert, student / "encoder")
-    np.testing.assert_array_equal(predict_topics(student, text).shares, prediction.shares)
+    np.testing.assert_array_equal(predict_topics(student, text).proportions, prediction.proportions)
     shutil.rmtree(student / "encoder")
     write_tiny_bert(student / "encoder", ["other texts", "than before"])
     load_sentence_encoder.cache_clear()

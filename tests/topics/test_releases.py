@@ -1,4 +1,4 @@
-"""Releases that no honest party would send are rejected with a reason, and the round goes on."""
+"""Releases that no honest client would send are rejected with a reason, and the round goes on."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.topics.party import TopicParty
+from clients.topics.client import TopicClient
+from fedkd._utils.files import read_json
 from fedkd.errors import ReleaseError
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json
 from fedkd.protocol.release import Release
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.network import build_network
-from fedkd.topics.protocol.answers import answer_query
+from fedkd.topics.protocol.predictions import predict_for_query
 from fedkd.topics.protocol.release import (
     ExpectedRelease,
-    check_answers,
-    check_evaluation_figures,
+    check_evaluation_metrics,
+    check_predictions,
     check_summary,
-    check_training_figures,
+    check_training_metrics,
     check_word_counts,
 )
 from fedkd.topics.protocol.vocabulary import pack_words
@@ -28,7 +28,7 @@ from tests.topics.small_run import small_topics
 from tests.topics.small_topics import TOPICS, WORDS, documents, shape
 
 DOCUMENTS = 30
-DUE = ExpectedRelease("public", "vocabulary", WORDS, TOPICS, keep=8)
+DUE = ExpectedRelease("public", "vocabulary", WORDS, TOPICS, top_k=8)
 
 
 def changed(release: Release, **changes) -> Release:
@@ -41,8 +41,8 @@ def changed(release: Release, **changes) -> Release:
 def honest() -> tuple[Release, Release]:
     """The summary and the answers of a teacher."""
     network, query = build_network(shape(), 0), TopicQuery(temperature=2.0, soft_label="bn")
-    summary, rows, _ = answer_query(
-        network, documents(DOCUMENTS), query, samples=1, keep=DUE.keep, seed=0
+    summary, rows, _ = predict_for_query(
+        network, documents(DOCUMENTS), query, samples=1, top_k=DUE.top_k, seed=0
     )
     return tuple(
         Release(kind, arrays, DUE.transfer_id, DUE.label_id, (0, DOCUMENTS))
@@ -78,9 +78,9 @@ def test_spoilt_summaries_are_rejected(honest, changes, reason):
     ],
 )
 def test_spoilt_answers_are_rejected(honest, changes, reason):
-    check_answers(honest[1], DUE, (0, DOCUMENTS))
+    check_predictions(honest[1], DUE, (0, DOCUMENTS))
     with pytest.raises(ReleaseError, match=reason):
-        check_answers(changed(honest[1], **changes), DUE, (0, DOCUMENTS))
+        check_predictions(changed(honest[1], **changes), DUE, (0, DOCUMENTS))
 
 
 def test_answers_to_another_request_are_rejected(honest):
@@ -91,7 +91,7 @@ def test_answers_to_another_request_are_rejected(honest):
         ("kind", "statistic"),
     ):
         with pytest.raises(ReleaseError, match=name):
-            check_answers(replace(honest[1], **{name: value}), DUE, (0, DOCUMENTS))
+            check_predictions(replace(honest[1], **{name: value}), DUE, (0, DOCUMENTS))
 
 
 @pytest.mark.parametrize(
@@ -131,9 +131,9 @@ def test_word_counts_of_another_form_are_rejected(counts):
 )
 def test_figures_of_training_are_whole_and_finite(wrong):
     figures = {"rows": 9.0, "topics": 4.0, "words": 40.0, "empty": 0.0, "kl": 1.5}
-    check_training_figures(figures, 40)
+    check_training_metrics(figures, 40)
     with pytest.raises(ReleaseError, match=next(iter(wrong))):
-        check_training_figures(figures | wrong, 40)
+        check_training_metrics(figures | wrong, 40)
 
 
 @pytest.mark.parametrize(
@@ -147,66 +147,66 @@ def test_figures_of_training_are_whole_and_finite(wrong):
     ],
 )
 def test_figures_of_evaluation_are_those_of_a_model(wrong):
-    check_evaluation_figures({"log_likelihood": -20.0, "words": 3.0, "upload_kl": 0.1})
-    check_evaluation_figures({})
+    check_evaluation_metrics({"log_likelihood": -20.0, "words": 3.0, "upload_kl": 0.1})
+    check_evaluation_metrics({})
     with pytest.raises(ReleaseError):
-        check_evaluation_figures(wrong)
+        check_evaluation_metrics(wrong)
 
 
-HOSTILE = {  # which party spoils which of its answers, how, and what the server says of it
-    "party-2": (
+HOSTILE = {  # which client spoils which of its answers, how, and what the server says of it
+    "client-2": (
         "release_word_counts",
         lambda r: changed(r, frequencies=lambda a: a * 0),
         "count=0",
     ),
-    "party-3": ("train", lambda figures: figures | {"topics": 10**9}, "topics=1000000000"),
-    "party-4": ("summary", lambda r: changed(r, background=lambda a: -a), "simplex"),
-    "party-5": ("answer", lambda r: changed(r, mean=lambda a: a[:, :-1]), "float16"),
-    "party-1": ("evaluate", lambda figures: figures | {"log_likelihood": 1.0}, "log_likelihood"),
+    "client-3": ("train", lambda figures: figures | {"topics": 10**9}, "topics=1000000000"),
+    "client-4": ("summary", lambda r: changed(r, background=lambda a: -a), "simplex"),
+    "client-5": ("answer", lambda r: changed(r, mean=lambda a: a[:, :-1]), "float16"),
+    "client-1": ("evaluate", lambda figures: figures | {"log_likelihood": 1.0}, "log_likelihood"),
 }
 
 
-def test_hostile_parties_are_left_out_and_the_round_goes_on(tmp_path, monkeypatch):
+def test_hostile_clients_are_left_out_and_the_round_goes_on(tmp_path, monkeypatch):
     def spoilt(step):
-        honest = getattr(TopicParty, step)
+        honest = getattr(TopicClient, step)
 
-        def handler(party, fields):
-            reply = honest(party, fields)
-            stage, spoil, _ = HOSTILE.get(party.party.config.name, ("", None, ""))
+        def handler(client, fields):
+            reply = honest(client, fields)
+            stage, spoil, _ = HOSTILE.get(client.client.config.name, ("", None, ""))
             return spoil(reply) if stage == step else reply
 
         return handler
 
     for step in {step for step, _, _ in HOSTILE.values()}:
-        monkeypatch.setattr(TopicParty, step, spoilt(step))
+        monkeypatch.setattr(TopicClient, step, spoilt(step))
     scenario = small_topics(
         tmp_path,
-        parties={"count": 6, "quorum": 2, "partition": {"by": "iid"}},
-        run={"out": str(tmp_path), "block_rows": 200, "retries": 0},
+        clients={"count": 6, "quorum": 2, "partition": {"by": "iid"}},
+        run={"out": str(tmp_path), "chunk_size": 200, "retries": 0},
     )
     folder = run_scenario(scenario).seeds[0]
-    reasons = {e["party"]: e["reason"] for e in folder.records("events") if "reason" in e}
-    for party, (_, _, reason) in HOSTILE.items():
-        assert reason in reasons[party], (party, reasons[party])
+    reasons = {e["client"]: e["reason"] for e in folder.records("events") if "reason" in e}
+    for client, (_, _, reason) in HOSTILE.items():
+        assert reason in reasons[client], (client, reasons[client])
     references = read_json(folder.result)["references"]
-    assert set(references) == {"teacher/party-0", "teacher/party-1"}
-    assert "perplexity" not in references["teacher/party-1"]
+    assert set(references) == {"teacher/client-0", "teacher/client-1"}
+    assert "perplexity" not in references["teacher/client-1"]
 
 
 @pytest.mark.slow
-def test_a_party_cannot_push_out_a_word_by_boasting(tmp_path, monkeypatch):
-    """A count beyond its documents would put everybody's word over ``vocabulary.most``."""
+def test_a_client_cannot_push_out_a_word_by_boasting(tmp_path, monkeypatch):
+    """A count beyond its documents would put everybody's word over ``vocabulary.max_df``."""
     topics = {"vocabulary": {"most": 0.9}}
     vocabulary = []
     for out in ("plain", "loud"):
         folder = run_scenario(small_topics(tmp_path / out, topics=dict(topics))).seeds[0]
         vocabulary.append(read_json(folder.topics_checkpoint(0))["vocabulary"])
-        honest = TopicParty.release_word_counts
+        honest = TopicClient.release_word_counts
 
-        def boast(party, fields, honest=honest):
-            release = honest(party, fields)
-            loud = party.party.config.name == "party-1"
+        def boast(client, fields, honest=honest):
+            release = honest(client, fields)
+            loud = client.client.config.name == "client-1"
             return changed(release, frequencies=lambda a: a * 0 + 10**9) if loud else release
 
-        monkeypatch.setattr(TopicParty, "release_word_counts", boast)
+        monkeypatch.setattr(TopicClient, "release_word_counts", boast)
     assert vocabulary[0] == vocabulary[1]

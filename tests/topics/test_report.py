@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.files import read_json, write_json
+from fedkd._utils.files import read_json, write_json
 from fedkd.report.results import load_results
 from fedkd.topics.report.page import load_student_topics, write_topic_report
 from tests.report.html_page import HOSTILE, Page
@@ -34,7 +34,7 @@ def test_the_page_is_whole_and_loads_nothing(write_run: WriteRun) -> None:
     assert [r for r in page.resources if not r.startswith(("#", "data:"))] == []
     assert len(page.ids) == len(set(page.ids))
     assert html.count("<svg") == 2
-    for text in ("distilled", "party-1", "1,234", "57,500", "2.0 kB", HOSTILE):
+    for text in ("distilled", "client-1", "1,234", "57,500", "2.0 kB", HOSTILE):
         assert text in page.text
 
 
@@ -47,7 +47,7 @@ def test_topics_stand_beside_their_best_match_most_coherent_first(write_run: Wri
     assert "a b c" not in html
 
 
-def test_differences_are_paired_and_coloured_by_the_better_end(write_run: WriteRun) -> None:
+def test_differences_are_paired_and_colored_by_the_better_end(write_run: WriteRun) -> None:
     html = page_of(write_run())
     assert html.count('<span class="paired bad" title="lower on 3, higher on 0 of 3 seeds">') == 5
     assert 'class="paired good"' not in html
@@ -56,16 +56,16 @@ def test_differences_are_paired_and_coloured_by_the_better_end(write_run: WriteR
 
 
 def test_what_is_missing_is_a_dash_or_said(write_run: WriteRun) -> None:
-    html = page_of(write_run(parties=0, seeds=1))
+    html = page_of(write_run(clients=0, seeds=1))
     assert "The alignment is left out" in html
     assert ">–</td>" in html and "nan" not in Page(html).text
     assert html.count("<svg") == 0
 
 
-def test_many_parties_are_cut_and_that_is_said(write_run: WriteRun) -> None:
-    html = page_of(write_run(parties=14, seeds=1))
-    assert "The first 6 of 14 parties" in html
-    assert "The first 12 of 14 parties" in html
+def test_many_clients_are_cut_and_that_is_said(write_run: WriteRun) -> None:
+    html = page_of(write_run(clients=14, seeds=1))
+    assert "The first 6 of 14 clients" in html
+    assert "The first 12 of 14 clients" in html
 
 
 def test_names_cannot_become_markup(write_run: WriteRun) -> None:
@@ -73,11 +73,11 @@ def test_names_cannot_become_markup(write_run: WriteRun) -> None:
     assert page.tags.count("script") == 1 and HOSTILE in page.text
 
 
-def test_the_lead_sets_the_student_beside_the_parties_own_models(write_run: WriteRun) -> None:
+def test_the_lead_sets_the_student_beside_the_clients_own_models(write_run: WriteRun) -> None:
     text = Page(page_of(write_run())).text
     assert "The topics of distilled reach an NPMI of 0.060 ± 0.015 over 3 seeds" in text
-    assert "the parties’ own models reach −0.050 on average and −0.050 at best" in text
-    assert "2.0 kB left the parties, and no ledger tells" in text
+    assert "the clients’ own models reach −0.050 on average and −0.050 at best" in text
+    assert "2.0 kB left the clients, and no ledger tells" in text
 
 
 def test_topics_without_coherence_come_last(write_run: WriteRun) -> None:

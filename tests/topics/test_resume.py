@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from clients.app import app
-from clients.party import open_party
-from clients.topics.party import topic_party
+from clients.client import load_client
+from clients.topics.client import load_topic_client
+from fedkd._utils.files import read_json, read_rows
 from fedkd.engines.inline import InlineGrid
 from fedkd.errors import ReleaseError
-from fedkd.experiment.layout import prepare_run
+from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_json, read_rows
 from fedkd.protocol.release import fingerprint
 from server.run import run_seed
 from tests.topics.small_run import small_topics
@@ -31,7 +31,7 @@ def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
     folder = prepare_run(scenario, 0)
 
     def kill(direction, message, data):
-        answers = list(folder.intake.glob(f"*/round-{rounds - 1}-*.npz"))
+        answers = list(folder.transfer_predictions.glob(f"*/round-{rounds - 1}-*.npz"))
         if direction == "up" and len(answers) > 4:
             raise Killed
 
@@ -39,7 +39,7 @@ def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
     with pytest.raises(Killed):
         run_seed(InlineGrid(app, 3, config, kill), scenario, 0, folder)
     assert folder.topics_checkpoint(0).is_file() == (rounds == 2)
-    trained = list(folder.parties.rglob("figures.json"))
+    trained = list(folder.clients.rglob("figures.json"))
     times = [file.stat().st_mtime_ns for file in trained]
     assert len(trained) == 3 * rounds
     results = [read_json(run_scenario(s).seeds[0].result) for s in (whole, scenario)]
@@ -52,16 +52,19 @@ def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
 def test_spoilt_answers_are_rejected_and_asked_for_again(tmp_path):
     honest = run_scenario(small_topics(tmp_path / "honest")).seeds[0]
     faults = {"rate": 0.4, "seed": 3, "kinds": ["nan", "corrupt", "replay", "drop", "oversize"]}
-    run = {"out": str(tmp_path / "faulty"), "block_rows": 150, "backoff": 0.0, "retries": 8}
+    run = {"out": str(tmp_path / "faulty"), "chunk_size": 150, "backoff": 0.0, "retries": 8}
     faulty = run_scenario(small_topics(tmp_path, faults=faults, run=run)).seeds[0]
     assert any(e["event"] == "unusable reply" for e in faulty.records("events"))
     intakes = [read_json(f.result)["hashes"]["intake"] for f in (honest, faulty)]
     assert intakes[0] == intakes[1]
 
 
-def test_a_party_answers_a_repeated_request_from_its_cache_and_refuses_others(finished):
+def test_a_client_answers_a_repeated_request_from_its_cache_and_refuses_others(finished):
     folder = finished.run.seeds[0]
-    party, sealed = topic_party(open_party(folder.party(0))), read_json(folder.topics_checkpoint(0))
+    client, sealed = (
+        load_topic_client(load_client(folder.client(0))),
+        read_json(folder.topics_checkpoint(0)),
+    )
     fields = {
         "transfer_id": fingerprint(read_rows(folder.public / "transfer.jsonl")["text"]),
         "vocabulary_id": sealed["vocabulary_id"],
@@ -71,7 +74,7 @@ def test_a_party_answers_a_repeated_request_from_its_cache_and_refuses_others(fi
         "start": 0,
         "stop": 50,
     }
-    first, second = (party.answer(fields) for _ in range(2))
+    first, second = (client.release_predictions(fields) for _ in range(2))
     assert all((first.arrays[k] == second.arrays[k]).all() for k in first.arrays)
     for wrong, reason in (
         ({"start": 5, "stop": 5}, "rows"),
@@ -81,10 +84,10 @@ def test_a_party_answers_a_repeated_request_from_its_cache_and_refuses_others(fi
         ({"soft_label": "other", "temperature": 9.0}, "soft_label"),
     ):
         with pytest.raises(ReleaseError, match=reason):
-            party.answer(fields | wrong)
+            client.release_predictions(fields | wrong)
     words = "\n".join(sealed["vocabulary"])
     with pytest.raises(ReleaseError, match="vocabulary_id"):
-        party.train({"vocabulary": words, "vocabulary_id": "0" * 64, "round": 0})
+        client.train({"vocabulary": words, "vocabulary_id": "0" * 64, "round": 0})
 
 
 @pytest.mark.slow
@@ -92,7 +95,7 @@ def test_ray_gives_the_same_students(tmp_path):
     pytest.importorskip("ray")
     hashes = []
     for backend in ("inline", "ray"):
-        run = {"out": str(tmp_path / backend), "block_rows": 150, "backend": backend}
+        run = {"out": str(tmp_path / backend), "chunk_size": 150, "backend": backend}
         folder = run_scenario(small_topics(tmp_path, run=run)).seeds[0]
         hashes.append(read_json(folder.result)["hashes"])
     assert hashes[0] == hashes[1]

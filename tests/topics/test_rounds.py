@@ -12,40 +12,40 @@ import pytest
 from flwr.app import Context, Message
 
 from clients.app import app
-from clients.party import open_party
-from clients.topics.party import topic_party
+from clients.client import load_client
+from clients.topics.client import load_topic_client
 from fedkd._flower.serde import decode_content
+from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import folder_digest, read_json
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.messages import (
     REFUSED,
     Failure,
     Fields,
-    content_release,
     description_content,
     metrics_content,
-    metrics_figures,
+    parse_metrics,
+    parse_release,
+    parse_request,
     refusal_content,
     release_content,
-    request_fields,
 )
-from fedkd.run_folder import RunFolder
+from fedkd.run_directory import RunDirectory
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.rounds import Rounds
+from fedkd.scenario.rounds import RoundsConfig
 from fedkd.task import make_plan
 from tests.system.small import PowerCutError, power_cut
 from tests.topics.small_run import small_topics
 
-NAMES = ("party-0", "party-1", "party-2")
+NAMES = ("client-0", "client-1", "client-2")
 
 
-def run(out: Path, rounds: dict[str, Any], **others: Any) -> RunFolder:
+def run(out: Path, rounds: dict[str, Any], **others: Any) -> RunDirectory:
     return run_scenario(small_topics(out, rounds=rounds), **others).seeds[0]
 
 
-def outcome(folder: RunFolder) -> list[Any]:
+def outcome(folder: RunDirectory) -> list[Any]:
     """Return all that a run came to, but for its bytes: requests that are repeated count twice."""
     result = read_json(folder.result)
     rounds = [{**figures, "bytes": 0} for figures in result["rounds"]]
@@ -53,18 +53,18 @@ def outcome(folder: RunFolder) -> list[Any]:
 
 
 @pytest.fixture(scope="module")
-def two(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
+def two(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return run(tmp_path_factory.mktemp("two"), {"count": 2})
 
 
-def test_result_and_page_show_the_course(two: RunFolder) -> None:
+def test_result_and_page_show_the_course(two: RunDirectory) -> None:
     result = read_json(two.result)
     first, last = result["rounds"]
     student = result["methods"]["topics/size"]
     assert last["students"]["topics/size"] == {
         name: student[name] for name in ("npmi", "diversity", "perplexity")
     }
-    assert first["students"] != last["students"] and set(last["parties"]) == set(NAMES)
+    assert first["students"] != last["students"] and set(last["clients"]) == set(NAMES)
     sent = sum(count["up"] + count["down"] for count in result["bytes"].values())
     assert first["bytes"] + last["bytes"] == sent and min(first["bytes"], last["bytes"]) > 0
     page = (two.root.parent / "report.html").read_text("utf-8")
@@ -72,34 +72,34 @@ def test_result_and_page_show_the_course(two: RunFolder) -> None:
         assert text in page
 
 
-# While parties learn the first student's topics, among their answers, and while they measure.
+# While clients learn the first student's topics, among their answers, and while they measure.
 @pytest.mark.parametrize("message", [51, 64, pytest.param(75, marks=pytest.mark.slow)])
 def test_killed_in_the_second_round_it_goes_on_to_the_same_end(
-    message: int, two: RunFolder, tmp_path: Path
+    message: int, two: RunDirectory, tmp_path: Path
 ) -> None:
     with pytest.raises(PowerCutError):
         run(tmp_path, {"count": 2}, tap=power_cut(message))
-    folder = RunFolder(small_topics(tmp_path, rounds={"count": 2}).folder(0))
+    folder = RunDirectory(small_topics(tmp_path, rounds={"count": 2}).folder(0))
     assert folder.topics_checkpoint(0).is_file() and not folder.topics_checkpoint(1).is_file()
     assert outcome(run(tmp_path, {"count": 2})) == outcome(two)
 
 
 @pytest.mark.parametrize("keep", [False, True])
-def test_parties_are_drawn_by_seed(keep: bool, tmp_path: Path) -> None:
-    rounds = {"count": 3, "participate": 2, "keep_answers": keep}
+def test_clients_are_drawn_by_seed(keep: bool, tmp_path: Path) -> None:
+    rounds = {"count": 3, "participate": 2, "reuse_stale_predictions": keep}
     folder = run(tmp_path, rounds)
-    drawn = [Rounds(participate=2).draw(NAMES, 0, number) for number in range(3)]
+    drawn = [RoundsConfig(participate=2).sample_clients(NAMES, 0, number) for number in range(3)]
     assert len(set(drawn)) > 1, "or the seed tests nothing"
     course = read_json(folder.result)["rounds"]
     for number, figures in enumerate(course):
         counted = frozenset().union(*drawn[: number + 1]) if keep else drawn[number]
-        assert set(figures["parties"]) == counted
-    asked = {e["party"] for e in folder.records("ledger") if e["request"].startswith("vocabulary")}
+        assert set(figures["clients"]) == counted
+    asked = {e["client"] for e in folder.records("ledger") if e["request"].startswith("vocabulary")}
     assert asked == set(NAMES), "the words are everybody's"
 
 
-def digest_of(folder: RunFolder) -> Fields:
-    """Return the digest that the first party got in the second round."""
+def digest_of(folder: RunDirectory) -> Fields:
+    """Return the digest that the first client got in the second round."""
     found: list[Fields] = []
 
     def tap(direction: str, message: Message, data: bytes) -> None:
@@ -110,44 +110,46 @@ def digest_of(folder: RunFolder) -> Fields:
     return found[0]
 
 
-def test_whoever_missed_rounds_begins_as_all_do(two: RunFolder, tmp_path: Path) -> None:
+def test_whoever_missed_rounds_begins_as_all_do(two: RunDirectory, tmp_path: Path) -> None:
     """A model of a later round is made of the digest and the private documents, of nothing else."""
     fields, models = digest_of(two), []
     for name in ("there", "late"):
-        home = tmp_path / name / "parties" / "0000"
-        shutil.copytree(two.party(0), home)
+        home = tmp_path / name / "clients" / "0000"
+        shutil.copytree(two.client(0), home)
         shutil.copytree(two.public, tmp_path / name / "public")
         for trained in (home / "topics").iterdir():
             if name == "late" or trained.name.endswith("-1"):
                 shutil.rmtree(trained)
-        topic_party(open_party(home)).learn(fields)
+        load_topic_client(load_client(home)).learn_from_consensus(fields)
         (model,) = (home / "topics").glob("*-1")
-        models.append(folder_digest(model, "model"))
+        models.append(hash_directory(model, "model"))
     assert models[0] == models[1]
-    party = topic_party(open_party(home))
+    client = load_topic_client(load_client(home))
     with pytest.raises(ReleaseError, match="begins without others"):
-        party.train(fields)
-    with pytest.raises(ReleaseError, match="round=2 to be one that this party has agreed to"):
-        party.learn({**fields, "round": 2})
-    write_policy(home, PrivacyPolicy(accepts_digest=False))
-    with pytest.raises(PolicyError, match="accepts_digest"):
-        party.learn(fields)
+        client.train(fields)
+    with pytest.raises(ReleaseError, match="round=2 to be one that this client has agreed to"):
+        client.learn_from_consensus({**fields, "round": 2})
+    write_policy(home, PrivacyPolicy(allow_codistillation=False))
+    with pytest.raises(PolicyError, match="allow_codistillation"):
+        client.learn_from_consensus(fields)
 
 
 def test_who_refuses_digests_answers_from_its_own_topics(tmp_path: Path) -> None:
-    override = [{"parties": ["party-1"], "accepts_digest": False}]
+    override = [{"clients": ["client-1"], "allow_codistillation": False}]
     scenario = small_topics(tmp_path, rounds={"count": 2}, privacy={"override": override})
     folder = run_scenario(scenario).seeds[0]
     first, last = read_json(folder.result)["rounds"]
-    same = [name for name in NAMES if first["parties"][name] == last["parties"][name]]
-    assert same == ["party-1"]
-    digests = {e["party"]: e["figures"] for e in folder.records("ledger") if e["kind"] == "digest"}
-    assert "refused" in digests.pop("party-1") and len(digests) == 2
-    assert not list(folder.intake.glob("party-1/round-1-*")), "it was not asked the same again"
-    assert any("party-1 learns from no digest" in warning for warning in folder.warnings())
+    same = [name for name in NAMES if first["clients"][name] == last["clients"][name]]
+    assert same == ["client-1"]
+    digests = {e["client"]: e["figures"] for e in folder.records("ledger") if e["kind"] == "digest"}
+    assert "refused" in digests.pop("client-1") and len(digests) == 2
+    assert not list(folder.transfer_predictions.glob("client-1/round-1-*")), (
+        "it was not asked the same again"
+    )
+    assert any("client-1 learns from no digest" in warning for warning in folder.warnings())
 
 
-def test_a_party_that_is_late_joins_the_next_round(tmp_path: Path) -> None:
+def test_a_client_that_is_late_joins_the_next_round(tmp_path: Path) -> None:
     def late(message: Message, context: Context) -> Message:
         content = message.content.config_records["request"]
         if "round_number" not in content and context.node_config["partition-id"] == 2:
@@ -155,23 +157,23 @@ def test_a_party_that_is_late_joins_the_next_round(tmp_path: Path) -> None:
         return app(message, context)
 
     data = {"source": "generated:topics", "transfer": {"rows": 200, "delivery": "server"}}
-    parties = {"count": 3, "quorum": 2}
-    scenario = small_topics(tmp_path, rounds={"count": 2}, parties=parties, data=data)
+    clients = {"count": 3, "quorum": 2}
+    scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients, data=data)
     folder = run_scenario(scenario, client_app=late).seeds[0]  # type: ignore[arg-type]
     first, last = read_json(folder.result)["rounds"]
-    assert set(last["parties"]) - set(first["parties"]) == {"party-2"}
-    kinds = [e["kind"] for e in folder.records("ledger") if e["party"] == "party-2"]
+    assert set(last["clients"]) - set(first["clients"]) == {"client-2"}
+    kinds = [e["kind"] for e in folder.records("ledger") if e["client"] == "client-2"]
     assert list(dict.fromkeys(kinds))[:3] == ["describe", "receive", "digest"]
     assert "train" not in kinds, "it begins with the student's topics"
 
 
-def test_a_party_that_tells_of_other_topics_in_a_later_round_costs_its_own_answers(
+def test_a_client_that_tells_of_other_topics_in_a_later_round_costs_its_own_answers(
     tmp_path: Path,
 ) -> None:
     """Half of its answers would be about five topics, and half about three."""
 
     def fickle(message: Message, context: Context) -> Message:
-        reply, fields = app(message, context), request_fields(message.content)
+        reply, fields = app(message, context), parse_request(message.content)
         if context.node_config["partition-id"] != 2:
             return reply
         match message.metadata.message_type, "round_number" in fields:
@@ -180,9 +182,9 @@ def test_a_party_that_tells_of_other_topics_in_a_later_round_costs_its_own_answe
             case "train.digest", True:
                 content = description_content({REFUSED: "no"})
             case "train.topics", True:
-                content = metrics_content(metrics_figures(reply.content) | {"topics": 3})
+                content = metrics_content(parse_metrics(reply.content) | {"topics": 3})
             case "query.topics", True:
-                release = content_release(reply.content, str(fields["request_id"]))
+                release = parse_release(reply.content, str(fields["request_id"]))
                 narrow = {
                     name: np.ascontiguousarray(release.arrays[name][:, :3])
                     for name in ("mean", "log_variance")
@@ -193,11 +195,11 @@ def test_a_party_that_tells_of_other_topics_in_a_later_round_costs_its_own_answe
                 return reply
         return Message(content, reply_to=message)
 
-    parties = {"count": 3, "quorum": 2}
-    scenario = small_topics(tmp_path, rounds={"count": 2}, parties=parties)
+    clients = {"count": 3, "quorum": 2}
+    scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients)
     folder = run_scenario(scenario, client_app=fickle).seeds[0]  # type: ignore[arg-type]
-    assert [set(r["parties"]) for r in read_json(folder.result)["rounds"]] == [set(NAMES[:2])] * 2
-    assert any("party-2 has answered for 5 topics" in text for text in folder.warnings())
+    assert [set(r["clients"]) for r in read_json(folder.result)["rounds"]] == [set(NAMES[:2])] * 2
+    assert any("client-2 has answered for 5 topics" in text for text in folder.warnings())
 
 
 def test_who_has_no_budget_for_words_is_out_of_all_rounds(tmp_path: Path) -> None:
@@ -212,13 +214,13 @@ def test_who_has_no_budget_for_words_is_out_of_all_rounds(tmp_path: Path) -> Non
             )
         return app(message, context)
 
-    def work(name: str, **others: Any) -> RunFolder:
-        parties = {"count": 3, "quorum": 2}
-        scenario = small_topics(tmp_path / name, rounds={"count": 2}, parties=parties)
+    def work(name: str, **others: Any) -> RunDirectory:
+        clients = {"count": 3, "quorum": 2}
+        scenario = small_topics(tmp_path / name, rounds={"count": 2}, clients=clients)
         return run_scenario(scenario, client_app=spent, **others).seeds[0]  # type: ignore[arg-type]
 
     whole = work("whole")
-    assert [set(r["parties"]) for r in read_json(whole.result)["rounds"]] == [set(NAMES[:2])] * 2
+    assert [set(r["clients"]) for r in read_json(whole.result)["rounds"]] == [set(NAMES[:2])] * 2
     with pytest.raises(PowerCutError):
         work("cut", tap=power_cut(40))
     assert outcome(work("cut")) == outcome(whole)
@@ -233,26 +235,32 @@ def test_rounds_end_once_coherence_gains_nothing(tmp_path: Path) -> None:
     assert (folder.root / "student").resolve().is_relative_to(last)
 
 
-def test_check_tells_rounds_parties_and_price(tmp_path: Path) -> None:
+def test_check_tells_rounds_clients_and_price(tmp_path: Path) -> None:
     plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "participate": 2}))
     (text,) = (sentence for subject, sentence in plan.releases if subject == "rounds")
-    assert "in each of 3 rounds, with 2 of 3 parties" in text and "as a digest" in text
-    one = make_plan(small_topics(tmp_path)).parties
-    drawn = [Rounds(participate=2).draw(NAMES, 0, number) for number in range(3)]
-    for party, alone in zip(plan.parties, one, strict=True):
-        assert party.sent_bytes == alone.sent_bytes * sum(party.name in names for names in drawn)
+    assert "in each of 3 rounds, with 2 of 3 clients" in text and "as a digest" in text
+    one = make_plan(small_topics(tmp_path)).clients
+    drawn = [RoundsConfig(participate=2).sample_clients(NAMES, 0, number) for number in range(3)]
+    for client, alone in zip(plan.clients, one, strict=True):
+        assert client.sent_bytes == alone.sent_bytes * sum(client.name in names for names in drawn)
 
 
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"rounds": {"digest": "learnt"}}, r"rounds\.digest='learnt' to be absent beside"),
+        ({"rounds": {"digest": "learned"}}, r"rounds\.digest='learned' to be absent beside"),
         ({"rounds": {"rows": 9}}, r"rounds\.rows=9 to be absent beside"),
-        ({"rounds": {"private_steps": "first-round"}}, r"rounds\.private_steps="),
+        ({"rounds": {"private_training": "first-round"}}, r"rounds\.private_training="),
         ({"rounds": {"until": {}}}, r"until\.measure='agreement' to be 'coherence'"),
-        ({"rounds": {"participate": 1}, "parties": {"count": 3, "quorum": 2}}, "the 1 parties"),
-        ({"rounds": {"count": 2}, "privacy": {"most_rows": 799}}, "most_rows=799 to be at least 8"),
-        ({"rounds": {"count": 2}, "privacy": {"requests": ["describe"]}}, "privacy.requests"),
+        ({"rounds": {"participate": 1}, "clients": {"count": 3, "quorum": 2}}, "the 1 clients"),
+        (
+            {"rounds": {"count": 2}, "privacy": {"max_queries": 799}},
+            "max_queries=799 to be at least 8",
+        ),
+        (
+            {"rounds": {"count": 2}, "privacy": {"requests": ["describe"]}},
+            "privacy.allowed_requests",
+        ),
     ],
 )
 def test_what_cannot_go_in_rounds_is_told_before_any_work(

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from fedkd._flower.serde import decode_content
+from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_arrays, read_json, read_json_lines, read_rows
 from fedkd.scenario.load import load_scenario
 from fedkd.topics.model.files import load_topic_model
 from fedkd.topics.protocol.vocabulary import unpack_words
@@ -33,9 +33,9 @@ def folder(finished):
     return finished.run.seeds[0]
 
 
-def test_only_releases_and_figures_leave_a_party(finished, folder):
+def test_only_releases_and_figures_leave_a_client(finished, folder):
     arrays = set()
-    texts = {t for p in folder.parties.iterdir() for t in read_rows(p / "private.jsonl")["text"]}
+    texts = {t for p in folder.clients.iterdir() for t in read_rows(p / "private.jsonl")["text"]}
     for direction, kind, data in finished.messages:
         if direction == "down":
             continue
@@ -49,25 +49,25 @@ def test_only_releases_and_figures_leave_a_party(finished, folder):
 
 
 def test_rare_private_words_stay_at_home(folder):
-    for party in folder.parties.iterdir():
-        texts = [text.split() for text in read_rows(party / "private.jsonl")["text"]]
-        name = read_json(party / "party.json")["name"]
-        words = unpack_words(read_arrays(folder.intake / name / "words.npz")["words"])
+    for client in folder.clients.iterdir():
+        texts = [text.split() for text in read_rows(client / "private.jsonl")["text"]]
+        name = read_json(client / "client.json")["name"]
+        words = unpack_words(read_arrays(folder.transfer_predictions / name / "words.npz")["words"])
         assert words and all(sum(word in text for text in texts) >= 5 for word in words)
 
 
 def test_everybody_has_one_vocabulary_and_the_ledgers_agree(folder):
     vocabulary = read_json(folder.result)["hashes"]["vocabulary"]
-    for party in folder.parties.iterdir():
-        assert [f.name for f in (party / "topics").iterdir()] == [f"{vocabulary[:12]}-0"]
-    entries = [e for p in folder.parties.iterdir() for e in read_json_lines(p / "ledger.jsonl")]
-    server, parties = (
-        {(e["party"], e["request"], e["sha256"]) for e in ledger}
+    for client in folder.clients.iterdir():
+        assert [f.name for f in (client / "topics").iterdir()] == [f"{vocabulary[:12]}-0"]
+    entries = [e for p in folder.clients.iterdir() for e in read_jsonl(p / "ledger.jsonl")]
+    server, clients = (
+        {(e["client"], e["request"], e["sha256"]) for e in ledger}
         for ledger in (folder.records("ledger"), entries)
     )
-    assert server == parties
-    # Each party describes itself, releases words, trains, answers in three parts, and evaluates.
-    assert len(parties) == 3 * 7
+    assert server == clients
+    # Each client describes itself, releases words, trains, answers in three parts, and evaluates.
+    assert len(clients) == 3 * 7
 
 
 def test_the_result_measures_every_model(folder):
@@ -81,13 +81,13 @@ def test_the_result_measures_every_model(folder):
         "topics/size/uniform",
         "topics/size/shuffled",
     }
-    assert {"prodlda", "neural-lda", "etm", "student-pooled", "teacher/party-0"} <= set(
+    assert {"prodlda", "neural-lda", "etm", "student-pooled", "teacher/client-0"} <= set(
         result["references"]
     )
     for name, model in (result["methods"] | result["references"]).items():
         assert -1 <= model["npmi"] <= 1 and model["perplexity"] > 1, name
         assert len(model["topics"]) == len(model["npmi_by_topic"])
-    assert all(0 < p["upload_error"]["upload_kl"] < 1 for p in result["parties"].values())
+    assert all(0 < p["upload_error"]["upload_kl"] < 1 for p in result["clients"].values())
     assert "true_topics" in result["methods"]["topics/size"]
     assert len(set(result["hashes"]["student"].values())) == len(result["methods"])
     losses = result["methods"]["topics/size/unbalanced/w2-0.1"]["loss"]
@@ -124,17 +124,17 @@ def test_a_finished_run_is_left_as_it_is(folder):
     assert folder.result.stat().st_mtime_ns == before
 
 
-def test_one_party_with_every_document_is_the_paper(tmp_path):
+def test_one_client_with_every_document_is_the_paper(tmp_path):
     scenario = small_topics(
         tmp_path,
         data={"source": "generated:topics"},
-        parties={"count": 1},
+        clients={"count": 1},
         topics={"whole": True, "vocabulary": {"how": "union", "anonymous": 1}},
-        method=[{"name": "topics", "latent": 1.0, "standardise": False, "hidden": "vocabulary"}],
+        method=[{"name": "topics", "latent": 1.0, "standardize": False, "hidden": "vocabulary"}],
     )
     folder = run_scenario(scenario).seeds[0]
     result = read_json(folder.result)
-    assert result["transfer_rows"] == result["parties"]["party-0"]["rows"] == 2000
+    assert result["transfer_rows"] == result["clients"]["client-0"]["rows"] == 2000
     network, words = load_topic_model(folder.root / "student")
     assert network.shape.hidden == (len(words),)
 
@@ -144,10 +144,12 @@ def test_students_of_documents_alone_ask_for_nothing_more(tmp_path):
     data = {"source": "generated:topics", "transfer": {"rows": 200, "delivery": "server"}}
     upload = {"upload": {"form": "dense", "samples": 1}}
     folder = run_scenario(small_topics(tmp_path, method=methods, data=data, topics=upload)).seeds[0]
-    names = {file.name.rsplit("-", 1)[0] for file in folder.intake.glob("*/round-*.npz")}
+    names = {
+        file.name.rsplit("-", 1)[0] for file in folder.transfer_predictions.glob("*/round-*.npz")
+    }
     assert names == {"round-0-bn-1"}
-    arrays = read_arrays(next(folder.intake.glob("*/round-0-bn-1-000000000.npz")))
+    arrays = read_arrays(next(folder.transfer_predictions.glob("*/round-0-bn-1-000000000.npz")))
     assert set(arrays) == {"mean", "log_variance", "words"}
     matches = read_json(folder.root / "topics.json")["matches"]
     assert set(matches) == {"topics/size", "student-alone"}
-    assert np.shape(matches["student-alone"]["party-0"]["likeness"]) == (6, 5)
+    assert np.shape(matches["student-alone"]["client-0"]["likeness"]) == (6, 5)

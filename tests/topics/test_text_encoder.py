@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ModelError
-from fedkd.models.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.model.text_encoder import MAX_TOKENS, TextEncoder, embed_documents
 from tests.topics.small_topics import sentences
@@ -52,10 +52,10 @@ def test_an_encoder_gives_its_mean_states_at_unit_length(tmp_path: Path, tiny_be
     np.testing.assert_allclose(embed_documents(texts, tiny_bert, tmp_path), unit, atol=1e-3)
 
 
-def test_parties_that_fit_on_the_same_texts_share_a_space(tmp_path: Path) -> None:
+def test_clients_that_fit_on_the_same_texts_share_a_space(tmp_path: Path) -> None:
     public, own = sentences(90, seed=1), sentences(30, seed=2)
     together = embed_documents([*own, *public], "lsa:12", tmp_path, fit_texts=public)
-    apart = embed_documents(own, "lsa:12", tmp_path / "party", fit_texts=public)
+    apart = embed_documents(own, "lsa:12", tmp_path / "client", fit_texts=public)
     np.testing.assert_array_equal(together[:30], apart)
     alone = embed_documents(own, "lsa:12", tmp_path)
     assert np.abs(alone.astype(float) - apart).max() > 0.1

@@ -1,4 +1,4 @@
-"""The vocabulary that parties agree on, and answers on it in few bytes."""
+"""The vocabulary that clients agree on, and answers on it in few bytes."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ import numpy as np
 import pytest
 
 from fedkd.errors import QuorumError, ReleaseError, ScenarioError
-from fedkd.scenario.topics import Topics
+from fedkd.scenario.topics import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import (
-    MOST_WORDS,
-    coding_error,
+    MAX_VOCAB_SIZE,
+    compression_error,
     decode_beta,
-    decode_top,
+    decode_top_k,
     encode_beta,
-    encode_top,
+    encode_top_k,
     mean_distribution,
 )
 from fedkd.topics.protocol.vocabulary import (
-    agree_on_vocabulary,
+    build_shared_vocabulary,
     build_vocabulary,
     pack_words,
     unpack_words,
@@ -29,21 +29,23 @@ from fedkd.topics.protocol.vocabulary import (
 
 def test_each_way_to_agree_keeps_the_words_that_it_names():
     counts, public = {"common": 10, "word": 9}, ["common public"] * 3
-    agreed = build_vocabulary([counts, {"word": 9, "other": 2}], public, documents=23, least=3)
+    agreed = build_vocabulary([counts, {"word": 9, "other": 2}], public, num_documents=23, min_df=3)
     assert agreed.words == ("common", "public", "word")
-    union = build_vocabulary([counts, {"other": 2}], public, documents=23, how="union")
+    union = build_vocabulary([counts, {"other": 2}], public, num_documents=23, strategy="union")
     assert union.words == ("common", "other", "public", "word")
     assert agreed.id != union.id
-    alone = build_vocabulary([counts], public, documents=23, how="public", least=2)
+    alone = build_vocabulary([counts], public, num_documents=23, strategy="public", min_df=2)
     assert alone.words == ("common", "public")
-    commonest = build_vocabulary([counts], public, documents=23, least=3, size=2)
+    commonest = build_vocabulary([counts], public, num_documents=23, min_df=3, max_size=2)
     assert commonest.words == ("common", "word")
 
 
 def test_no_way_to_agree_keeps_more_words_than_size():
     counts, public = {"common": 10, "word": 9}, ["common public", "common"]
     for how, words in (("union", ("common", "word")), ("public", ("common",))):
-        agreed = build_vocabulary([counts], public, documents=23, how=how, least=1, size=len(words))
+        agreed = build_vocabulary(
+            [counts], public, num_documents=23, strategy=how, min_df=1, max_size=len(words)
+        )
         assert agreed.words == words
 
 
@@ -57,31 +59,35 @@ def test_no_way_to_agree_keeps_more_words_than_size():
     ],
 )
 def test_too_few_words_come_with_what_would_make_them_more(rule, remedy):
-    topics = Topics.model_validate({"vocabulary": rule})
+    topics = TopicsConfig.model_validate({"vocabulary": rule})
     with pytest.raises(QuorumError, match=remedy):
-        agree_on_vocabulary({"a": {"word": 9}}, {"a": 9}, ["word"] * 5, topics)
+        build_shared_vocabulary({"a": {"word": 9}}, {"a": 9}, ["word"] * 5, topics)
 
 
-def test_a_party_cannot_end_the_run_by_making_up_words():
+def test_a_client_cannot_end_the_run_by_making_up_words():
     common = {f"word-{number}": 5 for number in range(30)}
-    invented = {f"made-up-{number}": 9 for number in range(MOST_WORDS)}
+    invented = {f"made-up-{number}": 9 for number in range(MAX_VOCAB_SIZE)}
     counts, sizes = {"a": common, "b": common | {"own": 7}, "c": invented}, {"a": 9, "b": 9, "c": 9}
-    vocabulary, silent, lacking = agree_on_vocabulary(counts, sizes, ["public"] * 5, Topics())
+    vocabulary, silent, lacking = build_shared_vocabulary(
+        counts, sizes, ["public"] * 5, TopicsConfig()
+    )
     assert set(vocabulary.words) == {*common, "public"}
-    assert silent == ("c",) and lacking == MOST_WORDS + 1
+    assert silent == ("c",) and lacking == MAX_VOCAB_SIZE + 1
     del counts["c"]
-    vocabulary, silent, lacking = agree_on_vocabulary(counts, sizes, ["public"] * 5, Topics())
+    vocabulary, silent, lacking = build_shared_vocabulary(
+        counts, sizes, ["public"] * 5, TopicsConfig()
+    )
     assert set(vocabulary.words) == {*common, "public", "own"}
     assert silent == () and not lacking
 
 
-def test_a_party_cannot_crowd_out_the_words_of_others_by_making_up_commoner_ones():
+def test_a_client_cannot_crowd_out_the_words_of_others_by_making_up_commoner_ones():
     honest = {f"word-{number}": 4 for number in range(30)}
     own = {f"own-{number}": 3 for number in range(20)}
     invented = {f"made-up-{number}": 9 for number in range(1000)}
 
     def commonest(*counts: dict[str, int]) -> list[str]:
-        agreed = build_vocabulary(counts, ["public"] * 5, documents=99, least=2, size=12)
+        agreed = build_vocabulary(counts, ["public"] * 5, num_documents=99, min_df=2, max_size=12)
         return [word.partition("-")[0] for word in agreed.words]
 
     assert commonest(honest, honest, invented).count("made") == 4, "its share of the places"
@@ -96,7 +102,7 @@ def test_words_survive_packing():
 
 
 def test_bags_count_the_words_of_the_vocabulary():
-    bags = Vocabulary(("a", "b", "c")).bags(["c a zzz a", "", "b"])
+    bags = Vocabulary(("a", "b", "c")).to_bow(["c a zzz a", "", "b"])
     assert bags.toarray().tolist() == [[2, 0, 1], [0, 0, 0], [0, 1, 0]]
     assert bags.has_sorted_indices and bags.dtype == np.float32
 
@@ -114,7 +120,7 @@ def test_an_answer_on_the_papers_corpus_takes_less_than_a_megabyte():
     documents, topics = 3342, 20
     q = distributions(documents, 1696, topics)
     background = mean_distribution(q)
-    top = encode_top(q, background, 64)
+    top = encode_top_k(q, background, 64)
     latents = 2 * documents * topics * 2
     size = sum(a.nbytes for a in (top.ids, top.codes, top.range, background)) + latents
     assert size <= 1_000_000
@@ -125,10 +131,10 @@ def test_more_words_mean_a_smaller_error():
     background = mean_distribution(q)
     errors = []
     for keep in (16, 64, 1696):
-        decoded = decode_top(encode_top(q, background, keep), background)
+        decoded = decode_top_k(encode_top_k(q, background, keep), background)
         np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
         assert (decoded >= 0).all()
-        errors.append(coding_error(q, decoded))
+        errors.append(compression_error(q, decoded))
     for measure in ("kl", "total_variation"):
         assert errors[0][measure] > errors[1][measure] > errors[2][measure] > 0
     assert errors[2]["total_variation"] < 0.02
@@ -139,17 +145,17 @@ def test_whatever_the_codes_say_words_off_the_support_stay_at_zero():
     q[:, ::2] = 0
     q /= q.sum(axis=1, keepdims=True)
     background = mean_distribution(q)
-    top = encode_top(q, background, 20)
+    top = encode_top_k(q, background, 20)
     for codes in (top.codes, np.full_like(top.codes, 255), np.zeros_like(top.codes)):
         for width in (top.range, np.full_like(top.range, 100)):
-            decoded = decode_top(replace(top, codes=codes, range=width), background)
+            decoded = decode_top_k(replace(top, codes=codes, range=width), background)
             assert (decoded[:, ::2] == 0).all()
             np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
 
 
 def test_too_wide_a_vocabulary_says_what_to_do():
     with pytest.raises(ScenarioError, match=r"topics\.upload\.form = 'dense'"):
-        encode_top(np.zeros((1, 70_000)), np.zeros(70_000, np.float32), 4)
+        encode_top_k(np.zeros((1, 70_000)), np.zeros(70_000, np.float32), 4)
 
 
 def test_topics_go_back_to_the_teachers_as_text():

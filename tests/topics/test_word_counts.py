@@ -9,22 +9,22 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from clients.gate import account_of_words
-from clients.party import Party, open_party
-from clients.topics.party import topic_party
+from clients.client import Client, load_client
+from clients.gate import word_release_cost
+from clients.topics.client import load_topic_client
+from fedkd._utils.files import read_arrays, read_json, read_rows
 from fedkd.errors import BudgetError, PolicyError
-from fedkd.experiment.layout import prepare_run
+from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import run_scenario
-from fedkd.files import read_arrays, read_json, read_rows
-from fedkd.privacy.accountant import Event, epsilon_pld, epsilon_rdp
-from fedkd.privacy.guarantee import promised_by_party
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_pld, epsilon_rdp
+from fedkd.privacy.guarantee import guarantees_by_client
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.ledger_comparison import check_agreement, compare_ledgers
+from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.privacy.policy import merge_policies, write_policy
-from fedkd.protocol.release import Account, fingerprint
-from fedkd.report.ledger import print_ledger
-from fedkd.run_folder import RunFolder
+from fedkd.protocol.release import PrivacyCost, fingerprint
+from fedkd.report.terminal.ledger import print_ledger
+from fedkd.run_directory import RunDirectory
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.task import make_plan
 from fedkd.topics.protocol.vocabulary import (
@@ -50,11 +50,11 @@ def texts_of(seed: int, count: int = 30) -> list[str]:
 
 
 def released_counts(folder: Path, **config: object) -> dict[str, int]:
-    """Return the word counts of a simulated party, or of one with another configuration."""
-    party = open_party(folder)
-    party = Party(folder, replace(party.config, **config))
-    fields = {"transfer_id": fingerprint(party.texts("transfer"))}
-    arrays = topic_party(party).release_word_counts(fields).arrays
+    """Return the word counts of a simulated client, or of one with another configuration."""
+    client = load_client(folder)
+    client = Client(folder, replace(client.config, **config))
+    fields = {"transfer_id": fingerprint(client.texts("transfer"))}
+    arrays = load_topic_client(client).release_word_counts(fields).arrays
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 
 
@@ -62,7 +62,7 @@ def test_without_noise_rare_words_stay_at_home_and_counts_are_exact():
     texts = texts_of(0)
     counts = document_frequencies(texts)
     common = {word: counts[word] for word in sorted(counts) if counts[word] >= 3}
-    assert release_word_counts(texts, least=3) == common
+    assert release_word_counts(texts, min_df=3) == common
     assert set(common) < set(counts)
 
 
@@ -81,7 +81,9 @@ def test_words_of_one_document_leave_with_delta_at_most(delta, cap):
     """Each of its words passes with δ/cap, so any of them with 1 − (1 − δ/cap)^cap."""
     noise, tries = WordNoise(1.0, delta, cap), 2000
     texts = [" ".join(f"own{i}" for i in range(cap + 2))] + ["common"] * 5
-    released = (release_word_counts(texts, least=1, noise=(noise, stream(s))) for s in range(tries))
+    released = (
+        release_word_counts(texts, min_df=1, noise=(noise, stream(s))) for s in range(tries)
+    )
     passed = sum(any(word.startswith("own") for word in words) for words in released)
     chance = 1 - (1 - delta / cap) ** cap
     assert chance <= delta
@@ -93,7 +95,7 @@ def test_released_counts_have_laplace_noise_of_cap_over_epsilon():
     errors = [
         count - 1000
         for seed in range(400)
-        for count in release_word_counts(texts, least=5, noise=(noise, stream(seed))).values()
+        for count in release_word_counts(texts, min_df=5, noise=(noise, stream(seed))).values()
     ]
     assert len(errors) == 1200
     assert abs(np.mean(np.abs(errors)) / 5 - 1) < 0.12 and abs(np.mean(errors)) < 0.8
@@ -102,13 +104,13 @@ def test_released_counts_have_laplace_noise_of_cap_over_epsilon():
 def test_a_larger_anonymous_count_holds_with_noise_too():
     noise = WordNoise(100.0, 1e-6, 1)
     assert noise.threshold < 5
-    assert release_word_counts(["a"] * 9, least=20, noise=(noise, stream(0))) == {}
-    assert "a" in release_word_counts(["a"] * 9, least=5, noise=(noise, stream(0)))
+    assert release_word_counts(["a"] * 9, min_df=20, noise=(noise, stream(0))) == {}
+    assert "a" in release_word_counts(["a"] * 9, min_df=5, noise=(noise, stream(0)))
 
 
-def test_a_deployed_party_s_secret_makes_the_noise(tmp_path):
+def test_a_deployed_client_s_secret_makes_the_noise(tmp_path):
     one, two = (
-        prepare_run(small_topics(tmp_path / name, topics={"vocabulary": VOCABULARY}), 0).party(0)
+        prepare_run(small_topics(tmp_path / name, topics={"vocabulary": VOCABULARY}), 0).client(0)
         for name in "ab"
     )
     simulated = released_counts(one)
@@ -119,7 +121,7 @@ def test_a_deployed_party_s_secret_makes_the_noise(tmp_path):
 
 
 def test_other_documents_never_meet_the_same_noise(tmp_path):
-    folder = prepare_run(small_topics(tmp_path, topics={"vocabulary": VOCABULARY}), 0).party(0)
+    folder = prepare_run(small_topics(tmp_path, topics={"vocabulary": VOCABULARY}), 0).client(0)
     texts = read_rows(folder / "private.jsonl")["text"]
     errors = []
     for kept in (texts, texts[:-1]):
@@ -134,17 +136,17 @@ def test_other_documents_never_meet_the_same_noise(tmp_path):
 
 
 @pytest.fixture(scope="module")
-def finished(tmp_path_factory) -> RunFolder:
-    """A run in which every party's cap is exactly what its words cost."""
-    out, privacy = tmp_path_factory.mktemp("runs"), {"words_epsilon": VOCABULARY["epsilon"]}
+def finished(tmp_path_factory) -> RunDirectory:
+    """A run in which every client's cap is exactly what its words cost."""
+    out, privacy = tmp_path_factory.mktemp("runs"), {"vocabulary_epsilon": VOCABULARY["epsilon"]}
     scenario = small_topics(out, privacy=privacy, topics={"vocabulary": VOCABULARY})
     return run_scenario(scenario).seeds[0]
 
 
 def test_both_ledgers_say_what_the_words_cost_and_that_the_rest_is_not_covered(finished, capsys):
     server = read_ledger(finished.root / "ledger.jsonl")
-    parties = [e for p in finished.parties.iterdir() for e in read_ledger(p / "ledger.jsonl")]
-    for entries in (server, parties):
+    clients = [e for p in finished.clients.iterdir() for e in read_ledger(p / "ledger.jsonl")]
+    for entries in (server, clients):
         words = [e for e in entries if "frequencies" in e["arrays"]]
         assert len(words) == 3
         for entry in words:
@@ -161,9 +163,9 @@ def test_both_ledgers_say_what_the_words_cost_and_that_the_rest_is_not_covered(f
         rest = [e for e in entries if e["arrays"] and "frequencies" not in e["arrays"]]
         assert rest and all(e["epsilon_rdp"] is None and e["event"] is None for e in rest)
         assert all("no guarantee" in e["plain"] for e in rest)
-    assert {promise.unit for promise in promised_by_party(server).values()} == {None}
+    assert {promise.unit for promise in guarantees_by_client(server).values()} == {None}
     comparison = compare_ledgers(finished.root)
-    check_agreement(comparison)
+    check_ledgers_match(comparison)
     print_ledger(comparison)
     printed = capsys.readouterr().out
     assert printed.count("no guarantee: epsilon 40 at delta 1e-06 per document covers a part") == 3
@@ -171,53 +173,57 @@ def test_both_ledgers_say_what_the_words_cost_and_that_the_rest_is_not_covered(f
 
 def test_the_server_stores_the_noisy_counts_above_the_threshold(finished):
     threshold = WordNoise(**VOCABULARY).threshold
-    for folder in finished.parties.iterdir():
+    for folder in finished.clients.iterdir():
         counts = released_counts(folder)
         exact = document_frequencies(read_rows(folder / "private.jsonl")["text"], 20)
         assert min(counts.values()) >= round(threshold) > 5
         assert 0 < sum(counts[name] == exact[name] for name in counts) < len(counts)
-        name = read_json(folder / "party.json")["name"]
+        name = read_json(folder / "client.json")["name"]
         stored = read_arrays(finished.intake / name / "words.npz")
         assert stored["frequencies"].tolist() == list(counts.values())
 
 
-def test_parties_whose_caps_are_below_are_left_out_and_the_round_goes_on(tmp_path):
+def test_clients_whose_caps_are_below_are_left_out_and_the_round_goes_on(tmp_path):
     refused = {
-        1: (PrivacyPolicy(words_epsilon=39.0), "BudgetError", "party's cap of 39"),
-        2: (PrivacyPolicy(words_epsilon=40.0, delta=1e-7), "BudgetError", "all released words"),
-        3: (PrivacyPolicy(epsilon=100.0), "PolicyError", "words_epsilon"),
+        1: (PrivacyPolicy(vocabulary_epsilon=39.0), "BudgetError", "client's cap of 39"),
+        2: (
+            PrivacyPolicy(vocabulary_epsilon=40.0, delta=1e-7),
+            "BudgetError",
+            "all released words",
+        ),
+        3: (PrivacyPolicy(epsilon=100.0), "PolicyError", "vocabulary_epsilon"),
     }
-    parties = {"count": 5, "quorum": 2, "partition": {"by": "iid"}}
-    scenario = small_topics(tmp_path, parties=parties, topics={"vocabulary": VOCABULARY})
+    clients = {"count": 5, "quorum": 2, "partition": {"by": "iid"}}
+    scenario = small_topics(tmp_path, clients=clients, topics={"vocabulary": VOCABULARY})
     folder = prepare_run(scenario, 0)
-    for party, (policy, _, _) in refused.items():
-        write_policy(folder.party(party), policy)
+    for client, (policy, _, _) in refused.items():
+        write_policy(folder.client(client), policy)
     run_scenario(scenario)
     reasons = [e["reason"] for e in folder.records("events") if "reason" in e]
-    for party, (_, error, reason) in refused.items():
+    for client, (_, error, reason) in refused.items():
         assert any(error in text and reason in text for text in reasons), reasons
-        ledger = folder.party(party) / "ledger.jsonl"
+        ledger = folder.client(client) / "ledger.jsonl"
         assert not ledger.is_file() or not [e for e in read_ledger(ledger) if e["arrays"]]
-    assert set(read_json(folder.result)["references"]) == {"teacher/party-0", "teacher/party-4"}
+    assert set(read_json(folder.result)["references"]) == {"teacher/client-0", "teacher/client-4"}
 
 
 def test_a_cap_on_words_needs_noise_and_a_small_delta(tmp_path):
     bare = prepare_run(small_topics(tmp_path / "bare"), 0)
-    write_policy(bare.party(0), PrivacyPolicy(words_epsilon=40.0))
-    with pytest.raises(PolicyError, match="under the party's words_epsilon=40"):
-        released_counts(bare.party(0))
+    write_policy(bare.client(0), PrivacyPolicy(vocabulary_epsilon=40.0))
+    with pytest.raises(PolicyError, match="under the client's vocabulary_epsilon=40"):
+        released_counts(bare.client(0))
     loose = {"vocabulary": VOCABULARY | {"delta": 0.1}}
     folder = prepare_run(small_topics(tmp_path / "loose", topics=loose), 0)
     with pytest.raises(PolicyError, match="1 / documents"):
-        released_counts(folder.party(0))
+        released_counts(folder.client(0))
 
 
-def test_parties_tell_no_words_where_those_of_public_documents_count(tmp_path):
+def test_clients_tell_no_words_where_those_of_public_documents_count(tmp_path):
     vocabulary = {"how": "public", "epsilon": 50, "size": 40}
     scenario = small_topics(
-        tmp_path, topics={"vocabulary": vocabulary}, privacy={"words_epsilon": 1}
+        tmp_path, topics={"vocabulary": vocabulary}, privacy={"vocabulary_epsilon": 1}
     )
-    assert "parties tell no words" in str(make_plan(scenario))
+    assert "clients tell no words" in str(make_plan(scenario))
     folder = run_scenario(scenario).folder / "0"
     told = [read_arrays(file) for file in folder.glob("**/words.npz")]
     assert len(told) == 3 and not any(arrays["frequencies"].size for arrays in told)
@@ -226,24 +232,27 @@ def test_parties_tell_no_words_where_those_of_public_documents_count(tmp_path):
 
 
 def test_lists_add_up_and_a_repeated_one_costs_nothing():
-    event = Event("laplace-threshold", 10.0, delta=1e-6)
-    cost = Account("laplace-threshold", {"epsilon": 0.1}, "document", event=event.values())
-    policy = PrivacyPolicy(words_epsilon=0.3, delta=3e-6)
-    twice = account_of_words(cost, [event], policy, repeated=False)
+    event = PrivacyEvent("laplace-threshold", 10.0, delta=1e-6)
+    cost = PrivacyCost("laplace-threshold", {"epsilon": 0.1}, "document", event=event.to_dict())
+    policy = PrivacyPolicy(vocabulary_epsilon=0.3, delta=3e-6)
+    twice = word_release_cost(cost, [event], policy, repeated=False)
     assert twice.epsilon_rdp == pytest.approx(0.2) and twice.delta == pytest.approx(2e-6)
-    third = account_of_words(cost, [replace(event, count=2)], policy, repeated=False)
+    third = word_release_cost(cost, [replace(event, count=2)], policy, repeated=False)
     assert third.epsilon_rdp == pytest.approx(0.3)
     for before in ([replace(event, count=3)], [event, event, event]):
         with pytest.raises(BudgetError, match=r"cap of 0\.3"):
-            account_of_words(cost, before, policy, repeated=False)
-        again = account_of_words(cost, before, policy, repeated=True)
+            word_release_cost(cost, before, policy, repeated=False)
+        again = word_release_cost(cost, before, policy, repeated=True)
         assert again.event is None and again.epsilon_rdp == pytest.approx(0.3)
-    others = [Event("gaussian", 1.0, 5)]
-    assert account_of_words(cost, others, policy, repeated=False).epsilon_rdp == pytest.approx(0.1)
+    others = [PrivacyEvent("gaussian", 1.0, 5)]
+    assert word_release_cost(cost, others, policy, repeated=False).epsilon_rdp == pytest.approx(0.1)
 
 
 def test_lists_compose_with_other_releases_by_addition():
-    lists, gaussian = Event("laplace-threshold", 2.0, 2, delta=1e-6), Event("gaussian", 5.0, 3)
+    lists, gaussian = (
+        PrivacyEvent("laplace-threshold", 2.0, 2, delta=1e-6),
+        PrivacyEvent("gaussian", 5.0, 3),
+    )
     for account in (epsilon_rdp, epsilon_pld):
         assert account([lists], 2e-6) == pytest.approx(1.0)
         both = account([lists, gaussian], 1e-5)
@@ -254,5 +263,5 @@ def test_lists_compose_with_other_releases_by_addition():
 
 def test_a_scenario_can_only_lower_the_cap_on_words():
     for own, asked, cap in ((2.0, None, 2.0), (2.0, 3.0, 2.0), (2.0, 1.0, 1.0), (None, 1.0, 1.0)):
-        policies = PrivacyPolicy(words_epsilon=own), PrivacyPolicy(words_epsilon=asked)
-        assert merge_policies(*policies).words_epsilon == cap
+        policies = PrivacyPolicy(vocabulary_epsilon=own), PrivacyPolicy(vocabulary_epsilon=asked)
+        assert merge_policies(*policies).vocabulary_epsilon == cap

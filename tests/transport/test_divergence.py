@@ -7,14 +7,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedkd.scenario.tables import Labels
-from fedkd.transport.divergence import Divergence
-from fedkd.transport.ground_cost import label_space
-from fedkd.transport.solver import ClosedForm, choose_transport
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.divergence import SinkhornDivergence
+from fedkd.transport.ground_cost import build_label_space
+from fedkd.transport.solver import ClosedFormTransport, build_transport
 from tests.oracles import linear_program
 
 POINTS = ((0.0, 0.0), (1.0, 0.0), (0.0, 2.0), (3.0, 1.0))
-SPACE = label_space(Labels(geometry="coordinates", coordinates=POINTS), list("abcd"))
+SPACE = build_label_space(LabelsConfig(geometry="coordinates", coordinates=POINTS), list("abcd"))
 EXACTLY = {"iterations": 5000, "tolerance": 1e-9}
 
 
@@ -22,16 +22,18 @@ def drawn(seed: int, rows: int = 6) -> Tensor:
     return torch.from_numpy(np.random.default_rng(seed).dirichlet(np.ones(4), rows))
 
 
-def values(transport: Divergence, a: Tensor, b: Tensor) -> Tensor:
+def values(transport: SinkhornDivergence, a: Tensor, b: Tensor) -> Tensor:
     """Return the value of each pair."""
     prepared, one = transport.prepare(b[:, None]), torch.ones(len(a), 1)
     rows = torch.arange(len(a))
-    return torch.stack([transport.total(a[[i]], prepared, one, rows[[i]]) for i in range(len(a))])
+    return torch.stack(
+        [transport.total_cost(a[[i]], prepared, one, rows[[i]]) for i in range(len(a))]
+    )
 
 
-def divergence(**keys: object) -> Divergence:
-    transport = choose_transport(SPACE, **{**EXACTLY, **keys})  # type: ignore[arg-type]
-    assert isinstance(transport, Divergence)
+def divergence(**keys: object) -> SinkhornDivergence:
+    transport = build_transport(SPACE, **{**EXACTLY, **keys})  # type: ignore[arg-type]
+    assert isinstance(transport, SinkhornDivergence)
     return transport
 
 
@@ -79,20 +81,20 @@ def test_mass_beyond_the_reach_costs_no_more() -> None:
 def test_debiasing_brings_a_student_to_its_target() -> None:
     target, distances = drawn(6), {}
     for debias in (False, True):
-        transport = choose_transport(SPACE, epsilon=0.3, debias=debias, iterations=500)
+        transport = build_transport(SPACE, epsilon=0.3, debias=debias, iterations=500)
         prepared = transport.prepare(target[:, None].float())
         logits = torch.zeros(6, 4, requires_grad=True)
         optimizer = torch.optim.Adam([logits], lr=0.05)
         for _ in range(300):
             optimizer.zero_grad()
             student = torch.softmax(logits, dim=1)
-            transport.total(student, prepared, torch.ones(6, 1), torch.arange(6)).backward()
+            transport.total_cost(student, prepared, torch.ones(6, 1), torch.arange(6)).backward()
             optimizer.step()
         distances[debias] = float((torch.softmax(logits.detach(), dim=1) - target).abs().sum())
     assert distances[True] < 0.1 * distances[False]
 
 
 def test_a_closed_form_has_no_bias() -> None:
-    line = label_space(Labels(geometry="ordinal", values=(0, 1, 3)), list("abc"))
-    assert isinstance(choose_transport(line, debias=True), ClosedForm)
-    assert isinstance(choose_transport(line, reach=0.5), Divergence)
+    line = build_label_space(LabelsConfig(geometry="ordinal", values=(0, 1, 3)), list("abc"))
+    assert isinstance(build_transport(line, debias=True), ClosedFormTransport)
+    assert isinstance(build_transport(line, reach=0.5), SinkhornDivergence)

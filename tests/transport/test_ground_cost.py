@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ScenarioError
-from fedkd.scenario.tables import Labels
-from fedkd.transport.ground_cost import LabelSpace, label_space
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.ground_cost import LabelSpace, build_label_space
 
 NAMES = ("anger", "joy", "sadness")
 PLACES = {"anger": (-0.4, 0.8), "joy": (0.9, 0.2), "sadness": (-0.9, -0.4)}
 
 
 def space(names: tuple[str, ...] = NAMES, *, given: Any = None, **keys: Any) -> LabelSpace:
-    return label_space(Labels(**keys), names, **(given or {}))
+    return build_label_space(LabelsConfig(**keys), names, **(given or {}))
 
 
 def distances(points: Any) -> np.ndarray:
@@ -26,14 +26,14 @@ def distances(points: Any) -> np.ndarray:
 
 
 def test_one_hot_labels_are_root_two_apart() -> None:
-    found = space(geometry="onehot", normalise=False)
+    found = space(geometry="onehot", normalize=False)
     np.testing.assert_allclose(found.cost, np.sqrt(2) * (1 - np.eye(3)))
     assert found.coordinates is None
 
 
 @pytest.mark.parametrize("power", [0.5, 1.0, 2.0])
 def test_ordinal_cost_is_the_distance_to_the_power(power: float) -> None:
-    found = space(geometry="ordinal", values=(0, 1, 3), power=power, normalise=False)
+    found = space(geometry="ordinal", values=(0, 1, 3), power=power, normalize=False)
     np.testing.assert_allclose(found.cost[0], (0, 1, 3**power))
     np.testing.assert_array_equal(found.coordinates, [[0], [1], [3]])
 
@@ -50,7 +50,7 @@ def test_coordinates_by_name_do_not_depend_on_the_order_they_are_written_in() ->
     backwards = dict(reversed(PLACES.items()))
     listed = tuple(PLACES.values())
     costs = [
-        space(geometry="coordinates", coordinates=given, normalise=False).cost
+        space(geometry="coordinates", coordinates=given, normalize=False).cost
         for given in (PLACES, backwards, listed)
     ]
     for cost in costs:
@@ -58,7 +58,7 @@ def test_coordinates_by_name_do_not_depend_on_the_order_they_are_written_in() ->
 
 
 def test_hybrid_adds_the_squared_distances() -> None:
-    found = space(geometry="hybrid", coordinates=PLACES, normalise=False)
+    found = space(geometry="hybrid", coordinates=PLACES, normalize=False)
     both = distances(tuple(PLACES.values())) ** 2 + 2 * (1 - np.eye(3))
     np.testing.assert_allclose(found.cost**2, both)
     np.testing.assert_array_equal(found.coordinates, list(PLACES.values()))
@@ -66,7 +66,7 @@ def test_hybrid_adds_the_squared_distances() -> None:
 
 def test_embeddings_are_scaled_to_unit_length() -> None:
     vectors = np.array([[3.0, 0.0], [0.0, 5.0], [-2.0, 0.0]])
-    found = space(given={"embed": lambda names: vectors}, geometry="embedding", normalise=False)
+    found = space(given={"embed": lambda names: vectors}, geometry="embedding", normalize=False)
     np.testing.assert_allclose(found.cost[0], (0, np.sqrt(2), 2))
     np.testing.assert_allclose(np.linalg.norm(found.coordinates, axis=1), 1)
 
@@ -88,14 +88,14 @@ def test_matrix_is_read_relative_to_the_current_directory(
 
 
 @pytest.mark.parametrize("geometry", ["onehot", "ordinal", "coordinates", "hybrid"])
-def test_normalised_cost_has_largest_entry_one_and_points_in_its_unit(geometry: str) -> None:
+def test_normalized_cost_has_largest_entry_one_and_points_in_its_unit(geometry: str) -> None:
     given = {"values": (5, 9, 1), "coordinates": PLACES}
     found = space(geometry=geometry, given=given)
     assert found.cost.max() == pytest.approx(1)
     np.testing.assert_allclose(found.cost, distances(found.points), atol=1e-12)
 
 
-def test_the_scenario_outranks_the_catalogue() -> None:
+def test_the_scenario_outranks_the_catalog() -> None:
     own = space(geometry="ordinal", values=(0, 1, 2), given={"values": (5, 9, 1)})
     np.testing.assert_array_equal(own.coordinates, [[0], [1], [2]])
     fallen = space(geometry="onehot", given={"coordinates": PLACES | {"fear": (0, 1)}})
@@ -198,7 +198,7 @@ def test_a_matrix_that_names_its_labels_may_have_any_order(tmp_path: Path) -> No
         cells = [abs(names.index(one) - names.index(other)) for other in order]
         lines.append(",".join([one, *map(str, cells)]))
     file.write_text("\n".join(lines))
-    cost = space(geometry="matrix", matrix=str(file), normalise=False).cost
+    cost = space(geometry="matrix", matrix=str(file), normalize=False).cost
     assert cost[0].tolist() == list(range(len(names)))
     file.write_text("\n".join(lines[:-1]))
     with pytest.raises(ScenarioError, match=f"no line or column '{names[0]}'"):
@@ -219,7 +219,7 @@ def test_tables_with_names_are_read_as_programs_write_them(text, told, tmp_path:
     file = tmp_path / "cost.csv"
     file.write_text(text)
     if told is None:
-        cost = space(geometry="matrix", matrix=str(file), normalise=False).cost
+        cost = space(geometry="matrix", matrix=str(file), normalize=False).cost
         assert cost.tolist() == [[0, 1, 2], [1, 0, 3], [2, 3, 0]]
     else:
         with pytest.raises(ScenarioError, match=told):

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import sinkhorn, solve
-from fedkd.transport.solver import Entropic
+from fedkd.transport.solver import EntropicTransport
 from tests.oracles import transport_cost
 
 COST = torch.tensor([[0.0, 1.0, 3.0], [1.0, 0.0, 1.5], [3.0, 1.5, 0.0]]) / 3
@@ -78,9 +78,9 @@ def test_instances_that_stop_early_are_counted() -> None:
     unconverged = int((found.marginal_error > 1e-4).sum())
     assert 0 < unconverged < 300
     assert int(found.iterations.max()) == 10
-    transport = Entropic(gibbs, iterations=10, tolerance=1e-4)
-    transport.total(a, transport.prepare(b)[:, None], torch.ones(300, 1), torch.arange(300))
-    assert (transport.tally.solved, transport.tally.unconverged) == (300, unconverged)
+    transport = EntropicTransport(gibbs, iterations=10, tolerance=1e-4)
+    transport.total_cost(a, transport.prepare(b)[:, None], torch.ones(300, 1), torch.arange(300))
+    assert (transport.stats.solved, transport.stats.unconverged) == (300, unconverged)
 
 
 def test_the_tolerance_is_the_error_of_the_plan_that_is_returned() -> None:
@@ -98,7 +98,7 @@ def test_the_kernel_and_the_log_domain_agree() -> None:
     a, b = (x.double() / x.double().sum(dim=1, keepdim=True) for x in (rows(9, 50), rows(10, 50)))
     gibbs = gibbs_kernel(COST, 0.05)
     kernel = solve(a, b, gibbs, iterations=5000, tolerance=1e-10)
-    logs = solve(a, b, replace(gibbs, double=None), iterations=5000, tolerance=1e-10)
+    logs = solve(a, b, replace(gibbs, kernel64=None), iterations=5000, tolerance=1e-10)
     assert float(logs.marginal_error.max()) <= 1e-10
     torch.testing.assert_close(logs.value, kernel.value, atol=1e-9, rtol=1e-9)
     torch.testing.assert_close(logs.f, kernel.f, atol=1e-8, rtol=1e-8)
@@ -107,7 +107,7 @@ def test_the_kernel_and_the_log_domain_agree() -> None:
 def test_rows_that_leave_the_range_of_a_kernel_are_solved_again() -> None:
     a, b = rows(11, 40), torch.eye(3)[torch.arange(40) % 3]
     steep = gibbs_kernel(COST, 0.002)
-    underflown = replace(steep, single=torch.exp(-steep.cost / 0.002).float())
+    underflown = replace(steep, kernel32=torch.exp(-steep.cost / 0.002).float())
     found, expected = solve(a, b, underflown), solve(a, b, steep)
     assert bool(torch.isfinite(found.f).all())
     torch.testing.assert_close(found.value, expected.value)

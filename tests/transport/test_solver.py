@@ -9,14 +9,19 @@ import pytest
 import torch
 
 from fedkd.errors import ScenarioError
-from fedkd.scenario.tables import Labels
-from fedkd.transport.ground_cost import LabelSpace, label_space
-from fedkd.transport.solver import ClosedForm, Entropic, GeomlossCompat, choose_transport
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.transport.solver import (
+    ClosedFormTransport,
+    EntropicTransport,
+    GeomlossCompat,
+    build_transport,
+)
 from tests.oracles import linear_program
 
 
 def space(count: int, **keys: Any) -> LabelSpace:
-    return label_space(Labels(**keys), [f"label {i}" for i in range(count)])
+    return build_label_space(LabelsConfig(**keys), [f"label {i}" for i in range(count)])
 
 
 def pairs(count: int, labels: int) -> tuple[np.ndarray, np.ndarray]:
@@ -31,11 +36,11 @@ CLOSED = {
         4, geometry="coordinates", coordinates=((0, 0), (3, 4), (6, 8), (1.5, 2))
     ),
     "ties on a line": space(4, geometry="ordinal", values=(1, 1, 2, 5)),
-    "one-hot": space(6, geometry="onehot", normalise=False),
+    "one-hot": space(6, geometry="onehot", normalize=False),
     "equal coordinates": space(
         3, geometry="coordinates", coordinates=((0, 0), (1, 0), (0.5, 0.75**0.5))
     ),
-    "two labels": space(2, geometry="hybrid", values=(0, 7), normalise=False),
+    "two labels": space(2, geometry="hybrid", values=(0, 7), normalize=False),
     "one label": space(1, geometry="onehot"),
 }
 
@@ -43,13 +48,13 @@ CLOSED = {
 @pytest.mark.parametrize("name", CLOSED)
 def test_costs_with_a_closed_form_take_it_and_equal_the_linear_program(name: str) -> None:
     labels = CLOSED[name]
-    transport = choose_transport(labels)
-    assert isinstance(transport, ClosedForm)
+    transport = build_transport(labels)
+    assert isinstance(transport, ClosedFormTransport)
     a, b = pairs(40, len(labels.names))
     student, teacher = torch.as_tensor(a), transport.prepare(torch.as_tensor(b))
     one = torch.ones(1, 1), torch.arange(1)
     values = [
-        float(transport.total(student[i : i + 1], teacher[i : i + 1, None], *one))
+        float(transport.total_cost(student[i : i + 1], teacher[i : i + 1, None], *one))
         for i in range(40)
     ]
     np.testing.assert_allclose(values, linear_program(a, b, labels.cost), atol=1e-9)
@@ -64,22 +69,22 @@ def test_costs_with_a_closed_form_take_it_and_equal_the_linear_program(name: str
     ],
 )
 def test_other_costs_take_sinkhorn(labels: LabelSpace) -> None:
-    assert isinstance(choose_transport(labels), Entropic)
+    assert isinstance(build_transport(labels), EntropicTransport)
 
 
 def test_a_solver_asked_for_is_the_one_used() -> None:
     line = CLOSED["unsorted line"]
-    assert isinstance(choose_transport(line, solver="sinkhorn"), Entropic)
-    assert isinstance(choose_transport(line, solver="geomloss_compat"), GeomlossCompat)
+    assert isinstance(build_transport(line, solver="sinkhorn"), EntropicTransport)
+    assert isinstance(build_transport(line, solver="geomloss_compat"), GeomlossCompat)
     with pytest.raises(ScenarioError, match="geomloss_compat"):
-        choose_transport(
+        build_transport(
             space(3, geometry="ordinal", values=(0, 1, 2), power=2), solver="geomloss_compat"
         )
 
 
-@pytest.mark.parametrize("normalise", [True, False])
-def test_epsilon_is_a_share_of_the_largest_cost(normalise: bool) -> None:
-    labels = space(4, geometry="hybrid", values=(0, 1, 2, 9), normalise=normalise)
-    transport = choose_transport(labels, epsilon=0.1)
-    assert isinstance(transport, Entropic)
+@pytest.mark.parametrize("normalize", [True, False])
+def test_epsilon_is_a_share_of_the_largest_cost(normalize: bool) -> None:
+    labels = space(4, geometry="hybrid", values=(0, 1, 2, 9), normalize=normalize)
+    transport = build_transport(labels, epsilon=0.1)
+    assert isinstance(transport, EntropicTransport)
     assert transport.gibbs.epsilon == pytest.approx(0.1 * labels.cost.max())

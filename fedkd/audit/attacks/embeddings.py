@@ -6,11 +6,11 @@ import math
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.seeds import make_rng
 from fedkd.audit.attacks.scoring import clopper_pearson
-from fedkd.seeds import numpy_generator
 
-BLOCK = 256
+CHUNK_SIZE = 256
 
 
 def compare_embeddings(
@@ -36,9 +36,9 @@ def compare_embeddings(
     count = min(len(private), len(held_out))
     if not count or not len(released):
         return {"n": 0, "reason": "no held-out rows to compare with"}
-    draw = numpy_generator(seed, "", 0, "rows of the embedding attack")
+    draw = make_rng(seed, "", 0, "rows of the embedding attack")
     (near, private_row), (far, control_row) = (
-        nearest(released, rows[np.sort(draw.permutation(len(rows))[:count])])
+        nearest_neighbors(released, rows[np.sort(draw.permutation(len(rows))[:count])])
         for rows in (private, held_out)
     )
     wins = (near < far) + 0.5 * (near == far)
@@ -61,12 +61,14 @@ def compare_embeddings(
     }
 
 
-def nearest(points: Float64Array, others: Float64Array) -> tuple[Float64Array, Int64Array]:
+def nearest_neighbors(
+    points: Float64Array, others: Float64Array
+) -> tuple[Float64Array, Int64Array]:
     """Return each point's Euclidean distance to the nearest of the others, and which that is."""
     squared = (others * others).sum(axis=1)
     distances, places = [], []
-    for start in range(0, len(points), BLOCK):
-        block = points[start : start + BLOCK]
+    for start in range(0, len(points), CHUNK_SIZE):
+        block = points[start : start + CHUNK_SIZE]
         to_others = squared - 2 * block @ others.T
         distances.append(to_others.min(axis=1) + (block * block).sum(axis=1))
         places.append(to_others.argmin(axis=1))

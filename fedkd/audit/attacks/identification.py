@@ -1,4 +1,4 @@
-"""Party identification: whose release is this, if the names are taken off?"""
+"""Client identification: whose release is this, if the names are taken off?"""
 
 from __future__ import annotations
 
@@ -7,68 +7,69 @@ from collections.abc import Mapping
 import numpy as np
 from scipy.optimize import linear_sum_assignment
 
-from fedkd.arrays import Float64Array
-from fedkd.audit.attacks.label_distribution import divergence, mean_answer, shares
-from fedkd.seeds import numpy_generator
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.seeds import make_rng
+from fedkd.audit.attacks.label_distribution import kl_divergence, mean_prediction, normalize_counts
 
-DRAWS = 20
-SHUFFLES = 20
-FLOOR = 1e-6
+NUM_DRAWS = 20
+NUM_PERMUTATIONS = 20
+PROB_FLOOR = 1e-6
 
 
-def identify_parties(
-    answers: Mapping[str, Float64Array], counts: Mapping[str, Float64Array], seed: int
+def reidentify_clients(
+    predictions: Mapping[str, Float64Array], counts: Mapping[str, Float64Array], seed: int
 ) -> dict[str, float | str]:
     """Return how often nameless releases are given the right name.
 
     Args:
-        answers: released probabilities (rows, labels) by party, for the same rows.
-        counts: true label counts (labels,) by party; empty where they are not known.
+        predictions: released probabilities (rows, labels) by client, for the same rows.
+        counts: true label counts (labels,) by client; empty where they are not known.
         seed: draws the halves.
 
     Returns:
         ``linked``: the names of one half of the rows are known and those of the other half are
         guessed, mean over twenty random halves. ``by_label_counts``: nothing is known but each
-        party's label counts. ``chance``: what shuffled names reach, 1 / parties.
+        client's label counts. ``chance``: what shuffled names reach, 1 / clients.
     """
-    parties = list(answers)
-    if len(parties) < 2:
-        return {"parties": len(parties), "reason": "one party alone has nobody to be taken for"}
-    probs = np.stack([answers[party] for party in parties])
+    clients = list(predictions)
+    if len(clients) < 2:
+        return {"clients": len(clients), "reason": "one client alone has nobody to be taken for"}
+    probs = np.stack([predictions[client] for client in clients])
     rows = probs.shape[1]
-    draw = numpy_generator(seed, "", 0, "halves of the identification")
-    shuffle = numpy_generator(seed, "", 0, "orders of the identification")
+    draw = make_rng(seed, "", 0, "halves of the identification")
+    shuffle = make_rng(seed, "", 0, "orders of the identification")
     rates = []
-    for _ in range(DRAWS if rows >= 2 else 0):
+    for _ in range(NUM_DRAWS if rows >= 2 else 0):
         order = draw.permutation(rows)
         first, second = (
-            signatures(probs[:, half]) for half in (order[: rows // 2], order[rows // 2 :])
+            prediction_signatures(probs[:, half])
+            for half in (order[: rows // 2], order[rows // 2 :])
         )
         cost = ((first[:, None] - second[None]) ** 2).sum(axis=2)
         rates.append(_share_matched(cost, shuffle))
     figures: dict[str, float | str] = {
-        "parties": len(parties),
+        "clients": len(clients),
         "rows": rows,
-        "chance": 1 / len(parties),
+        "chance": 1 / len(clients),
     }
     if rates:
         figures["linked"] = float(np.mean(rates))
     if counts:
-        guesses = [mean_answer(answers[party]) for party in parties]
-        truth = [shares(counts[party]) for party in parties]
+        guesses = [mean_prediction(predictions[client]) for client in clients]
+        truth = [normalize_counts(counts[client]) for client in clients]
         cost = np.array(
-            [[divergence(distribution, guess) for guess in guesses] for distribution in truth]
+            [[kl_divergence(distribution, guess) for guess in guesses] for distribution in truth]
         )
         figures["by_label_counts"] = _share_matched(cost, shuffle)
     return figures
 
 
-def signatures(probs: Float64Array) -> Float64Array:
-    """Return what tells each teacher's answers (parties, rows, labels) from the others'.
+def prediction_signatures(probs: Float64Array) -> Float64Array:
+    """Return what tells each teacher's answers (clients, rows, labels) from the others'.
 
-    Per label the mean and spread of ln p_k(x) less the parties' mean of it, (parties, 2 labels).
+    Per label the mean and spread of ln p_k(x) less the clients' mean of it, (clients, 2 labels).
     """
-    logs = np.log(np.asarray(probs, np.float64) + FLOOR)
+    logs = np.log(np.asarray(probs, np.float64) + PROB_FLOOR)
     rest = logs - logs.mean(axis=0)
     return np.concatenate([rest.mean(axis=1), rest.std(axis=1)], axis=1)
 
@@ -80,7 +81,7 @@ def _share_matched(cost: Float64Array, draw: np.random.Generator) -> float:
     right one. The mean over shuffled orders gives ties the rate of a guess.
     """
     rates = []
-    for _ in range(SHUFFLES):
+    for _ in range(NUM_PERMUTATIONS):
         order, names = draw.permutation(len(cost)), draw.permutation(len(cost))
         rows, columns = linear_sum_assignment(cost[np.ix_(order, names)])
         rates.append((order[rows] == names[columns]).mean())

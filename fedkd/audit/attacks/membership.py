@@ -1,18 +1,18 @@
-"""Membership inference: was this labelled text among a party's private rows?
+"""Membership inference: was this labeled text among a client's private rows?
 
 Each attack scores the rows of a challenge set, higher for members. ``target`` (n, labels) holds the
-party's answers on them, ``label`` (n,) what the attacker knows their labels to be.
+client's answers on them, ``label`` (n,) what the attacker knows their labels to be.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 
-FLOOR = 1e-6
+PROB_FLOOR = 1e-6
 # From fewer reference models a row's own spread is mostly noise; the rows then share one.
-FEWEST_FOR_SPREAD = 8
+MIN_MODELS_FOR_STD = 8
 
 
 def scaled_confidence(probs: Float64Array, label: Int64Array) -> Float64Array:
@@ -24,34 +24,38 @@ def scaled_confidence(probs: Float64Array, label: Int64Array) -> Float64Array:
     rows = np.arange(len(probs))
     right = probs[rows, label]
     wrong = probs.sum(axis=1) - right
-    return np.asarray(np.log(right + FLOOR) - np.log(np.maximum(wrong, 0) + FLOOR), np.float64)
+    return np.asarray(
+        np.log(right + PROB_FLOOR) - np.log(np.maximum(wrong, 0) + PROB_FLOOR), np.float64
+    )
 
 
 def confidence_scores(target: Float64Array, label: Int64Array) -> Float64Array:
-    """Return the party's confidence in the known label (Yeom et al. 2018): no references."""
+    """Return the client's confidence in the known label (Yeom et al. 2018): no references."""
     return scaled_confidence(target, label)
 
 
-def lira_scores(target: Float64Array, references: Float64Array, label: Int64Array) -> Float64Array:
+def lira_scores(
+    target: Float64Array, reference_probs: Float64Array, label: Int64Array
+) -> Float64Array:
     """Return how far the confidence lies above what models without the row reach, in spreads.
 
     This is the offline likelihood-ratio attack of Carlini et al. 2022.
 
     Args:
-        target: the party's answers, (n, labels).
-        references: answers on the same rows, (models, n, labels): those of the other parties in the
-            co-operative attack, of models distilled from the party's own releases in the distilled
+        target: the client's answers, (n, labels).
+        reference_probs: answers on the same rows, (models, n, labels): those of the other clients in the
+            co-operative attack, of models distilled from the client's own releases in the distilled
             one (Shi et al., PoPETs 2025).
         label: known labels, (n,).
 
     Raises:
         ValueError: there are no references.
     """
-    if not len(references):
+    if not len(reference_probs):
         raise ValueError("Expected at least one reference model")
-    without = np.stack([scaled_confidence(reference, label) for reference in references])
+    without = np.stack([scaled_confidence(reference, label) for reference in reference_probs])
     gap = scaled_confidence(target, label) - without.mean(axis=0)
-    if len(references) < FEWEST_FOR_SPREAD:
+    if len(reference_probs) < MIN_MODELS_FOR_STD:
         return np.asarray(gap, np.float64)
     spread = without.std(axis=0, ddof=1)
-    return np.asarray(gap / (spread + 0.1 * (np.median(spread) + FLOOR)), np.float64)
+    return np.asarray(gap / (spread + 0.1 * (np.median(spread) + PROB_FLOOR)), np.float64)

@@ -10,17 +10,17 @@ import numpy as np
 from scipy.optimize import brentq
 from scipy.stats import beta, norm, rankdata
 
-from fedkd.arrays import Float64Array, Int64Array
-from fedkd.seeds import numpy_generator
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.seeds import make_rng
 
 CONFIDENCE = 0.95
-LEVELS = {"1pct": 0.01, "0.1pct": 0.001}
+FPR_LEVELS = {"1pct": 0.01, "0.1pct": 0.001}
 # A rate of false positives that rests on fewer rows than this says nothing.
-FEWEST_FALSE = 10
+MIN_FALSE_POSITIVES = 10
 
 
 @dataclass(frozen=True)
-class TruePositives:
+class TprAtFpr:
     """A true-positive rate and its 95 % interval, at a false-positive rate of ``fpr`` or less."""
 
     fpr: float
@@ -37,44 +37,49 @@ class AttackResult:
         auc: area under the ROC curve; ½ is chance.
         low: lower end of its 95 % interval.
         high: upper end.
-        members: how many there were.
-        nonmembers: how many there were.
+        num_members: how many there were.
+        num_nonmembers: how many there were.
         tpr: true-positive rates at the levels of :data:`LEVELS`. None where a level is below
             10 / non-members.
-        floor: the rate at the smallest level that is not.
+        tpr_at_min_fpr: the rate at the smallest level that is not.
         epsilon_lower: lower confidence bound on epsilon at ``delta``.
-        epsilon_refuted: the same at the confidence that many attacks together ask of each.
+        epsilon_lower_adjusted: the same at the confidence that many attacks together ask of each.
         delta: the δ of both bounds.
     """
 
     auc: float
     low: float
     high: float
-    members: int
-    nonmembers: int
-    tpr: dict[str, TruePositives | None]
-    floor: TruePositives | None
+    num_members: int
+    num_nonmembers: int
+    tpr: dict[str, TprAtFpr | None]
+    tpr_at_min_fpr: TprAtFpr | None
     epsilon_lower: float
-    epsilon_refuted: float
+    epsilon_lower_adjusted: float
     delta: float
 
-    def as_json(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return plain values under stable keys; a level that n is too small for is null."""
         values: dict[str, Any] = {"auc": self.auc, "low": self.low, "high": self.high}
         for name, level in self.tpr.items():
             values[f"tpr_at_{name}"] = None if level is None else level.tpr
             values[f"tpr_at_{name}_low"] = None if level is None else level.low
             values[f"tpr_at_{name}_high"] = None if level is None else level.high
-        if self.floor is not None:
-            values["tpr_at_floor"] = vars(self.floor)
-        values |= {"n": min(self.members, self.nonmembers), "members": self.members}
-        values |= {"nonmembers": self.nonmembers, "delta": self.delta}
+        if self.tpr_at_min_fpr is not None:
+            values["tpr_at_floor"] = vars(self.tpr_at_min_fpr)
+        values |= {"n": min(self.num_members, self.num_nonmembers), "members": self.num_members}
+        values |= {"nonmembers": self.num_nonmembers, "delta": self.delta}
         values |= {"epsilon_lower": self.epsilon_lower}
-        return values | {"epsilon_refuted": self.epsilon_refuted}
+        return values | {"epsilon_lower_adjusted": self.epsilon_lower_adjusted}
 
 
 def evaluate_attack(
-    members: Float64Array, nonmembers: Float64Array, *, delta: float, seed: int, attacks: int = 1
+    members: Float64Array,
+    nonmembers: Float64Array,
+    *,
+    delta: float,
+    seed: int,
+    num_attacks: int = 1,
 ) -> AttackResult:
     """Return how well the scores of members stand out from those of non-members.
 
@@ -82,8 +87,8 @@ def evaluate_attack(
         members: scores (m,), meant to be higher.
         nonmembers: scores (n,).
         delta: the δ at which epsilon is bounded from below.
-        seed: decides the halves of :func:`epsilon_lower`.
-        attacks: how many are made in all. ``epsilon_refuted`` holds for all of them together with
+        seed: decides the halves of :func:`epsilon_lower_bound`.
+        num_attacks: how many are made in all. ``epsilon_lower_adjusted`` holds for all of them together with
             95 % (Bonferroni).
 
     Raises:
@@ -95,21 +100,25 @@ def evaluate_attack(
         raise ValueError("Expected finite scores")
     area = auc(members, nonmembers)
     low, high = auc_interval(area, len(members), len(nonmembers))
-    floor = FEWEST_FALSE / len(nonmembers)
+    floor = MIN_FALSE_POSITIVES / len(nonmembers)
     return AttackResult(
         auc=area,
         low=low,
         high=high,
-        members=len(members),
-        nonmembers=len(nonmembers),
+        num_members=len(members),
+        num_nonmembers=len(nonmembers),
         tpr={
-            name: true_positives(members, nonmembers, fpr) if fpr >= floor else None
-            for name, fpr in LEVELS.items()
+            name: tpr_at_fpr(members, nonmembers, fpr) if fpr >= floor else None
+            for name, fpr in FPR_LEVELS.items()
         },
-        floor=true_positives(members, nonmembers, floor) if floor < 1 else None,
-        epsilon_lower=epsilon_lower(members, nonmembers, delta=delta, seed=seed),
-        epsilon_refuted=epsilon_lower(
-            members, nonmembers, delta=delta, seed=seed, confidence=1 - (1 - CONFIDENCE) / attacks
+        tpr_at_min_fpr=tpr_at_fpr(members, nonmembers, floor) if floor < 1 else None,
+        epsilon_lower=epsilon_lower_bound(members, nonmembers, delta=delta, seed=seed),
+        epsilon_lower_adjusted=epsilon_lower_bound(
+            members,
+            nonmembers,
+            delta=delta,
+            seed=seed,
+            confidence=1 - (1 - CONFIDENCE) / num_attacks,
         ),
         delta=delta,
     )
@@ -122,17 +131,17 @@ def auc(members: Float64Array, nonmembers: Float64Array) -> float:
     return float((ranks[:m].sum() - m * (m + 1) / 2) / (m * n))
 
 
-def auc_interval(area: float, members: int, nonmembers: int) -> tuple[float, float]:
+def auc_interval(area: float, num_members: int, num_nonmembers: int) -> tuple[float, float]:
     """Return the 95 % interval of an AUC (Newcombe, Statistics in Medicine 2006, method 5).
 
     It inverts the Hanley–McNeil variance at the bound itself, so that it does not shrink to a
     point where an attack is perfect.
     """
     z = float(norm.ppf((1 + CONFIDENCE) / 2))
-    extra = (members + nonmembers) / 2 - 1
+    extra = (num_members + num_nonmembers) / 2 - 1
 
     def off(bound: float) -> float:
-        spread = bound * (1 - bound) / (members * nonmembers)
+        spread = bound * (1 - bound) / (num_members * num_nonmembers)
         spread *= 1 + extra * ((1 - bound) / (2 - bound) + bound / (1 + bound))
         return (area - bound) ** 2 - z * z * spread
 
@@ -142,10 +151,10 @@ def auc_interval(area: float, members: int, nonmembers: int) -> tuple[float, flo
 
 
 def clopper_pearson(
-    hits: Int64Array | int, trials: int, confidence: float = CONFIDENCE
+    successes: Int64Array | int, trials: int, confidence: float = CONFIDENCE
 ) -> tuple[Float64Array, Float64Array]:
     """Return the exact two-sided interval of a share (Clopper & Pearson 1934), (k,) and (k,)."""
-    count = np.atleast_1d(np.asarray(hits, np.float64))
+    count = np.atleast_1d(np.asarray(successes, np.float64))
     tail = (1 - confidence) / 2
     low = np.where(count > 0, beta.ppf(tail, np.maximum(count, 1), trials - count + 1), 0.0)
     missed = np.maximum(trials - count, 1)
@@ -153,16 +162,16 @@ def clopper_pearson(
     return low, high
 
 
-def true_positives(members: Float64Array, nonmembers: Float64Array, fpr: float) -> TruePositives:
+def tpr_at_fpr(members: Float64Array, nonmembers: Float64Array, fpr: float) -> TprAtFpr:
     """Return the share of members above the lowest threshold that lets through ``fpr``."""
     allowed = min(math.floor(fpr * len(nonmembers) + 1e-9), len(nonmembers) - 1)
     threshold = np.sort(nonmembers)[::-1][allowed]
     hits = int((members > threshold).sum())
     low, high = clopper_pearson(hits, len(members))
-    return TruePositives(fpr, hits / len(members), float(low[0]), float(high[0]))
+    return TprAtFpr(fpr, hits / len(members), float(low[0]), float(high[0]))
 
 
-def epsilon_lower(
+def epsilon_lower_bound(
     members: Float64Array,
     nonmembers: Float64Array,
     *,
@@ -184,7 +193,7 @@ def epsilon_lower(
         seed: draws the halves.
         confidence: how surely the bound holds.
     """
-    draw = numpy_generator(seed, "", 0, "halves of the epsilon bound")
+    draw = make_rng(seed, "", 0, "halves of the epsilon bound")
     inside, outside = draw.permutation(members), draw.permutation(nonmembers)
     first, second = len(inside) // 2, len(outside) // 2
     if min(first, second) < 1:

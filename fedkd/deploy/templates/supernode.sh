@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# This party's node, in the foreground. `fedkd deploy up` runs this in the background.
+# This client's node, in the foreground. `fedkd deploy up` runs this in the background.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 . ./environment.sh

@@ -1,4 +1,4 @@
-"""What a party does to its answers, and what that costs: one mechanism a file, found by name."""
+"""What a client does to its answers, and what that costs: one mechanism a file, found by name."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from fedkd.privacy.mechanisms.base import Mechanism
 from fedkd.registry import Registry
 from fedkd.scenario.privacy import PrivacyPolicy
 
-__all__ = ["MECHANISMS", "Mechanism", "mechanism_of"]
+__all__ = ["MECHANISMS", "Mechanism", "get_mechanism"]
 
 MECHANISMS = Registry(
     "fedkd.privacy.mechanisms",
     Mechanism,
     {
         "argmax": "fedkd.privacy.mechanisms.heuristics:Argmax",
-        "dp-sgd": "fedkd.privacy.mechanisms.dp_sgd:DpSgd",
+        "dp-sgd": "fedkd.privacy.mechanisms.dp_sgd:DPSGD",
         "gaussian": "fedkd.privacy.mechanisms.gaussian:Gaussian",
         "laplace": "fedkd.privacy.mechanisms.laplace:Laplace",
         "none": "fedkd.privacy.mechanisms.none:Unprotected",
-        "pate": "fedkd.privacy.mechanisms.pate:Pate",
-        "randomised-response": "fedkd.privacy.mechanisms.randomised_response:RandomisedResponse",
+        "pate": "fedkd.privacy.mechanisms.pate:PATE",
+        "randomized-response": "fedkd.privacy.mechanisms.randomized_response:RandomizedResponse",
         "rounding": "fedkd.privacy.mechanisms.heuristics:Rounding",
         "temperature": "fedkd.privacy.mechanisms.heuristics:Temperature",
         "top-k": "fedkd.privacy.mechanisms.heuristics:TopK",
@@ -26,7 +26,7 @@ MECHANISMS = Registry(
 )
 
 
-def mechanism_of(policy: PrivacyPolicy) -> Mechanism:
+def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
     """Return the mechanism that a policy names, with its settings."""
     mechanism: Mechanism = policy.mechanism.resolve()
     return mechanism

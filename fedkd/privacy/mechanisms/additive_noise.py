@@ -8,47 +8,49 @@ from typing import ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedkd.arrays import Float64Array
-from fedkd.privacy.keystream import Stream
-from fedkd.privacy.mechanisms.base import NoisyAnswers
-from fedkd.scenario.base import Positive
+from fedkd._utils.arrays import Float64Array
+from fedkd.privacy.keystream import NoiseStream
+from fedkd.privacy.mechanisms.base import OutputPerturbation
+from fedkd.scenario.base import PositiveFloat
 
 
-class AdditiveNoise(NoisyAnswers):
+class AdditiveNoise(OutputPerturbation):
     """Noise on every probability of every row.
 
-    Any other model may stand in a party's place, so that the guarantee is for the whole party.
+    Any other model may stand in a client's place, so that the guarantee is for the whole client.
     Rows compose, and the projection onto the simplex is post-processing.
 
     Attributes:
-        order: the norm in which the sensitivity is measured, 1 or 2.
+        norm_order: the norm in which the sensitivity is measured, 1 or 2.
         diameter: how far apart two points of the simplex can be in that norm.
     """
 
-    unit = "party"
+    unit = "client"
     protection = "noisy answers"
-    safer_smaller = ("clip",)
-    order: ClassVar[Literal[1, 2]]
+    stricter_if_smaller = ("clip",)
+    norm_order: ClassVar[Literal[1, 2]]
     diameter: ClassVar[float]
 
-    noise: Positive | None = Field(
+    noise_scale: PositiveFloat | None = Field(
         None, description="scale, in probability; calibrated to the budget when absent"
     )
-    clip: Positive | None = Field(None, description="largest distance of a row from uniform")
+    clip_norm: PositiveFloat | None = Field(
+        None, description="largest distance of a row from uniform"
+    )
 
     @property
     def sensitivity(self) -> float:
-        """How far apart the rows of two parties can be after clipping."""
-        return self.diameter if self.clip is None else min(self.diameter, 2 * self.clip)
+        """How far apart the rows of two clients can be after clipping."""
+        return self.diameter if self.clip_norm is None else min(self.diameter, 2 * self.clip_norm)
 
     @abstractmethod
-    def draw(self, stream: Stream, shape: tuple[int, ...]) -> Float64Array:
+    def sample_noise(self, stream: NoiseStream, shape: tuple[int, ...]) -> Float64Array:
         """Return noise of scale 1."""
 
-    def apply(self, probs: Float64Array, stream: Stream) -> Float64Array:
+    def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return noisy probabilities (rows, labels) on the simplex."""
-        clipped = clip_to_uniform(probs, self.clip, self.order)
-        return project_to_simplex(clipped + self.scale * self.draw(stream, probs.shape))
+        clipped = clip_to_uniform(probs, self.clip_norm, self.norm_order)
+        return project_to_simplex(clipped + self.scale * self.sample_noise(stream, probs.shape))
 
 
 def clip_to_uniform(probs: Float64Array, radius: float | None, order: int) -> Float64Array:

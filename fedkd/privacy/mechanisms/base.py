@@ -13,9 +13,9 @@ A mechanism is one class. This one can be pasted as it stands into a file, ``noi
     class NoisyLabel(NoisyAnswers):
         name: Literal["noisy-label"] = "noisy-label"
 
-        unit = "party"
+        unit = "client"
         protection = "noisy labels"
-        plain_words = "as noisy labels"
+        description = "as noisy labels"
         proof = "Gaussian noise on every answer, of which the largest entry alone is released"
 
         def event(self, rows, labels):
@@ -25,7 +25,7 @@ A mechanism is one class. This one can be pasted as it stands into a file, ``noi
             noisy = probs + self.scale * stream.normal(probs.shape)
             return np.eye(probs.shape[1])[noisy.argmax(axis=1)]
 
-and a scenario, or a party's own policy, asks for it with ::
+and a scenario, or a client's own policy, asks for it with ::
 
     plugins = ["noisy_label.py"]
 
@@ -44,81 +44,82 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field
 
-from fedkd.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import PolicyError, expected
-from fedkd.models import parse_model, training
-from fedkd.privacy.accountant import Event, calibrate
-from fedkd.privacy.keystream import NoiseKey, Stream
+from fedkd.models import parse_model
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
+from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.requests import Protection
-from fedkd.scenario.base import Frozen, Positive
-from fedkd.scenario.privacy import MechanismSpec, Unit
-from fedkd.scenario.tables import ModelSpec
+from fedkd.scenario.base import BaseConfig, PositiveFloat
+from fedkd.scenario.config import ModelSpec
+from fedkd.scenario.privacy import MechanismSpec, PrivacyUnit
+from fedkd.training import trainer as training
 
 
 @dataclass(frozen=True)
 class TeacherSetup:
-    """Where a party's teacher lies and how it is made, for mechanisms that train it themselves.
+    """Where a client's teacher lies and how it is made, for mechanisms that train it themselves.
 
     Attributes:
-        folder: the party's own; the teacher is saved in ``teacher`` below it.
+        folder: the client's own; the teacher is saved in ``teacher`` below it.
         model: the kind of teacher and its settings.
-        labels: names of all labels.
+        class_names: names of all labels.
         seed: decides the first weights.
-        noise: what protective noise is drawn from.
-        epsilon: the party's cap, None where its policy has none.
-        delta: the party's delta.
-        beside: what else the party will pay for out of its budget.
-        trainings: how many times the teacher will be trained, which all pay out of one budget.
-        start: folder of the classifier that it begins as. None: with first weights.
-        step: share of the usual step size that it is trained with.
-        cache: folder for what is dear to compute again. None: nothing is kept.
+        noise_key: what protective noise is drawn from.
+        epsilon: the client's cap, None where its policy has none.
+        delta: the client's delta.
+        other_events: what else the client will pay for out of its budget.
+        num_trainings: how many times the teacher will be trained, which all pay out of one budget.
+        init_from: folder of the classifier that it begins as. None: with first weights.
+        lr_scale: share of the usual step size that it is trained with.
+        cache_dir: folder for what is dear to compute again. None: nothing is kept.
     """
 
     folder: Path
     model: ModelSpec
-    labels: tuple[str, ...]
+    class_names: tuple[str, ...]
     seed: int
-    noise: NoiseKey
+    noise_key: NoiseKey
     epsilon: float | None
     delta: float
-    beside: tuple[Event, ...] = ()
-    trainings: int = 1
-    start: Path | None = None
-    step: float = 1.0
-    cache: Path | None = None
+    other_events: tuple[PrivacyEvent, ...] = ()
+    num_trainings: int = 1
+    init_from: Path | None = None
+    lr_scale: float = 1.0
+    cache_dir: Path | None = None
 
 
-class Mechanism(Frozen):
+class Mechanism(BaseConfig):
     """One mechanism with its settings, validated.
 
     It either changes every answer (:meth:`apply`, and :meth:`event` where that guarantees
     something), or trains the teacher itself (:meth:`fit_teacher` and :meth:`training_event`).
 
     Attributes:
-        unit: whom the guarantee protects, one training record or the whole party; None where there
+        unit: whom the guarantee protects, one training record or the whole client; None where there
             is no guarantee.
         protection: how it protects: "noisy answers", "noisy labels", "private teacher" or
             "heuristic". :data:`fedkd.requests.REQUESTS` says which requests each does not cover.
             None where nothing is done.
-        plain_words: how the ledger goes on after "label probabilities for public rows".
-        proof: why the guarantee holds, in a line for ``fedkd check``.
+        description: how the ledger goes on after "label probabilities for public rows".
+        rationale: why the guarantee holds, in a line for ``fedkd check``.
         disclaimer: what else is not claimed, as a sentence.
         negative_baseline: whether it is kept for comparison only, because its noise leaves the
             student at chance accuracy at practical budgets.
-        safer_larger: settings of which the larger value protects more.
-        safer_smaller: settings of which the smaller value protects more.
+        stricter_if_larger: settings of which the larger value protects more.
+        stricter_if_smaller: settings of which the smaller value protects more.
         needs_linear_layers: whether the teacher must be a
             :class:`~fedkd.models.base.DenseClassifier`.
     """
 
-    unit: ClassVar[Unit | None] = None
+    unit: ClassVar[PrivacyUnit | None] = None
     protection: ClassVar[Protection | None] = None
-    plain_words: ClassVar[str] = ""
-    proof: ClassVar[str] = ""
+    description: ClassVar[str] = ""
+    rationale: ClassVar[str] = ""
     disclaimer: ClassVar[str] = ""
     negative_baseline: ClassVar[bool] = False
-    safer_larger: ClassVar[tuple[str, ...]] = ()
-    safer_smaller: ClassVar[tuple[str, ...]] = ()
+    stricter_if_larger: ClassVar[tuple[str, ...]] = ()
+    stricter_if_smaller: ClassVar[tuple[str, ...]] = ()
     needs_linear_layers: ClassVar[bool] = False
 
     name: str
@@ -134,17 +135,17 @@ class Mechanism(Frozen):
         return MechanismSpec(name=self.name, **self.parameters)
 
     @property
-    def least_rows(self) -> int:
+    def min_train_samples(self) -> int:
         """Private rows without which it cannot train what it needs."""
         return 1
 
     @property
-    def per_release(self) -> bool:
+    def spends_per_release(self) -> bool:
         """Whether every answer costs; else training is paid for once, or nothing is guaranteed."""
         return self.protection in ("noisy answers", "noisy labels")
 
     @property
-    def changes_answers(self) -> bool:
+    def perturbs_predictions(self) -> bool:
         """Whether :meth:`apply` does anything; a private teacher answers as any other."""
         return self.protection not in (None, "private teacher")
 
@@ -154,16 +155,16 @@ class Mechanism(Frozen):
         return type(self).fit_teacher is not Mechanism.fit_teacher
 
     @property
-    def calibrated(self) -> bool:
+    def is_calibrated(self) -> bool:
         """Whether the noise on answers is known already, or there is none."""
         return True
 
-    def calibrate(self, rows: int, labels: int, epsilon: float, delta: float) -> Self:
+    def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
         """Return the mechanism with the least noise that keeps a budget.
 
         Args:
-            rows: how many rows will be answered in all.
-            labels: number of labels.
+            num_samples: how many rows will be answered in all.
+            num_classes: number of labels.
             epsilon: what all these answers together may spend.
             delta: the δ at which that holds.
         """
@@ -175,21 +176,21 @@ class Mechanism(Frozen):
         What is absent here counts as its default, so that nobody else can fill it with less.
         """
         values = other.parameters | self.parameters
-        for keys, choose in ((self.safer_larger, max), (self.safer_smaller, min)):
+        for keys, choose in ((self.stricter_if_larger, max), (self.stricter_if_smaller, min)):
             for key in set(keys) & set(values):
                 choices = getattr(self, key), getattr(other, key)
                 values[key] = choose(value for value in choices if value is not None)
         return type(self)(**values)
 
-    def event(self, rows: int, labels: int) -> Event | None:
-        """Return what answers for ``rows`` rows cost; None where they cost nothing."""
+    def event(self, num_samples: int, num_classes: int) -> PrivacyEvent | None:
+        """Return what answers for ``num_samples`` rows cost; None where they cost nothing."""
         return None
 
-    def apply(self, probs: Float64Array, stream: Stream) -> Float64Array:
+    def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return what leaves in place of probabilities (rows, labels), on the simplex as well."""
         return probs
 
-    def training_event(self, setup: TeacherSetup) -> Event | None:
+    def training_event(self, setup: TeacherSetup) -> PrivacyEvent | None:
         """Return what training the teacher costs or has cost; None where it costs nothing."""
         return None
 
@@ -200,53 +201,57 @@ class Mechanism(Frozen):
 
         Args:
             setup: where to save what kind of teacher.
-            texts: the party's private texts.
+            texts: the client's private texts.
             label: their labels, (texts,) int64.
             public: texts of the transfer set, on which features may be fitted for free.
         """
         return False
 
-    def unseen_rows(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
+    def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
         """Return the private rows that only decided when training stopped, by number."""
-        return training.unseen_rows(len(texts), parse_model(setup.model, "teacher"), setup.seed)
+        return training.validation_indices(
+            len(texts), parse_model(setup.model, "teacher"), setup.seed
+        )
 
-    def answer(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array | None:
+    def predict_ensemble(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array | None:
         """Return the answers (texts, labels) of several teachers; None where there is only one."""
         return None
 
 
-class NoisyAnswers(Mechanism):
+class OutputPerturbation(Mechanism):
     """A mechanism that adds noise to every answer, as much as the budget asks for."""
 
-    safer_larger = ("noise",)
+    stricter_if_larger = ("noise",)
 
-    noise: Positive | None = Field(None, description="calibrated to the budget when absent")
+    noise_scale: PositiveFloat | None = Field(
+        None, description="calibrated to the budget when absent"
+    )
 
     @property
-    def calibrated(self) -> bool:
+    def is_calibrated(self) -> bool:
         """Whether the noise is known."""
-        return self.noise is not None
+        return self.noise_scale is not None
 
     @property
     def scale(self) -> float:
         """The noise as a number; raises :class:`PolicyError` before it is calibrated."""
-        return require(self.noise, "noise")
+        return require_calibrated(self.noise_scale, "noise")
 
-    def calibrate(self, rows: int, labels: int, epsilon: float, delta: float) -> Self:
+    def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
         """Return the mechanism with the least noise that keeps a budget."""
-        noise = calibrate(
-            lambda noise: self.model_copy(update={"noise": noise}).event(rows, labels),
+        noise = calibrate_noise(
+            lambda noise: self.model_copy(update={"noise": noise}).event(num_samples, num_classes),
             epsilon,
             delta,
         )
         return self.model_copy(update={"noise": noise})
 
     @abstractmethod
-    def event(self, rows: int, labels: int) -> Event:
-        """Return what answers for ``rows`` rows cost."""
+    def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
+        """Return what answers for ``num_samples`` rows cost."""
 
 
-def require(setting: float | None, key: str) -> float:
+def require_calibrated(setting: float | None, key: str) -> float:
     """Return a setting that calibration fills in; raises :class:`PolicyError` before that."""
     if setting is None:
         raise PolicyError(expected(f"mechanism.{key}", None, "be calibrated", f"{key} = 1"))

@@ -5,7 +5,7 @@ one record moves the sum by at most C; Gaussian noise of deviation σC makes the
 Gaussian mechanism, the steps compose, and every later release of the teacher, however often it is
 asked, is post-processing.
 Sensitivity: C, in Euclidean norm. Event: Gaussian of σ, Poisson-sampled at rate q, as many times as
-there are steps. Unit: one training record of the party, added or removed. Not covered: the number
+there are steps. Unit: one training record of the client, added or removed. Not covered: the number
 of rows, and rows that only measure the teacher.
 """
 
@@ -20,39 +20,39 @@ from typing import Literal
 import numpy as np
 from pydantic import Field
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import hash_directory, read_json, write_json
 from fedkd.errors import PolicyError, expected
-from fedkd.files import folder_digest, read_json, write_json
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.accountant import Event, calibrate
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup
-from fedkd.scenario.base import Count, Fraction, Positive
+from fedkd.scenario.base import Fraction, PositiveFloat, PositiveInt
 
-PRICE = "privacy.json"
+PRIVACY_COST_FILE = "privacy.json"
 
 
-class DpSgd(Mechanism):
+class DPSGD(Mechanism):
     """A teacher trained on clipped gradients with Gaussian noise."""
 
     name: Literal["dp-sgd"] = "dp-sgd"
-    noise: Positive | None = Field(
+    noise_multiplier: PositiveFloat | None = Field(
         None, description="noise multiplier σ; calibrated to the budget when absent"
     )
-    clip: Positive = Field(1.0, description="largest norm C of a record's gradient")
+    max_grad_norm: PositiveFloat = Field(1.0, description="largest norm C of a record's gradient")
     sample_rate: Fraction = Field(0.2, description="Poisson sampling rate q")
-    steps: Count = Field(100, description="noisy steps")
-    learning_rate: Positive | None = Field(None, description="step size; depends on the model")
+    steps: PositiveInt = Field(100, description="noisy steps")
+    learning_rate: PositiveFloat | None = Field(None, description="step size; depends on the model")
 
     unit = "record"
     protection = "private teacher"
-    plain_words = "from a privately trained teacher, which was paid for once"
-    proof = "clipped and noised gradients; every answer after that is post-processing"
-    safer_larger = ("noise",)
-    safer_smaller = ("sample_rate", "steps")
+    description = "from a privately trained teacher, which was paid for once"
+    rationale = "clipped and noised gradients; every answer after that is post-processing"
+    stricter_if_larger = ("noise",)
+    stricter_if_smaller = ("sample_rate", "steps")
     needs_linear_layers = True
 
-    def training_event(self, setup: TeacherSetup) -> Event:
+    def training_event(self, setup: TeacherSetup) -> PrivacyEvent:
         """Return what the whole training costs, or has cost where it is done.
 
         Raises:
@@ -60,7 +60,7 @@ class DpSgd(Mechanism):
                 was trained without any.
         """
         if (setup.folder / "teacher.json").is_file():
-            price = setup.folder / "teacher" / PRICE
+            price = setup.folder / "teacher" / PRIVACY_COST_FILE
             if not price.is_file():
                 raise PolicyError(
                     expected(
@@ -70,17 +70,17 @@ class DpSgd(Mechanism):
                         "removing teacher/ and teacher.json: the next is paid for",
                     )
                 )
-            return Event.of(read_json(price))
-        noise = self.noise
+            return PrivacyEvent.from_dict(read_json(price))
+        noise = self.noise_multiplier
         if noise is None:
             if setup.epsilon is None:
                 relation = "be given for 'dp-sgd' without noise"
                 raise PolicyError(expected("epsilon", None, relation, "epsilon = 3"))
-            noise = calibrate(
-                lambda noise: self._event(noise, setup.trainings),
+            noise = calibrate_noise(
+                lambda noise: self._event(noise, setup.num_trainings),
                 setup.epsilon,
                 setup.delta,
-                setup.beside,
+                setup.other_events,
             )
         return self._event(noise)
 
@@ -88,54 +88,54 @@ class DpSgd(Mechanism):
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
     ) -> bool:
         """Train the teacher with noise; its features are fitted on public texts alone."""
-        from fedkd.privacy.dp_sgd_training import fit_privately  # noqa: PLC0415  # imports Opacus
+        from fedkd.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
 
         event = self.training_event(setup)
         with single_thread():
             teacher = (
                 parse_model(setup.model, "teacher").build(
-                    len(setup.labels),
+                    len(setup.class_names),
                     seed=setup.seed,
-                    public_text=public,
-                    fit_text=public,
-                    cache=setup.cache,
+                    public_texts=public,
+                    fit_texts=public,
+                    cache_dir=setup.cache_dir,
                 )
-                if setup.start is None
-                else classifier.load(setup.start, setup.cache)
+                if setup.init_from is None
+                else classifier.load_classifier(setup.init_from, setup.cache_dir)
             )
             # Two trainings that differ in anything must not share noise, which would cancel out.
-            settings = self.model_dump(), setup.model.settings, setup.seed, setup.step, event
-            noise = setup.noise
+            settings = self.model_dump(), setup.model.settings, setup.seed, setup.lr_scale, event
+            noise = setup.noise_key
             if noise.secret:  # else it stays as it is
-                noise = noise.tied_to(
+                noise = noise.bind(
                     repr(settings).encode(),
                     json.dumps([texts, label.tolist(), public]).encode(),
-                    _digest(teacher, setup.labels),
+                    _digest(teacher, setup.class_names),
                 )
-            fit_privately(
+            fit_dp_sgd(
                 teacher,
-                teacher.inputs(texts),
+                teacher.featurize(texts),
                 label,
                 event=event,
-                clip=self.clip,
+                max_grad_norm=self.max_grad_norm,
                 learning_rate=self.learning_rate,
-                share=setup.step,
+                lr_scale=setup.lr_scale,
                 key=noise,
             )
-        teacher.save(setup.folder / "teacher", setup.labels)
-        write_json(setup.folder / "teacher" / PRICE, event.values())
+        teacher.save(setup.folder / "teacher", setup.class_names)
+        write_json(setup.folder / "teacher" / PRIVACY_COST_FILE, event.to_dict())
         return True
 
-    def unseen_rows(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
+    def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
         """Return none: every row may be drawn in any step."""
         return np.empty(0, np.int64)
 
-    def _event(self, noise: float, trainings: int = 1) -> Event:
-        return Event("sampled-gaussian", noise, self.steps * trainings, self.sample_rate)
+    def _event(self, noise: float, trainings: int = 1) -> PrivacyEvent:
+        return PrivacyEvent("sampled-gaussian", noise, self.steps * trainings, self.sample_rate)
 
 
-def _digest(teacher: Classifier, labels: Sequence[str]) -> bytes:
+def _digest(teacher: Classifier, class_names: Sequence[str]) -> bytes:
     """Return a digest of all that a teacher is: weights, outputs, and the encoder that it reads."""
     with TemporaryDirectory() as folder:
-        teacher.save(Path(folder) / "teacher", labels)
-        return folder_digest(Path(folder), "teacher").encode()
+        teacher.save(Path(folder) / "teacher", class_names)
+        return hash_directory(Path(folder), "teacher").encode()

@@ -1,7 +1,7 @@
 """Output perturbations without a privacy guarantee. These are not privacy mechanisms.
 
 Proof: none, for the output is a function of the answer without noise. Measured on released answers,
-rounding, top-k and argmax leave the inference of a party's label distribution where it was, and
+rounding, top-k and argmax leave the inference of a client's label distribution where it was, and
 temperature can be undone.
 """
 
@@ -12,23 +12,23 @@ from typing import Annotated, Literal
 import numpy as np
 from pydantic import Field
 
-from fedkd.arrays import Float64Array, softmax
-from fedkd.privacy.keystream import Stream
+from fedkd._utils.arrays import Float64Array, softmax
+from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.mechanisms.base import Mechanism
-from fedkd.scenario.base import Count
+from fedkd.scenario.base import PositiveInt
 
 
 class Temperature(Mechanism):
-    """Softer answers: p^(1/T), renormalised, which is the softmax of logits over T."""
+    """Softer answers: p^(1/T), renormalized, which is the softmax of logits over T."""
 
     name: Literal["temperature"] = "temperature"
     temperature: Annotated[float, Field(ge=1)] = Field(description="T, 1 or more")
 
     protection = "heuristic"
-    plain_words = "softened, which can be undone and guarantees nothing"
-    safer_larger = ("temperature",)
+    description = "softened, which can be undone and guarantees nothing"
+    stricter_if_larger = ("temperature",)
 
-    def apply(self, probs: Float64Array, stream: Stream) -> Float64Array:
+    def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return softened probabilities (rows, labels)."""
         with np.errstate(divide="ignore"):
             logits: Float64Array = np.log(probs) / self.temperature
@@ -36,24 +36,24 @@ class Temperature(Mechanism):
 
 
 class TopK(Mechanism):
-    """The largest probabilities of each row, renormalised; the rest are 0."""
+    """The largest probabilities of each row, renormalized; the rest are 0."""
 
     name: Literal["top-k"] = "top-k"
-    keep: Count = Field(description="labels that keep their probability")
+    k: PositiveInt = Field(description="labels that keep their probability")
 
     protection = "heuristic"
-    plain_words = "cut to the largest, which guarantees nothing"
-    safer_smaller = ("keep",)
+    description = "cut to the largest, which guarantees nothing"
+    stricter_if_smaller = ("keep",)
 
-    def apply(self, probs: Float64Array, stream: Stream) -> Float64Array:
+    def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return probabilities (rows, labels) of which at most ``keep`` a row are above 0."""
-        if self.keep >= probs.shape[1]:
+        if self.k >= probs.shape[1]:
             return probs
-        order = np.argsort(-probs, axis=1, kind="stable")[:, : self.keep]
+        order = np.argsort(-probs, axis=1, kind="stable")[:, : self.k]
         largest = np.zeros_like(probs)
         np.put_along_axis(largest, order, np.take_along_axis(probs, order, axis=1), axis=1)
-        renormalised: Float64Array = largest / largest.sum(axis=1, keepdims=True)
-        return renormalised
+        renormalized: Float64Array = largest / largest.sum(axis=1, keepdims=True)
+        return renormalized
 
 
 class Rounding(Mechanism):
@@ -63,10 +63,10 @@ class Rounding(Mechanism):
     decimals: Annotated[int, Field(ge=1, le=6)] = Field(description="decimal places left")
 
     protection = "heuristic"
-    plain_words = "rounded, which guarantees nothing"
-    safer_smaller = ("decimals",)
+    description = "rounded, which guarantees nothing"
+    stricter_if_smaller = ("decimals",)
 
-    def apply(self, probs: Float64Array, stream: Stream) -> Float64Array:
+    def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return rounded probabilities (rows, labels)."""
         steps = 10**self.decimals
         scaled = probs / probs.sum(axis=1, keepdims=True) * steps
@@ -83,9 +83,9 @@ class Argmax(Mechanism):
     name: Literal["argmax"] = "argmax"
 
     protection = "heuristic"
-    plain_words = "as the most probable label, which guarantees nothing"
+    description = "as the most probable label, which guarantees nothing"
 
-    def apply(self, probs: Float64Array, stream: Stream) -> Float64Array:
+    def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return one-hot rows (rows, labels)."""
         labels: Float64Array = np.eye(probs.shape[1])[probs.argmax(axis=1)]
         return labels

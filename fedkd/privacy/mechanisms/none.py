@@ -12,4 +12,4 @@ class Unprotected(Mechanism):
 
     name: Literal["none"] = "none"
 
-    plain_words = "as they are"
+    description = "as they are"

@@ -1,4 +1,4 @@
-"""Tokenised documents, as every source of a topic corpus gives them, and their classes."""
+"""Tokenized documents, as every source of a topic corpus gives them, and their classes."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedkd.arrays import Float64Array, Int64Array
-from fedkd.data.cleaning import match_names, sort_names
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.data.readers.cleaning import match_class_names, sort_class_names
 from fedkd.errors import DataError, expected, one_of
 
 SPLITS = ("train", "val", "test")
 
 
 @dataclass(frozen=True)
-class TokenisedDocuments:
+class TokenizedDocuments:
     """Documents as words in their order, one entry a document in every field up to ``labels``.
 
     Attributes:
         tokens: the words of each document.
         splits: 'train', 'val' or 'test'.
         origins: file and row (from 1) where a document stands.
-        labels: classes as indices of ``label_names``, (documents,) int64, -1 unknown; None where
+        labels: classes as indices of ``class_names``, (documents,) int64, -1 unknown; None where
             the source has no classes.
-        label_names: names of the classes.
+        class_names: names of the classes.
         warnings: what the source had to say.
         topics: the true topic-word distributions (topics, words) where they are known.
     """
@@ -33,20 +33,20 @@ class TokenisedDocuments:
     splits: tuple[str, ...]
     origins: tuple[tuple[str, int], ...]
     labels: Int64Array | None
-    label_names: tuple[str, ...]
+    class_names: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     topics: Float64Array | None = None
 
 
-def index_labels(
+def encode_labels(
     labels: Sequence[str], declared: Sequence[str] | None, origins: Sequence[tuple[str, int]]
 ) -> tuple[Int64Array, tuple[str, ...]]:
     """Return each document's class index (-1 where it has no label) and the class names.
 
     Raises :class:`DataError` naming the row of a class that is not declared.
     """
-    known = match_names(labels, declared)
-    names = tuple(declared) if declared is not None else sort_names(known)
+    known = match_class_names(labels, declared)
+    names = tuple(declared) if declared is not None else sort_class_names(known)
     index_of = {"": -1} | {label: names.index(name) for label, name in known.items()}
     for label, (file, row) in zip(labels, origins, strict=True):
         if label not in index_of:

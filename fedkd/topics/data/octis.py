@@ -5,23 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedkd.arrays import Int64Array
-from fedkd.data.cleaning import label_name
-from fedkd.data.sources import read_label_list
+from fedkd._utils.arrays import Int64Array
+from fedkd.data.readers.cleaning import to_class_name
+from fedkd.data.readers.sources import read_class_names
 from fedkd.errors import DataError, expected
-from fedkd.topics.data.documents import SPLITS, TokenisedDocuments, index_labels
+from fedkd.topics.data.documents import SPLITS, TokenizedDocuments, encode_labels
 
-CORPUS, VOCABULARY = "corpus.tsv", "vocabulary.txt"
+CORPUS_FILE, VOCABULARY_FILE = "corpus.tsv", "vocabulary.txt"
 
 
 def is_octis(folder: Path) -> bool:
     """Return whether a folder holds corpus.tsv."""
-    return (folder / CORPUS).is_file()
+    return (folder / CORPUS_FILE).is_file()
 
 
 def read_octis(
     folder: Path, name: str, declared: Sequence[str] | None = None
-) -> tuple[TokenisedDocuments, tuple[str, ...]]:
+) -> tuple[TokenizedDocuments, tuple[str, ...]]:
     """Return the documents of an OCTIS folder and its vocabulary in the file's order.
 
     ``corpus.tsv`` has no header: preprocessed words, and perhaps a partition (train, val, test) and
@@ -35,21 +35,21 @@ def read_octis(
     Raises:
         DataError: a file is missing or malformed; the line is named.
     """
-    vocabulary = _read_vocabulary(folder / VOCABULARY, f"{name}/{VOCABULARY}")
-    origin = f"{name}/{CORPUS}"
-    lines = _lines(folder / CORPUS, origin)
+    vocabulary = _read_vocabulary(folder / VOCABULARY_FILE, f"{name}/{VOCABULARY_FILE}")
+    origin = f"{name}/{CORPUS_FILE}"
+    lines = _lines(folder / CORPUS_FILE, origin)
     rows = [[_unquoted(field) for field in line.split("\t")] for line in lines]
     origins = tuple((origin, number) for number in range(1, len(rows) + 1))
     splits = tuple(_split(row, number, origin) for number, row in enumerate(rows, start=1))
-    values = [label_name(row[2]) if len(row) > 2 else "" for row in rows]
+    values = [to_class_name(row[2]) if len(row) > 2 else "" for row in rows]
     labels: Int64Array | None = None
     names: tuple[str, ...] = ()
     if any(values):
         file = folder / "labels.json"
-        declared = declared or (read_label_list(file) if file.is_file() else None)
-        labels, names = index_labels(values, declared, origins)
+        declared = declared or (read_class_names(file) if file.is_file() else None)
+        labels, names = encode_labels(values, declared, origins)
     tokens = tuple(tuple(row[0].split()) for row in rows)
-    return TokenisedDocuments(tokens, splits, origins, labels, names), vocabulary
+    return TokenizedDocuments(tokens, splits, origins, labels, names), vocabulary
 
 
 def _read_vocabulary(file: Path, origin: str) -> tuple[str, ...]:

@@ -23,7 +23,7 @@ class Vocabulary:
         """The fingerprint that every release on these words carries."""
         return fingerprint(self.words)
 
-    def bags(self, texts: Sequence[str]) -> csr_array:
+    def to_bow(self, texts: Sequence[str]) -> csr_array:
         """Return word counts (documents, words) float32 with sorted columns.
 
         A text is words with blanks between them; those outside the vocabulary are left out.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedkd.arrays import BoolArray, Float64Array, IntegerArray
+from fedkd._utils.arrays import BoolArray, Float64Array, IntegerArray
 from fedkd.errors import DataError, expected
 from fedkd.topics.metrics.windows import Cooccurrence
 
@@ -29,7 +29,7 @@ class Coherence:
 
 
 def npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> Coherence:
-    """Return normalised pointwise mutual information (Bouma 2009; Lau et al., EACL 2014).
+    """Return normalized pointwise mutual information (Bouma 2009; Lau et al., EACL 2014).
 
     Mean over a topic's pairs of log[(p_ij + ε)/(p_i p_j)] / -log(p_ij + ε), ε = 1e-12, in [-1, 1].
     ``topics`` (K, top) are word numbers, best first; words that the corpus lacks are left out. With
@@ -64,7 +64,7 @@ def _pair_npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> tuple[Float6
     _check_top_words(topics, len(cooccurrence.counts))
     rows = np.asarray(topics)
     counts = cooccurrence.counts[rows[:, :, None], rows[:, None, :]]
-    joint = counts / float(cooccurrence.windows)
+    joint = counts / float(cooccurrence.num_windows)
     single = np.diagonal(joint, axis1=1, axis2=2)
     occurs = single > 0
     safe = np.where(occurs, single, 1.0)
@@ -73,19 +73,19 @@ def _pair_npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> tuple[Float6
     return values, occurs
 
 
-def _check_top_words(topics: IntegerArray, words: int) -> None:
+def _check_top_words(topics: IntegerArray, vocab_size: int) -> None:
     """Raise :class:`DataError` unless ``topics`` (K, top) are different word numbers a row."""
     if topics.ndim != 2 or topics.shape[0] < 1 or topics.shape[1] < 2:
         raise DataError(
             expected("topics.shape", topics.shape, "be (K, top) with top >= 2", "top_words(beta)")
         )
-    if topics.min() < 0 or topics.max() >= words:
+    if topics.min() < 0 or topics.max() >= vocab_size:
         bounds = (int(topics.min()), int(topics.max()))
         raise DataError(
             expected(
                 "topics: smallest and largest word",
                 bounds,
-                f"lie in 0..{words - 1}",
+                f"lie in 0..{vocab_size - 1}",
                 "the vocabulary that the topics are over",
             )
         )

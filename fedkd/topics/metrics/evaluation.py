@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, npmi
 from fedkd.topics.metrics.diversity import diversity, irbo
-from fedkd.topics.metrics.windows import Cooccurrence, count_windows
+from fedkd.topics.metrics.windows import Cooccurrence, count_cooccurrences
 
 
 @dataclass(frozen=True)
@@ -23,9 +23,9 @@ class TopicEvaluator:
     c_v_counts: Cooccurrence
 
     @classmethod
-    def of(cls, texts: Sequence[str], vocabulary: Sequence[str]) -> TopicEvaluator:
+    def from_texts(cls, texts: Sequence[str], vocabulary: Sequence[str]) -> TopicEvaluator:
         """Count the windows of NPMI and of C_V."""
-        counts = (count_windows(texts, vocabulary, w) for w in (NPMI_WINDOW, C_V_WINDOW))
+        counts = (count_cooccurrences(texts, vocabulary, w) for w in (NPMI_WINDOW, C_V_WINDOW))
         return cls(tuple(vocabulary), *counts)
 
     def evaluate(self, topics: Int64Array) -> dict[str, Any]:
@@ -41,7 +41,7 @@ class TopicEvaluator:
         }
 
 
-def measure_topics(
+def evaluate_topics(
     documents: Sequence[str], topics: Sequence[Sequence[str]]
 ) -> tuple[float, float]:
     """Return the NPMI of topics in some documents, and how different they are.
@@ -53,4 +53,6 @@ def measure_topics(
     vocabulary = sorted({word for topic in topics for word in topic})
     numbers = {word: number for number, word in enumerate(vocabulary)}
     first = np.array([[numbers[word] for word in topic] for topic in topics], np.int64)
-    return npmi(count_windows(documents, vocabulary, NPMI_WINDOW), first).mean, diversity(first)
+    return npmi(count_cooccurrences(documents, vocabulary, NPMI_WINDOW), first).mean, diversity(
+        first
+    )

@@ -8,9 +8,9 @@ from itertools import chain
 
 import numpy as np
 
-from fedkd.arrays import Int32Array, Int64Array, UInt32Array
+from fedkd._utils.arrays import Int32Array, Int64Array, UInt32Array
+from fedkd._utils.jit import jit_compile
 from fedkd.errors import DataError, expected
-from fedkd.machine_code import compile_function
 
 
 @dataclass(frozen=True)
@@ -20,14 +20,16 @@ class Cooccurrence:
     Attributes:
         counts: windows with both words, (words, words) uint32, symmetric; on the diagonal, windows
             with the word.
-        windows: how many windows there are.
+        num_windows: how many windows there are.
     """
 
     counts: UInt32Array
-    windows: int
+    num_windows: int
 
 
-def count_windows(texts: Sequence[str], vocabulary: Sequence[str], window: int) -> Cooccurrence:
+def count_cooccurrences(
+    texts: Sequence[str], vocabulary: Sequence[str], window_size: int
+) -> Cooccurrence:
     """Slide a window over every text, word by word, and count which words it holds together.
 
     As in gensim's ``WordOccurrenceAccumulator``, a word leaves the window with its first
@@ -39,13 +41,13 @@ def count_windows(texts: Sequence[str], vocabulary: Sequence[str], window: int) 
         texts: words with blanks between them; those outside the vocabulary take up room in a window
             and count for nothing. A text shorter than the window, an empty one too, is one window.
         vocabulary: the words to count.
-        window: its length in words.
+        window_size: its length in words.
 
     Raises:
         DataError: a window below 2, no texts, or duplicate words in the vocabulary.
     """
-    if window < 2:
-        raise DataError(expected("window", window, "be at least 2 words", "window = 10"))
+    if window_size < 2:
+        raise DataError(expected("window", window_size, "be at least 2 words", "window = 10"))
     if not texts:
         raise DataError(expected("texts", 0, "hold at least 1 document", "a larger corpus"))
     column_of = {word: index for index, word in enumerate(vocabulary)}
@@ -58,7 +60,7 @@ def count_windows(texts: Sequence[str], vocabulary: Sequence[str], window: int) 
     words = (column_of.get(word, -1) for word in chain.from_iterable(rows))
     ids = np.fromiter(words, np.int32, int(start[-1]))
     half = np.zeros((len(column_of), len(column_of)), np.uint32)
-    windows = _slide(ids, start, window, half)
+    windows = _slide(ids, start, window_size, half)
     counts = half + half.T
     np.fill_diagonal(counts, half.diagonal())
     return Cooccurrence(counts, int(windows))
@@ -68,7 +70,7 @@ def count_windows(texts: Sequence[str], vocabulary: Sequence[str], window: int) 
 # -1 where it is not there, and ``since`` the step at which it came.
 
 
-@compile_function
+@jit_compile
 def _enter(
     word: int, step: int, size: int, since: Int64Array, slot: Int64Array, present: Int64Array
 ) -> int:
@@ -79,7 +81,7 @@ def _enter(
     return size + 1
 
 
-@compile_function
+@jit_compile
 def _leave(
     word: int,
     step: int,
@@ -100,7 +102,7 @@ def _leave(
     return size
 
 
-@compile_function
+@jit_compile
 def _slide(ids: Int32Array, start: Int64Array, window: int, half: UInt32Array) -> int:
     """Count every text; return how many windows there were.
 

@@ -9,18 +9,18 @@ import numpy as np
 import torch
 from scipy.sparse import csr_array
 
-from fedkd.arrays import BoolArray, FloatArray
+from fedkd._utils.arrays import BoolArray, FloatArray
 from fedkd.errors import DataError, ModelError, expected
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork, build_network, parameter_counts
 from fedkd.topics.model.settings import (
+    TopicArchitecture,
     TopicModelSettings,
-    TopicShape,
-    vector_file,
+    embeddings_filename,
 )
 from fedkd.topics.model.text_encoder import count_encoder_parameters, embed_documents
 from fedkd.topics.model.training import (
-    EachEpoch,
+    EpochCallback,
     Objective,
     TrainingHistory,
     negative_elbo,
@@ -28,7 +28,7 @@ from fedkd.topics.model.training import (
 )
 
 
-def load_vectors(
+def load_embeddings(
     settings: TopicModelSettings,
     folder: Path,
     name: str,
@@ -39,7 +39,7 @@ def load_vectors(
 
     Args:
         settings: of the model that reads them.
-        folder: holds the :func:`vector_file` where embeddings were computed ahead.
+        folder: holds the :func:`embeddings_filename` where embeddings were computed ahead.
         name: of the set of texts, such as ``"private"``.
         texts: the documents.
         public: what latent semantic analysis is fitted on.
@@ -52,7 +52,7 @@ def load_vectors(
     """
     if settings.inputs == "bag":
         return None
-    file = folder / vector_file(name, settings.encoder)
+    file = folder / embeddings_filename(name, settings.encoder)
     if not file.is_file():
         return embed_documents(texts, settings.encoder, folder / "cache", fit_texts=public)
     vectors: FloatArray = np.load(file, mmap_mode="r", allow_pickle=False)
@@ -64,7 +64,7 @@ def load_vectors(
 
 
 def count_parameters(
-    settings: TopicModelSettings, shape: TopicShape, public: Sequence[str]
+    settings: TopicModelSettings, shape: TopicArchitecture, public: Sequence[str]
 ) -> dict[str, int]:
     """Return a model's :func:`parameter_counts`, and ``with_encoder`` where that is at hand."""
     counts = parameter_counts(shape)
@@ -85,9 +85,9 @@ def train_model(
     seed: int,
     support: BoolArray | None = None,
     beta: FloatArray | None = None,
-    kind: type[TopicNetwork] = TopicNetwork,
+    network_class: type[TopicNetwork] = TopicNetwork,
     objective: Objective = negative_elbo,
-    each_epoch: EachEpoch | None = None,
+    on_epoch_start: EpochCallback | None = None,
     progress: str | None = None,
 ) -> tuple[TopicNetwork, TrainingHistory]:
     """Build and train a topic network.
@@ -99,9 +99,9 @@ def train_model(
         seed: of initial weights and training.
         support: words that may receive mass, (words,); all of them where None.
         beta: initial topic-word weights, (topics, words).
-        kind: of network.
+        network_class: of network.
         objective: the loss; without a teacher, documents without a word are left out.
-        each_epoch: called with the epoch's number and the network before every epoch.
+        on_epoch_start: called with the epoch's number and the network before every epoch.
         progress: title of a progress bar.
 
     Returns:
@@ -113,18 +113,18 @@ def train_model(
     with_words = np.flatnonzero(np.diff(bags.indptr))
     words = bags.shape[1] if support is None else int(support.sum())
     for name, value in (("documents with words", len(with_words)), ("words of its own", words)):
-        if value < settings.topics:
+        if value < settings.num_topics:
             raise DataError(
-                expected(name, value, f"be at least topics={settings.topics}", "fewer topics")
+                expected(name, value, f"be at least topics={settings.num_topics}", "fewer topics")
             )
     if objective is negative_elbo:
         bags, vectors = bags[with_words], None if vectors is None else vectors[with_words]
     width = 0 if vectors is None or settings.inputs == "bag" else int(vectors.shape[1])
-    network = build_network(settings.shape(int(bags.shape[1]), width), seed, kind)
+    network = build_network(settings.architecture(int(bags.shape[1]), width), seed, network_class)
     if support is not None:
-        network.restrict(torch.from_numpy(support))
+        network.restrict_vocabulary(torch.from_numpy(support))
     if beta is not None:
-        count = min(len(beta), settings.topics)
+        count = min(len(beta), settings.num_topics)
         with torch.no_grad():
             network.beta[:count] = torch.from_numpy(np.asarray(beta[:count], np.float32))
     history = train_network(
@@ -133,7 +133,7 @@ def train_model(
         settings.training,
         seed=seed,
         objective=objective,
-        each_epoch=each_epoch,
+        on_epoch_start=on_epoch_start,
         progress=progress,
     )
     return network, history

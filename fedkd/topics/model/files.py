@@ -7,22 +7,22 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
+from fedkd._utils.files import read_json, write_text
 from fedkd.errors import ModelError, expected
-from fedkd.files import read_json, write_text
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
-from fedkd.models.model_card import (
-    CARD,
+from fedkd.models.serialization import (
+    METADATA_FILE,
     check_model_format,
     read_weights,
     write_readme,
     write_weights,
 )
 from fedkd.topics.model.network import TopicNetwork, build_network
-from fedkd.topics.model.settings import TopicShape
+from fedkd.topics.model.settings import TopicArchitecture
 from fedkd.topics.model.text_encoder import TextEncoder
 
 KIND = "topics"
-VOCABULARY = "vocabulary.txt"
+VOCABULARY_FILE = "vocabulary.txt"
 _ABOUT = """Texts are embedded by the encoder `{encoder}`.{fitted}
 `fedkd predict` on this folder prints the topics of texts."""
 _CODE = """import fedkd
@@ -57,12 +57,12 @@ def save_topic_model(
         metadata |= encoder.save(folder)
         fitted = _FITTED * (encoder.lsa is not None)
     write_weights(folder, network.state_dict())
-    write_text(folder / VOCABULARY, "".join(f"{word}\n" for word in vocabulary))
+    write_text(folder / VOCABULARY_FILE, "".join(f"{word}\n" for word in vocabulary))
     title = f"Topic model ({shape.topics} topics, {shape.words} words)"
     shown = Path(name).name if Path(name).is_absolute() else name  # a card may be published
     about = _ABOUT.format(encoder=shown, fitted=fitted)
     write_readme(folder, title, about, _CODE, task="feature-extraction")
-    write_text(folder / CARD, json.dumps(metadata, indent=2) + "\n")
+    write_text(folder / METADATA_FILE, json.dumps(metadata, indent=2) + "\n")
 
 
 def load_topic_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
@@ -72,20 +72,22 @@ def load_topic_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
     """
     check_model_format(folder)
     try:
-        metadata = read_json(folder / CARD)
-        words = tuple((folder / VOCABULARY).read_text(encoding="utf-8").splitlines())
+        metadata = read_json(folder / METADATA_FILE)
+        words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
         if metadata["kind"] != KIND:
             raise ValueError(f"kind {metadata['kind']!r}")
         shape = metadata["shape"] | {"hidden": tuple(metadata["shape"]["hidden"])}
-        network = build_network(TopicShape(**shape), 0)
+        network = build_network(TopicArchitecture(**shape), 0)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ModelError(
             expected("folder", str(folder), f"hold a topic model ({error})", "another folder")
         ) from error
     if len(words) != network.shape.words:
         raise ModelError(
-            expected(VOCABULARY, len(words), f"hold {network.shape.words} words", "saving it anew")
+            expected(
+                VOCABULARY_FILE, len(words), f"hold {network.shape.words} words", "saving it anew"
+            )
         )
     network.load_state_dict(read_weights(folder))
-    network.restrict(network.support.clone())
+    network.restrict_vocabulary(network.support.clone())
     return network.eval(), words

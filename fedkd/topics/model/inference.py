@@ -10,13 +10,13 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from fedkd.arrays import BoolArray, Float64Array, FloatArray, softmax
+from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, softmax
 from fedkd.topics.metrics.perplexity import perplexity
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork, check_documents
 
-BATCH = 1024
-SAMPLES = 10
+BATCH_SIZE = 1024
+NUM_DRAWS = 10
 SMOOTHING = 0.01
 
 
@@ -28,7 +28,7 @@ def infer_posterior(
     check_documents(network, documents)
     network.eval()
     dtype = network.beta.dtype
-    parts = [network.encode(bags, v) for _, bags, v in documents.batches(BATCH, dtype)]
+    parts = [network.encode(bags, v) for _, bags, v in documents.batches(BATCH_SIZE, dtype)]
     mean, log_variance = (torch.cat([p[i] for p in parts]).double().numpy() for i in (0, 1))
     return mean, log_variance
 
@@ -51,7 +51,7 @@ def infer_proportions(network: TopicNetwork, documents: DocumentInputs) -> Float
     """Return the expected topic proportions θ (documents, topics) over 10 draws."""
     mean, log_variance = infer_posterior(network, documents)
     generator = np.random.default_rng(0)
-    noise = (generator.standard_normal(mean.shape) for _ in range(SAMPLES))
+    noise = (generator.standard_normal(mean.shape) for _ in range(NUM_DRAWS))
     return expected_proportions(mean, log_variance, noise)
 
 
@@ -64,7 +64,7 @@ def word_distributions(
     samples: int,
     seed: int,
     temperature: float = 1.0,
-    normalised: bool = True,
+    normalized: bool = True,
 ) -> FloatArray:
     """Return each document's expected word distribution, a teacher's soft label.
 
@@ -75,7 +75,7 @@ def word_distributions(
         samples: draws of θ to average over.
         seed: of the draws.
         temperature: T of softmax(logits / T).
-        normalised: whether the decoder's batch norm is applied; the published code leaves it out
+        normalized: whether the decoder's batch norm is applied; the published code leaves it out
             for the teacher's soft label.
 
     Returns:
@@ -85,15 +85,15 @@ def word_distributions(
     generator = torch.Generator().manual_seed(seed)
     dtype = network.beta.dtype
     words = np.empty((len(mean), network.shape.words), np.float32)
-    for start in range(0, len(mean), BATCH):
-        rows = slice(start, start + BATCH)
+    for start in range(0, len(mean), BATCH_SIZE):
+        rows = slice(start, start + BATCH_SIZE)
         mu = torch.from_numpy(np.asarray(mean[rows])).to(dtype)
         std = torch.exp(0.5 * torch.from_numpy(np.asarray(log_variance[rows])).to(dtype))
         total = torch.zeros(len(mu), network.shape.words, dtype=dtype)
         for _ in range(samples):
             noise = torch.randn(mu.shape, generator=generator, dtype=dtype)
             theta = torch.softmax(mu + std * noise, dim=1)
-            logits = network.decode(theta) if normalised else raw_logits(network, theta)
+            logits = network.decode(theta) if normalized else raw_logits(network, theta)
             total += torch.softmax(logits / temperature, dim=1)
         words[rows] = (total / samples).numpy()
     return words
@@ -117,25 +117,27 @@ class HeldOutLikelihood:
     """Σ_v x_v log p_v and Σ_v x_v of each held-out document, both (documents,)."""
 
     log_likelihood: Float64Array
-    words: Float64Array
+    num_tokens: Float64Array
 
     def perplexity(self, documents: BoolArray | None = None) -> float:
         """Return the perplexity per word, of all documents or of those marked (documents,)."""
         rows = slice(None) if documents is None else documents
-        return perplexity(float(self.log_likelihood[rows].sum()), float(self.words[rows].sum()))
+        return perplexity(
+            float(self.log_likelihood[rows].sum()), float(self.num_tokens[rows].sum())
+        )
 
 
 def evaluate_likelihood(network: TopicNetwork, documents: DocumentInputs) -> HeldOutLikelihood:
     """Return how likely the model holds each document, over 10 draws of its topic proportions."""
     mean, log_variance = infer_posterior(network, documents)
-    words = word_distributions(network, mean, log_variance, samples=SAMPLES, seed=0)
+    words = word_distributions(network, mean, log_variance, samples=NUM_DRAWS, seed=0)
     return held_out_likelihood(words, documents.bags)
 
 
 def held_out_likelihood(words: FloatArray, bags: csr_array) -> HeldOutLikelihood:
     """Return the likelihood of ``bags`` under word distributions, both (documents, words).
 
-    Each distribution is mixed with 1 % of the uniform one: a word that a party never saw would
+    Each distribution is mixed with 1 % of the uniform one: a word that a client never saw would
     otherwise make its perplexity infinite.
     """
     smoothed = (1 - SMOOTHING) * np.asarray(words, np.float64) + SMOOTHING / words.shape[1]

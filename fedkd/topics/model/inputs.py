@@ -10,12 +10,12 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from fedkd.arrays import FloatArray, IntegerArray
+from fedkd._utils.arrays import FloatArray, IntegerArray
 from fedkd.errors import DataError, expected
 
 
 @dataclass(frozen=True)
-class BagTensors:
+class SparseBowBatch:
     """A minibatch of bags of words in coordinate format.
 
     Attributes:
@@ -23,23 +23,23 @@ class BagTensors:
         word: word of each non-zero, (nnz,) int64.
         count: how often the word occurs there, (nnz,).
         length: words in each document, (documents, 1).
-        words: size of the vocabulary.
+        vocab_size: size of the vocabulary.
     """
 
     row: Tensor
     word: Tensor
     count: Tensor
     length: Tensor
-    words: int
+    vocab_size: int
 
     @property
-    def flat(self) -> Tensor:
+    def flat_indices(self) -> Tensor:
         """Positions of the non-zeros in a flattened (documents, words) matrix."""
-        return self.row * self.words + self.word
+        return self.row * self.vocab_size + self.word
 
-    def dense(self) -> Tensor:
+    def to_dense(self) -> Tensor:
         """Return the counts as a dense (documents, words) tensor."""
-        zero = self.count.new_zeros(len(self.length), self.words)
+        zero = self.count.new_zeros(len(self.length), self.vocab_size)
         return zero.index_put((self.row, self.word), self.count)
 
 
@@ -49,39 +49,43 @@ class DocumentInputs:
 
     Attributes:
         bags: word counts, (documents, words) CSR with sorted columns.
-        vectors: text embeddings, (documents, width), or None for ProdLDA.
+        embeddings: text embeddings, (documents, width), or None for ProdLDA.
     """
 
     bags: csr_array
-    vectors: FloatArray | None = None
+    embeddings: FloatArray | None = None
 
     def __post_init__(self) -> None:
-        if self.vectors is not None and len(self.vectors) != self.bags.shape[0]:
+        if self.embeddings is not None and len(self.embeddings) != self.bags.shape[0]:
             raise DataError(
-                expected("vectors", len(self.vectors), f"be {self.bags.shape[0]}", "one a document")
+                expected(
+                    "vectors", len(self.embeddings), f"be {self.bags.shape[0]}", "one a document"
+                )
             )
 
     def __len__(self) -> int:
         return int(self.bags.shape[0])
 
-    def take(self, rows: IntegerArray) -> DocumentInputs:
+    def select(self, indices: IntegerArray) -> DocumentInputs:
         """Return these documents, in this order."""
-        return DocumentInputs(self.bags[rows], None if self.vectors is None else self.vectors[rows])
+        return DocumentInputs(
+            self.bags[indices], None if self.embeddings is None else self.embeddings[indices]
+        )
 
     def batches(
-        self, size: int, dtype: torch.dtype = torch.float32
-    ) -> Iterator[tuple[slice, BagTensors, Tensor | None]]:
-        """Yield the documents in order, ``size`` at a time: their rows, bags and embeddings."""
+        self, batch_size: int, dtype: torch.dtype = torch.float32
+    ) -> Iterator[tuple[slice, SparseBowBatch, Tensor | None]]:
+        """Yield the documents in order, ``batch_size`` at a time: their rows, bags and embeddings."""
         bags, (count, words) = self.bags, self.bags.shape
-        row = torch.from_numpy(np.repeat(np.arange(count) % size, np.diff(bags.indptr)))
+        row = torch.from_numpy(np.repeat(np.arange(count) % batch_size, np.diff(bags.indptr)))
         word = torch.from_numpy(bags.indices.astype(np.int64))
         value = torch.from_numpy(bags.data).to(dtype)
         length = torch.from_numpy(np.asarray(bags.sum(axis=1))).to(dtype)[:, None]
-        for start in range(0, count, size):
-            stop = min(start + size, count)
+        for start in range(0, count, batch_size):
+            stop = min(start + batch_size, count)
             a, b = int(bags.indptr[start]), int(bags.indptr[stop])
             vectors = None
-            if self.vectors is not None:
-                vectors = torch.from_numpy(np.array(self.vectors[start:stop])).to(dtype)
-            batch = BagTensors(row[a:b], word[a:b], value[a:b], length[start:stop], int(words))
+            if self.embeddings is not None:
+                vectors = torch.from_numpy(np.array(self.embeddings[start:stop])).to(dtype)
+            batch = SparseBowBatch(row[a:b], word[a:b], value[a:b], length[start:stop], int(words))
             yield slice(start, stop), batch, vectors

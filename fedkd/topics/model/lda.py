@@ -10,7 +10,7 @@ import numpy as np
 from scipy import sparse
 from scipy.special import digamma
 
-from fedkd.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ModelError, expected
 
 ITERATIONS, FOLD_IN_STEPS = 500, 50
@@ -18,7 +18,7 @@ _BLOCK = 1024
 
 
 @dataclass(frozen=True)
-class Lda:
+class LDA:
     """A fitted model.
 
     Attributes:
@@ -30,31 +30,33 @@ class Lda:
     alpha: Float64Array
 
 
-def fit_lda(bags: sparse.csr_array, topics: int, *, seed: int, iterations: int = ITERATIONS) -> Lda:
+def fit_lda(
+    bags: sparse.csr_array, num_topics: int, *, seed: int, iterations: int = ITERATIONS
+) -> LDA:
     """Fit with tomotopy by collapsed Gibbs sampling (Griffiths & Steyvers, PNAS 2004).
 
-    α starts at 0.1 and is optimised as tomotopy does, η is 0.01. Words that no document holds have
+    α starts at 0.1 and is optimized as tomotopy does, η is 0.01. Words that no document holds have
     the mass that η gives them.
 
     Args:
         bags: whole word counts, (documents, words).
-        topics: how many topics.
+        num_topics: how many topics.
         seed: the same one gives the same topics on one kind of processor.
         iterations: sweeps over the corpus.
 
     Raises:
         ModelError: tomotopy is missing, or there are fewer words or documents than topics.
     """
-    _check(bags, topics)
+    _check(bags, num_topics)
     tomotopy = _tomotopy()
-    model = tomotopy.LDAModel(k=topics, alpha=0.1, eta=0.01, seed=seed % 2**31)
+    model = tomotopy.LDAModel(k=num_topics, alpha=0.1, eta=0.01, seed=seed % 2**31)
     words = np.repeat(bags.indices, bags.data.astype(np.int64)).astype(str)
     ends = np.cumsum(bags.sum(axis=1).astype(np.int64))
     for row in np.flatnonzero(np.diff(bags.indptr)):
         model.add_doc(words[ends[row - 1] if row else 0 : ends[row]].tolist())
     # The default scheme splits the vocabulary among workers; with one there is nothing to split.
     model.train(iterations, workers=1, parallel=tomotopy.ParallelScheme.NONE)
-    return Lda(_topic_distributions(model, bags.shape[1]), np.asarray(model.alpha, np.float64))
+    return LDA(_topic_distributions(model, bags.shape[1]), np.asarray(model.alpha, np.float64))
 
 
 def fold_in(bags: sparse.csr_array, topics: Float64Array, alpha: Float64Array) -> Float64Array:
@@ -80,12 +82,12 @@ def fold_in(bags: sparse.csr_array, topics: Float64Array, alpha: Float64Array) -
     return theta
 
 
-def _topic_distributions(model: Any, words: int) -> Float64Array:
+def _topic_distributions(model: Any, vocab_size: int) -> Float64Array:
     columns = np.array([int(word) for word in model.used_vocabs])
     counts = np.asarray(model.get_count_by_topics(), np.float64)[:, None]
     occurring = np.array([model.get_topic_word_dist(k) for k in range(model.k)], np.float64)
     # tomotopy spreads η over the words that occur; here it is spread over the whole vocabulary.
-    topics = np.full((model.k, words), model.eta)
+    topics = np.full((model.k, vocab_size), model.eta)
     topics[:, columns] = occurring * (counts + len(columns) * model.eta)
     distributions: Float64Array = topics / topics.sum(axis=1, keepdims=True)
     return distributions
@@ -100,16 +102,16 @@ def _tomotopy() -> Any:
         ) from error
 
 
-def _check(bags: sparse.csr_array, topics: int) -> None:
-    if topics < 2:
-        raise ModelError(expected("topics", topics, "be at least 2", "topics = 10"))
+def _check(bags: sparse.csr_array, num_topics: int) -> None:
+    if num_topics < 2:
+        raise ModelError(expected("topics", num_topics, "be at least 2", "topics = 10"))
     documents = int((np.diff(bags.indptr) > 0).sum())
     for count, unit in ((bags.shape[1], "words"), (documents, "documents with words")):
-        if topics > count:
+        if num_topics > count:
             raise ModelError(
                 expected(
                     "topics",
-                    topics,
+                    num_topics,
                     f"be at most the number of {unit}, {count}",
                     "fewer topics or a larger corpus",
                 )

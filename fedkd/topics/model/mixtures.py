@@ -8,15 +8,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
-from fedkd.topics.model.inputs import BagTensors
+from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import TopicNetwork
-from fedkd.topics.model.settings import TopicShape
+from fedkd.topics.model.settings import TopicArchitecture
 
-EMBEDDING = 300  # width of ETM's word and topic embeddings, as published
-LEAST = 1e-10
+EMBEDDING_DIM = 300  # width of ETM's word and topic embeddings, as published
+MIN_PROB = 1e-10
 
 
-class NeuralLda(TopicNetwork):
+class NeuralLDA(TopicNetwork):
     """ProdLDA's encoder with the decoder p = Σ_k θ_k softmax(batch norm(β))_k.
 
     Srivastava & Sutton, "Autoencoding Variational Inference for Topic Models", ICLR 2017.
@@ -28,24 +28,24 @@ class NeuralLda(TopicNetwork):
 
     def decode(self, theta: Tensor) -> Tensor:
         """Return log p (documents, words), up to a constant where dropout takes off mass of θ."""
-        return torch.log(theta @ self.topic_scores().exp() + LEAST)
+        return torch.log(theta @ self.topic_scores().exp() + MIN_PROB)
 
 
-class Etm(NeuralLda):
+class ETM(NeuralLDA):
     """The embedded topic model: β = α ρᵀ, of topic and word embeddings that are both learned.
 
     Dieng, Ruiz & Blei, "Topic Modeling in Embedding Spaces", TACL 2020: the encoder reads each
-    word's share of the document, nothing is normalised by batch, and the prior stays N(0, I).
+    word's share of the document, nothing is normalized by batch, and the prior stays N(0, I).
     """
 
-    def __init__(self, shape: TopicShape) -> None:
+    def __init__(self, shape: TopicArchitecture) -> None:
         super().__init__(replace(shape, dropout=0.0))
         parametrize.register_parametrization(self, "beta", _WordEmbeddings(shape.words))
         for name, value in (("prior_mean", 0.0), ("prior_variance", 1.0)):
             delattr(self, name)
             self.register_buffer(name, torch.full((shape.topics,), value))
 
-    def encode(self, bags: BagTensors | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
+    def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return mean and log variance of the posterior, each (documents, topics)."""
         if bags is not None:
             bags = replace(bags, count=bags.count / bags.length[bags.row, 0])
@@ -58,12 +58,12 @@ class Etm(NeuralLda):
 class _WordEmbeddings(nn.Module):
     """Turns topic embeddings (topics, width) into topic-word weights (topics, words)."""
 
-    def __init__(self, words: int) -> None:
+    def __init__(self, vocab_size: int) -> None:
         super().__init__()
-        self.words = nn.Parameter(_embeddings(words))
+        self.vocab_size = nn.Parameter(_embeddings(vocab_size))
 
     def forward(self, topics: Tensor) -> Tensor:
-        beta: Tensor = topics @ self.words.T
+        beta: Tensor = topics @ self.vocab_size.T
         return beta
 
     def right_inverse(self, beta: Tensor) -> Tensor:
@@ -73,5 +73,5 @@ class _WordEmbeddings(nn.Module):
 
 def _embeddings(count: int) -> Tensor:
     """Return the initial weights of a linear layer, (count, EMBEDDING)."""
-    weights: Tensor = torch.empty(count, EMBEDDING).uniform_(-1, 1) / EMBEDDING**0.5
+    weights: Tensor = torch.empty(count, EMBEDDING_DIM).uniform_(-1, 1) / EMBEDDING_DIM**0.5
     return weights

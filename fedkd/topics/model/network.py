@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd.errors import ModelError, expected
-from fedkd.models.determinism import forked_generator
-from fedkd.topics.model.inputs import BagTensors, DocumentInputs
-from fedkd.topics.model.settings import TopicShape
+from fedkd.models.determinism import fork_rng
+from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
+from fedkd.topics.model.settings import TopicArchitecture
 
-PUBLISHED_DEAD_WIDTH = 100  # of the layer that nothing reads in the published CombinedTM
+PUBLISHED_UNUSED_SIZE = 100  # of the layer that nothing reads in the published CombinedTM
 MOMENTUM = 0.1
 EPSILON = 1e-5
 
@@ -31,14 +31,14 @@ class ForwardOutput:
     Attributes:
         mean: of the variational posterior q(z | document), (documents, topics).
         log_variance: its diagonal, (documents, topics).
-        draw: z, drawn once from that posterior, (documents, topics).
+        z: z, drawn once from that posterior, (documents, topics).
         theta: topic proportions softmax(z) after dropout, (documents, topics).
         logits: of the word distributions, (documents, words).
     """
 
     mean: Tensor
     log_variance: Tensor
-    draw: Tensor
+    z: Tensor
     theta: Tensor
     logits: Tensor
 
@@ -48,13 +48,13 @@ class TopicNetwork(nn.Module):
 
     The prior on z starts as the Laplace approximation of Dirichlet(1), mean 0 and variance 1 − 1/K
     (Srivastava & Sutton 2017, section 3.2), and is learned. ``beta`` (topics, words) are the
-    unnormalised topic-word weights. ``support`` (words,) marks the words that may receive mass;
+    unnormalized topic-word weights. ``support`` (words,) marks the words that may receive mass;
     the others have logit −inf.
     """
 
     support: Tensor
 
-    def __init__(self, shape: TopicShape) -> None:
+    def __init__(self, shape: TopicArchitecture) -> None:
         super().__init__()
         self.shape = shape
         first, last, topics = shape.hidden[0], shape.hidden[-1], shape.topics
@@ -78,19 +78,19 @@ class TopicNetwork(nn.Module):
         self.register_buffer("support", torch.ones(shape.words, dtype=torch.bool))
         self.masked = False
 
-    def restrict(self, support: Tensor) -> None:
+    def restrict_vocabulary(self, support: Tensor) -> None:
         """Allow mass on these words (words,) alone, in training and afterwards."""
         self.support.copy_(support)
         self.masked = not bool(support.all())
 
-    def encode(self, bags: BagTensors | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
+    def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return mean and log variance of the posterior, each (documents, topics).
 
         ``vectors`` are the text embeddings (documents, width).
         """
         hidden: Tensor = self.first_bias
         if self.word_in is not None and bags is not None:
-            hidden = hidden + sparse_product(bags, self.word_in)
+            hidden = hidden + sparse_matmul(bags, self.word_in)
         if self.vector_in is not None and vectors is not None:
             adapted = vectors if self.adapt is None else self.adapt(vectors)
             hidden = torch.addmm(hidden, adapted, self.vector_in)
@@ -114,7 +114,7 @@ class TopicNetwork(nn.Module):
         """
         return self._batch_norm("word", self.beta)
 
-    def forward(self, bags: BagTensors | None, vectors: Tensor | None) -> ForwardOutput:
+    def forward(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> ForwardOutput:
         """Encode, draw the latent z once, and decode its topic proportions."""
         mean, log_variance = self.encode(bags, vectors)
         std = torch.exp(0.5 * log_variance)
@@ -137,17 +137,17 @@ class TopicNetwork(nn.Module):
 
 
 def build_network(
-    shape: TopicShape, seed: int, kind: type[TopicNetwork] = TopicNetwork
+    shape: TopicArchitecture, seed: int, network_class: type[TopicNetwork] = TopicNetwork
 ) -> TopicNetwork:
     """Return an untrained network whose initial weights depend on shape, kind and seed alone."""
-    with forked_generator(seed):
-        return kind(shape)
+    with fork_rng(seed):
+        return network_class(shape)
 
 
 def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
     """Raise :class:`ModelError` unless the network was made for such documents."""
     shape = network.shape
-    width = 0 if documents.vectors is None else documents.vectors.shape[1]
+    width = 0 if documents.embeddings is None else documents.embeddings.shape[1]
     vector_width = shape.vectors if shape.inputs != "bag" else width
     for name, value, due in (
         ("words", int(documents.bags.shape[1]), shape.words),
@@ -157,19 +157,19 @@ def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
             raise ModelError(expected(name, value, f"equal {due}", "what the model was made with"))
 
 
-def sparse_product(bags: BagTensors, matrix: Tensor) -> Tensor:
+def sparse_matmul(bags: SparseBowBatch, matrix: Tensor) -> Tensor:
     """Return bags @ matrix, (documents, width), at a cost that grows with the non-zeros alone."""
     products = matrix.index_select(0, bags.word) * bags.count[:, None]
     return matrix.new_zeros(len(bags.length), matrix.shape[1]).index_add(0, bags.row, products)
 
 
-def reconstruction_loss(logits: Tensor, bags: BagTensors) -> Tensor:
+def reconstruction_loss(logits: Tensor, bags: SparseBowBatch) -> Tensor:
     """Return the reconstruction loss −Σ_dv x_dv log softmax(logits_d)_v of the batch."""
     log_probs = torch.log_softmax(logits, dim=1)
-    return -torch.dot(log_probs.flatten().index_select(0, bags.flat), bags.count)
+    return -torch.dot(log_probs.flatten().index_select(0, bags.flat_indices), bags.count)
 
 
-def parameter_counts(shape: TopicShape) -> dict[str, int]:
+def parameter_counts(shape: TopicArchitecture) -> dict[str, int]:
     """Return the number of parameters: ``built``, ``collapsed`` and ``published``.
 
     ``collapsed`` counts one linear layer where two follow each other; ``published`` is that of the
@@ -187,7 +187,7 @@ def parameter_counts(shape: TopicShape) -> dict[str, int]:
     detour = shape.vectors * shape.words + shape.words + 2 * shape.words * first + first
     adapted = detour + between + head
     built = adapted if shape.adapt else collapsed
-    dead = PUBLISHED_DEAD_WIDTH * PUBLISHED_DEAD_WIDTH + PUBLISHED_DEAD_WIDTH
+    dead = PUBLISHED_UNUSED_SIZE * PUBLISHED_UNUSED_SIZE + PUBLISHED_UNUSED_SIZE
     published = adapted + dead if shape.inputs == "combined" else collapsed
     return {"built": built, "collapsed": collapsed, "published": published}
 

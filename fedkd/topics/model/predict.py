@@ -9,12 +9,12 @@ from textwrap import shorten
 
 import numpy as np
 
-from fedkd.arrays import BoolArray, Float64Array
-from fedkd.files import read_json
+from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd._utils.files import read_json
 from fedkd.models.determinism import single_thread
-from fedkd.models.model_card import CARD
-from fedkd.report.formatting import printable
-from fedkd.topics.data.corpus import tokenise
+from fedkd.models.serialization import METADATA_FILE
+from fedkd.report.formatting import sanitize
+from fedkd.topics.data.corpus import tokenize
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model
@@ -25,8 +25,8 @@ from fedkd.topics.model.text_encoder import TextEncoder, load_text_encoder
 
 TOP_WORDS = 5
 SHOWN_TOPICS = 3
-SHOWN_LETTERS = 60
-SAMPLES = 100
+MAX_PREVIEW_CHARS = 60
+NUM_DRAWS = 100
 
 
 @dataclass(frozen=True)
@@ -34,15 +34,15 @@ class TopicPrediction:
     """The topics of some texts.
 
     Attributes:
-        shares: expected topic proportions, (texts, topics) float64, rows sum to one; NaN for a text
+        proportions: expected topic proportions, (texts, topics) float64, rows sum to one; NaN for a text
             without a word that the student knows.
-        known: whether a text holds such a word, (texts,).
-        words: the first words of each topic.
+        has_known_words: whether a text holds such a word, (texts,).
+        top_words: the first words of each topic.
     """
 
-    shares: Float64Array
-    known: BoolArray
-    words: tuple[tuple[str, ...], ...]
+    proportions: Float64Array
+    has_known_words: BoolArray
+    top_words: tuple[tuple[str, ...], ...]
 
 
 @dataclass(frozen=True)
@@ -56,11 +56,11 @@ class TopicPredictor:
     def predict(self, texts: Sequence[str]) -> TopicPrediction:
         """Return the topics of raw texts.
 
-        Texts are tokenised as the corpus was, see :func:`known_words`. The proportions of a text do
+        Texts are tokenized as the corpus was, see :func:`filter_to_vocabulary`. The proportions of a text do
         not depend on the texts beside it. Raises :class:`~fedkd.errors.ModelError` where a sentence
         encoder is missing.
         """
-        tokens = known_words(texts, self._readable_words())
+        tokens = filter_to_vocabulary(texts, self._readable_words())
         known = np.array([bool(row) for row in tokens], np.bool_)
         shares = np.full((len(texts), self.network.shape.topics), np.nan)
         if known.any():
@@ -72,9 +72,9 @@ class TopicPredictor:
 
     def _proportions(self, documents: Sequence[str]) -> Float64Array:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
-        inputs = DocumentInputs(Vocabulary(self.vocabulary).bags(documents), vectors)
+        inputs = DocumentInputs(Vocabulary(self.vocabulary).to_bow(documents), vectors)
         # The same draws for every text, so that its answer does not depend on its place.
-        noise = np.random.default_rng(0).standard_normal((SAMPLES, self.network.shape.topics))
+        noise = np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.shape.topics))
         return expected_proportions(*infer_posterior(self.network, inputs), noise)
 
     def _readable_words(self) -> frozenset[str]:
@@ -93,7 +93,7 @@ def load_predictor(folder: Path) -> TopicPredictor:
     network, vocabulary = load_topic_model(folder)
     if network.shape.inputs == "bag":
         return TopicPredictor(network, vocabulary, None)
-    encoder = load_text_encoder(folder, read_json(folder / CARD))
+    encoder = load_text_encoder(folder, read_json(folder / METADATA_FILE))
     return TopicPredictor(network, vocabulary, encoder)
 
 
@@ -102,32 +102,34 @@ def predict_topics(folder: Path, texts: Sequence[str]) -> TopicPrediction:
     return load_predictor(folder).predict(texts)
 
 
-def known_words(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:
+def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:
     """Return each text's known words in their order; the others are left out.
 
     What stands between blanks is taken as it is, or in lower case, where that is a known word, as
-    in a corpus that came tokenised. Anything else is tokenised as raw sources are: lower case,
+    in a corpus that came tokenized. Anything else is tokenized as raw sources are: lower case,
     accents stripped, runs of letters. For their vocabulary both are the same.
     """
     return [[word for part in text.split() for word in _split(part, vocabulary)] for text in texts]
 
 
-def prediction_lines(prediction: TopicPrediction, texts: Sequence[str]) -> list[str]:
+def format_predictions(prediction: TopicPrediction, texts: Sequence[str]) -> list[str]:
     """Return the lines ``share  topic k  first words  | text``, three topics for each text.
 
     Topics are numbered from 1, as in the report.
     """
     lines = []
-    digits = len(str(len(prediction.words)))
-    width = max(len(" ".join(words)) for words in prediction.words)
-    for shares, known, text in zip(prediction.shares, prediction.known, texts, strict=True):
-        shown = printable(shorten(text, SHOWN_LETTERS, placeholder=" …"))
+    digits = len(str(len(prediction.top_words)))
+    width = max(len(" ".join(words)) for words in prediction.top_words)
+    for shares, known, text in zip(
+        prediction.proportions, prediction.has_known_words, texts, strict=True
+    ):
+        shown = sanitize(shorten(text, MAX_PREVIEW_CHARS, placeholder=" …"))
         if not known:
             reason = "no word that the student knows"
             lines.append(f"   –  {reason:<{width + digits + 8}}  | {shown}")
             continue
         for topic in np.argsort(-shares, kind="stable")[:SHOWN_TOPICS]:
-            words = " ".join(prediction.words[topic])
+            words = " ".join(prediction.top_words[topic])
             lines.append(
                 f"{shares[topic]:.2f}  topic {topic + 1:<{digits}}  {words:<{width}}  | {shown}"
             )
@@ -138,4 +140,4 @@ def _split(part: str, vocabulary: frozenset[str]) -> list[str]:
     for word in (part, part.lower()):
         if word in vocabulary:
             return [word]
-    return [word for word in tokenise(part) if word in vocabulary]
+    return [word for word in tokenize(part) if word in vocabulary]

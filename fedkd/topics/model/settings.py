@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from fedkd.errors import ModelError, expected
 from fedkd.protocol.release import fingerprint
-from fedkd.scenario.topics import TopicFields, TopicInputs
+from fedkd.scenario.topics import TopicInputs, TopicModelConfig
 
 # With fewer steps topics stay incoherent, however small the corpus. Teachers of few documents gain
 # nothing on held-out ones after theirs.
@@ -14,7 +14,7 @@ STUDENT_STEPS, TEACHER_STEPS = 6000, 500
 
 
 @dataclass(frozen=True)
-class TopicShape:
+class TopicArchitecture:
     """The architecture of a topic network.
 
     Attributes:
@@ -60,84 +60,84 @@ class TrainingSettings:
 
     Attributes:
         epochs: passes over the documents.
-        batch: documents a step.
-        rate: Adam's step size.
+        batch_size: documents a step.
+        learning_rate: Adam's step size.
         momentum: both of Adam's betas, as published.
         patience: epochs without a lower validation loss before stopping; None never stops, and
             holds no document out.
-        least_steps: more epochs are added until there were so many steps.
+        min_steps: more epochs are added until there were so many steps.
     """
 
     epochs: int = 100
-    batch: int = 64
-    rate: float = 2e-3
+    batch_size: int = 64
+    learning_rate: float = 2e-3
     momentum: float = 0.99
     patience: int | None = None
-    least_steps: int = 0
+    min_steps: int = 0
 
 
 @dataclass(frozen=True)
 class TopicModelSettings:
     """A topic model of a scenario, every default filled in.
 
-    ``hidden`` None is one layer as wide as the vocabulary; ``published`` keeps CombinedTM's layer
+    ``hidden_sizes`` None is one layer as wide as the vocabulary; ``published`` keeps CombinedTM's layer
     between embedding and encoder; ``encoder`` names the text encoder.
     """
 
     inputs: TopicInputs
-    topics: int
-    hidden: tuple[int, ...] | None
+    num_topics: int
+    hidden_sizes: tuple[int, ...] | None
     published: bool
     dropout: float
     encoder: str
     training: TrainingSettings
 
-    def shape(self, words: int, vectors: int) -> TopicShape:
-        """Return the architecture for a vocabulary of ``words`` and embeddings of that width."""
-        return TopicShape(
+    def architecture(self, vocab_size: int, embedding_dim: int) -> TopicArchitecture:
+        """Return the architecture for a vocabulary of ``vocab_size`` and embeddings of that width."""
+        return TopicArchitecture(
             inputs=self.inputs,
-            words=words,
-            topics=self.topics,
-            vectors=vectors,
-            hidden=(words,) if self.hidden is None else self.hidden,
+            words=vocab_size,
+            topics=self.num_topics,
+            vectors=embedding_dim,
+            hidden=(vocab_size,) if self.hidden_sizes is None else self.hidden_sizes,
             adapt=self.published and self.inputs == "combined",
             dropout=self.dropout,
         )
 
 
-def teacher_settings(model: TopicFields, encoder: str) -> TopicModelSettings:
-    """Return a party's model, by default CombinedTM with the scenario's text ``encoder``."""
+def teacher_settings(model: TopicModelConfig, encoder: str) -> TopicModelSettings:
+    """Return a client's model, by default CombinedTM with the scenario's text ``encoder``."""
     return _resolve(model, "combined", encoder, TEACHER_STEPS)
 
 
-def student_settings(model: TopicFields, encoder: str) -> TopicModelSettings:
+def student_settings(model: TopicModelConfig, encoder: str) -> TopicModelSettings:
     """Return the student, by default ZeroShotTM with the scenario's text ``encoder``."""
     return _resolve(model, "zero-shot", encoder, STUDENT_STEPS)
 
 
 def _resolve(
-    model: TopicFields, inputs: TopicInputs, encoder: str, least_steps: int
+    model: TopicModelConfig, inputs: TopicInputs, encoder: str, min_steps: int
 ) -> TopicModelSettings:
     hidden: tuple[int, ...] | None = (100, 100)
-    if model.hidden is not None:
-        hidden = None if model.hidden == "vocabulary" else tuple(model.hidden)
+    if model.hidden_sizes is not None:
+        hidden = None if model.hidden_sizes == "vocabulary" else tuple(model.hidden_sizes)
     return TopicModelSettings(
         inputs=model.inputs or inputs,
-        topics=20 if model.topics is None else model.topics,
-        hidden=hidden,
+        num_topics=20 if model.num_topics is None else model.num_topics,
+        hidden_sizes=hidden,
         published=model.arch == "published",
         dropout=0.2 if model.dropout is None else model.dropout,
         encoder=model.encoder or encoder,
         training=TrainingSettings(
             epochs=model.epochs or 100,
-            least_steps=0 if model.epochs else least_steps,
-            batch=model.batch_size or 64,
-            rate=model.learning_rate or 2e-3,
+            min_steps=0 if model.epochs else min_steps,
+            batch_size=model.batch_size or 64,
+            learning_rate=model.learning_rate or 2e-3,
             patience=model.patience,
         ),
     )
 
 
-def vector_file(name: str, encoder: str) -> str:
+def embeddings_filename(name: str, encoder: str) -> str:
     """Return the file name of the embeddings of a set of texts that were computed ahead."""
     return f"{name}-{fingerprint([encoder])[:12]}.npy"

@@ -15,19 +15,19 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.arrays import Float16Array, FloatArray
+from fedkd._utils.arrays import Float16Array, FloatArray
+from fedkd._utils.files import write_array
 from fedkd.errors import ModelError, expected, key_called
-from fedkd.files import write_array
-from fedkd.models.sentence_encoder import (
+from fedkd.models.hf.sentence_encoder import (
     SentenceEncoder,
     check_encoder_files,
     load_sentence_encoder,
 )
 from fedkd.protocol.release import fingerprint
-from fedkd.topics.model.lsa import Lsa, check_width, fit_lsa, load_lsa
+from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
 MAX_TOKENS = 256
-IDENTITY = "encoder_identity"
+FINGERPRINT_KEY = "encoder_identity"
 _LSA = re.compile(r"lsa:(\d+)")
 _LSA_VERSION = "lsa/1"
 
@@ -39,12 +39,12 @@ class TextEncoder:
     Attributes:
         name: ``lsa:<width>``, or a sentence encoder.
         lsa: the fitted analysis, None for a sentence encoder.
-        identity: hash of the sentence encoder's weights, None where they were not at hand.
+        fingerprint: hash of the sentence encoder's weights, None where they were not at hand.
     """
 
     name: str
-    lsa: Lsa | None = None
-    identity: str | None = None
+    lsa: LSA | None = None
+    fingerprint: str | None = None
 
     def embed(self, texts: Sequence[str]) -> Float16Array:
         """Return embeddings of unit length, (texts, width) float16.
@@ -52,9 +52,9 @@ class TextEncoder:
         Raises :class:`ModelError` for a sentence encoder that is missing, or is another one.
         """
         if self.lsa is not None:
-            return _unit_rows(self.lsa.project(texts))
+            return _unit_rows(self.lsa.transform(texts))
         encoder = _sentence_encoder(self.name)
-        if self.identity not in (None, encoder.identity):
+        if self.fingerprint not in (None, encoder.fingerprint):
             raise ModelError(
                 expected(
                     "encoder",
@@ -69,7 +69,7 @@ class TextEncoder:
         """Write what was fitted into the model's folder; return what ``fedkd.json`` must say."""
         if self.lsa is not None:
             self.lsa.save(folder)
-        return {} if self.identity is None else {IDENTITY: self.identity}
+        return {} if self.fingerprint is None else {FINGERPRINT_KEY: self.fingerprint}
 
 
 def fit_text_encoder(name: str, public: Sequence[str]) -> TextEncoder:
@@ -77,11 +77,11 @@ def fit_text_encoder(name: str, public: Sequence[str]) -> TextEncoder:
 
     Raises :class:`ModelError` for an analysis that cannot be fitted.
     """
-    width = lsa_width(name)
+    width = parse_lsa_dim(name)
     if width is not None:
         return TextEncoder(name, _fit_lsa(public, width))
     try:
-        return TextEncoder(name, identity=_sentence_encoder(name).identity)
+        return TextEncoder(name, fingerprint=_sentence_encoder(name).fingerprint)
     except ModelError:
         # The documents' embeddings may have been computed where the encoder was.
         return TextEncoder(name)
@@ -93,22 +93,24 @@ def load_text_encoder(folder: Path, metadata: Mapping[str, Any]) -> TextEncoder:
     ``metadata`` is its ``fedkd.json``. A sentence encoder may lie in ``encoder/`` of the folder.
     """
     name = str(metadata["encoder"])
-    if lsa_width(name) is not None:
+    if parse_lsa_dim(name) is not None:
         return TextEncoder(name, load_lsa(folder))
     copy = folder / "encoder"
-    return TextEncoder(str(copy) if copy.is_dir() else name, identity=metadata.get(IDENTITY))
+    return TextEncoder(
+        str(copy) if copy.is_dir() else name, fingerprint=metadata.get(FINGERPRINT_KEY)
+    )
 
 
 def embed_documents(
-    texts: Sequence[str], encoder: str, cache: Path, fit_texts: Sequence[str] | None = None
+    texts: Sequence[str], encoder: str, cache_dir: Path, fit_texts: Sequence[str] | None = None
 ) -> Float16Array:
     """Return the embeddings of documents, computed once and then memory-mapped.
 
     Args:
         texts: words with blanks between them. A text without a known word has the zero vector.
         encoder: name of the encoder.
-        cache: folder of the file, which is named by a hash of texts and encoder.
-        fit_texts: what latent semantic analysis is fitted on (default: ``texts``); parties that fit
+        cache_dir: folder of the file, which is named by a hash of texts and encoder.
+        fit_texts: what latent semantic analysis is fitted on (default: ``texts``); clients that fit
             on the same public texts share one space.
 
     Returns:
@@ -120,35 +122,37 @@ def embed_documents(
     """
     if not texts:
         raise ModelError(expected("texts", 0, "hold at least 1 document", "a larger corpus"))
-    width = lsa_width(encoder)
+    width = parse_lsa_dim(encoder)
     fit = texts if fit_texts is None else fit_texts
     if width is not None:
         identity = f"{_LSA_VERSION}/{width}/{fingerprint(fit)}"
     else:
-        identity = f"unit/{_sentence_encoder(encoder).identity}"
+        identity = f"unit/{_sentence_encoder(encoder).fingerprint}"
     key = hashlib.sha256(f"{identity}/{fingerprint(texts)}".encode()).hexdigest()
-    file = cache / f"{key}.npy"
+    file = cache_dir / f"{key}.npy"
     vectors = _read_cached(file, len(texts))
     if vectors is None:
         write_array(file, fit_text_encoder(encoder, fit).embed(texts))
         vectors = _read_cached(file, len(texts))
     if vectors is None:
-        raise ModelError(expected("cache", str(cache), "keep what is written", "another folder"))
+        raise ModelError(
+            expected("cache", str(cache_dir), "keep what is written", "another folder")
+        )
     return vectors
 
 
 def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
     """Raise :class:`ModelError` where :func:`embed_documents` would, without embedding anything."""
-    width = lsa_width(encoder)
+    width = parse_lsa_dim(encoder)
     if width is None:
         with key_called("model.name", "topics.encoder"):
             check_encoder_files(encoder)
     else:
         words = {word for text in fit_texts for word in text.split()}
-        check_width(width, min(len(fit_texts), len(words)))
+        check_num_components(width, min(len(fit_texts), len(words)))
 
 
-def lsa_width(encoder: str) -> int | None:
+def parse_lsa_dim(encoder: str) -> int | None:
     """Return the width of ``lsa:<width>``, None for a sentence encoder."""
     match = _LSA.fullmatch(encoder)
     if match is None and encoder.startswith("lsa"):
@@ -162,20 +166,20 @@ def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
 
     Latent semantic analysis has a weight and a row of the projection for each word fitted on.
     """
-    width = lsa_width(encoder)
+    width = parse_lsa_dim(encoder)
     if width is not None:
         return (width + 1) * len({word for text in fit_texts for word in text.split()})
-    return sum(values.numel() for values in _sentence_encoder(encoder).body.parameters())
+    return sum(values.numel() for values in _sentence_encoder(encoder).backbone.parameters())
 
 
-# Most messages to a party find its embeddings ready: nobody should wait for these imports then.
+# Most messages to a client find its embeddings ready: nobody should wait for these imports then.
 
 
 def _sentence_encoder(name: str) -> SentenceEncoder:
     return load_sentence_encoder(name, MAX_TOKENS)
 
 
-def _fit_lsa(texts: Sequence[str], width: int) -> Lsa:
+def _fit_lsa(texts: Sequence[str], width: int) -> LSA:
     return fit_lsa(texts, width)
 
 
@@ -185,11 +189,11 @@ def _unit_rows(vectors: FloatArray) -> Float16Array:
     return (vectors / np.where(length > 0, length, 1)).astype(np.float16)
 
 
-def _read_cached(file: Path, rows: int) -> Float16Array | None:
+def _read_cached(file: Path, num_samples: int) -> Float16Array | None:
     """Return the cached vectors, or None where there are none or the file is damaged."""
     try:
         vectors: Float16Array = np.load(file, mmap_mode="r", allow_pickle=False)
     except (OSError, ValueError, EOFError):
         return None
-    intact = vectors.ndim == 2 and len(vectors) == rows and vectors.dtype == np.float16
+    intact = vectors.ndim == 2 and len(vectors) == num_samples and vectors.dtype == np.float16
     return vectors if intact else None

@@ -10,11 +10,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd._utils.progress import Progress
 from fedkd.errors import DataError, ModelError, expected
-from fedkd.models.determinism import forked_generator
-from fedkd.models.training import split_rows
-from fedkd.progress import Progress
-from fedkd.topics.model.inputs import BagTensors, DocumentInputs
+from fedkd.models.determinism import fork_rng
+from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.network import (
     ForwardOutput,
     TopicNetwork,
@@ -22,11 +21,14 @@ from fedkd.topics.model.network import (
     reconstruction_loss,
 )
 from fedkd.topics.model.settings import TrainingSettings
+from fedkd.training.trainer import train_val_split
 
 LossTerms = dict[str, Tensor]
-HELD_OUT, VALIDATION_BATCH = 0.1, 1024
-Objective = Callable[[TopicNetwork, ForwardOutput, BagTensors, Tensor], tuple[Tensor, LossTerms]]
-EachEpoch = Callable[[int, TopicNetwork], None]
+VALIDATION_FRACTION, EVAL_BATCH_SIZE = 0.1, 1024
+Objective = Callable[
+    [TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], tuple[Tensor, LossTerms]
+]
+EpochCallback = Callable[[int, TopicNetwork], None]
 
 
 @dataclass(frozen=True)
@@ -37,7 +39,7 @@ class TrainingHistory:
 
 
 def negative_elbo(
-    network: TopicNetwork, output: ForwardOutput, bags: BagTensors, rows: Tensor
+    network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
 ) -> tuple[Tensor, LossTerms]:
     """Return reconstruction loss + KL(posterior ‖ prior), summed over the batch, and both terms.
 
@@ -47,7 +49,7 @@ def negative_elbo(
         network: gives the prior.
         output: of its forward pass over the batch.
         bags: the documents to reconstruct.
-        rows: their numbers in the training set, which a teacher's targets are found by; unused.
+        indices: their numbers in the training set, which a teacher's targets are found by; unused.
     """
     reconstruction = reconstruction_loss(output.logits, bags)
     kl = network.kl(output.mean, output.log_variance)
@@ -61,7 +63,7 @@ def train_network(
     *,
     seed: int,
     objective: Objective = negative_elbo,
-    each_epoch: EachEpoch | None = None,
+    on_epoch_start: EpochCallback | None = None,
     progress: str | None = None,
 ) -> TrainingHistory:
     """Train a network in place and leave it in eval mode.
@@ -77,7 +79,7 @@ def train_network(
         seed: of the order of documents, the dropout and the draws of z.
         objective: returns the loss of a batch, summed over its documents, and its terms; it gets
             the network, its output, the bags, and the rows of the batch in ``documents``.
-        each_epoch: called with the epoch's number and the network before every epoch.
+        on_epoch_start: called with the epoch's number and the network before every epoch.
         progress: title of a progress bar.
 
     Raises:
@@ -89,26 +91,26 @@ def train_network(
     if len(documents) < 2:
         raise DataError(expected("documents", len(documents), "be at least 2", "more documents"))
     if settings.patience is not None:
-        trained, held_out = split_rows(len(documents), HELD_OUT, seed)
-        stopping = _EarlyStopping(documents.take(held_out), settings.patience, seed)
-    count, batch = len(trained), min(settings.batch, len(trained))
+        trained, held_out = train_val_split(len(documents), VALIDATION_FRACTION, seed)
+        stopping = _EarlyStopping(documents.select(held_out), settings.patience, seed)
+    count, batch = len(trained), min(settings.batch_size, len(trained))
     size = count - count % batch
-    epochs = max(settings.epochs, math.ceil(settings.least_steps * batch / size))
+    epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
     generator = np.random.default_rng(seed)
     parameters = list(network.parameters())
     betas = settings.momentum, settings.momentum
-    optimizer = torch.optim.Adam(parameters, lr=settings.rate, betas=betas, fused=True)
+    optimizer = torch.optim.Adam(parameters, lr=settings.learning_rate, betas=betas, fused=True)
     history = TrainingHistory()
     network.train()
-    with forked_generator(seed), Progress(progress, epochs) as bar:
+    with fork_rng(seed), Progress(progress, epochs) as bar:
         for epoch in range(epochs):
-            if each_epoch is not None:
-                each_epoch(epoch, network)
+            if on_epoch_start is not None:
+                on_epoch_start(epoch, network)
                 network.train()
             order = trained[generator.permutation(count)[:size]]
             rows = torch.from_numpy(order)
             sums: dict[str, Tensor] = {}
-            for place, bags, vectors in documents.take(order).batches(batch, parameters[0].dtype):
+            for place, bags, vectors in documents.select(order).batches(batch, parameters[0].dtype):
                 loss, terms = objective(network, network(bags, vectors), bags, rows[place])
                 optimizer.zero_grad()
                 torch.autograd.backward(loss)
@@ -139,8 +141,8 @@ def validation_loss(network: TopicNetwork, documents: DocumentInputs, seed: int)
     """Return the negative ELBO per document in eval mode; ``seed`` draws the latents."""
     network.eval()
     total = 0.0
-    with forked_generator(seed):
-        for rows, bags, vectors in documents.batches(VALIDATION_BATCH, network.beta.dtype):
+    with fork_rng(seed):
+        for rows, bags, vectors in documents.batches(EVAL_BATCH_SIZE, network.beta.dtype):
             numbers = torch.arange(rows.start, rows.stop)
             total += float(negative_elbo(network, network(bags, vectors), bags, numbers)[0])
     return total / len(documents)

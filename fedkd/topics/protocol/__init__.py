@@ -1,1 +1,1 @@
-"""What a party with a topic model sends, as both sides see it."""
+"""What a client with a topic model sends, as both sides see it."""

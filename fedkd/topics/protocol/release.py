@@ -1,4 +1,4 @@
-"""What a party with a topic model may send, and the server's check of it."""
+"""What a client with a topic model may send, and the server's check of it."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from unicodedata import category
 
 import numpy as np
 
-from fedkd.arrays import GenericArray
+from fedkd._utils.arrays import GenericArray
 from fedkd.errors import rejected
 from fedkd.protocol.release import Release, RowRange, check_header
 from fedkd.topics.protocol.vocabulary import TOP_WORDS, unpack_words
 
 SIMPLEX_TOLERANCE = 2e-2  # a sum of thousands of float16 is off by as much
 WORD_COUNTS = {"words", "frequencies"}
-MOST_LETTERS = 1_000
-MOST_TOPICS = 2_000
-# What an honest party sends stays below both: they keep exp() of a hostile one finite.
-MOST_LOG_VARIANCE, MOST_RANGE = 30.0, 100.0
+MAX_CHARS = 1_000
+MAX_TOPICS = 2_000
+# What an honest client sends stays below both: they keep exp() of a hostile one finite.
+MAX_LOG_VARIANCE, MAX_RANGE = 30.0, 100.0
 TRAINING_COUNTS = ("rows", "topics", "words", "empty")
 
 
@@ -30,25 +30,27 @@ class ExpectedRelease:
     Attributes:
         transfer_id: fingerprint of the public documents.
         label_id: fingerprint of the vocabulary.
-        words: size of the vocabulary.
-        topics: topics of the party's model.
-        keep: words sent of each distribution, None for all.
+        vocab_size: size of the vocabulary.
+        num_topics: topics of the client's model.
+        top_k: words sent of each distribution, None for all.
     """
 
     transfer_id: str
     label_id: str
-    words: int
-    topics: int
-    keep: int | None
+    vocab_size: int
+    num_topics: int
+    top_k: int | None
 
     def row_bytes(self) -> int:
         """Return the most bytes of one document's answer."""
-        words = 2 * self.words if self.keep is None else 3 * min(self.keep, self.words) + 2
-        return 4 * self.topics + words
+        words = (
+            2 * self.vocab_size if self.top_k is None else 3 * min(self.top_k, self.vocab_size) + 2
+        )
+        return 4 * self.num_topics + words
 
 
 def check_word_counts(release: Release, transfer_id: str, label_id: str) -> None:
-    """Check the words of a party with their document counts.
+    """Check the words of a client with their document counts.
 
     Raises :class:`~fedkd.errors.ReleaseError` unless they are different words, each with a count of
     at least 1.
@@ -58,7 +60,7 @@ def check_word_counts(release: Release, transfer_id: str, label_id: str) -> None
         kind="statistic",
         transfer_id=transfer_id,
         label_id=label_id,
-        rows=(0, 0),
+        row_range=(0, 0),
         arrays=WORD_COUNTS,
     )
     packed, counts = release.arrays["words"], release.arrays["frequencies"]
@@ -78,8 +80,8 @@ def check_word_counts(release: Release, transfer_id: str, label_id: str) -> None
         raise rejected("smallest count", int(counts.min()), "be >= 1")
 
 
-def check_summary(release: Release, due: ExpectedRelease, documents: int) -> None:
-    """Check what a party says of its topics over all public documents.
+def check_summary(release: Release, expected_release: ExpectedRelease, num_documents: int) -> None:
+    """Check what a client says of its topics over all public documents.
 
     ``background`` (words,) float32, the mean word distribution, and ``mass`` (topics,) float32, the
     mean topic proportions, on the simplex; ``top_words`` (topics, 10) uint16, different words of
@@ -88,104 +90,110 @@ def check_summary(release: Release, due: ExpectedRelease, documents: int) -> Non
     check_header(
         release,
         kind="statistic",
-        transfer_id=due.transfer_id,
-        label_id=due.label_id,
-        rows=(0, documents),
+        transfer_id=expected_release.transfer_id,
+        label_id=expected_release.label_id,
+        row_range=(0, num_documents),
         arrays={"background", "top_words", "mass"},
     )
     top_words = release.arrays["top_words"]
-    _check_array("background", release.arrays["background"], "float32", (due.words,))
-    _check_array("mass", release.arrays["mass"], "float32", (due.topics,))
-    _check_array("top_words", top_words, "uint16", (due.topics, TOP_WORDS))
+    _check_array(
+        "background", release.arrays["background"], "float32", (expected_release.vocab_size,)
+    )
+    _check_array("mass", release.arrays["mass"], "float32", (expected_release.num_topics,))
+    _check_array("top_words", top_words, "uint16", (expected_release.num_topics, TOP_WORDS))
     for name in ("background", "mass"):
         _check_simplex(name, release.arrays[name])
-    if int(top_words.max()) >= due.words:
-        raise rejected("top_words", int(top_words.max()), f"be below {due.words}")
+    if int(top_words.max()) >= expected_release.vocab_size:
+        raise rejected("top_words", int(top_words.max()), f"be below {expected_release.vocab_size}")
     if (np.diff(np.sort(np.asarray(top_words, np.int64), axis=1), axis=1) == 0).any():
         raise rejected("top_words", "a word twice", "differ in a topic")
 
 
-def check_answers(release: Release, due: ExpectedRelease, rows: RowRange) -> None:
+def check_predictions(
+    release: Release, expected_release: ExpectedRelease, row_range: RowRange
+) -> None:
     """Check posteriors and word distributions of a block of public documents.
 
     ``mean`` and ``log_variance`` (rows, topics) float16; ``words`` (rows, words) float16 on the
     simplex, or ``ids`` uint16 and ``codes`` uint8 (rows, keep) with ``range`` (rows,) float16 > 0.
     Raises :class:`~fedkd.errors.ReleaseError` with the reason.
     """
-    encoding = {"words"} if due.keep is None else {"ids", "codes", "range"}
+    encoding = {"words"} if expected_release.top_k is None else {"ids", "codes", "range"}
     check_header(
         release,
         kind="topics",
-        transfer_id=due.transfer_id,
-        label_id=due.label_id,
-        rows=rows,
+        transfer_id=expected_release.transfer_id,
+        label_id=expected_release.label_id,
+        row_range=row_range,
         arrays={"mean", "log_variance"} | encoding,
     )
-    arrays, count = release.arrays, rows[1] - rows[0]
+    arrays, count = release.arrays, row_range[1] - row_range[0]
     for name in ("mean", "log_variance"):
-        _check_array(name, arrays[name], "float16", (count, due.topics))
-    _check_size("log_variance", arrays["log_variance"], MOST_LOG_VARIANCE)
-    if due.keep is None:
-        _check_array("words", arrays["words"], "float16", (count, due.words))
+        _check_array(name, arrays[name], "float16", (count, expected_release.num_topics))
+    _check_size("log_variance", arrays["log_variance"], MAX_LOG_VARIANCE)
+    if expected_release.top_k is None:
+        _check_array("words", arrays["words"], "float16", (count, expected_release.vocab_size))
         _check_simplex("words", arrays["words"])
         return
-    keep = min(due.keep, due.words)
+    keep = min(expected_release.top_k, expected_release.vocab_size)
     _check_array("ids", arrays["ids"], "uint16", (count, keep))
     _check_array("codes", arrays["codes"], "uint8", (count, keep))
     _check_array("range", arrays["range"], "float16", (count,))
     ids = np.asarray(arrays["ids"], np.int64)
-    if not (np.diff(ids, axis=1) > 0).all() or int(ids.max()) >= due.words:
-        raise rejected("ids", "word numbers", f"rise in each row and be below {due.words}")
+    if not (np.diff(ids, axis=1) > 0).all() or int(ids.max()) >= expected_release.vocab_size:
+        raise rejected(
+            "ids", "word numbers", f"rise in each row and be below {expected_release.vocab_size}"
+        )
     if float(np.asarray(arrays["range"], np.float64).min()) <= 0:
         raise rejected("range", "values", "be > 0")
-    _check_size("range", arrays["range"], MOST_RANGE)
+    _check_size("range", arrays["range"], MAX_RANGE)
 
 
-def check_training_figures(figures: Mapping[str, float], words: int) -> None:
-    """Check what a party says of the model it trained on a vocabulary of so many words.
+def check_training_metrics(metrics: Mapping[str, float], vocab_size: int) -> None:
+    """Check what a client says of the model it trained on a vocabulary of so many words.
 
     Raises :class:`~fedkd.errors.ReleaseError` unless the figures are finite, the counts are whole,
     and the topics are between 2 and the words, at most 2,000: the answers expected of it are as
     large as that.
     """
-    _check_figures_finite(figures)
+    _check_figures_finite(metrics)
     for name in TRAINING_COUNTS:
-        value = figures.get(name)
+        value = metrics.get(name)
         if value is None or value != int(value) or value < 0:
             raise rejected(name, value, "be a whole number")
-    topics, most = int(figures["topics"]), min(words, MOST_TOPICS)
+    topics, most = int(metrics["topics"]), min(vocab_size, MAX_TOPICS)
     if not 2 <= topics <= most:
         raise rejected("topics", topics, f"lie in 2..{most}")
 
 
-def check_evaluation_figures(figures: Mapping[str, float]) -> None:
-    """Check what a party says of its model on held-out documents and of its answer's error.
+def check_evaluation_metrics(metrics: Mapping[str, float]) -> None:
+    """Check what a client says of its model on held-out documents and of its answer's error.
 
     Raises :class:`~fedkd.errors.ReleaseError` unless the figures are finite, and every
     log-likelihood is at most 0 and comes with the number of words that it is of, at a perplexity
     that is a number.
     """
-    _check_figures_finite(figures)
+    _check_figures_finite(metrics)
     for prefix in ("", "own_"):
-        total, words = figures.get(f"{prefix}log_likelihood"), figures.get(f"{prefix}words")
+        total, words = metrics.get(f"{prefix}log_likelihood"), metrics.get(f"{prefix}words")
         if total is None and words is None:
             continue
-        if total is None or words is None or words < 0 or not -MOST_RANGE * words <= total <= 0:
+        if total is None or words is None or words < 0 or not -MAX_RANGE * words <= total <= 0:
             raise rejected(
                 f"{prefix}log_likelihood, {prefix}words",
                 (total, words),
-                f"be at most 0 and at least -{MOST_RANGE:g} a word",
+                f"be at most 0 and at least -{MAX_RANGE:g} a word",
             )
 
 
 def _is_plain(word: str) -> bool:
     """Whether a word is one run of at most 1,000 letters without control characters."""
     one_run = word.split() == [word]
-    return one_run and len(word) <= MOST_LETTERS and all(category(c) != "Cc" for c in word)
+    return one_run and len(word) <= MAX_CHARS and all(category(c) != "Cc" for c in word)
 
 
-def _check_figures_finite(figures: Mapping[str, float]) -> None:
-    wrong = sorted(name for name, value in figures.items() if not math.isfinite(value))
+def _check_figures_finite(metrics: Mapping[str, float]) -> None:
+    wrong = sorted(name for name, value in metrics.items() if not math.isfinite(value))
     if wrong:
         raise rejected("figures", wrong, "be finite")
 

@@ -1,4 +1,4 @@
-"""Agreeing on a vocabulary: the word counts that parties release, and what is made of them."""
+"""Agreeing on a vocabulary: the word counts that clients release, and what is made of them."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd.arrays import GenericArray, UInt8Array
+from fedkd._utils.arrays import GenericArray, UInt8Array
 from fedkd.errors import QuorumError, expected
 from fedkd.privacy import laplace_threshold
-from fedkd.privacy.accountant import Event
-from fedkd.privacy.keystream import Stream
-from fedkd.scenario.topics import Topics, TopicVocabulary
+from fedkd.privacy.accountant import PrivacyEvent
+from fedkd.privacy.keystream import NoiseStream
+from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.protocol.encoding import MOST_WORDS
+from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
 
-Agreement = Literal["threshold", "union", "public"]
+VocabularyStrategy = Literal["threshold", "union", "public"]
 SEPARATOR = b"\n"
 TOP_WORDS = 10  # by which a topic is shown
-TOLD_BY_ONE = (
-    f"that one party alone tells are left out, for there are more than {MOST_WORDS:,} in all: "
-    "topics.vocabulary.size = 20000 keeps the commonest instead"
+SINGLE_CLIENT_WORDS_WARNING = (
+    f"that one client alone tells are left out, for there are more than {MAX_VOCAB_SIZE:,} in all: "
+    "topics.vocabulary.max_size = 20000 keeps the commonest instead"
 )
 
 
@@ -44,38 +44,40 @@ class WordNoise:
         return laplace_threshold.threshold(self.epsilon, self.delta, self.cap)
 
     @property
-    def event(self) -> Event:
+    def event(self) -> PrivacyEvent:
         """What one list costs, for the accountant."""
         return laplace_threshold.event(self.epsilon, self.delta)
 
 
-def document_frequencies(texts: Sequence[str], cap: int | None = None) -> Counter[str]:
-    """Return in how many texts each word occurs; a text counts for its first ``cap`` words."""
+def document_frequencies(
+    texts: Sequence[str], max_words_per_doc: int | None = None
+) -> Counter[str]:
+    """Return in how many texts each word occurs; a text counts for its first ``max_words_per_doc`` words."""
     counts: Counter[str] = Counter()
     for text in texts:
-        counts.update(list(dict.fromkeys(text.split()))[:cap])
+        counts.update(list(dict.fromkeys(text.split()))[:max_words_per_doc])
     return counts
 
 
 def release_word_counts(
     texts: Sequence[str],
     *,
-    least: int,
-    noise: tuple[WordNoise, Stream] | None = None,
+    min_df: int,
+    noise: tuple[WordNoise, NoiseStream] | None = None,
 ) -> dict[str, int]:
-    """Return the words that may leave a party, with the number of its documents that hold them.
+    """Return the words that may leave a client, with the number of its documents that hold them.
 
     With noise, words and counts together are (ε, δ)-differentially private for one document; the
     proof stands in :mod:`fedkd.privacy.laplace_threshold`.
 
     Args:
         texts: the private documents, words with blanks between them.
-        least: documents that must hold a word, by its count as released.
+        min_df: documents that must hold a word, by its count as released.
         noise: what the list may cost, and the stream that the noise is drawn from; None for exact
             counts.
     """
     counts = document_frequencies(texts, None if noise is None else noise[0].cap)
-    names, floor = sorted(counts), float(max(least, 1))
+    names, floor = sorted(counts), float(max(min_df, 1))
     values = np.array([counts[name] for name in names], np.float64)
     if noise is not None:
         settings, stream = noise
@@ -88,34 +90,34 @@ def build_vocabulary(
     counts: Sequence[Mapping[str, int]],
     public: Sequence[str],
     *,
-    documents: int,
-    how: Agreement = "threshold",
-    least: int = 5,
-    most: float = 1.0,
-    size: int | None = None,
+    num_documents: int,
+    strategy: VocabularyStrategy = "threshold",
+    min_df: int = 5,
+    max_df: float = 1.0,
+    max_size: int | None = None,
 ) -> Vocabulary:
-    """Return the words that all parties will use, in lexicographic order.
+    """Return the words that all clients will use, in lexicographic order.
 
     Args:
-        counts: each party's words with their document counts.
+        counts: each client's words with their document counts.
         public: the public documents.
-        documents: how many there are in all, private and public.
-        how: ``threshold`` keeps words by their documents, ``public`` by the public ones alone;
+        num_documents: how many there are in all, private and public.
+        strategy: ``threshold`` keeps words by their documents, ``public`` by the public ones alone;
             ``union`` every released or public word.
-        least: documents that must hold a word, but for ``union``.
-        most: largest share of those documents that may hold it, but for ``union``.
-        size: how many of the commonest words are kept.
+        min_df: documents that must hold a word, but for ``union``.
+        max_df: largest share of those documents that may hold it, but for ``union``.
+        max_size: how many of the commonest words are kept.
     """
     public_counts = document_frequencies(public)
     total: Counter[str] = Counter(public_counts)
-    if how == "public":
-        counts, documents = (), len(public)
+    if strategy == "public":
+        counts, num_documents = (), len(public)
     for released in counts:
         total.update(released)
     words = set(total)
-    if how != "union":
-        words = {w for w, count in total.items() if least <= count <= most * documents}
-    words = _commonest(words, total, counts, public_counts.keys(), size)
+    if strategy != "union":
+        words = {w for w, count in total.items() if min_df <= count <= max_df * num_documents}
+    words = _commonest(words, total, counts, public_counts.keys(), max_size)
     return Vocabulary(tuple(sorted(words)))
 
 
@@ -128,7 +130,7 @@ def _commonest(
 ) -> set[str]:
     """Return the ``size`` words with the largest totals.
 
-    Words that one party alone tells may take its share of the places and no more, as long as there
+    Words that one client alone tells may take its share of the places and no more, as long as there
     are others: it could make up any number, and count them in all of its documents.
     """
     ranked = sorted(words, key=lambda word: (-total[word], word))
@@ -136,86 +138,90 @@ def _commonest(
         return set(ranked)
     holders = Counter(word for told in counts for word in told)
     teller = {
-        word: party
-        for party, told in enumerate(counts)
+        word: client
+        for client, told in enumerate(counts)
         for word in told
         if holders[word] == 1 and word not in public
     }
     places = Counter(dict.fromkeys(range(len(counts)), max(size // max(len(counts), 1), 1)))
     first, later = list[str](), list[str]()
     for word in ranked:
-        party = teller.get(word)
-        if party is not None:
-            places[party] -= 1
-        (first if party is None or places[party] >= 0 else later).append(word)
+        client = teller.get(word)
+        if client is not None:
+            places[client] -= 1
+        (first if client is None or places[client] >= 0 else later).append(word)
     return set((first + later)[:size])
 
 
-def agree_on_vocabulary(
+def build_shared_vocabulary(
     counts: Mapping[str, Mapping[str, int]],
     sizes: Mapping[str, int],
     public: Sequence[str],
-    topics: Topics,
+    topics: TopicsConfig,
 ) -> tuple[Vocabulary, tuple[str, ...], int]:
-    """Return the vocabulary for all parties, who told none of its words, and how many it lacks.
+    """Return the vocabulary for all clients, who told none of its words, and how many it lacks.
 
-    It lacks the words that one party alone tells where it would have more than a release can: a
-    party could make up any number, and end the run.
+    It lacks the words that one client alone tells where it would have more than a release can: a
+    client could make up any number, and end the run.
 
     Args:
-        counts: the words of each party with their document counts.
-        sizes: private documents of each party.
+        counts: the words of each client with their document counts.
+        sizes: private documents of each client.
         public: the public documents.
         topics: how to agree, and the student that must learn so many topics.
 
     Raises:
         QuorumError: too few words for the student's topics, or too many for a release.
     """
-    # A count beyond a party's documents would push everybody's word over the share allowed.
+    # A count beyond a client's documents would push everybody's word over the share allowed.
     capped = [
-        {word: min(count, sizes[party]) for word, count in words.items()}
-        for party, words in counts.items()
+        {word: min(count, sizes[client]) for word, count in words.items()}
+        for client, words in counts.items()
     ]
     rule = topics.vocabulary
     vocabulary = build_vocabulary(
         capped,
         public,
-        documents=len(public) + sum(sizes[party] for party in counts),
-        how=rule.how,
-        least=rule.least,
-        most=rule.most,
-        size=rule.size,
+        num_documents=len(public) + sum(sizes[client] for client in counts),
+        strategy=rule.strategy,
+        min_df=rule.min_df,
+        max_df=rule.max_df,
+        max_size=rule.max_size,
     )
     found = len(vocabulary.words)
-    if found > MOST_WORDS:
+    if found > MAX_VOCAB_SIZE:
         holders = Counter(word for words in capped for word in words)
         common = document_frequencies(public).keys() | {w for w, n in holders.items() if n > 1}
         vocabulary = Vocabulary(tuple(word for word in vocabulary.words if word in common))
     silent = tuple(
-        party
-        for party in counts
-        if rule.how != "public" and not set(vocabulary.words) & set(counts[party])
+        client
+        for client in counts
+        if rule.strategy != "public" and not set(vocabulary.words) & set(counts[client])
     )
-    least, count, more = topics.student.topics or 20, len(vocabulary.words), _more_words(rule)
+    least, count, more = topics.student.num_topics or 20, len(vocabulary.words), _more_words(rule)
     for wrong, relation, remedy in (
         (count < TOP_WORDS, f"be at least {TOP_WORDS}, as each topic lists", more),
         (count < least, f"be at least topics={least}", f"fewer topics, or {more}"),
-        (count > MOST_WORDS, f"be at most {MOST_WORDS:,}", "topics.vocabulary.size = 20000"),
+        (
+            count > MAX_VOCAB_SIZE,
+            f"be at most {MAX_VOCAB_SIZE:,}",
+            "topics.vocabulary.max_size = 20000",
+        ),
     ):
         if wrong:
             raise QuorumError(expected("agreed words", count, relation, remedy))
     return vocabulary, silent, found - count
 
 
-def _more_words(rule: TopicVocabulary) -> str:
+def _more_words(rule: VocabularyConfig) -> str:
     """Return what would let more words be agreed on."""
     told = "a smaller topics.vocabulary.anonymous"
     if rule.epsilon is not None:
         told = "a larger topics.vocabulary.epsilon"
     least = "a smaller topics.vocabulary.least"
-    if rule.how == "public":
+    if rule.strategy == "public":
         return f"{least}, or a larger topics.public"
-    return told if rule.how == "union" else f"{least}, or {told}"
+    return told if rule.strategy == "union" else f"{least}, or {told}"
 
 
 def pack_words(words: Sequence[str]) -> UInt8Array:

@@ -7,31 +7,31 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd.arrays import Float64Array
-from fedkd.files import read_json, write_text
-from fedkd.report.formatting import byte_text, number
-from fedkd.report.leakage import leak_sentences
-from fedkd.report.measures import ScoreGroup, ScoreRow, score_cell
-from fedkd.report.model_cards import write_model_cards
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_json, write_text
+from fedkd.report.export.model_cards import write_model_cards
+from fedkd.report.formatting import format_bytes, format_number
+from fedkd.report.layout import describe_seeds, render_page, write_page
+from fedkd.report.metrics import ScoreGroup, ScoreRow, score_cell
 from fedkd.report.results import SeedResult, load_results
-from fedkd.report.skeleton import render_page, seeds_fact, write_page
-from fedkd.report.summary import TEACHER, Summary, write_summary
+from fedkd.report.sections.leakage import describe_leakage
+from fedkd.report.summary import TEACHER_PREFIX, Summary, write_summary
 from fedkd.topics.report.plots import (
-    LIKENESS,
-    PartyTopics,
+    SIMILARITY_CAPTION,
+    ClientTopics,
     StudentTopics,
     draw_alignment,
     draw_coherence,
 )
 from fedkd.topics.report.rounds import rounds_section
 from fedkd.topics.report.summary import (
-    MEASURES,
+    TOPIC_METRIC_SPECS,
     headline,
     markdown_table,
-    summarise_topics,
+    summarize_topics,
 )
 
-MOST_COMPARED = 6
+MAX_COMPARED = 6
 
 
 def write_topic_report(config_folder: Path) -> Path:
@@ -41,7 +41,7 @@ def write_topic_report(config_folder: Path) -> Path:
         DataError: no seed has finished.
     """
     results = load_results(config_folder)
-    summary = summarise_topics(results)
+    summary = summarize_topics(results)
     write_summary(config_folder, summary)
     write_text(config_folder / "summary.md", markdown_table(summary))
     write_model_cards(results, summary)
@@ -53,20 +53,20 @@ def render_topic_report(
     results: Sequence[SeedResult], summary: Summary, student: StudentTopics
 ) -> str:
     """Return the page as HTML; it shows the topics of one student."""
-    shown = student.parties[:MOST_COMPARED]
+    shown = student.clients[:MAX_COMPARED]
     return render_page(
         "pages/topics.html",
         results,
         title=summary.scenario,
         lead=(headline(summary),),
-        leak=leak_sentences(results),
+        leakage=describe_leakage(results),
         facts=_facts(results, student),
         table_note=_table_note(summary),
-        measures=list(MEASURES.values()),
+        measures=list(TOPIC_METRIC_SPECS.values()),
         groups=_groups(summary),
         topics_note=_topics_note(student, shown),
         student=student.name,
-        parties=[party.name for party in shown],
+        clients=[client.name for client in shown],
         topics=[_topic_row(student, int(topic), shown) for topic in student.order],
         coherence=draw_coherence(student),
         alignment=draw_alignment(student),
@@ -75,7 +75,7 @@ def render_topic_report(
 
 
 def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
-    """Read the topics of a student, and the parties' beside them, from a seed's ``topics.json``."""
+    """Read the topics of a student, and the clients' beside them, from a seed's ``topics.json``."""
     values = read_json(result.folder.root / "topics.json")
 
     def words(model: str) -> tuple[tuple[str, ...], ...]:
@@ -90,13 +90,13 @@ def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
         words(student),
         npmi(student),
         tuple(
-            PartyTopics(
-                party,
-                words(TEACHER + party),
+            ClientTopics(
+                client,
+                words(TEACHER_PREFIX + client),
                 np.asarray(match["likeness"], np.float64),
-                npmi(TEACHER + party),
+                npmi(TEACHER_PREFIX + client),
             )
-            for party, match in values["matches"][student].items()
+            for client, match in values["matches"][student].items()
         ),
     )
 
@@ -107,13 +107,13 @@ def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[
     names = {"built": "", "with_encoder": " with its encoder"}
     parameters = (f"{counts[key]:,}{name}" for key, name in names.items() if key in counts)
     return [
-        seeds_fact(results),
-        ("Parties", str(len(student.parties))),
-        ("Public documents", f"{first.transfer_rows:,}"),
-        ("Words agreed on", f"{first.words:,}"),
+        describe_seeds(results),
+        ("Clients", str(len(student.clients))),
+        ("Public documents", f"{first.num_transfer:,}"),
+        ("Words agreed on", f"{first.vocab_size:,}"),
         ("Parameters", ", ".join(parameters)),
         ("Rounds", str(len(first.rounds) or 1)),
-        ("Sent by parties", byte_text(sum(sent for sent, _ in first.traffic.values()))),
+        ("Sent by clients", format_bytes(sum(sent for sent, _ in first.traffic.values()))),
     ]
 
 
@@ -127,26 +127,26 @@ def _table_note(summary: Summary) -> str:
         )
     return (
         f"{spread} The second line is the difference from {summary.baseline}, paired by seed, bold "
-        "and coloured where its interval excludes zero (green is better)."
+        "and colored where its interval excludes zero (green is better)."
     )
 
 
 def _groups(summary: Summary) -> list[ScoreGroup]:
     groups: dict[str, list[ScoreRow]] = {
         "Students": [],
-        "Parties’ own models": [],
+        "Clients’ own models": [],
         "References": [],
     }
     for model in summary.models:
         cells = tuple(
-            score_cell(measure, model.measures[key], model.paired.get(key))
-            for key, measure in MEASURES.items()
+            score_cell(measure, model.metrics[key], model.paired.get(key))
+            for key, measure in TOPIC_METRIC_SPECS.items()
         )
         group = (
             "Students"
             if model.is_method
-            else "Parties’ own models"
-            if model.name.startswith(TEACHER)
+            else "Clients’ own models"
+            if model.name.startswith(TEACHER_PREFIX)
             else "References"
         )
         kind = "baseline" if model.name == summary.baseline else ""
@@ -154,33 +154,33 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
     return [ScoreGroup(title, tuple(rows)) for title, rows in groups.items() if rows]
 
 
-def _topics_note(student: StudentTopics, shown: Sequence[PartyTopics]) -> str:
+def _topics_note(student: StudentTopics, shown: Sequence[ClientTopics]) -> str:
     note = (
         f"Top words of every topic of {student.name} (seed {student.seed}), most coherent first, "
         "with its NPMI."
     )
     if not shown:
         return note
-    few = len(shown) == len(student.parties)
-    cut = "" if few else f" The first {len(shown)} of {len(student.parties)} parties."
+    few = len(shown) == len(student.clients)
+    cut = "" if few else f" The first {len(shown)} of {len(student.clients)} clients."
     return (
-        f"{note} Beside it each party’s topic that is most like it, words in common in bold, with "
-        f"their likeness ({LIKENESS}).{cut}"
+        f"{note} Beside it each client’s topic that is most like it, words in common in bold, with "
+        f"their likeness ({SIMILARITY_CAPTION}).{cut}"
     )
 
 
 def _topic_row(
-    student: StudentTopics, topic: int, parties: Sequence[PartyTopics]
+    student: StudentTopics, topic: int, clients: Sequence[ClientTopics]
 ) -> Mapping[str, object]:
-    """Return a topic's words and, for each party, the words of the topic that is most like it."""
+    """Return a topic's words and, for each client, the words of the topic that is most like it."""
     matches = []
-    for party in parties:
-        best = int(party.likeness[topic].argmax())
-        words = [(word, word in student.words[topic]) for word in party.words[best]]
-        likeness = number(float(party.likeness[topic, best]), 2)
+    for client in clients:
+        best = int(client.similarity[topic].argmax())
+        words = [(word, word in student.words[topic]) for word in client.words[best]]
+        likeness = format_number(float(client.similarity[topic, best]), 2)
         matches.append((words, f"topic {best + 1}, {likeness}"))
     return {
         "words": " ".join(student.words[topic]),
-        "note": f"topic {topic + 1}, {number(float(student.npmi[topic]))}",
+        "note": f"topic {topic + 1}, {format_number(float(student.npmi[topic]))}",
         "matches": matches,
     }

@@ -7,70 +7,70 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd.report.formatting import DASH, interval_text, join_words, number
-from fedkd.report.measures import Measure
+from fedkd.report.formatting import DASH, format_interval, format_number, join_words
+from fedkd.report.metrics import Metric
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.summary import (
-    TEACHER,
-    Row,
+    TEACHER_PREFIX,
     Summary,
-    summarise_metrics,
+    SummaryRow,
+    summarize_metrics,
 )
-from fedkd.report.table import print_table
+from fedkd.report.terminal.table import print_table
 
-MEASURES = {
-    "npmi": Measure("NPMI"),
-    "c_v": Measure("C_V"),
-    "diversity": Measure("Diversity"),
-    "irbo": Measure("IRBO"),
-    "perplexity": Measure("Perplexity", higher_is_better=False, decimals=0),
-    "accuracy": Measure("Accuracy of θ"),
+TOPIC_METRIC_SPECS = {
+    "npmi": Metric("NPMI"),
+    "c_v": Metric("C_V"),
+    "diversity": Metric("Diversity"),
+    "irbo": Metric("IRBO"),
+    "perplexity": Metric("Perplexity", higher_is_better=False, decimals=0),
+    "accuracy": Metric("Accuracy of θ"),
 }
 BEST_TEACHERS, MEAN_TEACHERS = "teachers: best of each seed", "teachers: mean"
 _WIDTH = 30
 
 
-def summarise_topics(results: Sequence[SeedResult]) -> Summary:
+def summarize_topics(results: Sequence[SeedResult]) -> Summary:
     """Summarize a topic modeling run. The baseline is the first method; NPMI ranks the methods."""
     baseline = next(iter(results[0].methods))
-    return summarise_metrics([_add_teacher_rows(r) for r in results], MEASURES, baseline, "npmi")
+    return summarize_metrics(
+        [_add_teacher_rows(r) for r in results], TOPIC_METRIC_SPECS, baseline, "npmi"
+    )
 
 
 def _add_teacher_rows(result: SeedResult) -> SeedResult:
     """Add the best and the mean value of each metric over the teachers as two references."""
-    teachers = [row for name, row in result.references.items() if name.startswith(TEACHER)]
+    teachers = [row for name, row in result.baselines.items() if name.startswith(TEACHER_PREFIX)]
     best, mean = {}, {}
-    for name, measure in MEASURES.items():
+    for name, measure in TOPIC_METRIC_SPECS.items():
         if values := [row[name] for row in teachers if row.get(name) is not None]:
             best[name] = max(values) if measure.higher_is_better else min(values)
             mean[name] = statistics.fmean(values)
-    return replace(
-        result, references={**result.references, BEST_TEACHERS: best, MEAN_TEACHERS: mean}
-    )
+    return replace(result, baselines={**result.baselines, BEST_TEACHERS: best, MEAN_TEACHERS: mean})
 
 
 def headline(summary: Summary) -> str:
-    """Say how coherent the first student's topics are, beside those of the parties' own models."""
-    npmi = {row.name: row.measures["npmi"].interval for row in summary.models}
+    """Say how coherent the first student's topics are, beside those of the clients' own models."""
+    npmi = {row.name: row.metrics["npmi"].interval for row in summary.models}
     student, mean, best = npmi[summary.baseline], npmi[MEAN_TEACHERS], npmi[BEST_TEACHERS]
     if student is None:
         return f"The topics of {summary.baseline} have no measure of coherence."
     count = len(summary.seeds)
     seeds = "on one seed" if count == 1 else f"over {count} seeds"
-    first = f"The topics of {summary.baseline} reach an NPMI of {interval_text(student)} {seeds}"
+    first = f"The topics of {summary.baseline} reach an NPMI of {format_interval(student)} {seeds}"
     if mean is None or best is None:
         return f"{first}."
     return (
-        f"{first}; the parties’ own models reach {number(mean.mean)} on average and "
-        f"{number(best.mean)} at best."
+        f"{first}; the clients’ own models reach {format_number(mean.mean)} on average and "
+        f"{format_number(best.mean)} at best."
     )
 
 
 def print_topic_table(config_folder: Path) -> None:
     """Print median and range of every model's measures over the finished seeds."""
-    summary = summarise_topics(load_results(config_folder))
+    summary = summarize_topics(load_results(config_folder))
     print_table(
-        ["model", *(measure.title for measure in MEASURES.values())],
+        ["model", *(measure.title for measure in TOPIC_METRIC_SPECS.values())],
         [[row.name, *_cells(row)] for row in summary.models],
         title=f"{summary.scenario}, seeds {join_words(summary.seeds)}",
         essential=(1, 3),
@@ -82,18 +82,18 @@ def markdown_table(summary: Summary) -> str:
     lines = [
         f"{summary.scenario}, seeds {list(summary.seeds)}: median (smallest … largest)",
         "",
-        f"| {'model':<{_WIDTH}} | {' | '.join(MEASURES)} |",
-        f"|{'-' * (_WIDTH + 2)}|{'|'.join(['---'] * len(MEASURES))}|",
+        f"| {'model':<{_WIDTH}} | {' | '.join(TOPIC_METRIC_SPECS)} |",
+        f"|{'-' * (_WIDTH + 2)}|{'|'.join(['---'] * len(TOPIC_METRIC_SPECS))}|",
         *(f"| {row.name:<{_WIDTH}} | {' | '.join(_cells(row))} |" for row in summary.models),
     ]
     return "\n".join(lines) + "\n"
 
 
-def _cells(row: Row) -> list[str]:
+def _cells(row: SummaryRow) -> list[str]:
     """Return median and range of every measure as text."""
     cells = []
-    for name, measure in MEASURES.items():
-        values = [value for value in row.measures[name].values if value is not None]
+    for name, measure in TOPIC_METRIC_SPECS.items():
+        values = [value for value in row.metrics[name].values if value is not None]
         if not values:
             cells.append(DASH)
             continue

@@ -1,0 +1,265 @@
+"""Do two versions of fedkd give the same bits? Eight small scenarios, run through the command line.
+
+    python -m benchmarks.reproducibility record FOLDER [--checkout DIR] [--only NAME ...]
+    python -m benchmarks.reproducibility compare FOLDER OTHER
+
+``record`` runs every scenario with the code in DIR (default: this checkout) and leaves the run
+folders and ``bits.json`` in FOLDER: configuration, hashes of intake and students, and every figure
+of the methods. ``compare`` prints what differs and exits with 1 where anything does. Bits depend on
+the machine, so both sides must be recorded on the same one; of a commit, check it out beside this
+one (``git worktree add ../before COMMIT``) and name that folder.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+ROOT = Path(__file__).resolve().parents[1]
+CLIENTS = ("food", "music+sport", "travel", "work")
+BOW = {"model": "bow", "epochs": 4}
+MOODS = {
+    "seeds": [0],
+    "data": {
+        "source": "generated:moods",
+        "domain": "domain",
+        "rows": 800,
+        "transfer": {"from": "train", "rows": 150},
+    },
+    "labels": {"geometry": "coordinates"},
+    "clients": {"count": 4, "partition": {"by": "domain"}},
+    "teacher": BOW,
+    "student": BOW,
+    "method": [{"name": "knot", "objective": "sum"}, {"name": "cross-entropy"}],
+    "run": {"chunk_size": 64},
+}
+SMALL_TRANSFORMER = {
+    "model": "transformer",
+    "layers": 1,
+    "width": 16,
+    "heads": 2,
+    "vocabulary": 300,
+    "max_tokens": 32,
+    "epochs": 1,
+}
+POLICIES: list[dict[str, Any]] = [
+    {"mechanism": {"name": "none"}},
+    {"mechanism": {"name": "rounding", "decimals": 1}},
+    {"mechanism": {"name": "argmax"}},
+    {"mechanism": {"name": "temperature", "temperature": 3}},
+    {"mechanism": {"name": "top-k", "keep": 2}},
+    *(
+        {"epsilon": 8, "mechanism": {"name": name}}
+        for name in ("dp-sgd", "pate", "randomized-response", "gaussian", "laplace")
+    ),
+]
+SCENARIOS: dict[str, dict[str, Any]] = {
+    "probabilities": {
+        "teacher": BOW | {"override": [{"clients": [1], "hidden": 8}]},
+        "method": [
+            *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycenter")),
+            {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
+            {"name": "knot", "objective": "sum", "weights": "bias"},
+            {"name": "knot", "objective": "sum", "weights": "entropy"},
+            *(
+                {"name": name}
+                for name in (
+                    *("cross-entropy", "kd", "dkd", "dist"),
+                    *("symmetric-kl", "logit-average", "sharpened-average"),
+                )
+            ),
+        ],
+    },
+    "embeddings": {
+        "data": {
+            "source": "generated:clusters",
+            "domain": "domain",
+            "transfer": {"from": "transfer", "rows": 150},
+        },
+        "labels": {},
+        "clients": {"count": 3},
+        "teacher": {"model": "mlp", "widths": [16], "steps": 40, "batch_size": 64},
+        "student": {"model": "mlp", "widths": [16], "steps": 40, "batch_size": 64},
+        "method": [
+            *({"name": "lelp", "label": d, "split_at": d} for d in ("client", "server")),
+            {"name": "lelp", "label": "joint", "objective": "joint", "beta": 1.0},
+            *({"name": name} for name in ("embedding-distillation", "fitnet", "vid", "rkd", "crd")),
+        ],
+    },
+    "secure": {
+        "method": [{"name": "knot", "objective": "mixture"}, {"name": "cross-entropy"}],
+        "privacy": {"secure_aggregation": True},
+    },
+    "arms": {
+        "method": [{"name": "cross-entropy"}],
+        "sweep": {"grid": {"privacy": [{"delta": 1e-4} | policy for policy in POLICIES]}},
+    },
+    "faulty": {
+        "data": MOODS["data"] | {"transfer": {"from": "train", "rows": 150, "delivery": "server"}},
+        "clients": {"count": 4, "quorum": 2, "partition": {"by": "domain"}},
+        "teacher": BOW | {"override": [{"clients": [3]} | SMALL_TRANSFORMER]},
+        "release": {"encoding": "top-k", "top": 3},
+        "faults": {"rate": 0.15, "kinds": ["drop", "nan", "corrupt", "replay"]},
+        "run": {"chunk_size": 64, "retries": 2, "backoff": 0.0},
+    },
+    "topics": {
+        "data": {"source": "generated:topics", "transfer": {"rows": 120}},
+        "labels": {},
+        "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
+        "rounds": {"count": 2},
+        "topics": {
+            "encoder": "lsa:16",
+            "companions": ["lda", "prodlda", "student-pooled"],
+            "teacher": {"topics": 6, "hidden": [20], "epochs": 6, "batch_size": 32},
+            "student": {"topics": 6, "hidden": [20], "epochs": 10, "batch_size": 16},
+            "upload": {"keep": 48},
+        },
+        "method": [{"name": "topics"}, {"name": "topics", "alpha": 0.0}],
+    },
+    "ray": {"run": {"chunk_size": 64, "backend": "ray", "resources": {"cpus": 1}}},
+    "machines": {"run": {"chunk_size": 4096}},
+}
+
+
+def write_scenario(folder: Path, name: str) -> Path:
+    """Write one scenario as a TOML file whose results lie in ``folder``."""
+    values = {key: value for key, value in (MOODS | SCENARIOS[name]).items() if value != {}}
+    if "topics" in values:
+        values = {key: value for key, value in values.items() if key not in ("teacher", "student")}
+    values["run"] = values["run"] | {"out": str(folder / "runs")}
+    file = folder / f"{name}.toml"
+    file.write_text(tomli_w.dumps({"name": name, **values}), encoding="utf-8")
+    return file
+
+
+def command(checkout: Path, folder: Path, *arguments: object) -> None:
+    """Run ``fedkd`` as it stands in ``checkout``; its output goes into ``folder/log.txt``."""
+    words = [sys.executable, "-c", "from fedkd.cli.app import main; main()", *map(str, arguments)]
+    paths = os.pathsep.join([str(checkout), os.environ.get("PYTHONPATH", "")])
+    with (folder / "log.txt").open("a", encoding="utf-8") as log:
+        log.write(f"$ fedkd {' '.join(map(str, arguments))}\n")
+        log.flush()
+        subprocess.run(
+            words,
+            cwd=folder,
+            env=os.environ | {"PYTHONPATH": paths},
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            check=True,
+        )
+
+
+def run_on_machines(checkout: Path, folder: Path, file: Path) -> Path:
+    """Deploy the scenario on loopback with the private rows of its inline run, and run it there."""
+    private = next((folder / "runs" / "machines").glob("*/0/clients"))
+    ports = [_free_port() for _ in range(len(CLIENTS) + 1)]
+    root = folder / "deployment"
+    names = ",".join(CLIENTS)
+    command(
+        *(checkout, folder, "deploy", "init", root, "--clients", names),
+        *("--server", "localhost", "--scenario", file, "--port", ports[0]),
+    )
+    for index, name in enumerate(CLIENTS):
+        settings, rows = root / "clients" / name / "client.toml", private / f"{index:04d}"
+        text = settings.read_text("utf-8").replace('path = ""', f'path = "{rows}/private.jsonl"')
+        text = text.replace(f"port = {9094 + index} ", f"port = {ports[index + 1]} ")
+        text = text.replace('# test = "test.csv"', f'test = "{rows}/test.jsonl"')
+        settings.write_text(text, encoding="utf-8")
+    folders = [root / "server", *(root / "clients" / name for name in CLIENTS)]
+    try:
+        for place in folders:
+            command(checkout, folder, "deploy", "up", place)
+        command(
+            *(checkout, folder, "run", file, "--backend", "remote"),
+            *("--server", f"localhost:{ports[0]}", "--ca", root / "server" / "ca.crt"),
+        )
+    finally:
+        for place in reversed(folders):
+            command(checkout, folder, "deploy", "down", place)
+    return root / "server"
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def bits_of(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield place and bits of every result below a folder."""
+    # Configuration hashes change with every new key, so places use the sweep point's index instead.
+    points = {
+        point["configuration"]: index
+        for file in folder.rglob("sweep.json")
+        for index, point in enumerate(json.loads(file.read_text(encoding="utf-8"))["points"])
+    }
+    for file in sorted(folder.rglob("result.json")):
+        result = json.loads(file.read_text(encoding="utf-8"))
+        kept = {key: result[key] for key in ("hashes", "methods", "references")}
+        up = {client: count["up"] for client, count in result["bytes"].items()}
+        *above, configuration, seed = file.parent.relative_to(folder).parts
+        yield "/".join([*above, str(points.get(configuration, 0)), seed]), kept | {"bytes up": up}
+
+
+def record(folder: Path, checkout: Path, only: list[str]) -> None:
+    """Run the scenarios and write ``bits.json``."""
+    folder.mkdir(parents=True, exist_ok=True)
+    for name in only or SCENARIOS:
+        print(name, flush=True)
+        file = write_scenario(folder, name)
+        shutil.rmtree(folder / "runs" / name, ignore_errors=True)
+        command(checkout, folder, "sweep" if "sweep" in SCENARIOS[name] else "run", file, "--quiet")
+        if name == "machines":
+            run_on_machines(checkout, folder, file)
+    bits = dict(bits_of(folder))
+    (folder / "bits.json").write_text(json.dumps(bits, indent=1, sort_keys=True), encoding="utf-8")
+    print(f"{len(bits)} results in {folder / 'bits.json'}")
+
+
+def compare(one: Path, other: Path) -> int:
+    """Print what differs between two records; return 1 where anything does."""
+    first, second = (
+        json.loads((folder / "bits.json").read_text(encoding="utf-8")) for folder in (one, other)
+    )
+    differences = 0
+    for place in sorted(first.keys() | second.keys()):
+        if place not in first or place not in second:
+            print(f"{place}: only in {one if place in first else other}")
+            differences += 1
+            continue
+        for key, value in first[place].items():
+            if value != second[place][key]:
+                print(f"{place}: {key} differ")
+                differences += 1
+    print(f"{len(first)} results compared, {differences} differences")
+    return min(differences, 1)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    actions = parser.add_subparsers(dest="action", required=True)
+    recording = actions.add_parser("record")
+    recording.add_argument("folder", type=Path)
+    recording.add_argument("--checkout", type=Path, default=ROOT)
+    recording.add_argument("--only", nargs="*", default=[], choices=list(SCENARIOS))
+    comparing = actions.add_parser("compare")
+    comparing.add_argument("folder", type=Path)
+    comparing.add_argument("other", type=Path)
+    options = parser.parse_args()
+    if options.action == "compare":
+        return compare(options.folder, options.other)
+    record(options.folder.resolve(), options.checkout.resolve(), options.only)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

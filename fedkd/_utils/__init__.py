@@ -1,0 +1,1 @@
+"""Internal utilities: atomic file I/O, seeds, progress bars and JIT compilation."""

@@ -1,0 +1,48 @@
+"""Array type aliases, softmax, and input validation for compiled kernels."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+AnyArray = NDArray[Any]
+GenericArray = NDArray[np.generic]
+FloatArray = NDArray[np.floating]
+IntegerArray = NDArray[np.integer]
+Float64Array = NDArray[np.float64]
+Float32Array = NDArray[np.float32]
+Float16Array = NDArray[np.float16]
+Int64Array = NDArray[np.int64]
+Int32Array = NDArray[np.int32]
+UInt64Array = NDArray[np.uint64]
+UInt32Array = NDArray[np.uint32]
+UInt8Array = NDArray[np.uint8]
+UInt16Array = NDArray[np.uint16]
+BoolArray = NDArray[np.bool_]
+
+FloatArrayT = TypeVar("FloatArrayT", bound=FloatArray)
+
+
+def softmax(logits: FloatArrayT, temperature: float = 1.0) -> FloatArrayT:
+    """Return softmax(scores / temperature) over the last axis, in the dtype of ``logits``.
+
+    The largest score is taken off before the division, so that nothing overflows; −inf gives 0.
+    """
+    powers = np.exp((logits - logits.max(axis=-1, keepdims=True)) / temperature)
+    shares: FloatArrayT = powers / powers.sum(axis=-1, keepdims=True)
+    return shares
+
+
+def check_shape(name: str, shape: Sequence[int], required: tuple[int, ...]) -> None:
+    """Raise ``ValueError`` if the shapes differ. Numba kernels do not check bounds themselves."""
+    if tuple(shape) != required:
+        raise ValueError(f"`{name}` must have shape {required}, got {tuple(shape)}.")
+
+
+def check_indices(name: str, indices: IntegerArray, size: int) -> None:
+    """Raise ``ValueError`` unless all indices are in ``range(size)``."""
+    if indices.size and (indices.min() < 0 or indices.max() >= size):
+        raise ValueError(f"All values of `{name}` must be in the range [0, {size}).")

@@ -1,0 +1,87 @@
+"""How many bytes a client's answers take, framing included."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fedkd._flower.serde import content_bytes
+from fedkd.methods import Method
+from fedkd.protocol.encoding import encode
+from fedkd.protocol.messages import release_content
+from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release
+from fedkd.scenario.config import ReleaseConfig
+
+
+def prediction_bytes(
+    release: ReleaseConfig,
+    num_samples: int,
+    num_classes: int,
+    chunk_size: int,
+    *,
+    masked: bool = False,
+) -> int:
+    """Return the bytes of label probabilities for ``num_samples`` rows.
+
+    Args:
+        release: how they are encoded.
+        num_samples: of the public set.
+        num_classes: number of labels.
+        chunk_size: most rows of one reply.
+        masked: whether they are parts of a secure aggregation.
+    """
+    total = 0
+    for size, count in _block_sizes(num_samples, chunk_size).items():
+        if masked:
+            total += count * release_bytes({"masked": np.zeros((size, num_classes + 1), np.uint32)})
+        else:
+            arrays = encode(np.zeros((size, num_classes)), release.encoding, release.top_k)
+            total += count * release_bytes(arrays)
+    return total
+
+
+def follow_up_bytes(
+    methods: Sequence[Method],
+    release: ReleaseConfig,
+    num_samples: int,
+    num_classes: int,
+    chunk_size: int,
+    *,
+    feature_dim: int | None,
+) -> int:
+    """Return the most bytes of a client's answers to all follow-up questions.
+
+    Args:
+        methods: those of the scenario; what several ask alike is answered once.
+        release: float32 there is float32 here, and anything else float16.
+        num_samples: of the transfer set.
+        num_classes: number of labels.
+        chunk_size: most rows of one reply.
+        feature_dim: of the client's teacher, None where that is not known.
+    """
+    width = feature_dim or MAX_EMBEDDING_DIM
+    dtype = np.float32 if release.encoding == "float32" else np.float16
+    total = 0
+    queries = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
+    for kind, split, _ in queries:
+        shape = (width + num_classes,) if kind == "embeddings" else (num_classes, split.subclasses)
+        for size, count in _block_sizes(num_samples, chunk_size).items():
+            total += count * release_bytes({kind: np.zeros((size, *shape), dtype)})
+    return total
+
+
+def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
+    """Return the bytes of one reply with these arrays."""
+    rows = max(len(array) for array in arrays.values())
+    release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, rows))
+    return content_bytes(release_content(release, "answer/transfer/client/0-0"))
+
+
+def _block_sizes(num_samples: int, chunk_size: int) -> Counter[int]:
+    """Count the blocks of each size, so that each size is serialized only once."""
+    return Counter(
+        min(chunk_size, num_samples - start) for start in range(0, num_samples, chunk_size)
+    )

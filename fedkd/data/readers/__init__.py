@@ -1,0 +1,1 @@
+"""Dataset readers for local files and the Hugging Face Hub."""

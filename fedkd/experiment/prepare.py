@@ -1,0 +1,207 @@
+"""Laying out a simulated federation on disk: public texts, and a folder for each client."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from importlib import metadata
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import write_arrays, write_json, write_rows, write_text
+from fedkd.classification.label_spaces import build_label_spaces
+from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.samples import TextDataset
+from fedkd.format_version import write_marker
+from fedkd.protocol.client_config import DELIVERED_DIR, ClientConfig
+from fedkd.run_directory import Manifest, RunDirectory
+from fedkd.scenario.adversaries import AttackConfig, attacks_by_client
+from fedkd.scenario.config import LabelsConfig, ModelSpec, Scenario
+from fedkd.scenario.load import dump_scenario
+from fedkd.task import get_task
+
+_PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
+SHARED_TEXTS_DIR = "../../public"
+
+
+def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
+    """Make the run folder of one seed and deal the rows, unless that is done already."""
+    folder = RunDirectory(scenario.folder(seed))
+    folder.check_format()
+    if not folder.scenario.is_file():
+        write_scenario(folder, scenario)
+    if not folder.manifest.is_file():
+        federation = get_task(scenario).prepare(scenario, seed, folder)
+        write_federation(scenario, seed, federation, folder)
+    return folder
+
+
+def write_federation(
+    scenario: Scenario, seed: int, federation: Federation, folder: RunDirectory
+) -> None:
+    """Write the folder of every simulated client, then the server's files."""
+    names = [client.name for client in federation.clients]
+    attacks = attacks_by_client(scenario.adversary, names)
+    for index, client in enumerate(federation.clients):
+        home = folder.client(index)
+        home.mkdir(parents=True, exist_ok=True)
+        for name, rows in (("private", client.train), ("test", client.test)):
+            columns = {"text": rows.text, "label": rows.label.tolist()}
+            if len(rows) or name == "private":  # of many clients few have test rows of their own
+                write_rows(home / f"{name}.jsonl", columns)
+        config = build_client_config(
+            scenario,
+            seed,
+            client.name,
+            class_names=federation.class_names,
+            teacher=scenario.teacher.for_client(index, client.name),
+            texts=SHARED_TEXTS_DIR,
+            plugins=scenario.plugins,
+        )
+        with_attack(config, attacks.get(client.name), scenario.labels, federation).write(home)
+    tests = [client.test for client in federation.clients]
+    owner = np.repeat(np.arange(len(tests)), [len(rows) for rows in tests])
+    write_server_files(
+        folder,
+        federation,
+        tests,
+        truth={"client": owner, **_fine_labels(federation)},
+        clients=_client_statistics(scenario, federation),
+        inputs=get_task(scenario).input_hashes(scenario),
+    )
+
+
+def write_scenario(folder: RunDirectory, scenario: Scenario) -> None:
+    """Record the resolved scenario and the software versions of a run."""
+    write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
+    write_text(folder.scenario, dump_scenario(scenario))
+    write_json(folder.root / "environment.json", environment_info())
+
+
+def write_server_files(
+    folder: RunDirectory,
+    data: Federation | PublicSets,
+    tests: Sequence[TextDataset],
+    *,
+    truth: Mapping[str, Int64Array],
+    clients: Mapping[str, Mapping[str, Any]],
+    inputs: Mapping[str, str] | None = None,
+) -> None:
+    """Write the public datasets, their labels and the manifest, for a simulation or a deployment.
+
+    The test set is the concatenation of ``tests``. ``truth`` holds further per-sample annotations;
+    ``clients`` and ``inputs`` go into the :class:`~fedkd.run_directory.Manifest`.
+    """
+    write_rows(folder.public / "transfer.jsonl", {"text": data.transfer.text})
+    write_rows(folder.public / "test.jsonl", {"text": [t for rows in tests for t in rows.text]})
+    labels = np.concatenate([rows.label for rows in tests])
+    write_arrays(folder.test_labels, {"test": labels, "transfer": data.transfer.label, **truth})
+    size = len(data.transfer)
+    manifest = Manifest(
+        data.class_names, data.values, data.coordinates, clients, size, data.warnings, inputs
+    )
+    write_json(folder.manifest, asdict(manifest))
+
+
+def build_client_config(
+    scenario: Scenario,
+    seed: int,
+    name: str,
+    *,
+    class_names: tuple[str, ...],
+    teacher: ModelSpec,
+    texts: str,
+    plugins: tuple[str, ...],
+    deployed: bool = False,
+) -> ClientConfig:
+    """Return the configuration of a client that takes part in a scenario with one seed.
+
+    Args:
+        scenario: settles how answers are encoded, delivered and disturbed.
+        seed: of the run.
+        name: of the client.
+        class_names: the common label list.
+        teacher: the client's model.
+        texts: folder of the public texts, relative to the client's own, unless the server delivers
+            them.
+        plugins: files of code that the client may import.
+        deployed: whether the client is a real one, with a secret of its own.
+    """
+    return ClientConfig(
+        name=name,
+        seed=seed,
+        labels=class_names,
+        teacher=teacher,
+        encoding=scenario.release.encoding,
+        top=scenario.release.top_k,
+        bias=scenario.release.bias_estimator,
+        num_bias_inputs=scenario.release.num_bias_inputs,
+        public=DELIVERED_DIR if scenario.data.transfer.delivery == "server" else texts,
+        faults=scenario.faults,
+        secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
+        deployed=deployed,
+        plugins=plugins,
+        density_ratios=scenario.needs_density_ratios,
+        rounds=scenario.rounds,
+        pretrains=scenario.server is not None and scenario.server.pretrain_teachers,
+        student=scenario.student if scenario.clients.evaluate_student else None,
+    )
+
+
+def with_attack(
+    config: ClientConfig,
+    attack: AttackConfig | None,
+    labels_config: LabelsConfig,
+    source: Federation | PublicSets,
+) -> ClientConfig:
+    """Return the configuration of a client that makes this attack, and the cost that it reads.
+
+    A teacher that learns by transport reads the ground cost too.
+
+    Args:
+        config: as an honest client has it.
+        attack: None for an honest client.
+        labels_config: the scenario's table, which says what the ground cost is.
+        source: the data's own positions of the labels.
+    """
+    if config.teacher.settings.get("loss") != "transport" and (
+        attack is None or attack.kind != "farthest"
+    ):
+        return replace(config, adversary=attack)
+    spaces = build_label_spaces(labels_config, (), source)
+    cost = tuple(map(tuple, spaces[labels_config.geometry].cost.tolist()))
+    return replace(config, adversary=attack, ground_cost=cost)
+
+
+def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:
+    labels = len(federation.class_names)
+    return {
+        client.name: {
+            "rows": len(client.train),
+            "test_rows": len(client.test),
+            "label_counts": np.bincount(client.train.label, minlength=labels).tolist(),
+            "teacher": scenario.teacher.for_client(index, client.name).model,
+        }
+        for index, client in enumerate(federation.clients)
+    }
+
+
+def environment_info() -> dict[str, object]:
+    """Return what the figures were measured with."""
+    return {
+        "python": platform.python_version(),
+        "system": platform.system(),
+        "machine": platform.machine(),
+        "packages": {name: metadata.version(name) for name in _PACKAGES},
+    }
+
+
+def _fine_labels(federation: Federation) -> dict[str, Int64Array]:
+    """Return the transfer rows' domains as numbers, if every row has one."""
+    domains = federation.transfer.domain
+    if not domains or "" in domains:
+        return {}
+    return {"fine": np.unique(domains, return_inverse=True)[1].astype(np.int64)}

@@ -1,0 +1,1 @@
+"""Bag-of-words classifier on hashed TF-IDF features."""

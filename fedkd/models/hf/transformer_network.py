@@ -1,0 +1,225 @@
+"""Sequence classifiers in the layout of transformers."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.models.base import ExportSpec, Precision
+from fedkd.models.determinism import default_device, fork_rng
+from fedkd.models.hf.loading import (
+    import_transformers,
+    load_config,
+    load_model,
+    load_tokenizer,
+    quiet_transformers,
+    resolve_model_dir,
+    token_limit,
+)
+from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
+from fedkd.models.inputs import as_indices
+from fedkd.models.serialization import (
+    ModelMetadata,
+    check_class_names,
+    read_metadata,
+    write_metadata,
+)
+from fedkd.teachers.base import import_optional
+
+AUTO_CLASS = "AutoModelForSequenceClassification"
+_TASK = {"problem_type": "single_label_classification"}
+_CODE = """import torch
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
+
+folder = "this folder"
+tokenizer = AutoTokenizer.from_pretrained(folder)
+model = AutoModelForSequenceClassification.from_pretrained(folder)
+inputs = tokenizer(["a text"], padding=True, truncation=True, return_tensors="pt")
+probabilities = torch.softmax(model(**inputs).logits, dim=-1)
+print(model.config.id2label[int(probabilities[0].argmax())])"""
+
+
+def load_pretrained(
+    name: str, num_classes: int, *, seed: int, max_tokens: int
+) -> TransformerClassifier:
+    """Return a model of transformers with a new head.
+
+    Args:
+        name: on the hub, or a local folder.
+        num_classes: number of its outputs.
+        seed: what the head's weights are drawn from.
+        max_tokens: longest input, where the model reads as many.
+    """
+    folder = resolve_model_dir(name)
+    config = load_config(folder, name, num_labels=num_classes, **_TASK)
+    tokenizer = load_tokenizer(folder, name)
+    config.pad_token_id = tokenizer.pad_token_id
+    limit = token_limit(tokenizer, config, max_tokens)
+    with fork_rng(seed):
+        module = load_with_new_head(folder, name, config)
+    return TransformerClassifier(num_classes, tokenizer, module, limit)
+
+
+def build_bert(
+    public_texts: Sequence[str],
+    num_classes: int,
+    *,
+    seed: int,
+    vocab_size: int,
+    max_tokens: int,
+    **shape: int,
+) -> TransformerClassifier:
+    """Return a BERT that has learned nothing, with a tokenizer trained on public texts.
+
+    Args:
+        public_texts: what the tokenizer is trained on.
+        num_classes: number of its outputs.
+        seed: what its weights are drawn from.
+        vocab_size: tokens of the tokenizer.
+        max_tokens: longest input.
+        shape: sizes that ``BertConfig`` takes.
+    """
+    tokenizer = train_tokenizer(public_texts, vocab_size, max_tokens)
+    config = import_transformers().BertConfig(
+        vocab_size=len(tokenizer),
+        pad_token_id=tokenizer.pad_token_id,
+        max_position_embeddings=max_tokens,
+        type_vocab_size=1,
+        num_labels=num_classes,
+        **shape,
+        **_TASK,
+    )
+    with fork_rng(seed):
+        module = import_transformers().BertForSequenceClassification(config)
+    return TransformerClassifier(num_classes, tokenizer, module, max_tokens)
+
+
+def load_transformer(folder: Path) -> TransformerClassifier:
+    """Return the classifier that :meth:`TransformerClassifier.save` wrote."""
+    metadata, name = read_metadata(folder), str(resolve_model_dir(str(folder)))
+    config = load_config(folder, name)
+    with fork_rng(0):
+        module = load_model(AUTO_CLASS, folder, name, config)
+    return TransformerClassifier(
+        len(metadata.class_names),
+        load_tokenizer(folder, name),
+        module.to(default_device()),
+        metadata.get_int("max_tokens"),
+        metadata.values.get("precision"),
+    )
+
+
+def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
+    """Return the classifier frozen but for its head and low-rank changes (Hu et al., ICLR 2022).
+
+    Args:
+        module: with its weights where they stay.
+        rank: of the changes.
+        seed: what they begin with.
+    """
+    peft = import_optional("peft", "lora")
+    settings = peft.LoraConfig(task_type="SEQ_CLS", r=rank, lora_alpha=2 * rank)
+    with quiet_transformers(), fork_rng(seed):
+        return peft.get_peft_model(module, settings).eval()
+
+
+def load_with_new_head(folder: Path, name: str, config: Any) -> Any:
+    """Return the model in a folder with a head that has learned nothing.
+
+    That of a finished classifier answers for labels of its own, in an order of its own.
+
+    Args:
+        folder: holds its files.
+        name: what messages call it.
+        config: with the number of labels.
+    """
+    if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
+        return load_model(AUTO_CLASS, folder, name, config)
+    module = getattr(import_transformers(), AUTO_CLASS).from_config(config).eval()
+    body = load_model("AutoModel", folder, name, config)
+    getattr(module, module.base_model_prefix).load_state_dict(body.state_dict(), strict=False)
+    return module
+
+
+@dataclass(frozen=True)
+class TransformerClassifier:
+    """A tokenizer and a sequence classifier, on the GPU where there is one."""
+
+    num_classes: int
+    tokenizer: Any
+    module: torch.nn.Module
+    max_tokens: int
+    precision: Precision | None = None
+
+    def prepare_for_training(
+        self, precision: Precision | None, lora_rank: int | None, seed: int
+    ) -> Self:
+        """Return it where it is trained.
+
+        Args:
+            precision: numbers that it computes with.
+            lora_rank: that of the changes which are trained in place of all weights. None: all are.
+            seed: what these changes begin with.
+        """
+        self.tokenizer.model_max_length = self.max_tokens
+        module = self.module.eval().to(default_device())  # before LoRA, whose weights follow
+        if lora_rank is not None:
+            module = add_lora_adapters(module, lora_rank, seed)
+        return replace(self, module=module, precision=precision)
+
+    def featurize(self, texts: Sequence[str]) -> TokenInputs:
+        """Return the texts' token ids."""
+        config: Any = self.module.config
+        tokens = tokenize(self.tokenizer, texts, self.max_tokens)
+        return replace(tokens, pad_left=True) if config.model_type == "xlnet" else tokens
+
+    def logits(self, inputs: TokenInputs, indices: Tensor | Int64Array) -> Tensor:
+        """Return logits (batch, labels) of the given row numbers, on the module's device."""
+        device = next(self.module.parameters()).device
+        batch = {
+            name: value.to(device) for name, value in inputs.batch(as_indices(indices)).items()
+        }
+        logits: Tensor = self.module(**batch).logits
+        return logits
+
+    def export_spec(self) -> ExportSpec:
+        """Return the classifier, which reads token ids and their mask."""
+        return token_export_spec(LogitsWrapper(self.module), self.tokenizer, self.max_tokens)
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Write config, safetensors and tokenizer, which plain transformers load."""
+        names = check_class_names(class_names, self.num_classes)
+        module: Any = self.module
+        if hasattr(module, "merge_and_unload"):  # adapters become part of the weights
+            module = copy.deepcopy(module).merge_and_unload()
+        config = module.config
+        config.id2label = dict(enumerate(names))
+        config.label2id = {name: index for index, name in enumerate(names)}
+        with quiet_transformers():
+            module.save_pretrained(folder)
+            self.tokenizer.save_pretrained(folder)
+        values: dict[str, Any] = {"max_tokens": self.max_tokens}
+        if self.precision is not None:
+            values["precision"] = self.precision
+        metadata = ModelMetadata("transformer", names, values)
+        write_metadata(folder, metadata, _CODE, library="transformers")
+
+
+class LogitsWrapper(torch.nn.Module):
+    """A classifier of transformers that takes and gives plain tensors."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        super().__init__()
+        self.module = module
+
+    def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
+        """Return logits (rows, labels)."""
+        logits: Tensor = self.module(input_ids=input_ids, attention_mask=attention_mask).logits
+        return logits

@@ -1,1 +1,0 @@
-"""Sums over parties that open no single answer."""

@@ -1,0 +1,112 @@
+"""Drawings as inline SVG that takes the page's fonts and colors.
+
+They are never shrunk, so that text keeps its size: a panel of at most ``PANEL`` inches fits a
+phone, and panels that are joined stand side by side where there is room.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Callable
+from io import StringIO
+from typing import Any
+
+import matplotlib as mpl
+from matplotlib.figure import Figure
+
+TEXT_COLOR = "#1d2530"
+MUTED_COLOR = "#67707d"
+GRID_COLOR = "#d5dae1"
+BACKGROUND_COLOR = "#fdfdfc"
+BLUE = "#2f74b5"
+ORANGE = "#d98324"
+GREY = "#8f98a4"
+
+PANEL_SIZE = 3.55  # inches
+_TIP = "tip:"
+
+# The page defines these variables for light and dark; the plots follow it.
+_THEME = {
+    TEXT_COLOR: "var(--ink)",
+    MUTED_COLOR: "var(--muted)",
+    GRID_COLOR: "var(--rule)",
+    BACKGROUND_COLOR: "var(--paper)",
+    BLUE: "var(--blue)",
+    ORANGE: "var(--orange)",
+    GREY: "var(--grey)",
+}
+_STYLE: dict[str, Any] = {
+    "svg.fonttype": "none",
+    "svg.hashsalt": "fedkd",
+    "text.parse_math": False,
+    "axes.unicode_minus": True,
+    "font.size": 8.75,
+    "axes.titlesize": 9,
+    "axes.titleweight": "bold",
+    "axes.titlelocation": "left",
+    "axes.labelsize": 8.5,
+    "axes.labelcolor": MUTED_COLOR,
+    "axes.edgecolor": GRID_COLOR,
+    "axes.facecolor": "none",
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.axisbelow": True,
+    "figure.facecolor": "none",
+    "grid.color": GRID_COLOR,
+    "grid.linewidth": 0.6,
+    "legend.frameon": False,
+    "legend.fontsize": 8.5,
+    "text.color": TEXT_COLOR,
+    "xtick.color": GRID_COLOR,
+    "ytick.color": GRID_COLOR,
+    "xtick.labelcolor": MUTED_COLOR,
+    "ytick.labelcolor": TEXT_COLOR,
+    "xtick.labelsize": 8.5,
+    "ytick.labelsize": 8.5,
+}
+
+
+def draw_svg(
+    name: str, title: str, size: tuple[float, float], draw: Callable[[Figure], None]
+) -> str:
+    """Return a figure as ``<svg>`` markup; no state of matplotlib outlives the call.
+
+    Args:
+        name: sets the ids apart from those of the page's other drawings.
+        title: what a screen reader says.
+        size: width and height in inches.
+        draw: fills the figure.
+    """
+    style = mpl.rc_context(_STYLE)  # type: ignore[arg-type]  # the stubs want literal keys
+    with style, warnings.catch_warnings():
+        # The browser's fonts draw the text, so glyphs that matplotlib lacks are no loss.
+        warnings.filterwarnings("ignore", message="Glyph .* missing")
+        figure = Figure(figsize=size, layout="constrained")
+        draw(figure)
+        buffer = StringIO()
+        figure.savefig(buffer, format="svg", dpi=192, transparent=True, metadata={"Date": None})
+    return _inline(buffer.getvalue(), name, title, size[0])
+
+
+def tooltip_id(text: str) -> str:
+    """Return the ``gid`` of a mark that tells this to a pointer."""
+    return f"{_TIP}{text}"
+
+
+def _inline(svg: str, name: str, title: str, width: float) -> str:
+    body = svg[svg.index("<svg") :]
+    body = re.sub(r"\s*<metadata>.*?</metadata>", "", body, flags=re.DOTALL)
+    head, rest = body.split(">", 1)
+    rest = re.sub(rf'<g id="{_TIP}([^"]*)">', r"<g><title>\1</title>", rest)
+    view = re.search(r'viewBox="[^"]*"', head)
+    for pattern, text in ((' id="', f' id="{name}-'), ("url(#", f"url(#{name}-")):
+        rest = rest.replace(pattern, text)
+    rest = rest.replace('xlink:href="#', f'href="#{name}-').replace("xlink:href=", "href=")
+    for color, variable in _THEME.items():
+        rest = rest.replace(color, variable)
+    label = title.replace("&", "&amp;").replace('"', "&quot;").replace("<", "&lt;")
+    return (
+        f'<svg {view.group() if view else ""} role="img" aria-label="{label}" '
+        f'style="width:{width * 96:.0f}px">{rest}'
+    )

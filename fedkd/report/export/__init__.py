@@ -1,0 +1,1 @@
+"""Export of results as tables, figures and model cards."""

@@ -1,0 +1,1 @@
+"""Pretrained teachers: models, endpoints, functions and prediction files."""

@@ -1,0 +1,1 @@
+"""Training loop, losses and calibration for teachers and students."""

@@ -1,0 +1,194 @@
+"""``fedkd export --to``: what other programs read is what was measured."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from math import isclose
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+
+from fedkd._utils.files import hash_files, list_files, slugify
+from fedkd.cli.export import ExportFormat, export
+from fedkd.errors import DataError, FedkdError
+from fedkd.models.bow.config import BagOfWords
+from fedkd.run_directory import lock_run_directory
+from fedkd.task import task_from_results
+from tests.report.fake_run import write_fake_run
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory) -> Path:
+    folder = write_fake_run(tmp_path_factory.mktemp("runs") / "stars" / "0123456789ab", rows=60)
+    task_from_results(folder).write_report(folder)
+    return folder
+
+
+def test_csv_and_parquet_hold_exactly_the_figures_of_the_summary(run, tmp_path):
+    export(run, tmp_path / "figures.csv", to=ExportFormat.CSV)
+    export(run, tmp_path / "figures.parquet", to=ExportFormat.PARQUET)
+    with (tmp_path / "figures.csv").open() as file:
+        lines = list(csv.DictReader(file))
+    columns = pq.read_table(tmp_path / "figures.parquet").to_pylist()
+    numbers = [
+        {name: value if name in ("model", "kind", "client", "measure") else number(value)}
+        for line in lines
+        for name, value in line.items()
+    ]
+    assert numbers == [{name: value} for line in columns for name, value in line.items()]
+    summary = json.loads((run / "summary.json").read_text())
+    rows = summary["methods"] | summary["references"]
+    expected = {
+        (model, client, measure): (figure["mean"], *figure["interval"], *figure["values"])
+        for model, row in rows.items()
+        for client, measures in {"": row, **row["clients"]}.items()
+        for measure, figure in measures.items()
+        if measure != "clients" and figure is not None
+    }
+    seeds = [f"seed {seed}" for seed in summary["seeds"]]
+    assert expected == {
+        (line["model"], line["client"], line["measure"]): tuple(
+            line[name] for name in ("mean", "low", "high", *seeds)
+        )
+        for line in columns
+    }
+
+
+@pytest.fixture(scope="module")
+def small_run(tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("runs") / "small" / "0123456789ab"
+    write_fake_run(folder, seeds=(0, 1), methods=("cross-entropy", "knot/sum/size"), rows=60)
+    task_from_results(folder).write_report(folder)
+    return folder
+
+
+def number(text: str) -> float | None:
+    return float(text) if text else None
+
+
+def test_latex_has_a_line_a_method_and_the_best_value_in_bold(run, tmp_path):
+    export(run, tmp_path / "table.tex", to=ExportFormat.LATEX)
+    text = (tmp_path / "table.tex").read_text()
+    check_latex(text)
+    summary = json.loads((run / "summary.json").read_text())
+    body = re.search(r"\\midrule\n(.*)\\bottomrule", text, re.DOTALL)
+    assert body is not None
+    rows = [line.removesuffix(r" \\").split(" & ") for line in body[1].splitlines()]
+    assert len(rows) == sum("control" not in name for name in summary["methods"])
+    best = max(summary["methods"][row[0]]["accuracy"]["mean"] for row in rows)
+    for row in rows:
+        mean = summary["methods"][row[0]]["accuracy"]["mean"]
+        assert row[1].startswith(r"\textbf{") == isclose(round(mean, 3), round(best, 3))
+
+
+def check_latex(text: str) -> None:
+    """Check what would keep a table from compiling: braces, math, environments, columns."""
+    code = "\n".join(re.sub(r"(?<!\\)%.*", "", line) for line in text.splitlines())
+    plain = re.sub(r"\\[&%$#_{}\\]", "", code)
+    assert plain.count("{") == plain.count("}") and plain.count("$") % 2 == 0
+    assert not re.search(r"[#_^~]", plain) and plain.isascii()
+    assert re.findall(r"\\begin{(\w+)}", code) == re.findall(r"\\end{(\w+)}", code)
+    columns = re.search(r"tabular}{(\w+)}", code)
+    rows = [line for line in code.splitlines() if line.endswith(r"\\")]
+    assert columns and {len(re.findall(r"(?<!\\)&", row)) + 1 for row in rows} == {len(columns[1])}
+
+
+def test_names_from_data_are_escaped_for_latex(tmp_path):
+    methods = ("cross-entropy", "my_50%&{x}~^$#\\")
+    folder = write_fake_run(tmp_path / "a" / "b", methods=methods, rows=60, seeds=(0,))
+    export(folder, tmp_path / "table.tex", to=ExportFormat.LATEX)
+    check_latex((tmp_path / "table.tex").read_text())
+
+
+@pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
+def test_drawings_are_files_of_the_same_bytes_each_time(run, tmp_path, to):
+    for name in ("one", "two"):
+        export(run, tmp_path / f"{name}.{to}", to=to)
+    one, two = ((tmp_path / f"{name}.{to}").read_bytes() for name in ("one", "two"))
+    assert one == two and one.startswith(b"%PDF" if to == "pdf" else b"<?xml")
+
+
+def test_a_run_in_progress_is_not_exported(run, tmp_path):
+    with lock_run_directory(run), pytest.raises(DataError, match="a process works on it"):
+        export(run, tmp_path / "figures.csv", to=ExportFormat.CSV)
+
+
+@pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF, ExportFormat.TENSORBOARD])
+def test_a_place_that_cannot_be_written_is_named(run, tmp_path, to):
+    (tmp_path / "taken").touch()
+    place = tmp_path if to != "tensorboard" else tmp_path / "taken"
+    for file in (place, tmp_path / "taken" / "below"):
+        with pytest.raises(FedkdError, match=r"that can be written\. Try another name"):
+            export(run, file, to=to)
+
+
+def test_a_student_and_a_run_are_told_apart(run, tmp_path):
+    (tmp_path / "fedkd.json").write_text("{}")
+    with pytest.raises(DataError, match="a student alone"):
+        export(tmp_path, to=ExportFormat.CSV)
+    with pytest.raises(FedkdError, match=r"one of csv, .*--onnx"):
+        export(run)
+    with pytest.raises(FedkdError, match="not be given with --onnx"):
+        export(run, to=ExportFormat.CSV, onnx=True)
+
+
+def test_a_graph_lies_beside_its_student_whose_folder_stays_as_it_was(tmp_path, monkeypatch):
+    student = tmp_path / "student"
+    texts = ["a good day", "a bad day"]
+    built = BagOfWords().build(2, seed=0, public_texts=texts, fit_texts=texts)
+    built.save(student, ("good", "bad"))
+    files = hash_files(list_files([student]))
+    monkeypatch.chdir(student)
+    export(Path(), onnx=True)
+    assert (tmp_path / "student-onnx" / "model.onnx").is_file()
+    assert hash_files(list_files([student])) == files
+
+
+@pytest.mark.parametrize("to", [ExportFormat.MLFLOW, ExportFormat.TENSORBOARD, ExportFormat.WANDB])
+def test_a_tracker_that_is_missing_is_named_with_its_extra(run, tmp_path, to, monkeypatch):
+    monkeypatch.setitem(__import__("sys").modules, str(to), None)
+    with pytest.raises(FedkdError, match=rf"fedkd\[{to}\]"):
+        export(run, tmp_path / to, to=to)
+
+
+def test_trackers_have_every_student_once_with_what_was_measured(small_run, tmp_path):
+    tensorboard = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    mlflow = pytest.importorskip("mlflow")
+    for _ in range(2):
+        export(small_run, tmp_path / "boards", to=ExportFormat.TENSORBOARD)
+        export(small_run, tmp_path / "mlflow", to=ExportFormat.MLFLOW)
+    summary = json.loads((small_run / "summary.json").read_text())
+    measured = {
+        f"{slugify(name)}-seed-{seed}": row["accuracy"]["values"][place]
+        for name, row in summary["methods"].items()
+        for place, seed in enumerate(summary["seeds"])
+    }
+    boards = {}
+    for folder in (tmp_path / "boards").iterdir():
+        events = tensorboard.EventAccumulator(str(folder)).Reload()
+        boards[folder.name] = [event.value for event in events.Scalars("accuracy")]
+    assert boards == {name: [pytest.approx(value)] for name, value in measured.items()}
+    client = mlflow.MlflowClient(f"sqlite:///{tmp_path / 'mlflow' / 'mlflow.db'}")
+    runs = client.search_runs([e.experiment_id for e in client.search_experiments()])
+    assert {r.info.run_name: r.data.metrics["accuracy"] for r in runs} == measured
+    assert len(runs) == len(measured)
+
+
+def test_weights_and_biases_keeps_its_runs_here(small_run, tmp_path):
+    pytest.importorskip("wandb")
+    export(small_run, tmp_path / "records", to=ExportFormat.WANDB)
+    files = list((tmp_path / "records").glob("wandb/offline-run-*/run-*.wandb"))
+    assert len(files) == 4
+    assert all(file.stat().st_size for file in files)
+
+
+def test_a_drawing_names_every_method_and_measure_in_text_that_stays_text(run, tmp_path):
+    export(run, tmp_path / "figure.svg", to=ExportFormat.SVG)
+    texts = re.findall(r"<text[^>]*>([^<]+)</text>", (tmp_path / "figure.svg").read_text())
+    summary = json.loads((run / "summary.json").read_text())
+    methods = [name for name in summary["methods"] if "control" not in name]
+    assert [text for text in texts if text in summary["methods"]] == methods
+    assert {"Accuracy ↑", "Semantic distance ↓"} <= set(texts)

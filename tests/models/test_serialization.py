@@ -1,0 +1,53 @@
+"""The README of a saved model: what the hub reads, what people wrote, and what a run adds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from huggingface_hub import ModelCard
+
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.serialization import README_FILE, update_readme
+from fedkd.training import trainer as training
+
+from .conftest import LABELS, make, sentences
+
+TEXTS, _ = sentences(20)
+SMALL = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300, "max_tokens": 32}
+
+
+@pytest.fixture
+def student(tmp_path: Path) -> Path:
+    make(Transformer(**SMALL), TEXTS).save(tmp_path, LABELS)
+    return tmp_path
+
+
+def test_transformers_name_the_labels_as_the_scenario_does(student: Path) -> None:
+    from transformers import pipeline
+
+    from fedkd.models import classifier
+
+    (answers,) = pipeline("text-classification", model=str(student), top_k=None)(TEXTS[:1])
+    (own,) = training.predict_proba(classifier.load_classifier(student), TEXTS[:1])
+    assert {a["label"]: a["score"] for a in answers} == pytest.approx(
+        dict(zip(LABELS, own, strict=True)), abs=1e-5
+    )
+
+
+def test_what_people_wrote_into_a_card_outlives_what_runs_add(student: Path) -> None:
+    file = student / README_FILE
+    card = ModelCard.load(file)
+    assert card.data.library_name == "transformers" and card.data.license == "unknown"
+    written = file.read_text(encoding="utf-8").replace("license: unknown", "license: mit")
+    file.write_text(written + "\n## Thanks\n\nto all\n", encoding="utf-8")
+    update_readme(student, {"Data": "of one run"}, {"datasets": ["owner/name"]})
+    once = file.read_text(encoding="utf-8")
+    update_readme(student, {"Data": "of one run"}, {"datasets": ["owner/name"]})
+    assert file.read_text(encoding="utf-8") == once
+    update_readme(student, {"Data": "of two runs"}, {})
+    card = ModelCard.load(file)
+    assert card.data.license == "mit" and card.data.datasets == ["owner/name"]
+    titles = [line for line in card.text.splitlines() if line.startswith("## ")]
+    assert titles == ["## Thanks", "## Data", "## License"]
+    assert "to all" in card.text and "two runs" in card.text and "one run" not in card.text

@@ -1,0 +1,32 @@
+"""Three clients that answer as a test says, and a dispatcher that asks them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from flwr.app import Context, Message, RecordDict
+
+from fedkd.engines.inline import InlineGrid
+from fedkd.protocol.messages import parse_request
+from fedkd.run_directory import RunDirectory
+from server.requests import RequestDispatcher
+
+Reply = Callable[[str, dict[str, object]], RecordDict]
+CLIENTS = ("a", "b", "c")
+
+
+def dispatcher(tmp_path: Path, reply: Reply, retries: int = 2) -> RequestDispatcher:
+    """Return one whose clients answer with ``reply(client, fields)``."""
+
+    def app(message: Message, context: Context) -> Message:
+        client = CLIENTS[int(str(context.node_config["partition-id"]))]
+        return Message(reply(client, dict(parse_request(message.content))), reply_to=message)
+
+    grid = InlineGrid(app, len(CLIENTS), {})  # type: ignore[arg-type]
+    nodes = dict(zip(CLIENTS, grid.get_node_ids(), strict=True))
+    return RequestDispatcher(grid, RunDirectory(tmp_path), retries, 60.0, nodes=nodes)
+
+
+def reasons(asker: RequestDispatcher) -> list[str]:
+    return [e["reason"] for e in asker.folder.records("events") if e["event"] == "unusable reply"]
