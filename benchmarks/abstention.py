@@ -4,7 +4,7 @@
     python -m benchmarks.abstention page benchmarks/results/abstention.json
 
 The clients hold unlike data. Their teachers are trained once a seed; students of the same answers
-differ in what ``[targets]`` makes of these. A case that the file holds already is not measured
+differ in what ``[aggregation]`` makes of these. A case that the file holds already is not measured
 again.
 """
 
@@ -44,23 +44,23 @@ from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig
 from fedkd.scenario.load import parse_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.training import trainer as training
+from fedkd.training.trainer import predict_proba
 from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
 CLIENTS = 5
-SHARDS = {"count": CLIENTS, "partition": {"by": "shards", "shards": 2}}
+SHARDS = {"count": CLIENTS, "partition": {"by": "shards", "shards_per_client": 2}}
 DOMAINS = {"count": CLIENTS, "partition": {"by": "domain"}}
 CASES: dict[str, dict[str, Any]] = {
     "snips": {"data": {"source": "snips"}, "clients": SHARDS},
     "ag_news": {"data": {"source": "ag_news"}, "clients": SHARDS},
     "banking77": {"data": {"source": "banking77"}, "clients": SHARDS},
-    "clinc150": {"data": {"source": "clinc150", "domain": "domain"}, "clients": DOMAINS},
+    "clinc150": {"data": {"source": "clinc150", "domain_column": "domain"}, "clients": DOMAINS},
     "m10": {"data": {"source": "m10"}, "clients": SHARDS},
     "20newsgroups": {"data": {"source": "20newsgroups"}, "clients": SHARDS},
     "goemotions": {"data": {"source": "goemotions"}, "clients": SHARDS},
     "amazon_domains": {
-        "data": {"source": "amazon_domains", "domain": "domain"},
+        "data": {"source": "amazon_domains", "domain_column": "domain"},
         "clients": DOMAINS,
     },
 }
@@ -68,9 +68,9 @@ ROWS, TRANSFER_ROWS = 6000, 1500
 EPSILON = 3.0
 RATIOS = {"abstain": "density-ratio"}
 STUDENTS: dict[str, dict[str, Any]] = {
-    "as they came": {"prior": "none"},
+    "as they came": {"prior_correction": "none"},
     "default": {},
-    "abstention, no prior": {"prior": "none", **RATIOS},
+    "abstention, no prior": {"prior_correction": "none", **RATIOS},
     "abstention": RATIOS,
     f"abstention, ε = {EPSILON:g}": RATIOS,
 }
@@ -83,11 +83,12 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
         {
             "name": name,
             "seeds": [seed],
-            "data": case["data"] | {"rows": ROWS, "transfer": {"rows": TRANSFER_ROWS}},
+            "data": case["data"]
+            | {"max_samples": ROWS, "transfer": {"max_samples": TRANSFER_ROWS}},
             "clients": case["clients"],
-            "targets": RATIOS,
+            "aggregation": RATIOS,
             "method": [{"name": "cross-entropy"}],
-            "run": {"out": str(folder)},
+            "run": {"output_dir": str(folder)},
         }
     )
     run = prepare_run(scenario, seed)
@@ -102,7 +103,7 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
         ]
         return np.stack(told)[:, :TRANSFER_ROWS].astype(np.float64)
 
-    answers = [training.predict_proba(client.teacher(), texts["transfer"]) for client in clients]
+    answers = [predict_proba(client.teacher(), texts["transfer"]) for client in clients]
     intake = replace(
         write_intake(
             folder / "plain", answers, [client.client.num_samples for client in clients], "float16"
@@ -115,7 +116,7 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
     intakes = dict.fromkeys(STUDENTS, intake) | {
         f"abstention, ε = {EPSILON:g}": replace(intake, density_ratios=ratios()),
     }
-    labels = tuple(read_json(run.root / "federation.json")["labels"])
+    labels = tuple(read_json(run.root / "federation.json")["class_names"])
     model, method = parse_model(scenario.student, "student"), CrossEntropy()
     space = build_label_space(LabelsConfig(), labels)
     trainer = StudentTrainer(run, model, labels, seed, texts["transfer"], texts["test"])
@@ -123,7 +124,7 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
     for student, settings in STUDENTS.items():
         view = apply_aggregation_config(intakes[student], AggregationConfig(**settings))
         trained, _ = trainer.train_student(method, method.build_targets(view, space), view, space)
-        reached[student] = scores(training.predict_proba(trained, texts["test"]), truth)
+        reached[student] = scores(predict_proba(trained, texts["test"]), truth)
     return {"data": name, "seed": seed, "students": reached}
 
 
@@ -155,10 +156,10 @@ Five clients. In `clinc150` and `amazon_domains` each has some domains; those of
 labels of their own, those of `amazon_domains` share theirs. Elsewhere each has two pieces of the
 rows sorted by label. Bag-of-words teachers and students, cross-entropy on 1,500 transfer rows, five
 seeds. The students of a seed learn from the same answers; the tables show what each has more than
-the one with the default `[targets]`, with a 95 % Student-t interval of the paired difference, in
+the one with the default `[aggregation]`, with a 95 % Student-t interval of the paired difference, in
 bold where that excludes zero.
 
-- **as they came**: `prior = "none"`
+- **as they came**: `prior_correction = "none"`
 - **abstention**: `abstain = "density-ratio"`, with the default prior correction or with none; with
   ε = 3 the ratios carry the noise of a client that trains with `dp-sgd` under that budget (its
   teacher does not, here)

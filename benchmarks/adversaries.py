@@ -1,4 +1,4 @@
-"""Students of ten clients of which three attack, under each rule of `[targets] robust`.
+"""Students of ten clients of which three attack, under each rule of `[aggregation] robust`.
 
     FEDKD_DATA=… python -m benchmarks.adversaries measure benchmarks/results/adversaries.json
     python -m benchmarks.adversaries page benchmarks/results/adversaries.json
@@ -38,7 +38,7 @@ from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.aggregation import AggregationConfig, RobustRule
 from fedkd.scenario.config import LabelsConfig
 from fedkd.scenario.load import parse_scenario
-from fedkd.training import trainer as training
+from fedkd.training.trainer import predict_proba
 from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
@@ -55,14 +55,14 @@ ATTACKS: dict[str, AttackConfig | None] = {
 RECOMMENDED: RobustRule = "agreement"
 DATA: dict[str, dict[str, Any]] = {
     "moods": {
-        "data": {"source": "generated:moods", "transfer": {"rows": 1000}},
+        "data": {"source": "generated:moods", "transfer": {"max_samples": 1000}},
         "labels": {"geometry": "coordinates"},
     },
     "amazon_stars": {
-        "data": {"source": "amazon_stars", "transfer": {"rows": 1500}},
+        "data": {"source": "amazon_stars", "transfer": {"max_samples": 1500}},
         "labels": {"geometry": "ordinal"},
     },
-    "sst2": {"data": {"source": "sst2", "transfer": {"rows": 2000}, "rows": 22000}},
+    "sst2": {"data": {"source": "sst2", "transfer": {"max_samples": 2000}, "max_samples": 22000}},
 }
 DEALT: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "alike": ({"by": "iid"}, tuple(ATTACKS)),
@@ -79,7 +79,7 @@ def measure(name: str, dealt: str, seed: int, folder: Path) -> Iterator[dict[str
             "seeds": [seed],
             "clients": {"count": CLIENTS, "partition": partition},
             "method": [{"name": "cross-entropy"}],
-            "run": {"out": str(folder)},
+            "run": {"output_dir": str(folder)},
             **DATA[name],
         }
     )
@@ -123,7 +123,7 @@ def _accuracies(
         key = targets.probs.numpy().tobytes()
         if key not in known:
             student, _ = trainer.train_student(method, targets, view, space)
-            favourites = training.predict_proba(student, trainer.test).argmax(axis=1)
+            favourites = predict_proba(student, trainer.test).argmax(axis=1)
             known[key] = round(float((favourites == truth).mean()), 4)
         accuracies[rule] = known[key]
     return accuracies
@@ -171,8 +171,8 @@ _INTRODUCTION = """
 
 Ten clients, of which three answer wrongly on purpose (`[[adversary]]` in
 `scenarios/adversaries.toml`), and the accuracy of a bag-of-words student after cross-entropy on
-the answers of all ten, under each rule of `[targets] robust`: means over {seeds} seeds,
-`[targets]` otherwise as it is by default.
+the answers of all ten, under each rule of `[aggregation] robust`: means over {seeds} seeds,
+`[aggregation]` otherwise as it is by default.
 
 - **recovered**: what `agreement` gains over no rule, paired by seed with a 95 % Student-t
   interval, and its share of what the attack costs. The rest is mostly what the three clients' own

@@ -139,7 +139,7 @@ def measure_methods() -> list[dict[str, Any]]:
         for _ in range(TURNS + 1):  # the first one fills the page cache
             turns.setdefault("plain read", []).append(timed(lambda: read(intake)))
             for method in METHODS:
-                spent = timed(lambda method=method: method.targets(intake, space))
+                spent = timed(lambda method=method: method.build_targets(intake, space))
                 turns.setdefault(f"targets of {method.key}", []).append(spent)
             held = KNOT(objective="sum").build_targets(intake, space)
             batches = torch.randint(rows, (100, 64))

@@ -40,7 +40,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array  # noqa: E402
 from fedkd.data.generated import generate_moods  # noqa: E402
 from fedkd.data.readers.tables import ColumnNames  # noqa: E402
 from fedkd.models.bow.config import BagOfWords  # noqa: E402
-from fedkd.training import trainer as training  # noqa: E402
+from fedkd.training import trainer  # noqa: E402
 
 SETS = ("moods", "amazon_stars", "banking77", "sst2", "sst5")
 ROWS, SEEDS, TEACHERS = 4000, 5, 5
@@ -89,9 +89,9 @@ def fit_ours(text: Sequence[str], target: Float64Array, seed: int) -> Any:
         return torch.nn.functional.cross_entropy(logits, soft[rows])
 
     labels_known = bool((target.max(axis=1) == 1).all())
-    loss = training.hard_label_loss(target.argmax(axis=1)) if labels_known else soft_loss
-    training.fit(classifier, text, loss, model, seed=seed)
-    return lambda texts: training.predict_proba(classifier, texts)
+    loss = trainer.hard_label_loss(target.argmax(axis=1)) if labels_known else soft_loss
+    trainer.fit(classifier, text, loss, model, seed=seed)
+    return lambda texts: trainer.predict_proba(classifier, texts)
 
 
 def fit_sgd(bigrams: bool, weighted: bool = False) -> Fit:

@@ -1,7 +1,7 @@
 """How sure students are of the labels that they choose, and how often these are right.
 
-    FEDKD_DATA=… python -m benchmarks.calibration measure benchmarks/results/sureness.json
-    python -m benchmarks.calibration table benchmarks/results/sureness.json
+    FEDKD_DATA=… python -m benchmarks.calibration measure benchmarks/results/calibration.json
+    python -m benchmarks.calibration table benchmarks/results/calibration.json
 
 Each run is made twice, with ``server.calibrate`` and without. Five clients have unlike shares of
 the labels, the server 1,000 labeled rows, of which 250 calibrate. What the file holds already is
@@ -44,14 +44,14 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
             {
                 "name": name,
                 "seeds": [seed],
-                "data": {"source": name, "rows": 6000, "transfer": {"rows": 2000}},
+                "data": {"source": name, "max_samples": 6000, "transfer": {"max_samples": 2000}},
                 "clients": {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}},
                 "server": {
-                    **{"rows": 1000, "teacher": False, "start": "scratch"},
+                    **{"max_samples": 1000, "use_as_teacher": False, "warm_start": False},
                     "calibrate": calibrate,
                 },
                 "method": [{"name": "cross-entropy"}],
-                "run": {"out": folder, "references": False},
+                "run": {"output_dir": folder, "baselines": False},
             }
         )
         run_folder: RunDirectory = fedkd.run(scenario).seeds[0]

@@ -29,12 +29,12 @@ def scenario(out: str, clients: int, backend: str = "inline") -> Any:
     return parse_scenario(
         {
             "name": "light",
-            "data": {"source": "generated:moods", "transfer": {"rows": 200}},
+            "data": {"source": "generated:moods", "transfer": {"max_samples": 200}},
             "clients": {"count": clients, "partition": {"by": "iid"}},
-            "teacher": {"epochs": 2, "features": 1024},
+            "teacher": {"epochs": 2, "num_features": 1024},
             "student": {"epochs": 2},
             "method": [{"name": "cross-entropy", "weights": "uniform"}],
-            "run": {"out": out, "backend": backend, "resources": {"cpus": 1}},
+            "run": {"output_dir": out, "backend": backend, "resources": {"num_cpus": 1}},
         }
     )
 

@@ -34,7 +34,7 @@ from fedkd.methods.knot import KNOT  # noqa: E402
 from fedkd.models.bow.config import BagOfWords  # noqa: E402
 from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
 from fedkd.scenario.config import LabelsConfig  # noqa: E402
-from fedkd.training import trainer as training  # noqa: E402
+from fedkd.training import trainer  # noqa: E402
 from fedkd.transport.ground_cost import LabelSpace, build_label_space  # noqa: E402
 
 ROWS, TEACHERS, EPOCHS, TURNS = 4000, 10, 3, 5
@@ -85,7 +85,7 @@ def measure(name: str, spaces: Sequence[LabelSpace]) -> list[dict[str, Any]]:
 
         def run() -> None:
             student.module.load_state_dict(first)
-            training.fit(
+            trainer.fit(
                 student, inputs, lambda z, rows: method.loss(z, targets, rows), model, seed=0
             )
 

@@ -5,7 +5,7 @@
 
 Teachers are bags of words. Each seed deals the private rows where chance deals them, trains the
 teachers and draws the transfer rows out of a public part, which stays the same and so is embedded
-once. The teachers' answers become targets by the defaults of ``[targets]``, for a bag of words and
+once. The teachers' answers become targets by the defaults of ``[aggregation]``, for a bag of words and
 for a head on frozen all-MiniLM-L6-v2. With 2,000 rows there are also students of the answers as
 they came, and of true labels. Whatever the json holds already is not run again.
 """
@@ -48,7 +48,7 @@ from fedkd.models.inputs import Inputs, VectorInputs
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.trainer import LossFunction
 from fedkd.transport.ground_cost import build_label_space
 
@@ -79,19 +79,23 @@ def dealt(by: str, count: int = 4, **settings: float) -> dict[str, Any]:
 
 
 CASES = {
-    "moods": Case({"source": "generated:moods", "domain": "domain"}, 2000, dealt("domain")),
-    "amazon_stars": Case({"source": "amazon_stars", "domain": "domain"}, 2000, dealt("domain")),
+    "moods": Case({"source": "generated:moods", "domain_column": "domain"}, 2000, dealt("domain")),
+    "amazon_stars": Case(
+        {"source": "amazon_stars", "domain_column": "domain"}, 2000, dealt("domain")
+    ),
     "sst5": Case({"source": "sst5"}, 2000, dealt("dirichlet", alpha=0.5)),
     "knot-emotion": Case(
-        {"source": ["meld", "dailydialog", "dailydialog_reccon"], "domain": "source"},
+        {"source": ["meld", "dailydialog", "dailydialog_reccon"], "domain_column": "source"},
         8000,
         dealt("domain", 3),
         {"rename": {"joy": "happiness"}, "keep": EMOTIONS},
     ),
     "sick_nli": Case({"source": "sick_nli"}, 2000, dealt("dirichlet", alpha=1.0)),
-    "goemotions": Case({"source": "goemotions", "rows": 24000}, 8000, dealt("dirichlet", alpha=1)),
+    "goemotions": Case(
+        {"source": "goemotions", "max_samples": 24000}, 8000, dealt("dirichlet", alpha=1)
+    ),
     "banking77": Case({"source": "banking77"}, 2000, dealt("iid")),
-    "sst2": Case({"source": "sst2", "rows": 24000}, 8000, dealt("iid")),
+    "sst2": Case({"source": "sst2", "max_samples": 24000}, 8000, dealt("iid")),
 }
 
 
@@ -116,7 +120,7 @@ class Student:
 
 def public_rows(case: Case) -> PublicRows:
     """Return the rows of a data set, the same for every seed."""
-    data = DataConfig(**case.data, transfer={"from": "train", "rows": case.public})
+    data = DataConfig(**case.data, transfer={"from": "train", "max_samples": case.public})
     corpus = load_corpus(data, LabelsConfig(**case.labels), 0)
     choice = split_transfer_set(corpus, data, 0)
     test = corpus.splits["test"]
@@ -145,9 +149,9 @@ def train_teachers(
         teacher = model.build(
             len(rows.labels), seed=seed, public_texts=rows.transfer.text, fit_texts=own.text
         )
-        training.fit(teacher, own.text, training.hard_label_loss(own.label), model, seed=seed)
-        transfer.append(training.predict_proba(teacher, rows.transfer.text))
-        test.append(training.predict_proba(teacher, rows.test.text))
+        trainer.fit(teacher, own.text, trainer.hard_label_loss(own.label), model, seed=seed)
+        transfer.append(trainer.predict_proba(teacher, rows.transfer.text))
+        test.append(trainer.predict_proba(teacher, rows.test.text))
         sizes.append(len(own))
     return transfer, test, np.array(sizes, np.float64)
 
@@ -176,8 +180,8 @@ def train_student(
         if student.transfer is None
         else VectorInputs(student.transfer.values[chosen])
     )
-    training.fit(classifier, inputs, loss, student.model, seed=seed)
-    probs = training.predict_proba(classifier, student.test or rows.test.text)
+    trainer.fit(classifier, inputs, loss, student.model, seed=seed)
+    probs = trainer.predict_proba(classifier, student.test or rows.test.text)
     return scores(probs, rows.test.label)
 
 
@@ -205,7 +209,7 @@ def run_seed(
                     loss_against, method, method.build_targets(intake, space)
                 )
                 losses[kind] = loss, scores(ensemble, rows.test.label)
-        losses["true labels"] = training.hard_label_loss(rows.transfer.label[chosen]), None
+        losses["true labels"] = trainer.hard_label_loss(rows.transfer.label[chosen]), None
         for kind, (loss, taught) in losses.items():
             if kind != "default" and size != COMPARED:
                 continue
@@ -237,7 +241,7 @@ def run(file: Path, only: list[str], seeds: int, cache: Path) -> None:
 def tables(results: dict[str, Any]) -> Iterator[str]:
     """Yield Markdown: what students lose by data set and transfer rows, then what all reach."""
     places = [(student, rows) for student in KINDS for rows in SIZES]
-    for measure, title in {"accuracy": "accuracy lost", "macro_f1": "macro-F1 lost"}.items():
+    for measure, title in {"accuracy": "accuracy lost", "macro_f1": "macro-F1 gap"}.items():
         yield f"| {title} | {' | '.join(f'{kind}, {rows:,}' for kind, rows in places)} |"
         yield "|---|" + "---|" * len(places)
         for name, seeds in results.items():

@@ -26,13 +26,25 @@ from fedkd.models.base import Classifier
 from fedkd.models.hf.transformer import Transformer
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 STEPS = 3
 SHARES = (1, 2, 4, 8)
 CLIENTS = 8
-LARGE = {"model": "transformer", "layers": 6, "width": 384, "heads": 6, "max_tokens": 64}
-SMALL = {"model": "transformer", "layers": 1, "width": 16, "heads": 2, "max_tokens": 16}
+LARGE = {
+    "model": "transformer",
+    "num_layers": 6,
+    "hidden_size": 384,
+    "num_heads": 6,
+    "max_length": 64,
+}
+SMALL = {
+    "model": "transformer",
+    "num_layers": 1,
+    "hidden_size": 16,
+    "num_heads": 2,
+    "max_length": 16,
+}
 Figures = dict[str, Any]
 
 
@@ -71,10 +83,10 @@ def passes(transformer: Figures, rows: int) -> Figures:
             return model.build(4, seed=0, public_texts=public, fit_texts=public)
 
         teacher, student = fresh(), fresh()
-        inputs = training.as_inputs(teacher, public)
-        loss = training.hard_label_loss(label)
-        answer = seconds_of(lambda: training.predict_proba(teacher, inputs))  # noqa: B023
-        epoch = seconds_of(lambda: training.fit(student, inputs, loss, model, seed=0))  # noqa: B023
+        inputs = trainer.as_inputs(teacher, public)
+        loss = trainer.hard_label_loss(label)
+        answer = seconds_of(lambda: trainer.predict_proba(teacher, inputs))  # noqa: B023
+        epoch = seconds_of(lambda: trainer.fit(student, inputs, loss, model, seed=0))  # noqa: B023
         figures[f"teacher_rows_per_second_{precision}"] = rows / answer
         figures[f"student_rows_per_second_{precision}"] = rows / epoch
     if torch.cuda.is_available():
@@ -99,7 +111,7 @@ def whole(out: str, transformer: Figures, rows: int, share: int) -> Figures:
     """A whole run on Ray with ``share`` clients on the GPU at once."""
     begin = time.perf_counter()
     gpus = 1 / share if torch.cuda.is_available() else 0
-    run = {"backend": "ray", "resources": {"cpus": 1, "gpus": gpus}}
+    run = {"backend": "ray", "resources": {"num_cpus": 1, "num_gpus": gpus}}
     knot = [{"name": "knot"}]
     finished = run_scenario(scenario(out, f"gpu-{share}", transformer, rows, knot, **run))
     stages = read_json(finished.seeds[0].result)["seconds"]
@@ -113,13 +125,17 @@ def scenario(
     return parse_scenario(
         {
             "name": name,
-            "data": {"source": "generated:moods", "rows": 4 * rows, "transfer": {"rows": rows}},
+            "data": {
+                "source": "generated:moods",
+                "max_samples": 4 * rows,
+                "transfer": {"max_samples": rows},
+            },
             "labels": {"geometry": "coordinates"},
             "clients": {"count": CLIENTS, "partition": {"by": "iid"}},
             "teacher": {**transformer, "epochs": 2},
             "student": {**transformer, "epochs": 2},
             "method": methods,
-            "run": {"out": out, **run},
+            "run": {"output_dir": out, **run},
         }
     )
 

@@ -29,7 +29,7 @@ def cells(task: str, folder: Path, seeds: int) -> Iterator[Scenario]:
             f"knot-paper-{task}",
             (
                 f"name=knot-paper-{task}-{start}{'-taught' if teacher else ''}",
-                f"server.start={start}",
+                f"server.warm_start={str(start == 'pretrained').lower()}",
                 f"server.use_as_teacher={str(teacher).lower()}",
                 f"seeds={list(range(seeds))}",
                 f"run.output_dir={folder}",

@@ -134,10 +134,10 @@ def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
     draw = np.random.default_rng(0)
     vectors = [" ".join(f"{v:.3f}" for v in row) for row in draw.normal(size=(4000, WIDTH))]
     sentences = generate_moods(ColumnNames("text", "label", None))[0]["train"].text
-    small = {"layers": 2, "width": 128, "heads": 2, "max_tokens": 32}
+    small = {"num_layers": 2, "hidden_size": 128, "num_heads": 2, "max_length": 32}
     students: list[tuple[str, dict[str, Any], Any]] = [
-        ("mlp 384-256", {"model": "mlp", "widths": [256]}, vectors),
-        ("bow, 64 hidden", {"model": "bow", "hidden": 64}, sentences),
+        ("mlp 384-256", {"model": "mlp", "hidden_sizes": [256]}, vectors),
+        ("bow, 64 hidden", {"model": "bow", "hidden_size": 64}, sentences),
         ("transformer, 2 layers of 128", {"model": "transformer", **small}, sentences),
     ]
     return {
@@ -158,7 +158,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     from fedkd.methods.lelp import LELP
     from fedkd.protocol.predictions import TeacherPredictions
     from fedkd.scenario.config import LabelsConfig
-    from fedkd.training import trainer as training
+    from fedkd.training import trainer
     from fedkd.transport.ground_cost import build_label_space
 
     torch.set_num_threads(1)
@@ -184,15 +184,15 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
             targets = method.build_targets(intake, space)
             outputs = targets.layout.num_outputs(2)
             student = model.build(outputs, seed=0, public_texts=texts, fit_texts=texts)
-            optimizer = training.make_optimizer(student.module, model)
-            runs[key] = (method, targets, student, student.inputs(texts), optimizer)
+            optimizer = trainer.make_optimizer(student.module, model)
+            runs[key] = (method, targets, student, student.featurize(texts), optimizer)
     found: dict[str, list[float]] = {key: [] for key in runs}
     for repeat in range(5):
         order = np.random.default_rng(repeat).integers(rows, size=(steps, 64))
         for key, (method, targets, student, inputs, optimizer) in runs.items():
             start = time.process_time()
             for batch in order:
-                training.training_step(
+                trainer.training_step(
                     student,
                     inputs,
                     lambda logits, index, m=method, t=targets: m.loss(logits, t, index),

@@ -21,13 +21,13 @@ from benchmarks.lelp_gain import METHODS, STUDENT, keep_results, options_parser,
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
-from fedkd.models.embeddings import embed, head_weights
 from fedkd.models.hf.transformer import Transformer
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import LabelsConfig, MethodSpec, ModelSpec
 from fedkd.subclass.assignment import subclass_conditionals
-from fedkd.training import trainer as training
+from fedkd.training.embeddings import embed, head_weights
+from fedkd.training.trainer import fit, hard_label_loss, predict_proba
 from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
@@ -41,9 +41,9 @@ def teacher_answers(number: int, encoder: str, train: dict[str, AnyArray], file:
     own = slice(POOL + number * ROWS, POOL + (number + 1) * ROWS)
     texts, label = train["text"][own].tolist(), (train["y"][own] == LABELS[1]).astype(np.int64)
     teacher = model.build(len(LABELS), seed=number, public_texts=[], fit_texts=texts)
-    training.fit(teacher, texts, training.hard_label_loss(label), model, seed=number)
+    fit(teacher, texts, hard_label_loss(label), model, seed=number)
     pool = teacher.featurize(train["text"][:POOL].tolist())
-    answers = {"probs": training.predict_proba(teacher, pool), "embeddings": embed(teacher, pool)}
+    answers = {"probs": predict_proba(teacher, pool), "embeddings": embed(teacher, pool)}
     np.savez(file, head=head_weights(teacher), **answers)
 
 
@@ -74,7 +74,9 @@ def student_accuracies(
             np.save(intake.folder / name / "probs.npy", teacher["probs"][chosen].astype(np.float32))
         student = parse_model(ModelSpec(**STUDENT), "student")
         trainer = StudentTrainer(RunDirectory(Path(folder)), student, LABELS, seed, transfer, test)
-        for method in parse_methods([MethodSpec(**m) for m in METHODS if m["label"] != "oracle"]):
+        for method in parse_methods(
+            [MethodSpec(**m) for m in METHODS if m["display_name"] != "oracle"]
+        ):
             for question in method.follow_up_queries(intake, space):
                 member: Float64Array = question.membership.astype(np.float64)
                 for name, teacher in zip(names, teachers, strict=True):

@@ -28,9 +28,9 @@ import fedkd
 from fedkd._utils.files import read_json
 from fedkd.metrics.intervals import paired_difference
 from fedkd.models import classifier
-from fedkd.models.subclass_head import MarginalisedClassifier
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.run_directory import RunDirectory
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 MAX_ROWS = {"train": 14_000, "test": 2500}
 LEISURE = ("travel", "kitchen_and_dining", "home", "small_talk", "auto_and_commute")
@@ -38,18 +38,18 @@ POSITIVE = (
     "admiration amusement approval caring desire excitement gratitude joy love optimism pride"
 )
 AMBIGUOUS = "confusion curiosity realization surprise"
-STEPS = {"steps": 400, "batch_size": 64, "learning_rate": 5e-3}
-STUDENT = {"model": "mlp", "widths": [64]} | STEPS
-LARGE_TEACHER = {"model": "mlp", "widths": [256, 64], "steps": 500, "batch_size": 128}
+STEPS = {"max_steps": 400, "batch_size": 64, "learning_rate": 5e-3}
+STUDENT = {"model": "mlp", "hidden_sizes": [64]} | STEPS
+LARGE_TEACHER = {"model": "mlp", "hidden_sizes": [256, 64], "max_steps": 500, "batch_size": 128}
 LARGE_TEACHER |= {"learning_rate": 2e-3, "weight_decay": 1e-4}
 METHODS: tuple[dict[str, Any], ...] = (
-    {"name": "kd", "label": "kd"},
-    {"name": "lelp", "label": "joint", "objective": "joint", "beta": 1.0},
-    {"name": "lelp", "label": "sums", "label_head": "none"},
-    {"name": "lelp", "label": "label head", "label_head": "own"},
-    {"name": "lelp", "label": "tuned", "label_head": "tuned"},
-    {"name": "lelp", "label": "random split", "label_head": "tuned", "splitter": "random"},
-    {"name": "lelp", "label": "oracle", "label_head": "none", "splitter": "oracle"},
+    {"name": "kd", "display_name": "kd"},
+    {"name": "lelp", "display_name": "joint", "objective": "joint", "beta": 1.0},
+    {"name": "lelp", "display_name": "sums", "label_head": "none"},
+    {"name": "lelp", "display_name": "label head", "label_head": "separate"},
+    {"name": "lelp", "display_name": "tuned", "label_head": "tuned"},
+    {"name": "lelp", "display_name": "random split", "label_head": "tuned", "splitter": "random"},
+    {"name": "lelp", "display_name": "oracle", "label_head": "none", "splitter": "oracle"},
 )
 
 
@@ -122,12 +122,12 @@ def scenario_values(
     hidden = generated or setting.source != "sst2"
     data: dict[str, Any] = {
         "source": source,
-        "transfer": {"from": "transfer" if generated else "train", "rows": setting.transfer},
+        "transfer": {"from": "transfer" if generated else "train", "max_samples": setting.transfer},
     }
     if not generated:
-        data["rows"] = setting.transfer + 3000
+        data["max_samples"] = setting.transfer + 3000
     if hidden:
-        data["domain"] = "domain"
+        data["domain_column"] = "domain"
     teacher: dict[str, Any] = LARGE_TEACHER if generated else {"model": "mlp"}
     return {
         "name": name,
@@ -137,9 +137,9 @@ def scenario_values(
         "teacher": teacher,
         "student": STUDENT,
         "release": {"encoding": "float32"},
-        "targets": {"prior": "none"},
-        "method": [m for m in METHODS if hidden or m["label"] != "oracle"],
-        "run": {"out": str(out)},
+        "aggregation": {"prior_correction": "none"},
+        "method": [m for m in METHODS if hidden or m["display_name"] != "oracle"],
+        "run": {"output_dir": str(out)},
     }
 
 
@@ -147,13 +147,13 @@ def accuracies(folder: RunDirectory) -> dict[str, float]:
     """Return the accuracy of every student, of the joint one as it was answered before too."""
     result = read_json(folder.result)
     found = {name: figures["accuracy"] for name, figures in result["methods"].items()}
-    if "ensemble" in result["references"]:
-        found["teachers together"] = result["references"]["ensemble"]["accuracy"]
+    if "ensemble" in result["baselines"]:
+        found["teachers together"] = result["baselines"]["ensemble"]["accuracy"]
     student = classifier.load_classifier(folder.student("joint"), folder.root / "cache")
-    assert isinstance(student, MarginalisedClassifier)
+    assert isinstance(student, MarginalizedClassifier)
     untempered = replace(student, layout=replace(student.layout, temperature=1.0))
     lines = (folder.public / "test.jsonl").read_text(encoding="utf-8").splitlines()
-    answers = training.predict_proba(untempered, [json.loads(line)["text"] for line in lines])
+    answers = trainer.predict_proba(untempered, [json.loads(line)["text"] for line in lines])
     with np.load(folder.test_labels) as truth:
         found["joint, answered at 1"] = float((answers.argmax(axis=1) == truth["test"]).mean())
     return found

@@ -33,7 +33,7 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.scenario.load import load_scenario
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 LABELS = ("negative", "positive")
@@ -54,7 +54,7 @@ class Case:
 def data(source: str, transfer: int, **columns: str) -> str:
     """Return the table of another data set."""
     more = "".join(f', {key} = "{value}"' for key, value in columns.items())
-    rows = f'rows = 3000, transfer = {{ from = "train", rows = {transfer} }}'
+    rows = f'max_samples = 3000, transfer = {{ from = "train", max_samples = {transfer} }}'
     return f"data={{ source = {source}, {rows}{more} }}"
 
 
@@ -76,7 +76,7 @@ CASES = {
     "knot-emotion": Case(
         "pretrained-knot",
         (
-            data('["meld", "dailydialog", "dailydialog_reccon"]', 1500, domain="source"),
+            data('["meld", "dailydialog", "dailydialog_reccon"]', 1500, domain_column="source"),
             "labels.geometry=coordinates",
             'labels.rename={ joy = "happiness" }',
             f"labels.keep={json.dumps(EMOTIONS)}",
@@ -99,12 +99,12 @@ CASES = {
     "lelp-sentiment140": Case("pretrained-lelp", ("data.source=sentiment140",)),
     "lelp-amazon": Case(
         "pretrained-lelp",
-        (data('"amazon_domains"', 500, domain="domain"), dealt(14, 'by = "domain"')),
+        (data('"amazon_domains"', 500, domain_column="domain"), dealt(14, 'by = "domain"')),
     ),
     "lelp-hidden": Case(
         "pretrained-lelp",
         (
-            data('"clinc150"', 500, label="domain"),
+            data('"clinc150"', 500, label_column="domain"),
             f"labels.rename={inline(HIDDEN)}",
         ),
     ),
@@ -152,7 +152,7 @@ def make_teachers(folder: Path) -> None:
     model = EncoderModel(name=MINILM)
     with single_thread():
         classifier = model.build(len(LABELS), seed=0, public_texts=text, fit_texts=text)
-        training.fit(classifier, text, training.hard_label_loss(label), model, seed=0)
+        trainer.fit(classifier, text, trainer.hard_label_loss(label), model, seed=0)
     classifier.save(folder / "classifier", LABELS)
     words = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(text, label)
     asked = sorted(

@@ -1,6 +1,6 @@
 """Five clients that have their teachers already, but one, on every engine: the same bits.
 
-    FEDKD_DATA=… python -m benchmarks.pretrained_teachers FOLDER benchmarks/results/finished.json
+    FEDKD_DATA=… python -m benchmarks.pretrained_teachers FOLDER benchmarks/results/pretrained_teachers.json
 
 ``tests/system/pretrained_teachers.py`` says who they are; here they read short phrases of reviews. It
 needs ``fedkd[onnx]`` and skl2onnx.
@@ -39,7 +39,7 @@ def main() -> None:
     inline = run_scenario(clients.scenario("inline")).seeds[0]
     result, audit = read_json(inline.result), audit_seed(inline, 50)
     figures = {
-        "teachers": {key: row["accuracy"] for key, row in result["references"].items()},
+        "teachers": {key: row["accuracy"] for key, row in result["baselines"].items()},
         "students": {key: row["accuracy"] for key, row in result["methods"].items()},
         "warnings": result["warnings"],
         "audit": {"labels": sorted(audit.label_inference), "members": sorted(audit.membership)},

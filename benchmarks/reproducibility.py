@@ -32,9 +32,9 @@ MOODS = {
     "seeds": [0],
     "data": {
         "source": "generated:moods",
-        "domain": "domain",
-        "rows": 800,
-        "transfer": {"from": "train", "rows": 150},
+        "domain_column": "domain",
+        "max_samples": 800,
+        "transfer": {"from": "train", "max_samples": 150},
     },
     "labels": {"geometry": "coordinates"},
     "clients": {"count": 4, "partition": {"by": "domain"}},
@@ -45,11 +45,11 @@ MOODS = {
 }
 SMALL_TRANSFORMER = {
     "model": "transformer",
-    "layers": 1,
-    "width": 16,
-    "heads": 2,
-    "vocabulary": 300,
-    "max_tokens": 32,
+    "num_layers": 1,
+    "hidden_size": 16,
+    "num_heads": 2,
+    "vocab_size": 300,
+    "max_length": 32,
     "epochs": 1,
 }
 POLICIES: list[dict[str, Any]] = [
@@ -57,7 +57,7 @@ POLICIES: list[dict[str, Any]] = [
     {"mechanism": {"name": "rounding", "decimals": 1}},
     {"mechanism": {"name": "argmax"}},
     {"mechanism": {"name": "temperature", "temperature": 3}},
-    {"mechanism": {"name": "top-k", "keep": 2}},
+    {"mechanism": {"name": "top-k", "k": 2}},
     *(
         {"epsilon": 8, "mechanism": {"name": name}}
         for name in ("dp-sgd", "pate", "randomized-response", "gaussian", "laplace")
@@ -65,7 +65,7 @@ POLICIES: list[dict[str, Any]] = [
 ]
 SCENARIOS: dict[str, dict[str, Any]] = {
     "probabilities": {
-        "teacher": BOW | {"override": [{"clients": [1], "hidden": 8}]},
+        "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
         "method": [
             *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycenter")),
             {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
@@ -83,16 +83,16 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "embeddings": {
         "data": {
             "source": "generated:clusters",
-            "domain": "domain",
-            "transfer": {"from": "transfer", "rows": 150},
+            "domain_column": "domain",
+            "transfer": {"from": "transfer", "max_samples": 150},
         },
         "labels": {},
         "clients": {"count": 3},
-        "teacher": {"model": "mlp", "widths": [16], "steps": 40, "batch_size": 64},
-        "student": {"model": "mlp", "widths": [16], "steps": 40, "batch_size": 64},
+        "teacher": {"model": "mlp", "hidden_sizes": [16], "max_steps": 40, "batch_size": 64},
+        "student": {"model": "mlp", "hidden_sizes": [16], "max_steps": 40, "batch_size": 64},
         "method": [
-            *({"name": "lelp", "label": d, "split_at": d} for d in ("client", "server")),
-            {"name": "lelp", "label": "joint", "objective": "joint", "beta": 1.0},
+            *({"name": "lelp", "display_name": d, "split_at": d} for d in ("client", "server")),
+            {"name": "lelp", "display_name": "joint", "objective": "joint", "beta": 1.0},
             *({"name": name} for name in ("embedding-distillation", "fitnet", "vid", "rkd", "crd")),
         ],
     },
@@ -105,28 +105,29 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "sweep": {"grid": {"privacy": [{"delta": 1e-4} | policy for policy in POLICIES]}},
     },
     "faulty": {
-        "data": MOODS["data"] | {"transfer": {"from": "train", "rows": 150, "delivery": "server"}},
+        "data": MOODS["data"]
+        | {"transfer": {"from": "train", "max_samples": 150, "delivery": "server"}},
         "clients": {"count": 4, "quorum": 2, "partition": {"by": "domain"}},
         "teacher": BOW | {"override": [{"clients": [3]} | SMALL_TRANSFORMER]},
-        "release": {"encoding": "top-k", "top": 3},
+        "release": {"encoding": "top-k", "top_k": 3},
         "faults": {"rate": 0.15, "kinds": ["drop", "nan", "corrupt", "replay"]},
-        "run": {"chunk_size": 64, "retries": 2, "backoff": 0.0},
+        "run": {"chunk_size": 64, "max_retries": 2, "backoff": 0.0},
     },
     "topics": {
-        "data": {"source": "generated:topics", "transfer": {"rows": 120}},
+        "data": {"source": "generated:topics", "transfer": {"max_samples": 120}},
         "labels": {},
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "rounds": {"count": 2},
         "topics": {
             "encoder": "lsa:16",
-            "companions": ["lda", "prodlda", "student-pooled"],
-            "teacher": {"topics": 6, "hidden": [20], "epochs": 6, "batch_size": 32},
-            "student": {"topics": 6, "hidden": [20], "epochs": 10, "batch_size": 16},
-            "upload": {"keep": 48},
+            "baselines": ["lda", "prodlda", "centralized"],
+            "teacher": {"num_topics": 6, "hidden_sizes": [20], "epochs": 6, "batch_size": 32},
+            "student": {"num_topics": 6, "hidden_sizes": [20], "epochs": 10, "batch_size": 16},
+            "upload": {"top_k": 48},
         },
         "method": [{"name": "topics"}, {"name": "topics", "alpha": 0.0}],
     },
-    "ray": {"run": {"chunk_size": 64, "backend": "ray", "resources": {"cpus": 1}}},
+    "ray": {"run": {"chunk_size": 64, "backend": "ray", "resources": {"num_cpus": 1}}},
     "machines": {"run": {"chunk_size": 4096}},
 }
 
@@ -136,7 +137,7 @@ def write_scenario(folder: Path, name: str) -> Path:
     values = {key: value for key, value in (MOODS | SCENARIOS[name]).items() if value != {}}
     if "topics" in values:
         values = {key: value for key, value in values.items() if key not in ("teacher", "student")}
-    values["run"] = values["run"] | {"out": str(folder / "runs")}
+    values["run"] = values["run"] | {"output_dir": str(folder / "runs")}
     file = folder / f"{name}.toml"
     file.write_text(tomli_w.dumps({"name": name, **values}), encoding="utf-8")
     return file
@@ -182,6 +183,7 @@ def run_on_machines(checkout: Path, folder: Path, file: Path) -> Path:
         command(
             *(checkout, folder, "run", file, "--backend", "remote"),
             *("--server", f"localhost:{ports[0]}", "--ca", root / "server" / "ca.crt"),
+            *("--token", root / "server" / "control.token"),
         )
     finally:
         for place in reversed(folders):
@@ -198,13 +200,13 @@ def bits_of(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield place and bits of every result below a folder."""
     # Configuration hashes change with every new key, so places use the sweep point's index instead.
     points = {
-        point["configuration"]: index
+        point["config_hash"]: index
         for file in folder.rglob("sweep.json")
-        for index, point in enumerate(json.loads(file.read_text(encoding="utf-8"))["points"])
+        for index, point in enumerate(json.loads(file.read_text(encoding="utf-8"))["trials"])
     }
     for file in sorted(folder.rglob("result.json")):
         result = json.loads(file.read_text(encoding="utf-8"))
-        kept = {key: result[key] for key in ("hashes", "methods", "references")}
+        kept = {key: result[key] for key in ("hashes", "methods", "baselines")}
         up = {client: count["up"] for client, count in result["bytes"].items()}
         *above, configuration, seed = file.parent.relative_to(folder).parts
         yield "/".join([*above, str(points.get(configuration, 0)), seed]), kept | {"bytes up": up}

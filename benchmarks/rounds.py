@@ -31,18 +31,22 @@ from fedkd.scenario.load import parse_scenario
 
 CLIENTS = 10
 DATA: dict[str, dict[str, Any]] = {
-    "ag_news": {"source": "ag_news", "rows": 12000, "transfer": {"rows": 2000}},
-    "clinc150": {"source": "clinc150", "transfer": {"rows": 3000}},
-    "amazon_domains": {"source": "amazon_domains", "rows": 12000, "transfer": {"rows": 2000}},
+    "ag_news": {"source": "ag_news", "max_samples": 12000, "transfer": {"max_samples": 2000}},
+    "clinc150": {"source": "clinc150", "transfer": {"max_samples": 3000}},
+    "amazon_domains": {
+        "source": "amazon_domains",
+        "max_samples": 12000,
+        "transfer": {"max_samples": 2000},
+    },
 }
 ARMS: dict[str, dict[str, Any]] = {
     "consensus": {"count": 3},
-    "learned": {"count": 3, "digest": "learned"},
+    "learned": {"count": 3, "consensus": "personalized"},
     "100 %": {"count": 8},
-    "50 %": {"count": 8, "participate": 0.5},
-    "20 %": {"count": 8, "participate": 0.2},
-    "50 %, answers kept": {"count": 8, "participate": 0.5, "reuse_stale_predictions": True},
-    "20 %, answers kept": {"count": 8, "participate": 0.2, "reuse_stale_predictions": True},
+    "50 %": {"count": 8, "client_fraction": 0.5},
+    "20 %": {"count": 8, "client_fraction": 0.2},
+    "50 %, answers kept": {"count": 8, "client_fraction": 0.5, "reuse_stale_predictions": True},
+    "20 %, answers kept": {"count": 8, "client_fraction": 0.2, "reuse_stale_predictions": True},
 }
 PICTURE = Path(__file__).parents[1] / "docs" / "assets" / "rounds.svg"
 SHARES = tuple(arm for arm in ARMS if "%" in arm)
@@ -59,7 +63,7 @@ def measure(name: str, arm: str, seed: int, folder: Path) -> dict[str, Any]:
             "clients": {"count": CLIENTS, "partition": {"by": "dirichlet", "alpha": 0.5}},
             "method": [{"name": "cross-entropy"}],
             "rounds": ARMS[arm],
-            "run": {"out": str(folder)},
+            "run": {"output_dir": str(folder)},
         }
     )
     with open_engine(scenario) as grid_for:
@@ -74,7 +78,7 @@ def measure(name: str, arm: str, seed: int, folder: Path) -> dict[str, Any]:
             {
                 client: round(f.get("personal_accuracy", f["accuracy"]), 4)
                 for client, f in r["clients"].items()
-                if f["rows"]
+                if f["num_samples"]
             }
             for r in rounds
         ],

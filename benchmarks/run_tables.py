@@ -43,7 +43,7 @@ COMPARED = ("semantic_distance", "w1", "accuracy")
 SEMANTIC = "semantic_distance"
 SERVER_MEASURES = ("macro_f1", SEMANTIC)
 TOPIC_MEASURES = ("npmi", "c_v", "perplexity", "accuracy")
-UNCORRECTED = "/prior-none"
+UNCORRECTED = "/prior_correction-none"
 LEAKS = (
     ("label shares, TV of the guess", "label_inference", "tv"),
     ("the same, TV of the best single guess", "label_inference", "constant_tv"),
@@ -207,12 +207,12 @@ def privacy(run: Path) -> Iterator[str]:
     """Yield utility, epsilon and leakage for the audited privacy sweep that a run belongs to."""
     sweep = read_json(run.parent / "sweep" / "sweep.json")
     yield from _header(f"{len(sweep['seeds'])} seeds", ["Unit", *METRIC_TITLES.values()])
-    for point in sweep["points"]:
-        policy = point["values"]["privacy"]
+    for point in sweep["trials"]:
+        policy = point["params"]["privacy"]
         parts = (*policy["mechanism"].values(), policy.get("epsilon"))
-        summary = privacy_utility(load_results(run.parent / point["configuration"]))
+        summary = privacy_utility(load_results(run.parent / point["config_hash"]))
         yield _line("-".join(str(part) for part in parts if part), summary.cells())
-    audits = _audits(run.parent / sweep["points"][0]["configuration"])
+    audits = _audits(run.parent / sweep["trials"][0]["config_hash"])
     uniform = aggregate_seeds(
         [_mean_leak(audit["label_inference"], ["uniform_tv"]) for audit in audits]
     )
@@ -292,11 +292,11 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
     "changes": changes,
     "server-gains": server_gains,
     "knot-gains": gains_by_run(
-        Column("SD: KNOT − cross-entropy", "semantic_distance", KNOT, PLAIN),
-        Column("SD: KNOT − its control", "semantic_distance", KNOT, CONTROL_PREFIX + KNOT),
+        Column("SemD: KNOT − cross-entropy", "semantic_distance", KNOT, PLAIN),
+        Column("SemD: KNOT − its control", "semantic_distance", KNOT, CONTROL_PREFIX + KNOT),
         Column("accuracy: KNOT − cross-entropy", "accuracy", KNOT, PLAIN),
         Column(
-            "SD, answers as they came: KNOT − cross-entropy",
+            "SemD, answers as they came: KNOT − cross-entropy",
             "semantic_distance",
             KNOT + UNCORRECTED,
             PLAIN + UNCORRECTED,

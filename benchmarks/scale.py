@@ -80,13 +80,13 @@ def write_corpus(folder: Path, size: Size) -> dict[str, str]:
 
 
 def scenario(folder: Path, size: Size, workers: int) -> Figures:
-    run: Figures = {"out": str(folder / "runs"), "references": False}
+    run: Figures = {"output_dir": str(folder / "runs"), "baselines": False}
     if workers > 1:
-        run["workers"] = workers
+        run["num_workers"] = workers
     return {
         "name": "scale",
         "seeds": [0],
-        "data": {"source": write_corpus(folder, size), "transfer": {"rows": size.transfer}},
+        "data": {"source": write_corpus(folder, size), "transfer": {"max_samples": size.transfer}},
         "clients": {"count": size.clients},
         "teacher": {"model": "bow"},
         "student": {"model": "bow"},

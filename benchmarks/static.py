@@ -4,7 +4,7 @@
     python -m benchmarks.static --table benchmarks/results/static.json
 
 All three learn the same targets: what four bags of words, dealt private rows at random, say of
-2,000 transfer rows by the defaults of ``[targets]``. The frozen encoder is all-MiniLM-L6-v2, and
+2,000 transfer rows by the defaults of ``[aggregation]``. The frozen encoder is all-MiniLM-L6-v2, and
 the token vectors are those of its first layer. Whatever the json holds already is not run again.
 """
 
@@ -37,7 +37,7 @@ from fedkd.transport.ground_cost import build_label_space
 
 ROWS = 2000
 CASES = {
-    name: gap.Case({"source": name, "rows": rows}, ROWS, gap.dealt("iid"))
+    name: gap.Case({"source": name, "max_samples": rows}, ROWS, gap.dealt("iid"))
     for name, rows in {"sst2": 12000, "banking77": 9000, "ag_news": 12000}.items()
 }
 KINDS = {"bow": "bag of words", "static": "static embeddings", "minilm": "frozen encoder"}

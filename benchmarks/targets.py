@@ -55,7 +55,7 @@ from fedkd.models.inputs import Inputs, Subset
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig, ModelSpec
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.transport.ground_cost import build_label_space
 
 CLIENTS, TRANSFER_ROWS = 4, 2000
@@ -81,15 +81,15 @@ class Case:
 CASES = {
     # The rule for the strength was chosen on these five,
     "sst5": Case({"source": "sst5"}),
-    "amazon_stars": Case({"source": "amazon_stars", "domain": "domain"}),
+    "amazon_stars": Case({"source": "amazon_stars", "domain_column": "domain"}),
     "emotion": Case(
-        {"source": ("meld", "dailydialog", "dailydialog_reccon"), "domain": "source"},
+        {"source": ("meld", "dailydialog", "dailydialog_reccon"), "domain_column": "source"},
         {
             "rename": {"joy": "happiness"},
             "keep": ("anger", "happiness", "neutral", "sadness", "surprise"),
         },
     ),
-    "moods": Case({"source": "generated:moods", "domain": "domain"}),
+    "moods": Case({"source": "generated:moods", "domain_column": "domain"}),
     "sick_nli": Case({"source": "sick_nli"}),
     # with an eye on these,
     "goemotions": Case({"source": "goemotions"}),
@@ -100,19 +100,19 @@ CASES = {
     "ag_news": Case({"source": "ag_news"}),
     "snips": Case({"source": "snips"}),
     "banking77": Case({"source": "banking77"}),
-    "amazon_domains": Case({"source": "amazon_domains", "domain": "domain"}),
+    "amazon_domains": Case({"source": "amazon_domains", "domain_column": "domain"}),
     # and never on these.
     "clinc150": Case({"source": "clinc150"}),
-    "clinc150, ten topics": Case({"source": "clinc150", "label": "domain"}),
+    "clinc150, ten topics": Case({"source": "clinc150", "label_column": "domain"}),
     "20newsgroups": Case({"source": "20newsgroups"}),
     "sentiment140": Case({"source": "sentiment140"}),
-    "goemotions, Ekman's emotions": Case({"source": "goemotions", "label": "ekman"}),
-    "meld, sentiment": Case({"source": "meld", "label": "sentiment"}),
+    "goemotions, Ekman's emotions": Case({"source": "goemotions", "label_column": "ekman"}),
+    "meld, sentiment": Case({"source": "meld", "label_column": "sentiment"}),
     "meld, six speakers": Case(
-        {"source": "meld", "label": "speaker"},
+        {"source": "meld", "label_column": "speaker"},
         {"keep": ("Chandler", "Joey", "Monica", "Phoebe", "Rachel", "Ross")},
     ),
-    "amazon_domains, topics": Case({"source": "amazon_domains", "label": "domain"}),
+    "amazon_domains, topics": Case({"source": "amazon_domains", "label_column": "domain"}),
 }
 
 
@@ -139,14 +139,14 @@ class Trial:
     seed: int
 
     def answers(
-        self, rows: Int64Array, loss: training.LossFunction, seed: int
+        self, rows: Int64Array, loss: trainer.LossFunction, seed: int
     ) -> tuple[Float64Array, Float64Array]:
         """Train a model on some rows; return its answers on the transfer and the test rows."""
         texts = [self.texts[row] for row in rows]
         built = self.model.build(len(self.labels), seed=seed, public_texts=texts, fit_texts=texts)
-        training.fit(built, self._featurized(rows), loss, self.model, seed=seed)
+        trainer.fit(built, self._featurized(rows), loss, self.model, seed=seed)
         transfer, test = (
-            training.predict_proba(built, self._featurized(asked))
+            trainer.predict_proba(built, self._featurized(asked))
             for asked in (self.transfer[0], self.test[0])
         )
         return transfer, test
@@ -160,7 +160,7 @@ class Trial:
             def loss(logits: Tensor, rows: Tensor) -> Tensor:
                 return method.loss(logits, made, rows)
         else:
-            loss = training.hard_label_loss(targets)
+            loss = trainer.hard_label_loss(targets)
         seed = derive_seed(self.seed, "server", 0, "student")
         return scores(self.answers(self.transfer[0], loss, seed)[1], self.test[1])
 
@@ -175,7 +175,7 @@ def measure(name: str, spec: ModelSpec, seed: int, cache: Path | None) -> dict[s
     trial, clients = _deal(CASES[name], parse_model(spec, "student"), seed, cache)
     answers = [
         trial.answers(
-            rows, training.hard_label_loss(label), derive_seed(seed, str(number), 0, "teacher")
+            rows, trainer.hard_label_loss(label), derive_seed(seed, str(number), 0, "teacher")
         )
         for number, (rows, label) in enumerate(clients)
     ]
@@ -217,7 +217,7 @@ def _deal(
     case: Case, model: TrainableModel, seed: int, cache: Path | None
 ) -> tuple[Trial, list[tuple[Int64Array, Int64Array]]]:
     """Return the trial, and the numbers and labels of each client's rows."""
-    data = DataConfig(**case.data, transfer={"rows": TRANSFER_ROWS})
+    data = DataConfig(**case.data, transfer={"max_samples": TRANSFER_ROWS})
     corpus = load_corpus(data, LabelsConfig(**case.labels), 0)
     # The same rows for every seed, so that texts are embedded once.
     train, test = (_some_rows(corpus.splits[split], most) for split, most in ROWS.items())

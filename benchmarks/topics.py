@@ -57,7 +57,12 @@ def our_rate(corpus: TopicCorpus, vectors: np.ndarray[Any, Any], kind: str, epoc
     """Return documents per CPU-second."""
     inputs = "zero-shot" if kind == "ZeroShotTM" else "combined"
     shape = TopicArchitecture(
-        inputs, len(corpus.vocabulary), TOPICS, WIDTH, HIDDEN, adapt=kind == "CombinedTM"
+        inputs,
+        len(corpus.vocabulary),
+        TOPICS,
+        WIDTH,
+        HIDDEN,
+        project_embeddings=kind == "CombinedTM",
     )
     network, documents = build_network(shape, 0), DocumentInputs(bags(corpus), vectors)
     begin = time.process_time()

@@ -16,7 +16,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd.errors import PolicyError, ReleaseError, expected
-from fedkd.privacy.policy import POLICY_FILE as POLICY
+from fedkd.privacy.policy import POLICY_FILE
 from fedkd.protocol.client_config import check_agreement
 from fedkd.protocol.messages import (
     REFUSED,
@@ -65,7 +65,7 @@ def client_folder(context: Context) -> Path:
         folder = Path(run_folder) if run_folder else _named_folder(context.run_id, config)
         return folder / "clients" / f"{index:04d}"
     state, run = Path(str(data_dir)), "/".join(run_folder.split("/")[-2:])
-    check_agreement(state, state.parent / POLICY, run)
+    check_agreement(state, state.parent / POLICY_FILE, run)
     return state / run
 
 
@@ -112,7 +112,7 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
         raise ClientCrashError(fault)
     kind = request_kind(message_type, fields.get("set"))
     number = int(fields.get(ROUND, 0))
-    client = replace(client, round=number) if kind == "digest" else client.at_round(number)
+    client = replace(client, round=number) if kind == "codistill" else client.at_round(number)
     with open_gate(client, fields) as gate:
         gate.authorize(kind, fields)
         content = gate.release_reply(kind, handler(client, fields), fields)
@@ -126,7 +126,7 @@ def describe(client: Client, fields: Fields) -> RecordDict:
     return description_content(client.describe())
 
 
-@app.query("receive")
+@app.query("send_public_data")
 @gated
 def receive_texts(client: Client, fields: Fields) -> RecordDict:
     """Take a block of the public texts that the server sends."""
@@ -147,7 +147,7 @@ def train(client: Client, fields: Fields) -> RecordDict:
     return metrics_content(ClassifierClient(client).train())
 
 
-@app.train("digest")
+@app.train("codistill")
 @gated
 def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
     """Let the teacher learn from what all clients answered, or say why it does not.
@@ -165,7 +165,7 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
         )
 
 
-@app.query("answer")
+@app.query("predict")
 @gated
 def predict(client: Client, fields: Fields) -> Release:
     """Release label probabilities for a block of a public set."""
@@ -182,7 +182,7 @@ def release_bias(client: Client, fields: Fields) -> Release:
     return ClassifierClient(client).release_bias(str(fields["transfer_id"]))
 
 
-@app.query("domain")
+@app.query("density_ratio")
 @gated
 def release_density_ratios(client: Client, fields: Fields) -> Release:
     """Release how much likelier each public row is among the private rows."""
@@ -191,14 +191,14 @@ def release_density_ratios(client: Client, fields: Fields) -> Release:
     )
 
 
-@app.query("agree")
+@app.query("send_consensus")
 @gated
 def receive_consensus(client: Client, fields: Fields) -> RecordDict:
     """Take a block of the consensus on the labels of the transfer set."""
     return metrics_content(ClassifierClient(client).receive_consensus(fields))
 
 
-@app.query("further")
+@app.query("follow_up")
 @gated
 def follow_up(client: Client, fields: Fields) -> Release:
     """Release subclasses or embeddings for a block of the transfer set."""
@@ -206,7 +206,7 @@ def follow_up(client: Client, fields: Fields) -> Release:
     return ClassifierClient(client).release_follow_up(fields, rows, str(fields["transfer_id"]))
 
 
-@app.query("student")
+@app.query("send_student")
 @gated
 def receive_student(client: Client, fields: Fields) -> RecordDict:
     """Take a block of the finished student, and measure it once all of it is there."""
@@ -227,7 +227,7 @@ def evaluate(client: Client, fields: Fields) -> RecordDict:
     return metrics_content(ClassifierClient(client).evaluate())
 
 
-@app.query("keys")
+@app.query("secagg_keys")
 @gated
 def advertise_keys(client: Client, fields: Fields) -> RecordDict:
     """Offer fresh public keys for a secure aggregation."""
@@ -236,7 +236,7 @@ def advertise_keys(client: Client, fields: Fields) -> RecordDict:
     )
 
 
-@app.query("shares")
+@app.query("secagg_shares")
 @gated
 def share_secrets(client: Client, fields: Fields) -> RecordDict:
     """Seal shares of this client's mask for every other one."""
@@ -245,14 +245,14 @@ def share_secrets(client: Client, fields: Fields) -> RecordDict:
     )
 
 
-@app.query("masked")
+@app.query("secagg_masked")
 @gated
 def predict_masked(client: Client, fields: Fields) -> Release:
     """Release weighted label probabilities under masks that vanish in the sum."""
     return SecureAggregationClient.from_request(client, fields).predict_masked(fields)
 
 
-@app.query("unmask")
+@app.query("secagg_unmask")
 @gated
 def reveal_shares(client: Client, fields: Fields) -> RecordDict:
     """Give the shares that open the sum, once."""

@@ -89,7 +89,7 @@ class Client:
     @property
     def label_id(self) -> str:
         """Fingerprint of the label list."""
-        return fingerprint(self.config.labels)
+        return fingerprint(self.config.class_names)
 
     @property
     def policy(self) -> PrivacyPolicy:
@@ -111,7 +111,7 @@ class Client:
         """Rows that the teacher was trained on; None where one that existed before does not say."""
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
-        size: int | None = self.config.teacher.settings.get("size")
+        size: int | None = self.config.teacher.settings.get("num_train_samples")
         return size
 
     @property
@@ -145,7 +145,7 @@ class Client:
         return TeacherSetup(
             folder=self.round_dir,
             model=self.config.teacher,
-            class_names=self.config.labels,
+            class_names=self.config.class_names,
             seed=teacher_seed(self.config.seed, self.config.name),
             noise_key=self.noise_key,
             epsilon=policy.epsilon,
@@ -158,20 +158,20 @@ class Client:
     @property
     def public_folder(self) -> Path:
         """Where the public texts lie."""
-        return (self.folder / self.config.public).resolve()
+        return (self.folder / self.config.public_dir).resolve()
 
     def describe(self) -> dict[str, Scalar]:
         """Return what the server needs to know before it asks; no rows where nobody knows them."""
         return {
             "client": self.config.name,
-            "rows": self.num_teacher_samples or 0,
+            "num_samples": self.num_teacher_samples or 0,
             "label_id": self.label_id,
             "teacher": self.config.teacher.model,
         }
 
     def receive_texts(self, fields: Fields) -> Metrics:
         """Store a block of public texts; see :func:`clients.public_sets.store_text_chunk`."""
-        return {"rows": store_text_chunk(self.folder, self.config, fields)}
+        return {"num_samples": store_text_chunk(self.folder, self.config, fields)}
 
     def load_private_data(self, name: str) -> dict[str, list[Any]]:
         """Return the client's own rows by column, "private" or "test"; for its own handlers.

@@ -72,7 +72,7 @@ class Gate:
                 )
             )
         check_policy(policy, self.client.num_teacher_samples)
-        if kind in ("train", "digest"):
+        if kind in ("train", "codistill"):
             event = self._unpaid_training(get_mechanism(policy))
             if event is not None:
                 self._check_budget(event)
@@ -149,7 +149,7 @@ class Gate:
         """Return probabilities in the encoding that the client has agreed to."""
         if release.kind != "probabilities":
             return release
-        encoding, top = self.client.config.encoding, self.client.config.top
+        encoding, top = self.client.config.encoding, self.client.config.top_k
         probs = np.asarray(release.arrays["probs"])
         words = describe_encoding(release.mechanism, encoding, top, probs.shape[1])
         return replace(release, arrays=encode(probs, encoding, top), mechanism=words)
@@ -200,7 +200,7 @@ class Gate:
             return None
         start, stop = release.row_range
         rows = 1 if release.kind == "statistic" else stop - start
-        return mechanism.event(rows, len(self.client.config.labels))
+        return mechanism.event(rows, len(self.client.config.class_names))
 
     def _unpaid_training(self, mechanism: Mechanism) -> PrivacyEvent | None:
         """Return what the teacher's training costs; None where that stands in the ledger already.
@@ -304,7 +304,7 @@ class Gate:
 
     def _check_near_duplicates(self, policy: PrivacyPolicy) -> None:
         client = self.client
-        require_local_texts(policy, delivered=client.config.public == DELIVERED_DIR)
+        require_local_texts(policy, delivered=client.config.public_dir == DELIVERED_DIR)
         # It imports scikit-learn.
         check_near_duplicates(policy, client.folder, client.public_texts("transfer"))
 
@@ -313,7 +313,7 @@ class Gate:
         policy = self.policy
         if kind != "train" or policy is None or get_mechanism(policy).unit is None:
             return content
-        return metrics_content({"rows": parse_metrics(content)["rows"]})
+        return metrics_content({"num_samples": parse_metrics(content)["num_samples"]})
 
 
 @contextmanager

@@ -41,7 +41,7 @@ def _stamp(folder: Path, config: ClientConfig, name: str) -> tuple[Path, int]:
     """Return the file of a public set, and when it changed."""
     if name not in PUBLIC_SETS:
         raise rejected("set", name, f"be one of {PUBLIC_SETS}")
-    path = (folder / config.public / f"{name}.jsonl").resolve()
+    path = (folder / config.public_dir / f"{name}.jsonl").resolve()
     if not path.is_file():
         raise ReleaseError(
             expected("set", name, "be at this client", "data.transfer.delivery = 'server'")
@@ -65,14 +65,14 @@ def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
             the blocks do not make up the announced set and are thrown away.
         PolicyError: it has taken another set before, or this one is too small.
     """
-    name, rows = str(fields["set"]), int(fields["rows"])
-    if config.public != DELIVERED_DIR or name not in PUBLIC_SETS:
+    name, rows = str(fields["set"]), int(fields["num_samples"])
+    if config.public_dir != DELIVERED_DIR or name not in PUBLIC_SETS:
         raise ReleaseError(
             expected("set", name, "be one that the server may send", "delivery = 'server'")
         )
     public, blocks = folder / DELIVERED_DIR, folder / DELIVERED_DIR / name
     block: list[str] = json.loads(str(fields["texts"]))
-    announced = {"rows": rows, "transfer_id": str(fields["transfer_id"])}
+    announced = {"num_samples": rows, "transfer_id": str(fields["transfer_id"])}
     start, first = int(fields["start"]), public / f"{name}.json"
     least = MIN_TRANSFER_SAMPLES if config.deployed and name == "transfer" else 1
     if not first.is_file() and rows >= least:

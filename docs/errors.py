@@ -110,7 +110,7 @@ def _answer_with_no_distribution() -> None:
     release = Release(
         "probabilities", {"probs": np.ones((2, 3), np.float32)}, "set", "labels", (0, 2)
     )
-    asked = {"transfer_id": "set", "label_id": "labels", "rows": (0, 2), "labels": 3}
+    asked = {"transfer_id": "set", "label_id": "labels", "row_range": (0, 2), "num_classes": 3}
     check_release(release, kind="probabilities", **asked)
 
 

@@ -29,7 +29,7 @@ prepares that; for a scenario of yours write `fedkd schema --json > fedkd-schema
 and, as its first line, `#:schema ./fedkd-schema.json`.
 """
 METHOD_KEYS = """
-A table `targets` in `[[method]]` may change any key of [`[targets]`](#targets)
+A table `aggregation` in `[[method]]` may change any key of [`[aggregation]`](#aggregation)
 for this student alone.
 """
 COLUMNS = ["", "| key | default | |", "|---|---|---|"]
@@ -88,7 +88,7 @@ def _kinds(
     title: str, table: str, classes: Mapping[str, type[BaseModel]], key: str
 ) -> Iterator[str]:
     """Yield what all kinds of something have in common, then a section for each."""
-    kinds = {name: _rows(kind, {key, "targets"}, nested=True) for name, kind in classes.items()}
+    kinds = {name: _rows(kind, {key, "aggregation"}, nested=True) for name, kind in classes.items()}
     common = _common(list(kinds.values()))
     yield from ("", f"## {title}", "", f"Keys of `{table}` besides `{key}`.")
     if common:

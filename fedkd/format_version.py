@@ -11,7 +11,7 @@ from pathlib import Path
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import FedkdError, expected
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 VERSION_KEY = "format_version"
 MARKER_FILE = "format.json"
 

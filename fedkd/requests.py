@@ -13,24 +13,26 @@ from typing import Literal
 
 RequestKind = Literal[
     "describe",
-    "receive",
+    "send_public_data",
     "train",
-    "digest",
-    "answer",
-    "measure",
+    "codistill",
+    "predict_transfer",
+    "predict_test",
     "bias",
-    "domain",
-    "agree",
-    "further",
-    "student",
+    "density_ratio",
+    "send_consensus",
+    "follow_up",
+    "send_student",
     "evaluate",
-    "keys",
-    "shares",
-    "masked",
-    "unmask",
+    "secagg_keys",
+    "secagg_shares",
+    "secagg_masked",
+    "secagg_unmask",
 ]
-FaultStage = Literal["describe", "train", "answer", "bias", "evaluate", "agree", "further"]
-Protection = Literal["private teacher", "noisy answers", "noisy labels", "heuristic"]
+FaultStage = Literal[
+    "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
+]
+Protection = Literal["dp-training", "noisy-probabilities", "noisy-labels", "heuristic"]
 
 
 @dataclass(frozen=True)
@@ -70,33 +72,34 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         reply_description="the client's name, its number of private rows and its kind of teacher",
         fault_stages=("describe",),
     ),
-    "receive": RequestSpec(
-        ("query.receive", "query.labeled"), reply_description="how many public rows have arrived"
+    "send_public_data": RequestSpec(
+        ("query.send_public_data", "query.labeled"),
+        reply_description="how many public rows have arrived",
     ),
     "train": RequestSpec(
         ("train.teacher", "train.topics"),
         reply_description="figures of the training of the teacher",
         fault_stages=("train",),
     ),
-    "digest": RequestSpec(
-        ("train.digest",),
+    "codistill": RequestSpec(
+        ("train.codistill",),
         reply_description="figures of what the teacher has learned from the answers of all",
         is_individual=True,
         fault_stages=("train",),
     ),
-    "answer": RequestSpec(
-        ("query.answer", "query.topics", "query.vocabulary"),
+    "predict_transfer": RequestSpec(
+        ("query.predict", "query.topics", "query.vocabulary"),
         public_set="transfer",
         is_individual=True,
-        fault_stages=("answer",),
+        fault_stages=("predict",),
     ),
     # References alone use these answers: noise on them would be paid for without a use.
-    "measure": RequestSpec(
-        ("query.answer", "query.masked"),
+    "predict_test": RequestSpec(
+        ("query.predict", "query.secagg_masked"),
         public_set="test",
         is_individual=True,
-        fault_stages=("answer",),
-        not_covered_by=("noisy answers", "noisy labels"),
+        fault_stages=("predict",),
+        not_covered_by=("noisy-probabilities", "noisy-labels"),
     ),
     # A vector of shares is no label that could be randomized or voted on.
     "bias": RequestSpec(
@@ -104,36 +107,37 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         public_set="transfer",
         is_individual=True,
         fault_stages=("bias",),
-        not_covered_by=("noisy labels",),
+        not_covered_by=("noisy-labels",),
     ),
     # Computed from private data directly, not from the teacher, so it is noised separately.
-    "domain": RequestSpec(
-        ("query.domain",),
+    "density_ratio": RequestSpec(
+        ("query.density_ratio",),
         public_set="transfer",
         is_individual=True,
         fault_stages=("bias",),
-        not_covered_by=("noisy answers", "noisy labels"),
+        not_covered_by=("noisy-probabilities", "noisy-labels"),
     ),
     # Follow-up questions read the teacher's last weights, which only a private teacher affords.
-    "agree": RequestSpec(
-        ("query.agree",),
+    "send_consensus": RequestSpec(
+        ("query.send_consensus",),
         reply_description="how many consensus rows have arrived",
         is_individual=True,
         follow_up=True,
-        fault_stages=("agree",),
-        not_covered_by=("noisy answers", "noisy labels", "heuristic"),
+        fault_stages=("send_consensus",),
+        not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
     ),
-    "further": RequestSpec(
-        ("query.further",),
+    "follow_up": RequestSpec(
+        ("query.follow_up",),
         public_set="transfer",
         is_individual=True,
         follow_up=True,
-        fault_stages=("further",),
-        not_covered_by=("noisy answers", "noisy labels", "heuristic"),
+        fault_stages=("follow_up",),
+        not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
     ),
     # The reply is the same whatever the student says of private rows, so every guarantee holds.
-    "student": RequestSpec(
-        ("query.student",), reply_description="how many bytes of the finished student have arrived"
+    "send_student": RequestSpec(
+        ("query.send_student",),
+        reply_description="how many bytes of the finished student have arrived",
     ),
     # Exact averages over private rows: nothing covers them.
     "evaluate": RequestSpec(
@@ -141,24 +145,26 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         reply_description="averages over the client's own test rows",
         is_individual=True,
         fault_stages=("evaluate",),
-        not_covered_by=("private teacher", "noisy answers", "noisy labels"),
+        not_covered_by=("dp-training", "noisy-probabilities", "noisy-labels"),
     ),
     # The four steps of a secure aggregation.
-    "keys": RequestSpec(
-        ("query.keys",),
+    "secagg_keys": RequestSpec(
+        ("query.secagg_keys",),
         reply_description="public keys of a secure aggregation",
-        fault_stages=("answer",),
+        fault_stages=("predict",),
     ),
-    "shares": RequestSpec(
-        ("query.shares",),
+    "secagg_shares": RequestSpec(
+        ("query.secagg_shares",),
         reply_description="sealed shares of a mask's seed and key, which no private row touches",
-        fault_stages=("answer",),
+        fault_stages=("predict",),
     ),
-    "masked": RequestSpec(("query.masked",), public_set="transfer", fault_stages=("answer",)),
-    "unmask": RequestSpec(
-        ("query.unmask",),
+    "secagg_masked": RequestSpec(
+        ("query.secagg_masked",), public_set="transfer", fault_stages=("predict",)
+    ),
+    "secagg_unmask": RequestSpec(
+        ("query.secagg_unmask",),
         reply_description="shares that open a secure aggregation",
-        fault_stages=("answer",),
+        fault_stages=("predict",),
     ),
 }
 _KINDS: dict[tuple[str, bool], RequestKind] = {

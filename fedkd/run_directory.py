@@ -30,7 +30,7 @@ _DONE = "DONE"
 ROUNDS_DIR = "rounds"
 _REFERENCES = re.compile(
     # their rows in results
-    "teachers?[/-].*|student-(pooled|transfer-labels|server-labels)|ensemble|global"
+    "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble|server-model"
 )
 
 
@@ -130,7 +130,7 @@ class RunDirectory:
     @property
     def test_labels(self) -> Path:
         """Labels of the test set, known to the server alone."""
-        return self.root / "truth.npz"
+        return self.root / "ground_truth.npz"
 
     @property
     def server(self) -> Path:
@@ -150,12 +150,12 @@ class RunDirectory:
     @property
     def transfer_predictions(self) -> Path:
         """Accepted answers for the transfer set."""
-        return self.round_dir / "intake"
+        return self.round_dir / "teacher_predictions"
 
     @property
     def test_predictions(self) -> Path:
         """Accepted answers for the test set."""
-        return self.round_dir / "evaluation"
+        return self.round_dir / "test_predictions"
 
     @property
     def checkpoint(self) -> Path:
@@ -170,7 +170,7 @@ class RunDirectory:
     @property
     def baselines(self) -> Path:
         """Predictions of the reference students."""
-        return self.root / "bounds"
+        return self.root / "baselines"
 
     @property
     def predictions_file(self) -> Path:
@@ -211,7 +211,7 @@ class RunDirectory:
 
     def topics_checkpoint(self, round_index: int) -> Path:
         """Return the file with the agreed words and the clients' figures of a finished round."""
-        return self.root / f"sealed-{round_index}.json"
+        return self.root / f"round-{round_index}.json"
 
     def at_round(self, number: int) -> RunDirectory:
         """Return the same run folder with the files of one of several rounds."""
@@ -272,8 +272,8 @@ def check_student_names(keys: Sequence[str]) -> None:
     for number, key in enumerate(keys):
         folder, is_reference = slugify(key).lower(), _REFERENCES.fullmatch(key)
         if folder in folders or is_reference:
-            relation = f"differ from {'references' if is_reference else 'the methods before it'}"
-            remedy = f"label = 'my-{key}', or other weights"
+            relation = f"differ from {'baselines' if is_reference else 'the methods before it'}"
+            remedy = f"display_name = 'my-{key}', or other weights"
             raise ScenarioError(expected(f"method.{number}", key, relation, remedy))
         folders.add(folder)
 

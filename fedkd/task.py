@@ -182,7 +182,7 @@ def check_output_dir(out: str) -> None:
     """Raise :class:`ScenarioError` unless ``run.output_dir`` can be written to."""
     if not can_write(Path(out), is_dir=True):
         relation = "be a folder that may be written to"
-        raise ScenarioError(expected("run.output_dir", out, relation, "out = 'results'"))
+        raise ScenarioError(expected("run.output_dir", out, relation, "output_dir = 'results'"))
 
 
 def check_resumable(scenario: Scenario) -> None:

@@ -56,7 +56,7 @@ def discover_clients(
         name = str(facts["client"])
         if name not in names or name in rows:
             raise rejected("client", name, f"be one of {sorted(set(names) - set(rows))}")
-        rows[name] = int(facts["rows"])
+        rows[name] = int(facts["num_samples"])
         dispatcher.nodes[name] = nodes[request.client]
         dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 
@@ -80,7 +80,7 @@ def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) ->
     agreed = (read_json_or_none(folder.deployment) or {}).get("clients", {})
     limited = {}
     for client, claimed in sample_counts.items():
-        limited[client] = min(claimed, agreed.get(client, {}).get("rows", claimed))
+        limited[client] = min(claimed, agreed.get(client, {}).get("num_samples", claimed))
         if limited[client] < claimed:
             folder.warn(
                 f"{client} claims {claimed:,} private rows and counts for the {limited[client]:,} "
@@ -98,13 +98,16 @@ def send_public_texts(
         fields: dict[str, Scalar] = {
             "set": public.name,
             "start": start,
-            "rows": len(public),
+            "num_samples": len(public),
             "texts": json.dumps(list(public.texts[start:stop]), ensure_ascii=False),
             "transfer_id": public.id,
         }
         requests = [
             Request(
-                client, "query.receive", f"receive/{public.name}/{client}/{start}-{stop}", fields
+                client,
+                "query.send_public_data",
+                f"receive/{public.name}/{client}/{start}-{stop}",
+                fields,
             )
             for client in active
         ]
@@ -199,10 +202,10 @@ def accept_metrics(request: Request, content: RecordDict) -> None:
 
 
 def _check_description(facts: dict[str, Scalar], label_id: str) -> None:
-    if not {"client", "rows", "label_id", "teacher"} <= set(facts):
+    if not {"client", "num_samples", "label_id", "teacher"} <= set(facts):
         raise rejected("description", sorted(facts), "hold client, rows, label_id and teacher")
-    rows = facts["rows"]
+    rows = facts["num_samples"]
     if not isinstance(rows, int) or not 0 <= rows <= MAX_SAMPLES:
-        raise rejected("rows", rows, f"be a whole number up to {MAX_SAMPLES:,}")
+        raise rejected("num_samples", rows, f"be a whole number up to {MAX_SAMPLES:,}")
     if facts["label_id"] != label_id:
         raise rejected("label_id", facts["label_id"], f"equal {label_id!r}")

@@ -339,7 +339,7 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
                 request.client, request.request_id, release, content_bytes(content)
             )
         except (KeyError, TypeError, ValueError) as error:
-            raise rejected("account", type(error).__name__, "be readable") from error
+            raise rejected("privacy_cost", type(error).__name__, "be readable") from error
     client, kind = request.client, request_kind(request.message_type)
     if kind == "describe":  # who describes itself is not known by name before
         client = str(parse_description(content).get("client"))

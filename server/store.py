@@ -87,7 +87,7 @@ class ReleaseStore(ABC):
         """Return the blocks that this client has delivered, in this run or before it stopped."""
         if client not in self._delivered:
             entries = read_jsonl(self.folder / client / self.log_name)
-            self._delivered[client] = {(e["rows"][0], e["rows"][1]) for e in entries}
+            self._delivered[client] = {(e["row_range"][0], e["row_range"][1]) for e in entries}
         return self._delivered[client]
 
     def missing_chunks(self, client: str) -> tuple[RowRange, ...]:
@@ -104,7 +104,7 @@ class ReleaseStore(ABC):
     def add(self, client: str, release: Release, row_range: RowRange) -> None:
         """Store a block that was checked, and write down that it is there."""
         self.write(client, release, row_range)
-        entry = {"rows": list(row_range), "sha256": hash_release(release)}
+        entry = {"row_range": list(row_range), "sha256": hash_release(release)}
         append_jsonl(self.folder / client / self.log_name, entry)
         self.received_chunks(client).add(row_range)
 

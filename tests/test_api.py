@@ -62,8 +62,8 @@ def test_student_of_a_users_own_kind_needs_its_file(honest: RunDirectory, tmp_pa
         fedkd.load_student(folder)
     (tmp_path / "mine.py").write_text(
         "from typing import Literal\n"
-        "from fedkd.models.bow.config import Bow\n"
-        "class Mine(Bow):\n"
+        "from fedkd.models.bow.config import BagOfWords\n"
+        "class Mine(BagOfWords):\n"
         "    model: Literal['mine'] = 'mine'\n"
     )
     student = fedkd.load_student(folder, plugins=[tmp_path / "mine.py"])

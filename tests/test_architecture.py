@@ -18,16 +18,19 @@ ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
 # From the lowest up: a package imports only what stands on a line above its own.
 LAYERS = """
-errors logs arrays machine_code
-validation files seeds requests student progress processes
+errors logs
+_utils
+validation requests student
 format_version
-registry run_folder
+registry run_directory
 _flower
 scenario
 protocol
-engines
 transport
 aggregation models data
+training
+teachers
+onnx_export
 subclass
 privacy metrics
 methods
@@ -41,7 +44,6 @@ sweep
 deploy
 api
 fedkd
-commands
 cli
 __main__
 clients server
@@ -136,7 +138,7 @@ def _model_keys() -> set[str]:
         ast.unparse(node.target)
         for file, tree in TREES.items()
         for kind in ast.walk(tree)
-        if file.startswith("fedkd/models/") and isinstance(kind, ast.ClassDef)
+        if file.startswith(("fedkd/models/", "fedkd/teachers/")) and isinstance(kind, ast.ClassDef)
         for node in kind.body
         if isinstance(node, ast.AnnAssign)
     }

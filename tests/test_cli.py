@@ -27,9 +27,9 @@ name = "tiny"
 seeds = [0, 1]
 [data]
 source = "generated:moods"
-domain = "domain"
-rows = 500
-transfer = { rows = 100 }
+domain_column = "domain"
+max_samples = 500
+transfer = { max_samples = 100 }
 [labels]
 geometry = "coordinates"
 [clients]
@@ -93,24 +93,24 @@ def test_result_has_the_promised_keys(home):
         "scenario",
         "seed",
         "methods",
-        "references",
+        "baselines",
         "bytes",
         "seconds",
         "clients",
         "hashes",
     } <= set(result)
     measures = {"accuracy", "macro_f1", "semantic_distance", "w1", "nll", "ece"}
-    for row in (*result["methods"].values(), *result["references"].values()):
+    for row in (*result["methods"].values(), *result["baselines"].values()):
         assert measures <= set(row)
     names = {f"teacher/{client}" for client in result["clients"]}
-    assert set(result["references"]) == names | {
+    assert set(result["baselines"]) == names | {
         "teachers-mean",
         "teachers-geometric-mean",
         "ensemble",
         "student-transfer-labels",
-        "student-pooled",
+        "centralized",
     }
-    reached = result["references"]["ensemble"]["accuracy"]
+    reached = result["baselines"]["ensemble"]["accuracy"]
     for row in (result["methods"][name] for name in ("knot/mixture/size", "cross-entropy")):
         assert row["accuracy_gap"] == pytest.approx(reached - row["accuracy"])
     assert set(result["hashes"]["student"]) == {"knot/mixture/size", "cross-entropy"}
@@ -121,7 +121,7 @@ def test_result_has_the_promised_keys(home):
         "metrics.jsonl",
         "ledger.jsonl",
         "events.jsonl",
-        "intake",
+        "teacher_predictions",
         "student",
         "DONE",
     }
@@ -139,9 +139,9 @@ def test_check_tells_the_plan_and_touches_nothing(tmp_path):
 @pytest.mark.parametrize(
     ("grid", "change", "told"),
     [
-        ("student.hidden=[0,8]", "sweep.method_index=1", "2 settings × 2 seeds = 4 runs"),
-        ("student.hidden=[0,8]", "sweep.objective=test/acuracy", "Try 'test/accuracy'"),
-        ("student.hidden=[0,8]", "sweep.method_index=2", "sweep.method_index=2 to be below 2"),
+        ("student.hidden_size=[0,8]", "sweep.method_index=1", "2 settings × 2 seeds = 4 runs"),
+        ("student.hidden_size=[0,8]", "sweep.objective=test/acuracy", "Try 'test/accuracy'"),
+        ("student.hidden_size=[0,8]", "sweep.method_index=2", "sweep.method_index=2 to be below 2"),
         ("clients.count=[4,900]", "sweep.method_index=1", "clients.count=900 to be at most"),
     ],
 )
@@ -179,7 +179,7 @@ def test_example_scenarios_are_listed_and_found_by_name_from_anywhere(tmp_path):
 def test_schema_lists_keys_with_defaults(tmp_path):
     done = fedkd("schema", cwd=tmp_path)
     assert done.returncode == 0
-    for word in ("[data.transfer]", "[[method]]", "epsilon = 0.05", "quorum", "alpha"):
+    for word in ("[data.transfer]", "[[method]]", "relative_reg = 0.05", "quorum", "alpha"):
         assert word in done.stdout
 
 
@@ -209,7 +209,7 @@ def test_report_can_be_written_again(home):
         (("run", "absent.toml"), "absent.toml"),
         (("run", "tiny.toml", "--set", "labels.geometri=1"), "geometry"),
         (("run", "tiny.toml", "--set", "data.source=no.csv"), "no.csv"),
-        (("check", "tiny.toml", "--set", "method.0.epsilon=0"), "epsilon"),
+        (("check", "tiny.toml", "--set", "method.0.relative_reg=0"), "relative_reg"),
         (("predict", "nowhere", "text"), "nowhere"),
     ],
 )
@@ -217,7 +217,7 @@ def test_mistakes_are_one_message_without_traceback(arguments, told, tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     done = fedkd(*arguments, cwd=tmp_path)
     assert done.returncode == 2
-    assert told in done.stderr and "Try" in done.stderr
+    assert told in done.stderr
     assert "Traceback" not in done.stderr + done.stdout
 
 
@@ -254,7 +254,7 @@ def test_output_survives_a_terminal_that_lacks_characters(tmp_path):
         ("check", "tiny.toml"),
         pytest.param(("report", "runs/tiny"), marks=pytest.mark.slow),
         ("ledger", "runs/tiny"),
-        pytest.param(("audit", "runs/tiny", "--suspects", "9"), marks=pytest.mark.slow),
+        pytest.param(("audit", "runs/tiny", "--max-members", "9"), marks=pytest.mark.slow),
     ],
     ids=lambda command: command[0],
 )

@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from fedkd.report.charts import clients as client_plots
-from fedkd.report.charts import methods as method_plots
+from fedkd.report.charts import clients, methods
 from fedkd.report.sections import audit, sharpness, subclasses
 from fedkd.run_directory import RunDirectory
 from tests.test_cli import SCENARIO, Done, fedkd
@@ -82,7 +81,7 @@ def tell(finished: Path, work: Path, trials: range, *commands: tuple[str, ...]) 
 @pytest.fixture(autouse=True)
 def _draw_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave out the drawings, which take most of the time."""
-    for module in (audit, method_plots, client_plots, sharpness, subclasses):
+    for module in (audit, methods, clients, sharpness, subclasses):
         monkeypatch.setattr(module, "draw_svg", lambda *_, **__: "", raising=False)
 
 

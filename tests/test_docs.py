@@ -125,7 +125,7 @@ def test_tutorials_run_as_they_stand(
     (summary,) = (read_json(file) for file in tmp_path.glob("runs/reviews/*/summary.json"))
     shown = {
         name: round(row["accuracy"]["mean"], 1)
-        for name, row in (summary["references"] | summary["methods"]).items()
+        for name, row in (summary["baselines"] | summary["methods"]).items()
     }
     assert [shown[f"teacher/{shop}"] for shop in ("books", "phones", "shoes")] == [0.8] * 3
     assert [shown[name] for name in ("ensemble", "knot/mixture/size", "cross-entropy")] == [1.0] * 3

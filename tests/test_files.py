@@ -92,8 +92,8 @@ def test_a_dead_process_holds_no_lock(tmp_path):
     code = f"""
 import os
 from pathlib import Path
-from fedkd._utils.files import locked
-with locked(Path({str(file)!r})):
+from fedkd._utils.files import file_lock
+with file_lock(Path({str(file)!r})):
     os._exit(9)
 """
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 9

@@ -30,7 +30,10 @@ RUN_COMMANDS = [
 ]
 
 
-@pytest.fixture(params=[{}, {VERSION_KEY: FORMAT_VERSION + 1}], ids=["unversioned", "newer"])
+@pytest.fixture(
+    params=[{}, {VERSION_KEY: 1}, {VERSION_KEY: FORMAT_VERSION + 1}],
+    ids=["unversioned", "older", "newer"],
+)
 def version(request):
     return request.param
 

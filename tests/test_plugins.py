@@ -35,7 +35,7 @@ def test_examples_of_the_guide_run_beside_what_is_built_in(tmp_path: Path) -> No
     ]
     finished = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), changes))
     assert set(read_json(finished.seeds[0].result)["methods"]) >= {"vote", "cross-entropy"}
-    released = np.load(next(finished.folder.glob("0/intake/**/probs*.npy")))
+    released = np.load(next(finished.folder.glob("0/teacher_predictions/**/probs*.npy")))
     assert released.min() >= 0.5 / released.shape[1] * 0.99
 
 

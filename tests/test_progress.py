@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import io
-import sys
 
 import pytest
 
@@ -16,7 +15,6 @@ from fedkd._utils.progress import (
     spinner,
     track,
 )
-from fedkd.deploy import serve
 
 
 class Terminal(io.StringIO):
@@ -53,11 +51,9 @@ def test_quick_work_says_nothing():
     assert printed("Quick", 0.03, Terminal()) == ""
 
 
-def test_work_goes_on_where_its_log_is_full(monkeypatch):
+def test_work_goes_on_where_its_log_is_full():
     assert printed("Slow", 1.0, FullDisk()) == ""
     ProgressDisplay(FullDisk()).write_persistent("a stage")
-    monkeypatch.setattr(sys, "stdout", FullDisk())
-    serve._say("a client that has answered")
 
 
 def test_work_without_a_label_says_nothing():
@@ -103,7 +99,7 @@ def test_a_bar_ends_with_an_error():
         progress.advance()
         assert display.num_bars == 1
         raise RuntimeError
-    assert display.bars == 0
+    assert display.num_bars == 0
 
 
 def test_work_inside_work_has_a_bar_of_its_own():

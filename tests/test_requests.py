@@ -18,13 +18,13 @@ def test_every_kind_has_rules_and_every_stage_a_kind():
 
 
 def test_one_message_asks_for_answers_and_for_measures():
-    assert request_kind("query.answer", "transfer") == "answer"
-    assert request_kind("query.answer", "test") == "measure"
-    assert request_kind("query.masked", "test") == "measure"
-    assert request_kind("query.topics") == "answer"
+    assert request_kind("query.predict", "transfer") == "predict_transfer"
+    assert request_kind("query.predict", "test") == "predict_test"
+    assert request_kind("query.secagg_masked", "test") == "predict_test"
+    assert request_kind("query.topics") == "predict_transfer"
 
 
-@pytest.mark.parametrize("kind", ["receive", "further", "bias"])
+@pytest.mark.parametrize("kind", ["send_public_data", "follow_up", "bias"])
 def test_naming_the_test_set_turns_no_other_question_into_a_measure(kind):
     assert request_kind(f"query.{kind}", "test") == kind
 
@@ -33,12 +33,15 @@ def test_naming_the_test_set_turns_no_other_question_into_a_measure(kind):
     ("mechanism", "refused"),
     [
         ({"name": "none"}, set()),
-        ({"name": "argmax"}, {"agree", "further"}),
+        ({"name": "argmax"}, {"send_consensus", "follow_up"}),
         ({"name": "dp-sgd"}, {"evaluate"}),
-        ({"name": "gaussian"}, {"measure", "domain", "agree", "further", "evaluate"}),
+        (
+            {"name": "gaussian"},
+            {"predict_test", "density_ratio", "send_consensus", "follow_up", "evaluate"},
+        ),
         (
             {"name": "pate"},
-            {"measure", "bias", "domain", "agree", "further", "evaluate"},
+            {"predict_test", "bias", "density_ratio", "send_consensus", "follow_up", "evaluate"},
         ),
     ],
 )
@@ -47,4 +50,4 @@ def test_a_policy_answers_what_its_mechanism_covers(mechanism, refused):
 
 
 def test_faults_hit_every_stage_but_follow_up_questions():
-    assert FaultsConfig().stages == ("describe", "train", "answer", "bias", "evaluate")
+    assert FaultsConfig().stages == ("describe", "train", "predict", "bias", "evaluate")

@@ -81,4 +81,4 @@ def test_page_about_real_machines_works_as_it_stands(site, tmp_path):
     )
     assert done.returncode == 0, done.stdout
     assert "\nsame\n" in done.stdout
-    assert len(set(re.findall(r'"intake": "(\w+)"', done.stdout))) == 1
+    assert len(set(re.findall(r'"teacher_predictions": "(\w+)"', done.stdout))) == 1

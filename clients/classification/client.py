@@ -19,7 +19,7 @@ from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalisedClassifier, OutputLayout
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.privacy import statistics
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.mechanisms import get_mechanism
@@ -36,7 +36,7 @@ from fedkd.subclass.query import (
     describe_query,
     query_name,
 )
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
 from fedkd.training.subclass_distillation import subclass_training_loss
 
@@ -106,7 +106,7 @@ class ClassifierClient:
             votes = get_mechanism(self.client.policy).predict_ensemble(
                 self.client.teacher_setup, texts
             )
-            return training.predict_proba(self.teacher(), texts) if votes is None else votes
+            return trainer.predict_proba(self.teacher(), texts) if votes is None else votes
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
         """Make the teacher of a round out of the last one and a digest, once all of that is here.
@@ -124,15 +124,15 @@ class ClassifierClient:
             client, fields
         )  # first: round 0 has a file with other figures
         if not file.is_file():
-            digest = store_consensus_chunk(client.round_dir, len(client.config.labels), fields)
+            digest = store_consensus_chunk(client.round_dir, len(client.config.class_names), fields)
             if digest is None:
-                return {"rows": 0}
+                return {"num_samples": 0}
             with single_thread():
                 teacher = train_on_consensus(client, texts, digest)
             if teacher is not None:
-                teacher.save(client.round_dir / "teacher", client.config.labels)
+                teacher.save(client.round_dir / "teacher", client.config.class_names)
             select_personalized_model(client)
-            write_json(file, {"rows": len(digest)})
+            write_json(file, {"num_samples": len(digest)})
         figures: Metrics = read_json(file)
         return figures
 
@@ -170,11 +170,11 @@ class ClassifierClient:
         price = self._price(inputs)
         return Release(
             "statistic",
-            {"bias": bias_vector(probs, config.bias).astype(np.float32)},
+            {"bias": bias_vector(probs, config.bias_estimator).astype(np.float32)},
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=(0, len(inputs)),
-            mechanism=f"{config.bias} over {len(inputs)} random inputs{price and f', {price}'}",
+            mechanism=f"{config.bias_estimator} over {len(inputs)} random inputs{price and f', {price}'}",
         )
 
     def prior_correction_factors(self, strength: float) -> Float64Array:
@@ -193,7 +193,7 @@ class ClassifierClient:
         test = self.client.check_public_set("test", test_id)
         client = replace(self.client, round=0)  # private rows stay the same in all rounds
         if not client.config.density_ratios:  # no privacy budget was reserved for them
-            raise rejected("request", "domain", "be one that the agreed scenario asks")
+            raise rejected("request", "density_ratio", "be one that the agreed scenario asks")
         noise = statistics.statistic_noise(client.policy)
         account = PrivacyCost()
         if noise is not None:
@@ -221,7 +221,7 @@ class ClassifierClient:
 
     def receive_consensus(self, fields: Fields) -> Metrics:
         """Store a block of the consensus; return its rows."""
-        return {"rows": store_consensus(self.client, fields)}
+        return {"num_samples": store_consensus(self.client, fields)}
 
     def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
         """Return subclasses or embeddings for a slice of the transfer set.
@@ -271,26 +271,26 @@ class ClassifierClient:
         In later rounds those of the client's personal model stand beside them.
         """
         figures = self.evaluate_round_teacher()
-        if self.client.round and figures["rows"]:
+        if self.client.round and figures["num_samples"]:
             personal = replace(self.client, round=get_personalized_round(self.client))
             own = (
                 figures
                 if personal == self.client
                 else replace(self, client=personal).evaluate_round_teacher()
             )
-            figures |= {f"personal_{name}": own[name] for name in own if name != "rows"}
+            figures |= {f"personal_{name}": own[name] for name in own if name != "num_samples"}
         return figures
 
     def evaluate_round_teacher(self) -> Metrics:
         """Return the measures of this round's teacher on the client's own test rows."""
         test, finished = self.client.load_private_data("test"), get_pretrained_teacher(self.client)
         if not test.get("text") or (finished is not None and finished.sends_texts):
-            return {"rows": 0}
+            return {"num_samples": 0}
         if finished is not None:
             probs = predict_pretrained(self.client, finished, test["text"])
         else:
             with single_thread():
-                probs = training.predict_proba(self.teacher(), test["text"])
+                probs = trainer.predict_proba(self.teacher(), test["text"])
         return score_predictions(probs, test["label"])
 
     def _forget_last(self) -> None:
@@ -312,8 +312,8 @@ class ClassifierClient:
         if start is not None:
             setup = replace(setup, init_from=start, lr_scale=FINE_TUNE_LR_SCALE)
         if get_mechanism(client.policy).fit_teacher(setup, rows["text"], label, public):
-            return {"rows": len(label)}
-        model, labels = parse_model(config.teacher, "teacher"), len(config.labels)
+            return {"num_samples": len(label)}
+        model, labels = parse_model(config.teacher, "teacher"), len(config.class_names)
         layout = OutputLayout(1, model.num_subclasses or 1)
         plain = layout == DEFAULT_LAYOUT
         with single_thread():
@@ -328,7 +328,7 @@ class ClassifierClient:
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, rows["text"], client.cache_dir)
             )
-            history = training.fit(
+            history = trainer.fit(
                 teacher,
                 rows["text"],
                 supervised_loss(label, model, np.array(config.ground_cost))
@@ -338,9 +338,9 @@ class ClassifierClient:
                 seed=setup.seed,
                 progress=f"teacher {config.name}",
             )
-        label_classifier = teacher if plain else MarginalisedClassifier(labels, teacher, layout)
-        label_classifier.save(client.round_dir / "teacher", config.labels)
-        return {"epochs": len(history.val_loss) - 1, "rows": len(label)}
+        label_classifier = teacher if plain else MarginalizedClassifier(labels, teacher, layout)
+        label_classifier.save(client.round_dir / "teacher", config.class_names)
+        return {"epochs": len(history.val_loss) - 1, "num_samples": len(label)}
 
     def _probabilities(self, name: str, texts: Sequence[str]) -> GenericArray:
         """Return the client's answers (texts, labels), computed once for a name."""
@@ -394,7 +394,7 @@ class ClassifierClient:
     def _once(self, name: str, source: str, compute: Callable[[], GenericArray]) -> GenericArray:
         """Return what ``compute`` gave the first time for this source, memory-mapped ever after."""
         digest = hashlib.sha256(source.encode()).hexdigest()[:16]
-        path = self.client.folder / "answers" / f"{name}-{digest}.npy"
+        path = self.client.folder / "predictions" / f"{name}-{digest}.npy"
         if not path.is_file():
             write_array(path, compute())
         array: GenericArray = np.load(path, mmap_mode="r", allow_pickle=False)
@@ -405,11 +405,11 @@ def score_predictions(probs: Float64Array, label: Sequence[int]) -> Metrics:
     """Return how many rows are answered, and measures of the answers (rows, labels) to these."""
     answered, truth = prediction_mask(probs), np.asarray(label, np.int64)
     if not answered.any():
-        return {"rows": 0}
+        return {"num_samples": 0}
     cost = 1.0 - np.eye(probs.shape[1])
     scores = compute_scores(probs[answered], truth[answered], cost, None)
     return {
-        "rows": int(answered.sum()),
+        "num_samples": int(answered.sum()),
         "accuracy": scores.accuracy,
         "macro_f1": scores.macro_f1,
         "nll": scores.nll,

@@ -23,7 +23,7 @@ from fedkd.privacy.policy import check_accepts
 from fedkd.protocol.messages import Fields
 from fedkd.scenario.rounds import RoundsConfig
 from fedkd.subclass.query import decode_membership
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
 from fedkd.training.trainer import LossFunction
 
@@ -100,26 +100,26 @@ def train_on_consensus(
     teacher = load_with_extended_vocab(last.round_dir / "teacher", texts, client.cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
-    training.fit(teacher, texts, soft_label_loss(consensus), settings, seed=seed)
+    trainer.fit(teacher, texts, soft_label_loss(consensus), settings, seed=seed)
     if client.last_trained.round != client.round:  # private_training = "first-round"
         return teacher
     rows = client.load_private_data("private")
     label, setup = np.asarray(rows["label"], np.int64), client.teacher_setup
     if mechanism.trains_teacher:
         start = client.round_dir / "digested"
-        teacher.save(start, config.labels)
+        teacher.save(start, config.class_names)
         public = client.public_texts("transfer")
         mechanism.fit_teacher(replace(setup, init_from=start), rows["text"], label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
     settings, cost = _with_epochs(model, rounds.revisit_epochs), np.array(config.ground_cost)
-    train, validation = training.train_val_split(len(label), model.validation_fraction, setup.seed)
-    inputs = training.as_inputs(teacher, rows["text"])
+    train, validation = trainer.train_val_split(len(label), model.validation_fraction, setup.seed)
+    inputs = trainer.as_inputs(teacher, rows["text"])
     judge = partial(
-        training.mean_loss, teacher, inputs, supervised_loss(label, model, cost), validation
+        trainer.mean_loss, teacher, inputs, supervised_loss(label, model, cost), validation
     )
     loss = supervised_loss(label[train], model, cost)
-    training.fit(teacher, Subset(inputs, train), loss, settings, seed=seed, val_loss_fn=judge)
+    trainer.fit(teacher, Subset(inputs, train), loss, settings, seed=seed, val_loss_fn=judge)
     return teacher
 
 
@@ -155,7 +155,7 @@ def select_personalized_model(client: Client) -> None:
 
 def _favourites(client: Client, texts: Sequence[str]) -> Int64Array:
     teacher = classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
-    return np.asarray(training.predict_proba(teacher, texts).argmax(axis=1), np.int64)
+    return np.asarray(trainer.predict_proba(teacher, texts).argmax(axis=1), np.int64)
 
 
 def get_personalized_round(client: Client) -> int:
@@ -171,4 +171,4 @@ def soft_label_loss(probs: Float32Array) -> LossFunction:
 
 
 def _with_epochs(model: TrainableModel, epochs: int) -> TrainableModel:
-    return model.model_copy(update={"epochs": epochs, "steps": None})
+    return model.model_copy(update={"epochs": epochs, "max_steps": None})

@@ -14,11 +14,11 @@ from fedkd._utils.files import read_json_or_none
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, expected, rejected
 from fedkd.models.base import Classifier
-from fedkd.models.embeddings import embed, head_weights
 from fedkd.protocol.client_config import ClientConfig
 from fedkd.protocol.messages import Fields
 from fedkd.subclass.assignment import project_embeddings, subclass_conditionals
 from fedkd.subclass.query import ALLOWED_QUERIES_FILE, FollowUpQuery, decode_membership
+from fedkd.training.embeddings import embed, head_weights
 from fedkd.training.subclass_distillation import learned_conditionals
 
 from ..client import Client
@@ -73,7 +73,7 @@ def store_consensus(client: Client, fields: Fields) -> int:
         if len({folder, *folder.parent.glob(f"{kind}-*")}) > most:
             relation, remedy = f"be one of the first {most}", "another seed or configuration"
             raise PolicyError(expected("consensus", "another", relation, remedy))
-    block = decode_membership(str(fields["membership"]), len(client.config.labels))
+    block = decode_membership(str(fields["membership"]), len(client.config.class_names))
     rows = 0, len(client.public_texts("transfer"))
     store_array_chunk(folder, block, int(fields["start"]), rows)
     return len(block)

@@ -43,7 +43,11 @@ def predict_pretrained(
         probs, kept = query_teacher(teacher, texts, teacher_context(client, teacher))
     answered = kept > 0
     dropped = float(1 - kept[answered].mean()) if answered.any() else 0.0
-    counts = {"rows": len(texts), "answered": int(answered.sum()), "dropped": round(dropped, 6)}
+    counts = {
+        "num_samples": len(texts),
+        "answered": int(answered.sum()),
+        "dropped": round(dropped, 6),
+    }
     append_jsonl(client.folder / "asked.jsonl", counts)
     return probs
 
@@ -52,13 +56,13 @@ def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
     """Make sure that it answers public texts, in place of a training; return its rows."""
     with single_thread():
         teacher.check(client.public_texts("transfer"), teacher_context(client, teacher))
-    return {"rows": client.num_teacher_samples or 0}
+    return {"num_samples": client.num_teacher_samples or 0}
 
 
 def teacher_context(client: Client, teacher: PretrainedTeacher) -> TeacherContext:
     """Return what the client's teacher may use: of the private rows only those that it is shown."""
     examples = tuple((text, label) for _, text, label in few_shot_examples(client, teacher))
-    return TeacherContext(client.config.labels, examples, client.cache_dir)
+    return TeacherContext(client.config.class_names, examples, client.cache_dir)
 
 
 def few_shot_examples(
@@ -69,7 +73,7 @@ def few_shot_examples(
         return ()
     file, seed = client.folder / "private.jsonl", client.teacher_setup.seed
     changed = file.stat().st_mtime_ns
-    return _draw_rows(file, changed, teacher.num_shots, len(client.config.labels), seed)
+    return _draw_rows(file, changed, teacher.num_shots, len(client.config.class_names), seed)
 
 
 @lru_cache(maxsize=64)

@@ -23,7 +23,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import check_accepts
 from fedkd.protocol.messages import Fields, Metrics
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
 
 from ..client import Client
@@ -51,21 +51,21 @@ def store_labeled_chunk(client: Client, fields: Fields) -> Metrics:
         PolicyError: the client takes none.
         ReleaseError: these are no labeled rows, or there is no teacher that could learn them.
     """
-    if not client.config.pretrains:
+    if not client.config.pretrain_teacher:
         raise rejected("request", "labeled rows", "be one that the agreed scenario makes")
     check_accepts(client.policy, "allow_pretraining", deployed=client.config.deployed)
     mechanism, kind = get_mechanism(client.policy), client.config.teacher
     many = mechanism.trains_teacher and mechanism.spends_per_release
-    if get_pretrained_teacher(client) is not None or many or "subclasses" in kind.settings:
+    if get_pretrained_teacher(client) is not None or many or "num_subclasses" in kind.settings:
         raise rejected("teacher", kind.model, "be one with an output a label, trained here")
-    start, rows = int(fields["start"]), int(fields["rows"])
+    start, rows = int(fields["start"]), int(fields["num_samples"])
     if (client.folder / LABELED_FILE).is_file():
-        return {"rows": rows}
-    block, home = _read_block(fields, len(client.config.labels)), client.folder / "labeled"
+        return {"num_samples": rows}
+    block, home = _read_block(fields, len(client.config.class_names)), client.folder / "labeled"
     files = sorted(home.glob("*.jsonl"))
     stored, size = sum(map(count_rows, files)), sum(file.stat().st_size for file in files)
     if start < stored:  # it comes again
-        return {"rows": stored}
+        return {"num_samples": stored}
     stored += len(block["text"])
     if start + len(block["text"]) != stored or stored > rows or size > MAX_PUBLIC_SET_BYTES:
         raise rejected("start", start, f"follow the rows that are there, of {rows}")
@@ -75,7 +75,7 @@ def store_labeled_chunk(client: Client, fields: Fields) -> Metrics:
         joined = {name: [value for part in parts for value in part[name]] for name in block}
         write_rows(client.folder / LABELED_FILE, joined)
         shutil.rmtree(home)
-    return {"rows": stored}
+    return {"num_samples": stored}
 
 
 def _read_block(fields: Fields, num_classes: int) -> dict[str, list[str] | list[int]]:
@@ -112,13 +112,13 @@ def pretrain(client: Client) -> Path | None:
     model = parse_model(config.teacher, "teacher")
     with single_thread():
         teacher = model.build(
-            len(config.labels),
+            len(config.class_names),
             seed=client.teacher_setup.seed,
             public_texts=public,
             fit_texts=[*public, *texts],
             cache_dir=client.cache_dir,
         )
-        training.fit(
+        trainer.fit(
             teacher,
             texts,
             supervised_loss(label, model, np.array(config.ground_cost)),
@@ -126,7 +126,7 @@ def pretrain(client: Client) -> Path | None:
             seed=derive_seed(config.seed, config.name, 0, "pretraining"),
             progress=f"teacher {config.name}, rows of the server",
         )
-    teacher.save(folder, config.labels)
+    teacher.save(folder, config.class_names)
     return folder
 
 

@@ -13,10 +13,10 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
 from fedkd.errors import PolicyError
 from fedkd.models.determinism import single_thread
-from fedkd.models.embeddings import embed, head_weights
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.protocol.encoding import value_dtype
 from fedkd.subclass.assignment import SubclassConfig, project_embeddings
+from fedkd.training.embeddings import embed, head_weights
 
 from ..client import load_latest_client
 from .client import ClassifierClient

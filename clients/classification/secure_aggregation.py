@@ -104,21 +104,26 @@ class SecureAggregationClient:
         set_name, transfer_id = str(fields["set"]), str(fields["transfer_id"])
         if self.session != f"{set_name}-{transfer_id[:12]}":
             raise rejected("session", self.session, "be that of the public set")
-        names: list[str] = json.loads(str(fields["sharers"]))
+        names: list[str] = json.loads(str(fields["participants"]))
         roster: dict[str, dict[str, str]] = self._agreed("roster")["keys"]
-        self._check_members("sharers", names, roster, len(roster))
+        self._check_members("participants", names, roster, len(roster))
         scheme: WeightingScheme | None = next(
             (s for s in get_args(WeightingScheme) if s == fields["weights"]), None
         )
         if scheme is None:
             raise rejected("weights", fields["weights"], f"be one of {get_args(WeightingScheme)}")
-        total, size = int(fields["total"]), self.client.num_teacher_samples
+        total, size = int(fields["total_samples"]), self.client.num_teacher_samples
         if size is None and scheme == "size":
             raise ReleaseError(
-                expected("teacher.size", size, "be given for a sum weighted by size", "size = 1000")
+                expected(
+                    "teacher.num_train_samples",
+                    size,
+                    "be given for a sum weighted by size",
+                    "num_train_samples = 1000",
+                )
             )
         if not 0 < (size or 1) <= total:
-            raise rejected("total", total, "hold this client's rows")
+            raise rejected("total_samples", total, "hold this client's rows")
         strength = float(fields["prior_strength"])
         if not 0 <= strength <= 1:
             raise rejected("prior_strength", strength, "lie in [0, 1]")
@@ -145,7 +150,7 @@ class SecureAggregationClient:
         if scheme == "bias":
             bias = np.asarray(teacher.release_bias(transfer_id).arrays["bias"], np.float64)
         weighted = masking.weighted_contribution(
-            decode(plain.arrays["probs"], len(self.client.config.labels)).astype(np.float64),
+            decode(plain.arrays["probs"], len(self.client.config.class_names)).astype(np.float64),
             scheme,
             size_fraction=(size or 0) / total,
             bias=bias,
@@ -178,7 +183,7 @@ class SecureAggregationClient:
         For a client in the sum (``alive``) that is a share of its own mask's seed, for one that fell
         silent a share of its private key. ``sealed`` holds what the others sealed for this client.
         """
-        names: list[str] = self._agreed("sum")["sharers"]
+        names: list[str] = self._agreed("sum")["participants"]
         alive: list[str] = json.loads(str(fields["alive"]))
         self._check_members("alive", alive, names, len(self._agreed("roster")["keys"]))
         self._agree(MEMBERS, {"alive": alive})

@@ -22,7 +22,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
 from fedkd.privacy.policy import check_accepts
 from fedkd.protocol.messages import Fields, Metrics
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from ..client import Client
 from ..refusals import ERROR_LOG_FILE, log_error
@@ -95,7 +95,7 @@ def read_student_metrics(client: Client) -> Metrics:
 def _agreed_student(client: Client) -> TrainableModel:
     """Return kind and settings of the student that the client has agreed to take."""
     if client.config.student is None:
-        raise rejected("request", "student", "be one that the agreed scenario makes")
+        raise rejected("request", "send_student", "be one that the agreed scenario makes")
     check_accepts(client.policy, "allow_student_evaluation", deployed=client.config.deployed)
     return parse_model(client.config.student, "student")
 
@@ -117,7 +117,7 @@ def _build_student(client: Client, model: TrainableModel, data: bytes, fields: F
     """Put the student together in the client's folder, by its own settings and public texts."""
     if hashlib.sha256(data).hexdigest() != fields["sha256"]:
         raise rejected("student", "other bytes", "have the announced digest")
-    labels, texts = client.config.labels, client.public_texts("transfer")
+    labels, texts = client.config.class_names, client.public_texts("transfer")
     draft = client.folder / f".{STUDENT_DIR}.new"
     try:
         with single_thread():
@@ -158,16 +158,18 @@ def _measure(client: Client) -> dict[str, Metrics]:
     What goes wrong between the student and these rows is written down here and told to nobody.
     Where it gives no number, all labels are equally probable: missing figures would tell of a row.
     """
-    figures: dict[str, Metrics] = {"student": {"rows": 0}, "alone": {"rows": 0}}
+    figures: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
         rows = client.load_private_data("test")
         if rows.get("text"):
             with single_thread():
                 student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
-                probs = training.predict_proba(student, rows["text"])
+                probs = trainer.predict_proba(student, rows["text"])
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             figures["student"] = score_predictions(probs, rows["label"])
-            figures["alone"] = ClassifierClient(replace(client, round=0)).evaluate_round_teacher()
+            figures["local_only"] = ClassifierClient(
+                replace(client, round=0)
+            ).evaluate_round_teacher()
     except Exception as error:
         log_error(client, error)
     return figures

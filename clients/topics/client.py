@@ -69,7 +69,7 @@ class TopicClient:
             settings = self._word_noise(len(texts))
         if settings is not None:
             # Other documents or another threshold must never meet the same noise.
-            purpose = repr((settings, least, fingerprint(texts)))
+            purpose = f"({settings.stream_id}, {least}, {fingerprint(texts)!r})"
             stream = self.client.noise_key.stream("vocabulary", purpose)
             noise, origin = (settings, stream), self.client.get_noise_origin(stream)
             threshold = max(least, settings.threshold)
@@ -77,7 +77,7 @@ class TopicClient:
             cost = PrivacyCost(NAME, parameters, UNIT, event=settings.event.to_dict())
             mechanism = (
                 f"words with a noisy count of at least {threshold:.4g} private documents, Laplace "
-                f"noise of scale {settings.cap / settings.epsilon:g}"
+                f"noise of scale {settings.max_words_per_doc / settings.epsilon:g}"
             )
         counts = release_word_counts(texts, min_df=least, noise=noise)
         return Release(
@@ -145,14 +145,14 @@ class TopicClient:
         network, words = _load_model(folder)
         error = folder / "upload-error.json"
         figures: Metrics = read_json(error) if error.is_file() else {}
-        for name, prefix in (("test", ""), ("own-test", "own_")):
+        for name, prefix in (("test", ""), ("own-test", "local_")):
             texts = self.client.texts(name)
             if texts:
                 with single_thread():
                     documents = self._documents(name, texts, Vocabulary(words))
                     likelihood = evaluate_likelihood(network, documents)
                 figures[f"{prefix}log_likelihood"] = float(likelihood.log_likelihood.sum())
-                figures[f"{prefix}words"] = float(likelihood.num_tokens.sum())
+                figures[f"{prefix}num_tokens"] = float(likelihood.num_tokens.sum())
         return figures
 
     @property
@@ -168,11 +168,11 @@ class TopicClient:
                 "vocabulary", len(vocabulary.words), f"be at most {MAX_VOCAB_SIZE} words"
             )
         folder = self._round_folder(fields)
-        if not (folder / "figures.json").is_file():
+        if not (folder / "metrics.json").is_file():
             self._check_vocabularies(folder)
             with single_thread():
-                write_json(folder / "figures.json", self._fit(vocabulary, folder, fields))
-        figures: Metrics = read_json(folder / "figures.json")
+                write_json(folder / "metrics.json", self._fit(vocabulary, folder, fields))
+        figures: Metrics = read_json(folder / "metrics.json")
         return figures
 
     def _check_vocabularies(self, folder: Path) -> None:
@@ -238,10 +238,10 @@ class TopicClient:
         )
         save_topic_model(network, folder / "model", vocabulary.words, self._settings.encoder)
         return {
-            "rows": len(texts),
-            "empty": int((np.diff(documents.bags.indptr) == 0).sum()),
-            "topics": self._settings.num_topics,
-            "words": int(network.support.sum()),
+            "num_samples": len(texts),
+            "num_empty_docs": int((np.diff(documents.bags.indptr) == 0).sum()),
+            "num_topics": self._settings.num_topics,
+            "vocab_size": int(network.support.sum()),
             **history.epochs[-1],
         }
 
@@ -297,7 +297,7 @@ def load_topic_client(client: Client) -> TopicClient:
 
 
 def _load_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
-    if not (folder / "figures.json").is_file():
+    if not (folder / "metrics.json").is_file():
         raise rejected("round", folder.name, "be one that train.topics was asked for")
     return load_topic_model(folder / "model")
 

@@ -2,7 +2,7 @@
 
 Of every stage of a run one line stays.
 
->>> with silent():
+>>> with disable_progress():
 ...     list(track([1, 2, 3], "Counting"))
 [1, 2, 3]
 """

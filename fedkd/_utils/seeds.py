@@ -13,6 +13,10 @@ _SEED_SPELLINGS = (
     (re.compile(r"(?<![\w-])client-(?=\d)"), "party-"),
     (re.compile(r" in predict/"), " in answer/"),
     (re.compile(r"randomized-response"), "randomised-response"),
+    (re.compile(r"'noise_scale':"), "'noise':"),
+    (re.compile(r"'clip_norm':"), "'clip':"),
+    (re.compile(r"'num_teachers':"), "'teachers':"),
+    (re.compile(r"'epsilon_per_query':"), "'epsilon_each':"),
 )
 
 

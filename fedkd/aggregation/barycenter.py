@@ -35,7 +35,7 @@ def cached_barycenters(
     path = predictions.folder / CACHE_DIR / f"{_digest(predictions, cost, epsilon, weighting)}.npz"
     if path.is_file():
         with np.load(path, allow_pickle=False) as arrays:
-            return torch.from_numpy(arrays["probs"]), int(arrays["restless"])
+            return torch.from_numpy(arrays["probs"]), int(arrays["unconverged"])
     solutions = [
         barycenter(
             torch.from_numpy(np.ascontiguousarray(probs.transpose(1, 0, 2))),
@@ -47,7 +47,7 @@ def cached_barycenters(
     ]
     result = torch.cat([probs for probs, _ in solutions]).float()
     unconverged = sum(count for _, count in solutions)
-    write_arrays(path, {"probs": result.numpy(), "restless": np.array(unconverged)})
+    write_arrays(path, {"probs": result.numpy(), "unconverged": np.array(unconverged)})
     return result, unconverged
 
 

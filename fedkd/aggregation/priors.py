@@ -38,7 +38,7 @@ def apply_aggregation_config(
 
     Args:
         predictions: all answers on the transfer set, as they came.
-        aggregation: the scenario's ``[targets]``, or a method's own.
+        aggregation: the scenario's ``[aggregation]``, or a method's own.
         agreement_scores: of these teachers, where it is known already; some rules need it.
     """
     if aggregation.abstain == "density-ratio":

@@ -1,6 +1,6 @@
 """Combinations of the teachers that few bad ones cannot spoil.
 
-Two kinds: centers that stand in place of the weighted mean of a row (``median``, ``trimmed``,
+Two kinds: centers that stand in place of the weighted mean of a row (``median``, ``trimmed-mean``,
 ``geometric-median``), and factors of the teachers' weights, drawn from all rows before any target
 is made, which serve every method (``agreement``, ``expguard``).
 
@@ -22,7 +22,7 @@ from fedkd.aggregation.chunks import chunk_slices, iter_chunks, read_teachers
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.protocol.predictions import TeacherPredictions
 
-RobustEstimator = Literal["median", "trimmed", "geometric-median"]
+RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
 TRIM_FRACTION = 0.2  # of the weight, at either end
 TOLERANCE = 1e-3  # a geometric median's mean distance is at most this above the smallest
 OUTLIER_THRESHOLD = 5.0  # standard deviations below the usual agreement
@@ -41,7 +41,7 @@ def robust_aggregate(rule: RobustEstimator, weights: FloatArray, probs: FloatArr
     """Return one distribution a row out of the teachers', (rows, labels).
 
     Args:
-        rule: ``median`` and ``trimmed`` go label by label and are made to sum to one.
+        rule: ``median`` and ``trimmed-mean`` go label by label and are made to sum to one.
         weights: of the teachers on each row, (teachers, rows); one that weighs nothing has no vote.
         probs: their answers, (teachers, rows, labels), strictly positive.
     """
@@ -50,7 +50,7 @@ def robust_aggregate(rule: RobustEstimator, weights: FloatArray, probs: FloatArr
         case "median":
             # All but a hair is trimmed: the middle value is left, or two of them alike.
             return _trimmed_mean(shares, probs, 0.5 - 1e-9)
-        case "trimmed":
+        case "trimmed-mean":
             return _trimmed_mean(shares, probs, TRIM_FRACTION)
         case "geometric-median":
             return _geometric_median(shares, np.asarray(probs, np.float64))

@@ -24,7 +24,7 @@ PROBE_MODULE = "clients.classification.probe"
 _README = """Made by `fedkd audit` after the run, for the audit alone.
 
 probes.npz holds row numbers of private (member/…) and held-out (nonmember/…) rows of each client
-and what the teachers would have released for them (answer/…). None of it crossed the wire, and no
+and what the teachers would have released for them (probs/…). None of it crossed the wire, and no
 server has it: it stands for such rows that a server smuggles into the transfer set.
 """
 
@@ -80,7 +80,7 @@ def collect_attack_inputs(
             private[client],
             read_rows(home / "test.jsonl", missing_ok=True),
             transfer,
-            unseen=probe.unseen_rows(home),
+            unseen=probe.validation_indices(home),
             max_samples=max_samples,
             seed=seed,
             client=client,
@@ -160,5 +160,5 @@ def _write_probes(
             f"member/{client}": challenge.members,
             f"nonmember/{client}": challenge.nonmembers,
         }
-        arrays[f"answer/{client}"] = answers.astype(np.float32)
+        arrays[f"probs/{client}"] = answers.astype(np.float32)
     write_arrays(home / "probes.npz", arrays)

@@ -175,7 +175,7 @@ def audit_seed(
         for client, facts in federation["clients"].items()
         if facts.get("label_counts")
     }
-    clients, labels = list(federation["clients"]), len(federation["labels"])
+    clients, labels = list(federation["clients"]), len(federation["class_names"])
     answers, summed = read_predictions(folder, clients, labels)
     notes = [_SUMMED] if summed else []
     if not answers:
@@ -185,7 +185,7 @@ def audit_seed(
     homes = {client: folder.client(index) for index, client in enumerate(clients)}
     if all((home / "private.jsonl").is_file() for home in homes.values()):
         shown = {
-            client: import_app_module(PROBE_MODULE).shown_examples(homes[client])
+            client: import_app_module(PROBE_MODULE).few_shot_indices(homes[client])
             for client, facts in federation["clients"].items()
             if is_pretrained(facts["teacher"])
         }
@@ -246,11 +246,11 @@ def read_predictions(
         home = total if summed else folder.transfer_predictions / client
         if not (home / "probs.npy").is_file():
             continue
-        blocks = sorted(entry["rows"] for entry in read_jsonl(home / "received.jsonl"))
+        blocks = sorted(entry["row_range"] for entry in read_jsonl(home / "received.jsonl"))
         if blocks:
             rows = np.concatenate([np.arange(*block) for block in blocks])
             kept = np.load(home / "probs.npy", mmap_mode="r")
-            # A round that asks about rows of its own (rounds.rows) keeps these alone.
+            # A round that asks about rows of its own (rounds.samples_per_round) keeps these alone.
             stored = kept[rows - blocks[0][0] // len(kept) * len(kept)]
             answered = prediction_mask(stored)
             probs = decode(stored[answered], num_classes).astype(np.float64)

@@ -16,7 +16,7 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.models import TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 NUM_SHADOW_MODELS = 4
 
@@ -61,6 +61,6 @@ def shadow_predictions(
                 released.shape[1], seed=own_seed, public_texts=transfer, fit_texts=transfer
             )
             inputs = Subset(shadow.featurize(transfer), half)
-            training.fit(shadow, inputs, loss, model, seed=own_seed)
-            answers.append(training.predict_proba(shadow, texts))
+            trainer.fit(shadow, inputs, loss, model, seed=own_seed)
+            answers.append(trainer.predict_proba(shadow, texts))
     return np.stack(answers)

@@ -22,10 +22,10 @@ from fedkd.models.determinism import single_thread
 from fedkd.report.results import read_result
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ModelSpec, Scenario
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 TRANSFER_BASELINE = "student-transfer-labels"
-CENTRALIZED_BASELINE = "student-pooled"
+CENTRALIZED_BASELINE = "centralized"
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
 
     Once on the transfer set's labels, where it has any, and once on all private rows pooled, but
     for those whose text is measured on: a bound must not know the answers by heart. A student whose
-    predictions lie in ``bounds/`` already is not trained again.
+    predictions lie in ``baselines/`` already is not trained again.
     """
     transfer = folder.public_texts("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
@@ -121,9 +121,9 @@ def train_baseline(
             fit_texts=data.text,
             cache_dir=folder.root / "cache",
         )
-        loss = training.hard_label_loss(data.label)
-        training.fit(student, data.text, loss, model, seed=draw, progress=key)
-        probs = training.predict_proba(student, folder.public_texts("test"))
+        loss = trainer.hard_label_loss(data.label)
+        trainer.fit(student, data.text, loss, model, seed=draw, progress=key)
+        probs = trainer.predict_proba(student, folder.public_texts("test"))
     write_arrays(folder.baselines / f"{key}.npz", {"test": probs})
 
 

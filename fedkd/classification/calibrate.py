@@ -22,16 +22,15 @@ from fedkd.models.serialization import (
     WEIGHTS_FILE,
     update_readme,
 )
-from fedkd.models.subclass_head import LAYOUT_FILE as SUBCLASSES
-from fedkd.models.subclass_head import MarginalisedClassifier, describe_layout
+from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
 from fedkd.scenario.config import DataConfig, LabelsConfig
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.calibration import calibrate, estimate_temperature, temper
 
 MIN_SAMPLES = 20
-_NOTE = """Made as sure as it is right, by {rows} labeled rows of {source}: it is right on
-{accuracy:.0%} of them, and gave the labels that it chose {before:.0%} on average.
-Now it gives them {after:.0%}. NLL and ECE elsewhere on this page are from before."""
+_NOTE = """Made as sure as it is right, by {num_samples} labeled rows of {source}: it is right on
+{accuracy:.0%} of them, and gave the labels that it chose {confidence_before:.0%} on average.
+Now it gives them {confidence_after:.0%}. NLL and ECE elsewhere on this page are from before."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +77,7 @@ def calibrate_student(
     names = classifier.load_class_names(student)
     data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
     with (
-        key_called("data.source", "ROWS"),
+        key_called("data.source", "DATA"),
         key_called("data.text_column", "--text"),
         key_called("data.label_column", "--label"),
     ):
@@ -90,20 +89,20 @@ def calibrate_student(
         draft, saved = Path(folder) / "draft", Path(folder) / "saved"
         with single_thread():
             model = classifier.load_classifier(student)
-            inputs = training.as_inputs(model, rows.text)
-            probs = training.predict_proba(model, inputs)
+            inputs = trainer.as_inputs(model, rows.text)
+            probs = trainer.predict_proba(model, inputs)
             calibrated, temperature = calibrate(model, inputs, rows.label)
             calibrated.save(saved, names)
         shutil.copytree(student, draft, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
         for file in saved.iterdir():
-            if file.name in (WEIGHTS_FILE, SUBCLASSES) or not (draft / file.name).exists():
+            if file.name in (WEIGHTS_FILE, LAYOUT_FILE) or not (draft / file.name).exists():
                 shutil.copyfile(file, draft / file.name)
         earlier = (read_json_or_none(student / HISTORY_FILE) or {}).get("temperature", 1.0)
         write_json(draft / HISTORY_FILE, {"temperature": earlier * temperature})
         sureness = _measure(probs, rows.label, temperature)
         note = _NOTE.format(source=f"`{Path(source).name}`", **vars(sureness))
         sections = {"Calibration": note}
-        if isinstance(calibrated, MarginalisedClassifier):
+        if isinstance(calibrated, MarginalizedClassifier):
             sections["Subclasses"] = describe_layout(calibrated.layout)
         update_readme(draft, sections, {})
         if is_older:

@@ -77,7 +77,7 @@ def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
     """Return the bytes of one reply with these arrays."""
     rows = max(len(array) for array in arrays.values())
     release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, rows))
-    return content_bytes(release_content(release, "answer/transfer/client/0-0"))
+    return content_bytes(release_content(release, "predict/transfer/client/0-0"))
 
 
 def _block_sizes(num_samples: int, chunk_size: int) -> Counter[int]:

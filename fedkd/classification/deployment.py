@@ -22,7 +22,7 @@ from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.data.server_data import split_server_data
 from fedkd.data.transfer import TransferSplit, split_transfer_set
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError, ScenarioError, expected
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.hf.encoder import EncoderModel
@@ -99,9 +99,14 @@ class ClassifierDeployment:
         test: TextDataset,
     ) -> Sequence[str]:
         """Check the teacher's model and write the labeled rows; return notes about the teacher."""
-        table, path = settings.teacher, "client.toml: teacher"
-        teacher = parse_teacher(table, path)
-        check_keys(table.settings, path, {table.model})
+        table = settings.teacher
+        try:
+            teacher = parse_teacher(table, "teacher")
+            check_keys(table.settings, "teacher", {table.model})
+        except ScenarioError as error:
+            for leaf in error.flatten():
+                leaf.file = "client.toml"
+            raise
         teacher.check_files()
         notes: Sequence[str] = ()
         if isinstance(teacher, PretrainedTeacher):

@@ -55,7 +55,7 @@ def plan(scenario: Scenario) -> Plan:
     transfer_rows = len(federation.transfer)
     rounds = scenario.rounds or RoundsConfig(count=1)
     test_rows = sum(len(client.test) for client in federation.clients)
-    asked_of_test = any("measure" in holder.policy.effective_requests for holder in holders)
+    asked_of_test = any("predict_test" in holder.policy.effective_requests for holder in holders)
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     byte_counts = {
         purpose: prediction_bytes(
@@ -132,7 +132,7 @@ def _server_facts(server: ServerConfig | None, rows: ServerDataset | None) -> It
     model = trained if server.model_path is None else f"{server.model_path} is a global model"
     uses = {
         "teaches": server.use_as_teacher,
-        "starts the students": server.start == "pretrained",
+        "starts the students": server.warm_start,
     }
     does = " and ".join(use for use, is_so in uses.items() if is_so) or "is a reference"
     yield (
@@ -189,7 +189,7 @@ def _abstention_advice(scenario: Scenario, federation: Federation) -> Iterator[s
     if known <= labels / 2:
         yield (
             f"a client knows {known:.0f} of {labels} labels on average, and guesses where a text "
-            "has another. With targets.abstain = 'density-ratio' it counts where texts look like "
+            "has another. With aggregation.abstain = 'density-ratio' it counts where texts look like "
             "its own, which gave up to 0.07 more accuracy"
         )
 

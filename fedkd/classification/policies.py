@@ -197,11 +197,11 @@ def describe_privacy_cost(
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     """Return the policy of a client that answers what the scenario asks for, and nothing else."""
     asked = _asked_kinds(scenario, parse_methods(scenario.method))
-    optional: tuple[RequestKind, ...] = ("measure", "evaluate")  # for references
+    optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for references
     if scenario.clients.evaluate_student:
-        optional = (*optional, "student")
+        optional = (*optional, "send_student")
     if scenario.server is not None and scenario.server.pretrain_teachers:
-        optional = (*optional, "receive")
+        optional = (*optional, "send_public_data")
     return restrict_requests(policy, (*asked, *optional))
 
 
@@ -209,20 +209,25 @@ def _asked_kinds(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestK
     """Return the requests without whose answer no student comes about, and what asks for them."""
     kinds: dict[RequestKind, str] = {"describe": "every scenario", "train": "every scenario"}
     if scenario.data.transfer.delivery == "server":
-        kinds["receive"] = "data.transfer.delivery = 'server'"
+        kinds["send_public_data"] = "data.transfer.delivery = 'server'"
     if scenario.privacy is not None and scenario.privacy.secure_aggregation:
-        secure: tuple[RequestKind, ...] = ("keys", "shares", "masked", "unmask")
+        secure: tuple[RequestKind, ...] = (
+            "secagg_keys",
+            "secagg_shares",
+            "secagg_masked",
+            "secagg_unmask",
+        )
         return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
-    kinds["answer"] = "every scenario"
+    kinds["predict_transfer"] = "every scenario"
     if scenario.rounds is not None and scenario.rounds.count > 1:
-        kinds["digest"] = "[rounds]"
+        kinds["codistill"] = "[rounds]"
     if needs_bias(methods, scenario.aggregation):
-        kinds["bias"] = "weights = 'bias' or prior = 'bias'"
+        kinds["bias"] = "weights = 'bias' or prior_correction = 'bias'"
     if scenario.needs_density_ratios:
-        kinds["domain"] = "[targets]"
+        kinds["density_ratio"] = "[aggregation]"
     for method in methods:
         if method.planned_follow_ups:
-            kinds |= {"agree": repr(method.key), "further": repr(method.key)}
+            kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
 
 
@@ -251,7 +256,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     ):
         if limit is not None and limit < least:
             relation = f"be at least {least}, which answers for the transfer set take"
-            remedy = "a larger one, or fewer data.transfer.rows"
+            remedy = "a larger one, or fewer data.transfer.max_samples"
             raise PolicyError(expected(key, limit, relation, remedy))
 
 

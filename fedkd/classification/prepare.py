@@ -36,7 +36,7 @@ from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.teachers.base import PretrainedTeacher, TeacherContext, sample_few_shot
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 MAX_COMPARED = 5000
 
@@ -247,7 +247,7 @@ def _check_last_layers(
         taps = type(method).auxiliary_module is not Method.auxiliary_module
         if taps and _is_linear(student):
             relation = f"be above 0 for {method.key!r}, which reads embeddings"
-            raise ModelError(expected("student.hidden", 0, relation, "hidden = 64"))
+            raise ModelError(expected("student.hidden_size", 0, relation, "hidden_size = 64"))
 
 
 def _follow_up_obstacle(
@@ -264,15 +264,15 @@ def _follow_up_obstacle(
     if split.splitter == "learned":
         if teacher.num_subclasses == split.subclasses:
             return None
-        due = f"subclasses = {split.subclasses}"
-        return "subclasses", teacher.num_subclasses, f"be {split.subclasses}", due
+        due = f"num_subclasses = {split.subclasses}"
+        return "num_subclasses", teacher.num_subclasses, f"be {split.subclasses}", due
     if _is_linear(teacher):
-        return "hidden", 0, "be above 0", "hidden = 64"
+        return "hidden_size", 0, "be above 0", "hidden_size = 64"
     outputs = num_classes * (teacher.num_subclasses or 1)
     width, least = teacher.feature_dim, split.min_embedding_dim(outputs)
     if width is None or width >= max(least, axes):
         return None
-    sizes = f"subclasses + outputs = {least}" if width < least else f"subclasses = {axes}"
+    sizes = f"num_subclasses + outputs = {least}" if width < least else f"num_subclasses = {axes}"
     remedy = "a wider last layer, or fewer subclasses"
     return "embedding", width, f"be at least {sizes} wide", remedy
 
@@ -289,7 +289,7 @@ def _check_answers(model: TrainableModel, texts: tuple[str, ...], num_classes: i
     """
     with _explained(model):
         classifier = model.build(num_classes, seed=0, public_texts=texts, fit_texts=texts)
-        training.predict_proba(classifier, texts)
+        trainer.predict_proba(classifier, texts)
         return isinstance(classifier, DenseClassifier)
 
 
@@ -301,8 +301,8 @@ def _check_questions(pretrained: Sequence[PretrainedTeacher], scenario: Scenario
         scenario.clients.quorum or count
     ):
         relation = "answer random texts, by which a bias vector is measured"
-        remedy = "weights = 'norm', or prior = 'mean-answer'"
-        raise ModelError(expected("teacher.model", "answers", relation, remedy))
+        remedy = "weights = 'norm', or prior_correction = 'mean-prediction'"
+        raise ModelError(expected("teacher.model", "predictions", relation, remedy))
     summed = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
     if (
         summed
@@ -310,7 +310,9 @@ def _check_questions(pretrained: Sequence[PretrainedTeacher], scenario: Scenario
         and any(teacher.num_train_samples is None for teacher in pretrained)
     ):
         relation = "be given for a secure aggregation that is weighted by size"
-        raise ModelError(expected("teacher.size", None, relation, "size = 1000"))
+        raise ModelError(
+            expected("teacher.num_train_samples", None, relation, "num_train_samples = 1000")
+        )
 
 
 def check_pretrained_teacher(
@@ -338,7 +340,7 @@ def check_pretrained_teacher(
     seconds = teacher.estimate_seconds(len(transfer))
     if timeout is not None and seconds > timeout:
         relation = f"be the {seconds:.0f} seconds that {len(transfer)} texts take at least"
-        raise ModelError(expected("run.timeout", timeout, relation, f"deadline = {seconds:.0f}"))
+        raise ModelError(expected("run.timeout", timeout, relation, f"timeout = {seconds:.0f}"))
     rows = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.text[row], int(private.label[row])) for row in rows)
     with _explained(teacher):

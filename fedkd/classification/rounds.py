@@ -57,7 +57,7 @@ def check_samples_per_round(rounds: RoundsConfig | None, num_transfer: int) -> N
         return
     most = num_transfer // rounds.count
     relation = f"be at most {most}: {rounds.count} rounds share {num_transfer} transfer rows"
-    remedy = f"rows = {most}" if most else "fewer rounds"
+    remedy = f"samples_per_round = {most}" if most else "fewer rounds"
     raise DataError(
         expected("rounds.samples_per_round", rounds.samples_per_round, relation, remedy)
     )
@@ -71,7 +71,7 @@ def check_pretraining(
         return
     if server.model_path is not None:
         relation = "be false beside a global model that was trained before: its rows only judge"
-        remedy = "leaving server.path out"
+        remedy = "leaving server.model_path out"
         raise ScenarioError(expected("server.pretrain_teachers", True, relation, remedy))
     for key, value, relation, remedy in _untaught(teacher, privacy):
         raise ScenarioError(expected(key, value, relation, remedy))
@@ -86,9 +86,9 @@ def _untaught(
         for number, override in enumerate(teacher.override)
     }
     for path, settings in tables.items():
-        if "subclasses" in settings:
+        if "num_subclasses" in settings:
             relation = "be absent where teachers learn more than private rows"
-            yield f"{path}.subclasses", settings["subclasses"], relation, "leaving it out"
+            yield f"{path}.num_subclasses", settings["num_subclasses"], relation, "leaving it out"
     for path, mechanism in _mechanisms(privacy):
         if mechanism.trains_teacher and mechanism.spends_per_release:
             relation = "train one teacher, which can learn more than private rows"
@@ -109,18 +109,23 @@ def _obstacles(
 ) -> Iterator[tuple[str, object, str, str]]:
     """Yield key, value, relation and remedy of what does not go together with rounds."""
     if rounds.reuse_stale_predictions and rounds.samples_per_round is not None:
-        relation = "be false where every round asks about other rows (rounds.rows)"
-        yield "rounds.reuse_stale_predictions", True, relation, "leaving rounds.rows out"
+        relation = "be false where every round asks about other rows (rounds.samples_per_round)"
+        yield (
+            "rounds.reuse_stale_predictions",
+            True,
+            relation,
+            "leaving rounds.samples_per_round out",
+        )
     if rounds.early_stopping is not None and rounds.early_stopping.metric == "coherence":
         relation = "be another without [topics]"
-        yield "rounds.early_stopping.metric", "coherence", relation, "measure = 'agreement'"
+        yield "rounds.early_stopping.metric", "coherence", relation, "metric = 'agreement'"
     if (
         rounds.early_stopping is not None
         and rounds.early_stopping.metric == "server"
         and server is None
     ):
         relation = "be 'agreement' without [server], whose labeled rows it needs"
-        yield "rounds.early_stopping.metric", "server", relation, "measure = 'agreement'"
+        yield "rounds.early_stopping.metric", "server", relation, "metric = 'agreement'"
     if server is not None and rounds.samples_per_round is not None and server.use_as_teacher:
         relation = "be absent beside a teacher at the server, for all transfer rows"
         yield (

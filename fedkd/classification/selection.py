@@ -2,7 +2,7 @@
 
 The transfer set has no labels, so a student is compared with its teachers, on the rows that it held
 out of its training. They answer together as fedkd combines them by default, whatever the scenario's
-own ``[targets]`` and weights are: a student of constant targets would agree with those perfectly.
+own ``[aggregation]`` and weights are: a student of constant targets would agree with those perfectly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.server import SERVER
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 _TRANSFER = {
     "transfer/agreement": Metric(
@@ -77,7 +77,7 @@ def evaluate_students(
             values.update({f"test/{name}": result.methods[key].get(name) for name in METRIC_SPECS})
     if "transfer" in wanted:
         clients = result.clients
-        sizes = {name: client["rows"] for name, client in clients.items()}
+        sizes = {name: client["num_samples"] for name, client in clients.items()}
         texts, teachers = _held_out_answers(scenario, seed, folder, sizes)
         if texts:
             for key, values in measured.items():
@@ -99,7 +99,7 @@ def _ask(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Array:
     """Return what a student says of texts, (texts, labels)."""
     with single_thread():
         student = classifier.load_classifier(folder.student(key), folder.root / "cache")
-        return training.predict_proba(student, texts)
+        return trainer.predict_proba(student, texts)
 
 
 def _held_out_answers(
@@ -114,7 +114,7 @@ def _held_out_answers(
     answered = np.flatnonzero(intake.read_mask(slice(0, intake.num_samples)).any(axis=0))
     student: TrainableModel = parse_model(scenario.student, "student")
     draw = derive_seed(seed, "server", 0, "student")
-    rows = answered[training.validation_indices(len(answered), student, draw)]
+    rows = answered[trainer.validation_indices(len(answered), student, draw)]
     teachers = mixture(apply_aggregation_config(intake, AggregationConfig()))[rows].astype(
         np.float64
     )

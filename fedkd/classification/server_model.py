@@ -22,7 +22,7 @@ from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import read_metadata
 from fedkd.scenario.server import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 
 def check_server(
@@ -42,11 +42,13 @@ def check_server(
         return
     if secure_aggregation and server.use_as_teacher:
         relation = "be false with secure_aggregation, whose answers are one sum already"
-        raise ScenarioError(expected("server.use_as_teacher", True, relation, "teacher = false"))
+        raise ScenarioError(
+            expected("server.use_as_teacher", True, relation, "use_as_teacher = false")
+        )
     for method in methods:
-        if server.start == "pretrained" and not method.one_output_per_class:
-            relation = f"be 'scratch' for {method.key!r}, whose student has outputs of its own"
-            raise ScenarioError(expected("server.start", "pretrained", relation, "'scratch'"))
+        if server.warm_start and not method.one_output_per_class:
+            relation = f"be false for {method.key!r}, whose student has outputs of its own"
+            raise ScenarioError(expected("server.warm_start", True, relation, "warm_start = false"))
 
 
 def check_server_model(
@@ -87,12 +89,12 @@ def check_server_model(
         relation = f"have the labels {', '.join(class_names)} in this order, not {', '.join(names)}"
         remedy = "labels.keep, which orders them, or another model"
         raise ModelError(expected("server.model_path", server.model_path, relation, remedy))
-    if server.start != "pretrained":
+    if not server.warm_start:
         return
     if saved.kind != student.model:
         relation = f"be of the student's kind, {student.model!r}, to start it, not {saved.kind!r}"
         raise ModelError(
-            expected("server.model_path", server.model_path, relation, "start = 'scratch'")
+            expected("server.model_path", server.model_path, relation, "warm_start = false")
         )
     settings = student.model_dump(mode="json")
     for key, value in saved.values.items() if client_evaluation else ():
@@ -123,7 +125,7 @@ class ServerModel:
     def predict(self, texts: Sequence[str]) -> Float64Array:
         """Return its probabilities (texts, labels)."""
         with single_thread():
-            return training.predict_proba(classifier.load_classifier(self.folder), texts)
+            return trainer.predict_proba(classifier.load_classifier(self.folder), texts)
 
 
 @dataclass(frozen=True)
@@ -150,7 +152,7 @@ class ServerModelTrainer:
 
     def load_or_train(self, path: str | None) -> ServerModel:
         """Return the model saved at ``path``, or else the one that the server's rows make."""
-        rows, file = ServerDataset.read(self.server_dir), self.server_dir / "answers.npz"
+        rows, file = ServerDataset.read(self.server_dir), self.server_dir / "predictions.npz"
         folder = self.server_dir / "model" if path is None else Path(path)
         if not file.is_file():
             with single_thread():
@@ -161,9 +163,9 @@ class ServerModelTrainer:
                     concat_datasets([rows.validation, rows.train]), SERVER_LABELS_BASELINE
                 )
                 answers = {
-                    "transfer": training.predict_proba(model, self.transfer),
-                    "test": training.predict_proba(model, self.test),
-                    "alone": training.predict_proba(alone, self.test),
+                    "transfer_probs": trainer.predict_proba(model, self.transfer),
+                    "test_probs": trainer.predict_proba(model, self.test),
+                    "server_only_probs": trainer.predict_proba(alone, self.test),
                 }
             write_arrays(file, answers)
         with np.load(file, allow_pickle=False) as stored:
@@ -172,7 +174,8 @@ class ServerModelTrainer:
 
     def _train(self, dataset: TextDataset, name: str) -> Classifier:
         """Return a classifier that has learned the labels of these rows."""
-        seed = derive_seed(self.seed, SERVER, 0, name)
+        # The seed label is fixed: changing it would change the trained weights.
+        seed = derive_seed(self.seed, SERVER, 0, "global" if name == SERVER_MODEL else name)
         model = self.student.build(
             len(self.class_names),
             seed=seed,
@@ -180,6 +183,6 @@ class ServerModelTrainer:
             fit_texts=[*self.transfer, *dataset.text],
             cache_dir=self.cache_dir,
         )
-        loss = training.hard_label_loss(dataset.label)
-        training.fit(model, dataset.text, loss, self.student, seed=seed, progress=name)
+        loss = trainer.hard_label_loss(dataset.label)
+        trainer.fit(model, dataset.text, loss, self.student, seed=seed, progress=name)
         return model

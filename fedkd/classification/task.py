@@ -32,7 +32,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.student import Prediction, check_texts
 from fedkd.teachers.base import LOCATION_KEYS
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 
 class ClassificationTask:
@@ -151,7 +151,7 @@ class ClassificationTask:
 
     def export_student(self, student: Path, file: Path) -> str:
         """Write a classifier as an ONNX graph that gives label probabilities."""
-        from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only where it is asked for
+        from fedkd.onnx_export import export_onnx  # noqa: PLC0415  # only where it is asked for
         from fedkd.report.onnx_readme import write_onnx_readme  # noqa: PLC0415
 
         export = export_onnx(student, file)
@@ -171,5 +171,5 @@ class SavedClassifier:
         """Return the class probabilities of each text."""
         with single_thread():
             return Prediction(
-                self.class_names, training.predict_proba(self.model, check_texts(texts))
+                self.class_names, trainer.predict_proba(self.model, check_texts(texts))
             )

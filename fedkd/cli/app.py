@@ -222,7 +222,7 @@ def audit(
     run_folder: Annotated[
         Path, typer.Argument(metavar="RUN", help="run, configuration or seed folder")
     ],
-    suspects: Annotated[int, typer.Option(help="most members tried of each client")] = 2000,
+    max_members: Annotated[int, typer.Option(help="most members tried of each client")] = 2000,
 ) -> None:
     """Attack what a finished run released: who was a member, which labels does a client hold?"""
     typer.echo(f"attacking what {run_folder} released")
@@ -232,7 +232,7 @@ def audit(
     from fedkd.task import task_from_results
 
     with report_corruption(run_folder):
-        audited = audit_run(run_folder, max_samples=suspects, log=typer.echo)
+        audited = audit_run(run_folder, max_samples=max_members, log=typer.echo)
     for folder, result in audited:
         print_audit(result.to_dict())
         typer.echo(f"audit    {folder.root / 'audit.json'}")

@@ -12,7 +12,7 @@ from fedkd.errors import ModelError, expected
 
 def calibrate(
     run_folder: Annotated[Path, typer.Argument(metavar="STUDENT", help="student or run folder")],
-    rows: Annotated[str, typer.Argument(metavar="ROWS", help="file of labeled texts, new to it")],
+    rows: Annotated[str, typer.Argument(metavar="DATA", help="file of labeled texts, new to it")],
     target: Annotated[
         Path | None, typer.Argument(help="folder to write; one beside the student when absent")
     ] = None,

@@ -13,7 +13,7 @@ def compare(
     run_folders: Annotated[
         list[Path], typer.Argument(metavar="RUN RUN…", help="folders of runs on the same data")
     ],
-    page: Annotated[
+    output: Annotated[
         Path | None, typer.Option(help="page to write; comparison.html above the runs when absent")
     ] = None,
     latex: Annotated[
@@ -26,13 +26,13 @@ def compare(
 
     # A shell writes out runs/NAME/* with the pages, and the page of a sweep, beside the runs.
     folders = [f for f in run_folders if not (f.is_file() or (f / "sweep.json").is_file())]
-    for file in filter(None, (page, latex)):
+    for file in filter(None, (output, latex)):
         check_writable(file)
     with report_corruption(*folders):
-        _compare(folders, page, latex)
+        _compare(folders, output, latex)
 
 
-def _compare(run_folders: list[Path], page: Path | None, latex: Path | None) -> None:
+def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -> None:
     """Print the comparison and write its page, and the table where it is asked for."""
     from fedkd._utils.files import write_text
     from fedkd.experiment.comparison import compare_settings, load_runs
@@ -53,7 +53,7 @@ def _compare(run_folders: list[Path], page: Path | None, latex: Path | None) -> 
     typer.echo()
     print_comparison(runs, students)
     above = os.path.commonpath([folder.resolve().parent for folder in folders.values()])
-    file = page or Path(os.path.relpath(above)) / "comparison.html"
+    file = output or Path(os.path.relpath(above)) / "comparison.html"
     names = {name: str(folder) for name, folder in folders.items()}
     write_text(
         file,

@@ -83,7 +83,7 @@ def _export_figures(run_folder: Path, file: Path | None, to: ExportFormat) -> st
         place = file or folder / to
         check_writable(place, is_dir=True)
         return f"records  {place}  ({TRACKERS[to](records, place)})"
-    target = file or folder / f"figures.{'tex' if to is ExportFormat.LATEX else to}"
+    target = file or folder / f"metrics.{'tex' if to is ExportFormat.LATEX else to}"
     check_writable(target)
     _write_figures(figures, target, to)
     return f"figures  {target}"

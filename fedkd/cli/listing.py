@@ -25,7 +25,7 @@ def list_results(
         seeds = f"{len(run.completed_seeds)}/{len(run.completed_seeds) + len(run.missing_seeds)}"
         seeds = DASH if run.state == "incompatible" else seeds
         rows.append([str(run.folder), run.state, seeds, *(run.best() or (DASH, DASH))])
-    header = ["run", "state", "seeds", "best method", "measure"]
+    header = ["run", "state", "seeds", "best method", "metric"]
     print_table(header, rows, left=5, essential=(1, 4))
     if any(run.state == "incompatible" for run in runs):
         print_text("Incompatible runs were written by another version of fedkd and cannot be read.")

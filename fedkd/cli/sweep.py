@@ -18,7 +18,7 @@ def sweep(
         typer.Option(metavar="KEY=[VALUE,…]", help="values to try; repeat it for more keys"),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option(min=1, help="runs side by side; run.workers when absent")
+        int | None, typer.Option(min=1, help="runs side by side; run.num_workers when absent")
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="run more than 500 runs")] = False,
     quiet: Annotated[bool, typer.Option(help="no progress, only the table")] = False,

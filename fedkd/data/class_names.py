@@ -81,7 +81,7 @@ def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> 
     """Return the names in use, ``keep`` or all; raise :class:`DataError` for fewer than two."""
     in_use = names if keep is None else tuple(_find_name("keep", name, names) for name in keep)
     if len(set(in_use)) != len(in_use) or len(in_use) < 2:
-        remedy = "another column as data.label" if keep is None else "another labels.keep"
+        remedy = "another column as data.label_column" if keep is None else "another labels.keep"
         relation = "be two or more different names"
         raise DataError(expected("labels", list(in_use), relation, remedy))
     return in_use

@@ -40,7 +40,7 @@ from fedkd.data.samples import (
     normalize_text,
 )
 from fedkd.errors import DataError, ScenarioError, expected, one_of
-from fedkd.scenario import config as tables
+from fedkd.scenario.config import DataConfig, LabelsConfig
 
 
 @dataclass(frozen=True)
@@ -63,8 +63,8 @@ class Corpus:
 
 
 def load_corpus(
-    data: tables.DataConfig,
-    labels_config: tables.LabelsConfig,
+    data: DataConfig,
+    labels_config: LabelsConfig,
     seed: int,
     extra_split: str = "train",
 ) -> Corpus:
@@ -143,7 +143,7 @@ def load_corpus(
     )
 
 
-def load_unlabeled(source: str, data: tables.DataConfig) -> tuple[TextDataset, tuple[str, ...]]:
+def load_unlabeled(source: str, data: DataConfig) -> tuple[TextDataset, tuple[str, ...]]:
     """Read the train split of a source without its labels, and return it with its warnings.
 
     Args:
@@ -160,9 +160,7 @@ def load_unlabeled(source: str, data: tables.DataConfig) -> tuple[TextDataset, t
     return TextDataset(table.text, unlabeled, table.domain), content.warnings
 
 
-def _columns(
-    data: tables.DataConfig, text: str, label: str | None, domain: str | None
-) -> ColumnNames:
+def _columns(data: DataConfig, text: str, label: str | None, domain: str | None) -> ColumnNames:
     """Return which columns are read and how, as ``[data]`` says."""
     return ColumnNames(
         text,
@@ -178,8 +176,8 @@ def _columns(
 
 def load_labeled(
     source: str,
-    data: tables.DataConfig,
-    labels_config: tables.LabelsConfig,
+    data: DataConfig,
+    labels_config: LabelsConfig,
     names: tuple[str, ...],
     *,
     domains: bool = False,
@@ -217,7 +215,7 @@ def load_labeled(
     return splits["train"], (*content.warnings, *warnings)
 
 
-def _refuse_lists(labels_config: tables.LabelsConfig, names: tuple[str, ...]) -> None:
+def _refuse_lists(labels_config: LabelsConfig, names: tuple[str, ...]) -> None:
     """Raise :class:`ScenarioError` for positions in an order that nobody has chosen."""
     for key in ("values", "coordinates"):
         given = getattr(labels_config, key)
@@ -326,7 +324,7 @@ def _check_test_labels(sources: Sequence[EncodedSource], names: tuple[str, ...])
 
 
 def _check_no_split_is_empty(
-    splits: dict[str, TextDataset], data: tables.DataConfig, all_splits: Sequence[str]
+    splits: dict[str, TextDataset], data: DataConfig, all_splits: Sequence[str]
 ) -> None:
     if not len(splits["train"]) or not len(splits["test"]):
         empty = "train" if not len(splits["train"]) else "test"
@@ -334,9 +332,9 @@ def _check_no_split_is_empty(
         texts, labels = len(set(rows.text)), len(np.unique(rows.label))
         if empty == "test" and round(data.test_size * texts) == 0 < round(0.2 * texts):
             relation = f"hold out at least one of {texts} texts"
-            raise DataError(expected("data.test_size", data.test_size, relation, "test = 0.2"))
+            raise DataError(expected("data.test_size", data.test_size, relation, "test_size = 0.2"))
         relation = f"leave {empty} rows: of {len(rows)}, {texts} texts and {labels} labels differ"
-        remedy = "a larger source, or another column as data.text or data.label"
+        remedy = "a larger source, or another column as data.text_column or data.label_column"
         raise DataError(expected("data.source", data.source, relation, remedy))
     split = data.transfer.from_
     if data.transfer.source is None and split not in splits:

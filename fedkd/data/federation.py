@@ -131,7 +131,7 @@ def _split(tables: tuple[str | None, ...], seed: int, surroundings: object) -> F
         own, private = taken.dataset, taken.private
         if not len(private):  # on real machines nobody needs them
             relation = "leave private rows, which the server would take all"
-            remedy = f"rows = {max(1, len(choice.private) // 4)} under [server]"
+            remedy = f"max_samples = {max(1, len(choice.private) // 4)} under [server]"
             raise DataError(expected("server.max_samples", server.max_samples, relation, remedy))
         notes += taken.warnings
     test = corpus.splits["test"]

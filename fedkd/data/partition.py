@@ -14,7 +14,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import truncate_name
 from fedkd.data.samples import TextDataset, hash_order, largest_remainder
 from fedkd.errors import DataError, expected, one_of
-from fedkd.scenario import config as tables
+from fedkd.scenario.config import ClientsConfig
 
 _UNSAFE = re.compile(r'[\\/:*?"<>|\x00-\x1f]')
 
@@ -35,7 +35,7 @@ class ClientPartition:
 
 
 def partition(
-    private: TextDataset, test: TextDataset, clients: tables.ClientsConfig, seed: int
+    private: TextDataset, test: TextDataset, clients: ClientsConfig, seed: int
 ) -> tuple[ClientPartition, ...]:
     """Deal private and test rows to the clients; no row has two owners.
 
@@ -57,7 +57,7 @@ def partition(
                 "clients.count",
                 clients.count,
                 f"be at most the number of private rows, {len(private)}",
-                "fewer clients, or fewer data.transfer.rows",
+                "fewer clients, or fewer data.transfer.max_samples",
             )
         )
     if clients.partition.by == "domain":
@@ -111,7 +111,7 @@ def partition_test_set(
 
 
 def _by_domain(
-    private: TextDataset, test: TextDataset, clients: tables.ClientsConfig, seed: int
+    private: TextDataset, test: TextDataset, clients: ClientsConfig, seed: int
 ) -> tuple[ClientPartition, ...]:
     """Give every domain a client; with fewer clients domains are merged, with more they are cut."""
     sizes = Counter(private.domain)

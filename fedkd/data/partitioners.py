@@ -11,14 +11,12 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import TextDataset, hash_order
 from fedkd.errors import DataError, expected
-from fedkd.scenario import config as tables
+from fedkd.scenario.config import ClientsConfig
 
 MAX_ATTEMPTS = 11
 
 
-def partition_indices(
-    private: TextDataset, clients: tables.ClientsConfig, seed: int
-) -> list[Int64Array]:
+def partition_indices(private: TextDataset, clients: ClientsConfig, seed: int) -> list[Int64Array]:
     """Return the indices of each client's rows, ascending.
 
     - ``iid``: parts of one size, at random

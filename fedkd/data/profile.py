@@ -25,7 +25,18 @@ _LABELS = (
     *("intent", "emotion", "topic", "score", "y"),
 )
 _OWNERS = (
-    *("domain", "client", "site", "source", "shop", "store", "hospital", "clinic", "branch"),
+    *(
+        "domain",
+        "client",
+        "party",
+        "site",
+        "source",
+        "shop",
+        "store",
+        "hospital",
+        "clinic",
+        "branch",
+    ),
     *("region", "country", "department", "customer", "company", "organisation", "team"),
 )
 _MAX_LABELS = 200

@@ -13,7 +13,7 @@ from fedkd.data.class_names import EncodedSource
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import TextDataset, format_truncated, normalize_text
-from fedkd.scenario import config as tables
+from fedkd.scenario.config import LabelsConfig
 
 _FEW_ROWS = 3
 _MAX_NAMED = 5
@@ -103,7 +103,7 @@ def find_disjoint_sources(sources: Sequence[EncodedSource]) -> list[str]:
     ][:_MAX_NAMED]
 
 
-def find_unknown_names(labels_config: tables.LabelsConfig, names: Sequence[str]) -> list[str]:
+def find_unknown_names(labels_config: LabelsConfig, names: Sequence[str]) -> list[str]:
     """Warn of positions for labels that no row has and no list declares."""
     return [
         f"labels.{key} has places for {format_truncated(unknown)}, and no row has such a label"

@@ -11,7 +11,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import TextDataset, hash_texts, normalize_text
 from fedkd.errors import DataError, expected
-from fedkd.scenario import config as tables
+from fedkd.scenario.config import DataConfig
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class TransferSplit:
     warnings: tuple[str, ...]
 
 
-def split_transfer_set(corpus: Corpus, data: tables.DataConfig, seed: int) -> TransferSplit:
+def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferSplit:
     """Choose the transfer set of a corpus.
 
     Of the texts that differ in their normal form, ``data.transfer.max_samples`` are taken in the order of
@@ -82,7 +82,7 @@ def split_transfer_set(corpus: Corpus, data: tables.DataConfig, seed: int) -> Tr
             f"{len(train) - len(private)} private rows have the text of a transfer row (dropped)"
         )
     if not len(private):
-        fewer = f"rows = {len(pool) // 4} under [data.transfer]"
+        fewer = f"max_samples = {len(pool) // 4} under [data.transfer]"
         raise DataError(
             expected(
                 "data.transfer.max_samples",

@@ -85,7 +85,9 @@ def load_deployed_scenario(folder: Path) -> Scenario:
 
 def with_default_output(scenario: Scenario) -> Scenario:
     """Return the scenario with its results in ``runs``, wherever the file put them."""
-    return scenario.model_copy(update={"run": scenario.run.model_copy(update={"out": "runs"})})
+    return scenario.model_copy(
+        update={"run": scenario.run.model_copy(update={"output_dir": "runs"})}
+    )
 
 
 def prepare_client_dirs(folder: Path) -> list[str]:
@@ -169,7 +171,7 @@ def _lay_out_seed(
         private, notes = _read_rows(folder, settings, "data.path", deployment)
         rows = len(private)
     if settings.data.test is not None:
-        test, more = _read_rows(folder, settings, "data.test_size", deployment)
+        test, more = _read_rows(folder, settings, "data.test", deployment)
         notes = [*notes, *more]
         if len(test) < _MIN_AVERAGED:
             notes.append(f"averages over {len(test)} test rows nearly tell what is said of each")
@@ -183,7 +185,7 @@ def _lay_out_seed(
     with contextlib.chdir(folder):
         notes = [*notes, *deployment.write_client(draft, home, settings, private, test)]
     config.write(draft)
-    if config.public == TEXTS_DIR:
+    if config.public_dir == TEXTS_DIR:
         write_rows(draft / TEXTS_DIR / "transfer.jsonl", {"text": public.transfer.text})
         write_rows(draft / TEXTS_DIR / "test.jsonl", {"text": public.test.text})
     _replace_files(draft, home)
@@ -207,7 +209,7 @@ def _notes_on_others(config: ClientConfig, policy: PrivacyPolicy) -> Iterator[st
             f"stays as it is: allow_codistillation = true in {POLICY_FILE} lets it learn in rounds"
         )
         yield f"  rounds: the teacher {learns if policy.allow_codistillation else refuses}"
-    if config.pretrains:
+    if config.pretrain_teacher:
         learns = "learns labeled rows of the server's before its own"
         refuses = f"learns its own rows alone: allow_pretraining = true in {POLICY_FILE} adds the server's"
         yield f"  server's rows: the teacher {learns if policy.allow_pretraining else refuses}"
@@ -245,7 +247,7 @@ def _check_near_duplicates(
     policy: PrivacyPolicy, config: ClientConfig, home: Path, transfer: Sequence[str]
 ) -> None:
     """Tell the operator, before anybody asks, of a transfer set that the policy does not allow."""
-    require_local_texts(policy, delivered=config.public == DELIVERED_DIR)
+    require_local_texts(policy, delivered=config.public_dir == DELIVERED_DIR)
     if policy.max_near_duplicate_fraction is not None:
         from fedkd.privacy.near_duplicates import check_near_duplicates  # noqa: PLC0415  # sklearn
 
@@ -255,7 +257,7 @@ def _check_near_duplicates(
 def _read_rows(
     folder: Path, settings: ClientSettings, key: str, deployment: Deployment
 ) -> tuple[TextDataset, Sequence[str]]:
-    """Read the private rows of ``data.path`` or ``data.test_size``; raises :class:`DataError`."""
+    """Read the private rows of ``data.path`` or ``data.test``; raises :class:`DataError`."""
     written = (settings.data.path if key == "data.path" else settings.data.test) or ""
     file = PrivateFile(key, written, folder / written)
     if not written or not deployment.can_read(file.path):
@@ -278,7 +280,7 @@ def _replace_files(staging_dir: Path, home: Path) -> None:
     names = sorted(
         file.relative_to(staging_dir) for file in staging_dir.rglob("*") if file.is_file()
     )
-    trained = (home / "teacher.json").is_file() or any(home.glob("topics/*/figures.json"))
+    trained = (home / "teacher.json").is_file() or any(home.glob("topics/*/metrics.json"))
     changed = [
         str(name)
         for name in names
@@ -370,8 +372,10 @@ def _name_clients(folder: Path, home: RunDirectory, settings: ServerSettings) ->
             write_text(home.client_key(name), key.read_text(encoding="utf-8"))
         else:  # it was revoked
             home.client_key(name).unlink(missing_ok=True)
-    rows = settings.data_path
-    clients = {name: {"rows": rows[name]} if name in rows else {} for name in settings.clients}
+    rows = settings.max_client_samples
+    clients = {
+        name: {"num_samples": rows[name]} if name in rows else {} for name in settings.clients
+    }
     memory = os.path.relpath(folder / STATE_DIR / "receipts", home.root.resolve())
     write_json(home.deployment, {"clients": clients, "memory": memory})
 

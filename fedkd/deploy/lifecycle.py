@@ -212,8 +212,12 @@ def _note_student(folder: Path, log: LogFunction) -> None:
     """Say what finished students are worth to a client, where it has measured them."""
     for file in sorted((folder / STATE_DIR).glob("*/*/student.json")):
         figures = read_json_or_none(file) or {}
-        student, alone = (figures.get(name, {}) for name in ("student", "alone"))
-        if student.get("rows"):
-            beside = f", its own teacher {alone['accuracy']:.3f}" if alone.get("rows") else ""
-            measured = f"accuracy {student['accuracy']:.3f} on {student['rows']} own test rows"
+        student, alone = (figures.get(name, {}) for name in ("student", "local_only"))
+        if student.get("num_samples"):
+            beside = (
+                f", its own teacher {alone['accuracy']:.3f}" if alone.get("num_samples") else ""
+            )
+            measured = (
+                f"accuracy {student['accuracy']:.3f} on {student['num_samples']} own test rows"
+            )
             log(f"student {file.with_name('student').resolve()}: {measured}{beside}")

@@ -34,14 +34,16 @@ class ServerSettings(BaseConfig):
     port: Port = 8443
     clients: tuple[ClientName, ...] = Field(min_length=1)
     flower: str | None = Field(None, description="release of Flower that all machines need")
-    data_path: dict[ClientName, PositiveInt] = Field(
+    max_client_samples: dict[ClientName, PositiveInt] = Field(
         default_factory=dict, description="private rows that a client counts for at most"
     )
 
     @model_validator(mode="after")
     def _check_rows(self) -> Self:
-        for name in self.data_path.keys() - set(self.clients):
-            raise ValueError(expected("rows", name, "name a client", one_of(name, self.clients)))
+        for name in self.max_client_samples.keys() - set(self.clients):
+            raise ValueError(
+                expected("max_client_samples", name, "name a client", one_of(name, self.clients))
+            )
         return self
 
     @property

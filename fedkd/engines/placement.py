@@ -88,9 +88,9 @@ def plan_placement(
 def max_concurrent_clients(resources: ResourcesConfig, machine: MachineResources) -> int:
     """Return how many clients this machine holds at once; at least one, or an error."""
     demands = [
-        ("cpus", resources.num_cpus, machine.cores, "cores"),
-        ("gpus", resources.num_gpus, len(machine.gpus), "GPUs"),
-        ("memory", resources.memory_gb or 0.0, machine.memory / _GB, "GB of memory"),
+        ("num_cpus", resources.num_cpus, machine.cores, "cores"),
+        ("num_gpus", resources.num_gpus, len(machine.gpus), "GPUs"),
+        ("memory_gb", resources.memory_gb or 0.0, machine.memory / _GB, "GB of memory"),
     ]
     for name, amount, available, unit in demands:
         if amount > available:
@@ -109,7 +109,7 @@ def max_concurrent_clients(resources: ResourcesConfig, machine: MachineResources
 
 def check_resources(resources: ResourcesConfig) -> None:
     """Raise :class:`ScenarioError` for an amount that Ray cannot give to one client."""
-    for name, value in (("cpus", resources.num_cpus), ("gpus", resources.num_gpus)):
+    for name, value in (("num_cpus", resources.num_cpus), ("num_gpus", resources.num_gpus)):
         if value > 1 and value != int(value):
             raise ScenarioError(
                 expected(

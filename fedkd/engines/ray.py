@@ -158,7 +158,7 @@ def sort_clients_by_cost(folder: RunDirectory) -> tuple[int, ...]:
 
     def cost(index: int) -> tuple[int, int]:
         kind = MODELS.find(clients[index]["teacher"])
-        return 0 if kind is None else kind.relative_cost, int(clients[index]["rows"])
+        return 0 if kind is None else kind.relative_cost, int(clients[index]["num_samples"])
 
     return tuple(sorted(range(len(clients)), key=cost, reverse=True))
 
@@ -228,7 +228,7 @@ def _raise_if_fatal(code: int, reason: str) -> None:
     if any(name in reason for name in _DEATHS):
         raise EngineError(
             "Expected the process of a client to live, but it died (often for want of memory). "
-            "Try fewer clients at once, by a larger run.resources.memory or cpus; "
+            "Try fewer clients at once, by a larger run.resources.memory_gb or cpus; "
             "the same command goes on from here."
         )
     raise EngineError(

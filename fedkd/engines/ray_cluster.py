@@ -142,7 +142,7 @@ def check_cluster(resources: ResourcesConfig) -> None:
         "GPU": resources.num_gpus,
         "memory": (resources.memory_gb or 0) * _GB,
     }
-    keys = {"CPU": "cpus", "GPU": "gpus", "memory": "memory"}
+    keys = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory_gb"}
     for name, amount in demands.items():
         most = max((node.get(name, 0.0) for node in nodes), default=0.0)
         if amount > most:
@@ -163,7 +163,7 @@ def check_cluster(resources: ResourcesConfig) -> None:
                     "run.resources.memory_gb",
                     resources.memory_gb,
                     f"fit {places:g} times into a node that has room for {places:g} by cores",
-                    "more cpus for each client",
+                    "a larger num_cpus for each client",
                 )
             )
 

@@ -68,8 +68,8 @@ class WorkerPool:
             result, error = pipe.recv()
         except (EOFError, OSError) as lost:
             raise EngineError(
-                "Expected every process of run.workers to stay alive; one has ended, perhaps for "
-                "want of memory. Try the same command again, or a smaller run.workers"
+                "Expected every process of run.num_workers to stay alive; one has ended, perhaps for "
+                "want of memory. Try the same command again, or a smaller run.num_workers"
             ) from lost
         finally:
             self._idle.put(pipe)

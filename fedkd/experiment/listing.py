@@ -67,7 +67,7 @@ class RunInfo:
 
 
 def _best_text(best: Mapping[str, Any] | None) -> tuple[str, str] | None:
-    """Return ``best`` of a summary as a method and, say, "SD 0.025 ± 0.003"."""
+    """Return ``best`` of a summary as a method and, say, "SemD 0.025 ± 0.003"."""
     if best is None:
         return None
     low, high = best["interval"] or (best["mean"],) * 2

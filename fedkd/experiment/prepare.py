@@ -133,20 +133,20 @@ def build_client_config(
     return ClientConfig(
         name=name,
         seed=seed,
-        labels=class_names,
+        class_names=class_names,
         teacher=teacher,
         encoding=scenario.release.encoding,
-        top=scenario.release.top_k,
-        bias=scenario.release.bias_estimator,
+        top_k=scenario.release.top_k,
+        bias_estimator=scenario.release.bias_estimator,
         num_bias_inputs=scenario.release.num_bias_inputs,
-        public=DELIVERED_DIR if scenario.data.transfer.delivery == "server" else texts,
+        public_dir=DELIVERED_DIR if scenario.data.transfer.delivery == "server" else texts,
         faults=scenario.faults,
         secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
         deployed=deployed,
         plugins=plugins,
         density_ratios=scenario.needs_density_ratios,
         rounds=scenario.rounds,
-        pretrains=scenario.server is not None and scenario.server.pretrain_teachers,
+        pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
         student=scenario.student if scenario.clients.evaluate_student else None,
     )
 
@@ -180,8 +180,8 @@ def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, 
     labels = len(federation.class_names)
     return {
         client.name: {
-            "rows": len(client.train),
-            "test_rows": len(client.test),
+            "num_samples": len(client.train),
+            "num_test": len(client.test),
             "label_counts": np.bincount(client.train.label, minlength=labels).tolist(),
             "teacher": scenario.teacher.for_client(index, client.name).model,
         }

@@ -91,8 +91,8 @@ def _run_seeds(
                 continue
             log(f"seed {seed}: {folder.root}")
             before = read_scenario_values(folder.scenario).get("run", {})
-            if folder.done and before.get("references") is False:
-                log("         it ran without run.references; --fresh measures the teachers too")
+            if folder.done and before.get("baselines") is False:
+                log("         it ran without run.baselines; --fresh measures the teachers too")
             prepare_run(scenario, seed)
             if not folder.done:
                 grid_for = grid_for or engines.enter_context(
@@ -100,7 +100,7 @@ def _run_seeds(
                 )
                 run_seed(scenario, seed, grid_for)
             if wanted:
-                with folder.stage("references"):
+                with folder.stage("baselines"):
                     task.add_baselines(scenario, seed, folder)
     return RunResults(base, tuple(folders), task.write_report(base))
 

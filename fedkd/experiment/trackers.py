@@ -15,10 +15,10 @@ from hashlib import sha256
 from pathlib import Path
 
 from fedkd._utils.files import slugify
+from fedkd._utils.imports import import_optional
 from fedkd.experiment.settings import flatten_settings, read_scenario_values
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.summary import Summary
-from fedkd.teachers.base import import_optional
 
 _LONGEST_VALUE = 500  # of a parameter in MLflow's tables
 

@@ -60,9 +60,9 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
 
 
 def aggregation_key_path(method: Method, index: int, key: str) -> str:
-    """Return the path of a key of ``[targets]`` as it holds for one method, by its number."""
+    """Return the path of a key of ``[aggregation]`` as it holds for one method, by its number."""
     own = method.aggregation is not None and key in method.aggregation.model_fields_set
-    return f"method.{index}.targets.{key}" if own else f"targets.{key}"
+    return f"method.{index}.aggregation.{key}" if own else f"aggregation.{key}"
 
 
 def needs_bias(methods: Sequence[Method], settings: AggregationConfig) -> bool:

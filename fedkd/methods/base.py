@@ -10,8 +10,8 @@ A method is one class. This one can be pasted as it stands into a file, ``majori
     from torch import Tensor
 
     from fedkd.aggregation.chunks import weighted_sum
-    from fedkd.methods.base import Method, Targets, stack
-    from fedkd.protocol.predictions import Intake
+    from fedkd.methods.base import Method, Targets, concat_chunks
+    from fedkd.protocol.predictions import TeacherPredictions
     from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -19,15 +19,15 @@ A method is one class. This one can be pasted as it stands into a file, ``majori
         name: Literal["majority"] = "majority"
         smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.1
 
-        def targets(self, intake: Intake, space: LabelSpace) -> Targets:
+        def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
             shares = []
-            for probs, weights in self.iter_chunks(intake):
-                votes = np.eye(intake.labels)[probs.argmax(axis=2)]  # (teachers, rows, labels)
+            for probs, weights in self.iter_chunks(predictions):
+                votes = np.eye(predictions.num_classes)[probs.argmax(axis=2)]  # (teachers, rows, labels)
                 shares.append(weighted_sum(weights, votes))
-            return Targets((1 - self.smoothing) * stack(shares) + self.smoothing / intake.labels)
+            return Targets((1 - self.smoothing) * concat_chunks(shares) + self.smoothing / predictions.num_classes)
 
-        def loss(self, logits: Tensor, targets: Targets, rows: Tensor) -> Tensor:
-            errors = torch.softmax(logits, dim=1) - targets.probs[rows]
+        def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
+            errors = torch.softmax(logits, dim=1) - targets.probs[indices]
             return errors.square().sum(dim=1).mean()  # Brier's score
 
 Without ``loss`` it would be cross-entropy to the targets. A scenario uses it with ::
@@ -110,7 +110,7 @@ class Method(BaseConfig):
         None, description="name in results, instead of one made from keys"
     )
     aggregation: AggregationConfig | None = Field(
-        None, alias="targets", description="keys of [targets] that differ for this method"
+        None, description="keys of [aggregation] that differ for this method"
     )
 
     @abstractmethod
@@ -139,7 +139,7 @@ class Method(BaseConfig):
 
         Args:
             logits: the student's outputs, (batch, outputs), float32 or float64.
-            targets: what :meth:`targets` returned, on the device of the logits.
+            targets: what :meth:`build_targets` returned, on the device of the logits.
             indices: which transfer rows the batch holds, (batch,) int64, on the CPU.
         """
         check_logits(logits, targets)

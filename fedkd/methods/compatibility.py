@@ -1,4 +1,4 @@
-"""Reject ``[targets]`` options that conflict with the privacy settings, method or task."""
+"""Reject ``[aggregation]`` options that conflict with the privacy settings, method or task."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from fedkd.scenario.adversaries import AdversaryConfig
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.privacy import PrivacyConfig
 
-Setting = Literal["secure aggregation", "noisy answers", "noisy labels", "each teacher", "topics"]
+Setting = Literal[
+    "secure aggregation", "noisy-probabilities", "noisy-labels", "each teacher", "topics"
+]
 # How each setting is described in error messages.
 _SETTINGS: Mapping[Setting, str] = {
     "secure aggregation": "secure_aggregation",
-    "noisy answers": "noise on every answer",
-    "noisy labels": "a mechanism that releases labels alone",
+    "noisy-probabilities": "noise on every answer",
+    "noisy-labels": "a mechanism that releases labels alone",
     "each teacher": "a method that learns from each teacher",
     "topics": "[topics]",
 }
@@ -28,7 +30,7 @@ class CompatibilityRule:
     """Some values of a key, and why they do not go together with some settings.
 
     Attributes:
-        key: in ``[targets]``, or "adversary".
+        key: in ``[aggregation]``, or "adversary".
         values: that the obstacles are about. Empty for all but the default.
         conflicts: a few words for each setting in which these values mean nothing or give
             something away.
@@ -45,11 +47,11 @@ _NO_LABELS = "words are no labels"
 _NOT_COVERED = "the noise covers labels alone"
 _FOR_THE_MEAN = "there is no mean to replace"
 COMPATIBILITY_RULES = (
-    CompatibilityRule("prior", ("mean-answer",), {"topics": _NO_LABELS}),
+    CompatibilityRule("prior_correction", ("mean-prediction",), {"topics": _NO_LABELS}),
     CompatibilityRule(
-        "prior",
+        "prior_correction",
         ("bias",),
-        {"secure aggregation": _ALONE, "noisy labels": _NOT_COVERED, "topics": _NO_LABELS},
+        {"secure aggregation": _ALONE, "noisy-labels": _NOT_COVERED, "topics": _NO_LABELS},
     ),
     CompatibilityRule("prior_strength", ("tuned",), {"topics": _NO_LABELS}),
     CompatibilityRule(
@@ -57,20 +59,20 @@ COMPATIBILITY_RULES = (
         ("density-ratio",),
         {
             "secure aggregation": _ALONE,
-            "noisy answers": "no noise covers the ratios",
-            "noisy labels": _NOT_COVERED,
+            "noisy-probabilities": "no noise covers the ratios",
+            "noisy-labels": _NOT_COVERED,
             "topics": "weights = 'likelihood' does it",
         },
     ),
     CompatibilityRule(
         "robust",
-        ("median", "trimmed", "geometric-median"),
+        ("median", "trimmed-mean", "geometric-median"),
         {"secure aggregation": _ONE_SUM, "each teacher": _FOR_THE_MEAN, "topics": _NO_LABELS},
     ),
     CompatibilityRule(
         "robust", ("agreement", "expguard"), {"secure aggregation": _ONE_SUM, "topics": _NO_LABELS}
     ),
-    CompatibilityRule("max_share", (), {"secure aggregation": "clients weigh themselves"}),
+    CompatibilityRule("max_client_weight", (), {"secure aggregation": "clients weigh themselves"}),
     CompatibilityRule("adversary", (), {"topics": _NO_LABELS}),
 )
 
@@ -87,7 +89,7 @@ def check_compatibility(
 
     Args:
         methods: those of the scenario, none for topic models.
-        targets: its ``[targets]``.
+        targets: its ``[aggregation]``.
         privacy: its ``[privacy]``.
         adversaries: its ``[[adversary]]``.
         topics: whether the clients have topic models.
@@ -98,15 +100,20 @@ def check_compatibility(
     if topics:
         common.add("topics")
     asked = _asked(targets) | ({"adversary": len(adversaries)} if adversaries else {})
-    _refuse(asked, common, "targets")
+    _refuse(asked, common, "aggregation")
     for number, method in enumerate(methods):
         own = method.aggregation or AggregationConfig()
         settings: set[Setting] = set()
         if not method.uses_teacher_mean:
             settings.add("each teacher")
-        _refuse(_asked(own), common | settings, f"method.{number}.targets")
+        _refuse(_asked(own), common | settings, f"method.{number}.aggregation")
         rest = asked.keys() - own.model_fields_set
-        _refuse({key: asked[key] for key in rest}, settings, "targets", f"method.{number}.targets")
+        _refuse(
+            {key: asked[key] for key in rest},
+            settings,
+            "aggregation",
+            f"method.{number}.aggregation",
+        )
 
 
 def _asked(table: AggregationConfig) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import GenericArray
-from fedkd.methods import feature_losses as modules
+from fedkd.methods import feature_losses
 from fedkd.methods.base import Targets, check_logits
 from fedkd.methods.dkd_dist import LossWeight, TemperatureMethod
 from fedkd.methods.kd import soft_cross_entropy
@@ -71,9 +71,9 @@ class FeatureMethod(TemperatureMethod):
         teachers = [
             standardize(predictions.read_follow_up(p, question.name)) for p in predictions.clients
         ]
-        width = modules.get_embedding_dim(student)
+        width = feature_losses.get_embedding_dim(student)
         terms = [self.feature_loss(width, rows) for rows in teachers if bool(rows.isfinite().any())]
-        return modules.MeanOverTeachers(terms, self.feature_weight)
+        return feature_losses.MeanOverTeachers(terms, self.feature_weight)
 
     @abstractmethod
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
@@ -91,7 +91,7 @@ class EmbeddingDistillation(FeatureMethod):
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
         """Return the regression of one teacher."""
-        return modules.HintLoss(student_dim, teacher)
+        return feature_losses.HintLoss(student_dim, teacher)
 
 
 class FitNet(FeatureMethod):
@@ -110,7 +110,7 @@ class FitNet(FeatureMethod):
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
         """Return the regression of one teacher."""
-        return modules.HintLoss(student_dim, teacher)
+        return feature_losses.HintLoss(student_dim, teacher)
 
 
 class VID(FeatureMethod):
@@ -124,7 +124,7 @@ class VID(FeatureMethod):
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
         """Return the regression of one teacher, with a variance for each channel."""
-        return modules.VIDLoss(student_dim, teacher)
+        return feature_losses.VIDLoss(student_dim, teacher)
 
 
 class RKD(FeatureMethod):
@@ -140,7 +140,7 @@ class RKD(FeatureMethod):
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
         """Return the relations of one teacher's rows; nothing is learned."""
-        return modules.RKDLoss(teacher, self.distance_weight, self.angle_weight)
+        return feature_losses.RKDLoss(teacher, self.distance_weight, self.angle_weight)
 
 
 class CRD(FeatureMethod):
@@ -158,7 +158,7 @@ class CRD(FeatureMethod):
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
         """Return the contrast with one teacher."""
-        return modules.CRDLoss(student_dim, teacher)
+        return feature_losses.CRDLoss(student_dim, teacher)
 
 
 def standardize(embeddings: GenericArray) -> Tensor:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd.models.base import Classifier
-from fedkd.models.embeddings import last_layer
+from fedkd.training.embeddings import last_layer
 
 INITIAL_VARIANCE, MIN_VARIANCE = 5.0, 1e-5
 PROJECTION_DIM, NUM_NEGATIVES, TEMPERATURE = 128, 512, 0.07

@@ -21,8 +21,8 @@ from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.scenario.config import Geometry, Solver
-from fedkd.transport import solver as transports
 from fedkd.transport.ground_cost import LabelSpace
+from fedkd.transport.solver import EntropicTransport, Transport, build_transport
 
 MAX_IN_MEMORY_FLOATS = (
     2**26
@@ -53,17 +53,13 @@ class TransportTargets(Targets):
         teachers: returns the distributions for the transfer rows of a batch.
     """
 
-    transport: transports.Transport
+    transport: Transport
     teachers: Callable[[Tensor], TeacherBatch]
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """The notes, and how many solves of the loss stopped before their tolerance."""
-        tally = (
-            self.transport.stats
-            if isinstance(self.transport, transports.EntropicTransport)
-            else None
-        )
+        tally = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
         if tally is None or not tally.unconverged:
             return self.notes
         return (
@@ -179,7 +175,7 @@ class KNOT(Method):
             )
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
-        transport = transports.build_transport(
+        transport = build_transport(
             space,
             solver=self.solver,
             epsilon=self.relative_reg,
@@ -217,7 +213,7 @@ class KNOT(Method):
         return loss
 
     def _prepare_teachers(
-        self, predictions: TeacherPredictions, transport: transports.Transport
+        self, predictions: TeacherPredictions, transport: Transport
     ) -> tuple[Tensor, Tensor]:
         """Return each teacher's prepared distributions and weights, row by row."""
         prepared: Float32Array | None = None

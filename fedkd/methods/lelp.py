@@ -56,12 +56,12 @@ class LELP(ConsensusMethod):
 
     ``label_head`` ``none`` sums subclasses to labels, as above: the student is a mixture, which is
     more than plain distillation can teach where labels hide real classes, and less where they hide
-    none. With ``own`` a comes from outputs of its own, and subclasses teach the hidden layer alone;
+    none. With ``separate`` a comes from outputs of its own, and subclasses teach the hidden layer alone;
     a student without one then is that of plain distillation. ``tuned`` takes the better of the two
     on held-out transfer rows, as ``kd`` takes its temperature: no label is looked at.
 
     ``splitter`` ``learned`` is subclass distillation (Müller et al., arXiv 2002.03936): the
-    teachers were trained with S outputs a label (``[teacher] subclasses``) and send those. With
+    teachers were trained with S outputs a label (``[teacher] num_subclasses``) and send those. With
     ``objective = "joint"`` the loss is the paper's, τ² KL(softmax(z/τ) ‖ softmax(f/τ)) over all
     subclasses, whatever β they were sent at. It retrains every teacher for each S, and says no more
     than LELP on few labels unless classes hide in them.
@@ -76,7 +76,7 @@ class LELP(ConsensusMethod):
     objective: Literal["decoupled", "joint"] = Field(
         "decoupled", description="labels and subclasses as two terms, or as one distribution"
     )
-    label_head: Literal["none", "own", "tuned"] = Field(
+    label_head: Literal["none", "separate", "tuned"] = Field(
         "tuned",
         description="outputs of the labels' own beside their subclasses; 'tuned' chooses without "
         "labels, and objective = 'joint' has none",
@@ -133,10 +133,12 @@ class LELP(ConsensusMethod):
         shares = (
             SUBCLASS_WEIGHT_GRID if self.subclass_weight == "tuned" else (self.subclass_weight,)
         )
-        heads = ("none", "own") if self.label_head == "tuned" else (self.label_head,)
+        heads = ("none", "separate") if self.label_head == "tuned" else (self.label_head,)
         if len(shares) * len(heads) == 1:
             return (self,)
-        choices = [{"share": share, "label_head": head} for head in heads for share in shares]
+        choices = [
+            {"subclass_weight": share, "label_head": head} for head in heads for share in shares
+        ]
         return tuple(self.model_copy(update=choice) for choice in choices)
 
     @property
@@ -201,7 +203,10 @@ class LELP(ConsensusMethod):
             subclasses=subclasses,
             weight=float(np.float32(weight)),
             layout=OutputLayout(
-                masses.shape[1], masses.shape[3], self._sum_temperature, self.label_head == "own"
+                masses.shape[1],
+                masses.shape[3],
+                self._sum_temperature,
+                self.label_head == "separate",
             ),
             notes=notes,
         )

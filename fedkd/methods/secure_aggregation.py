@@ -37,7 +37,7 @@ def plan_secure_aggregation(
 
     Args:
         methods: those of the scenario.
-        targets: its ``[targets]``. A strength that is to be tuned is left to the server, which can
+        targets: its ``[aggregation]``. A strength that is to be tuned is left to the server, which can
             tune it on the sum alone.
         privacy: its ``[privacy]``.
         num_clients: how many there are.
@@ -102,7 +102,7 @@ def plan_secure_aggregation(
     if len(strengths) > 1:
         raise ScenarioError(
             expected(
-                "targets.prior_strength",
+                "aggregation.prior_strength",
                 sorted(strengths),
                 "be alike for all methods with secure_aggregation, for clients correct their answers once",
                 "no targets under [[method]], or prior_strength = 'tuned'",
@@ -112,7 +112,7 @@ def plan_secure_aggregation(
     if plan.prior_strength and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
             expected(
-                "targets.prior_strength",
+                "aggregation.prior_strength",
                 plan.prior_strength,
                 "be 'tuned' where every answer is noised: no noise covers a client's mean",
                 "prior_strength = 'tuned'",
@@ -130,13 +130,13 @@ def adapt_to_secure_aggregation(
     methods: Sequence[Method], targets: AggregationConfig, plan: SecureAggregationPlan
 ) -> tuple[Method, ...]:
     """Return the methods as they read a sum, in which the clients' weights and corrections are."""
-    done = {"prior": "none"} if plan.prior_strength else {}
+    done = {"prior_correction": "none"} if plan.prior_strength else {}
     return tuple(
         method.model_copy(
             update={
                 "weights": "uniform",
-                "label": method.key,
-                "combination": targets.for_method(method.aggregation).model_copy(update=done),
+                "display_name": method.key,
+                "aggregation": targets.for_method(method.aggregation).model_copy(update=done),
             }
         )
         for method in methods

@@ -14,7 +14,7 @@ _TOLERANCE = SIMPLEX_TOLERANCE["float16"]
 def check_not_empty(num_samples: int) -> None:
     """Raise :class:`DataError` for a test set without rows, on which no measure is defined."""
     if num_samples == 0:
-        raise DataError(expected("test rows", 0, "be at least 1", "a larger data.test"))
+        raise DataError(expected("test rows", 0, "be at least 1", "a larger data.test_size"))
 
 
 def check_predictions(probs: Float64Array, y_true: Int64Array) -> None:

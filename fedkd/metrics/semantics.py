@@ -12,7 +12,7 @@ from fedkd.metrics.checks import check_predictions
 def semantic_distance(probs: Float64Array, y_true: Int64Array, coordinates: Float64Array) -> float:
     """Return the Semantic Distance of Bhardwaj et al. (KNOT, COLING 2022); lower is better.
 
-    SD = (1/|Y|) Σ_{y∈Y} mean_{x: y(x)=y} ‖Σ_c s_c(x) e_c − e_{y(x)}‖₂, where Y are the labels
+    SemD = (1/|Y|) Σ_{y∈Y} mean_{x: y(x)=y} ‖Σ_c s_c(x) e_c − e_{y(x)}‖₂, where Y are the labels
     present in the truth. Two mistakes on either side of the truth cancel (unlike in
     :func:`wasserstein_error`), and confident predictions score better than unsure ones.
 

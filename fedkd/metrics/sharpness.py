@@ -15,7 +15,7 @@ from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.errors import expected
 
 # Begins the name of such a row, before that of the student it is held against.
-CONTROL_PREFIX = "sharpness-control/"
+CONTROL_PREFIX = "entropy-matched/"
 MIN_POWER, MAX_POWER = 1e-3, 1e3
 MAX_ITERATIONS = 60
 TOLERANCE = 1e-6

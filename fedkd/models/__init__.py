@@ -33,7 +33,7 @@ MODELS = Registry(
     "fedkd.models",
     ModelConfig,
     {
-        "answers": "fedkd.teachers.predictions_file:PredictionsFileTeacher",
+        "predictions": "fedkd.teachers.predictions_file:PredictionsFileTeacher",
         "bow": "fedkd.models.bow.config:BagOfWords",
         "callable": "fedkd.teachers.callable:CallableTeacher",
         "encoder": "fedkd.models.hf.encoder:EncoderModel",
@@ -95,7 +95,7 @@ def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
     """Check the student, and every teacher's table by itself, before clients are known.
 
     Raises:
-        ScenarioError: an unknown kind, key or value, with its path: ``teacher.override.1.widths``;
+        ScenarioError: an unknown kind, key or value, with its path: ``teacher.override.1.hidden_sizes``;
             or a key of another kind than those that the table describes.
     """
     parse_model(student, "student")

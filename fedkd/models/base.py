@@ -9,43 +9,43 @@ A kind is one class, and a classifier that it builds. These can be pasted as the
     from pydantic import Field
     from torch import nn
 
-    from fedkd.models.base import Model
-    from fedkd.models.determinism import forked_generator
-    from fedkd.models.inputs import VectorInputs, as_rows
+    from fedkd.models.base import TrainableModel
+    from fedkd.models.determinism import fork_rng
+    from fedkd.models.inputs import VectorInputs, as_indices
     from fedkd.models.serialization import ModelMetadata, read_metadata, write_metadata
-    from fedkd.models.serialization import check_names, read_weights, write_weights
+    from fedkd.models.serialization import check_class_names, read_weights, write_weights
 
 
-    class Letters(Model):
+    class Letters(TrainableModel):
         model: Literal["letters"] = "letters"
         alphabet: str = Field("etaoinshrdlu", description="letters that are counted")
 
-        def build(self, labels, *, seed, public_texts, fit_texts, cache=None):
-            with forked_generator(seed):
-                return LettersClassifier(labels, self.alphabet)
+        def build(self, num_classes, *, seed, public_texts, fit_texts, cache_dir=None):
+            with fork_rng(seed):
+                return LettersClassifier(num_classes, self.alphabet)
 
         @classmethod
-        def load(cls, folder, cache=None):
+        def load(cls, folder, cache_dir=None):
             metadata = read_metadata(folder)
-            classifier = LettersClassifier(len(metadata.labels), metadata.values["alphabet"])
+            classifier = LettersClassifier(len(metadata.class_names), metadata.values["alphabet"])
             classifier.module.load_state_dict(read_weights(folder))
             return classifier
 
 
     class LettersClassifier:
-        def __init__(self, labels, alphabet):
-            self.labels, self.alphabet = labels, alphabet
-            self.module = nn.Linear(len(alphabet), labels)
+        def __init__(self, num_classes, alphabet):
+            self.num_classes, self.alphabet = num_classes, alphabet
+            self.module = nn.Linear(len(alphabet), num_classes)
 
-        def inputs(self, texts):
+        def featurize(self, texts):
             counts = [[text.lower().count(letter) for letter in self.alphabet] for text in texts]
             return VectorInputs(np.array(counts, np.float32).reshape(len(texts), -1))
 
-        def logits(self, inputs, rows):
-            return self.module(inputs.batch(as_rows(rows))["vectors"])
+        def logits(self, inputs, indices):
+            return self.module(inputs.batch(as_indices(indices))["vectors"])
 
-        def save(self, folder, label_names):
-            names, values = check_names(label_names, self.labels), {"alphabet": self.alphabet}
+        def save(self, folder, class_names):
+            names, values = check_class_names(class_names, self.num_classes), {"alphabet": self.alphabet}
             write_metadata(folder, ModelMetadata("letters", names, values))
             write_weights(folder, self.module.state_dict())
 
@@ -210,7 +210,9 @@ class TrainableModel(ModelConfig):
             relation = (
                 "be absent beside loss and balance_classes, which subclasses are not learned by"
             )
-            raise ValueError(expected("subclasses", self.num_subclasses, relation, "one of them"))
+            raise ValueError(
+                expected("num_subclasses", self.num_subclasses, relation, "one of them")
+            )
         return self
 
     @property
@@ -277,7 +279,7 @@ class DenseClassifier(Classifier, Protocol):
 # output is called.
 CLASS_NAMES_KEY, MAX_TOKENS_KEY, LOWERCASE_KEY, EMPTY_INPUT_KEY = (
     "labels",
-    "max_tokens",
+    "max_length",
     "lower_case",
     "empty",
 )

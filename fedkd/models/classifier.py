@@ -8,7 +8,7 @@ from fedkd.errors import ModelError, expected
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.serialization import METADATA_FILE, read_metadata
-from fedkd.models.subclass_head import MarginalisedClassifier, read_layout
+from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 
 
 def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
@@ -27,7 +27,7 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     if subclasses is None:
         return classifier
     names, layout = subclasses
-    return MarginalisedClassifier(len(names), classifier, layout)
+    return MarginalizedClassifier(len(names), classifier, layout)
 
 
 def load_class_names(folder: Path) -> tuple[str, ...]:

@@ -190,7 +190,7 @@ def check_class_names(class_names: Sequence[str], num_classes: int) -> tuple[str
     """Return the label names, or raise :class:`ModelError` unless there is one per label."""
     if len(class_names) != num_classes:
         raise ModelError(
-            expected("label_names", list(class_names), f"hold {num_classes} names", "one per label")
+            expected("class_names", list(class_names), f"hold {num_classes} names", "one per label")
         )
     return tuple(class_names)
 

@@ -26,21 +26,21 @@ class OutputLayout:
     """How a classifier's outputs are read: (heads, labels, subclasses), flattened in that order.
 
     Attributes:
-        heads: each has subclasses of its own, as those of one teacher are not those of another.
-        subclasses: S, those of a label.
+        num_heads: each has subclasses of its own, as those of one teacher are not those of another.
+        num_subclasses: S, those of a label.
         temperature: τ at which all subclasses of a head were trained as one distribution.
         label_head: whether the labels have outputs of their own, which come first.
     """
 
-    heads: int = 1
-    subclasses: int = 1
+    num_heads: int = 1
+    num_subclasses: int = 1
     temperature: float = 1.0
     label_head: bool = False
 
     @property
     def outputs_per_class(self) -> int:
         """How many outputs stand for one label."""
-        return self.heads * self.subclasses + self.label_head
+        return self.num_heads * self.num_subclasses + self.label_head
 
     def num_outputs(self, num_classes: int) -> int:
         """Return how many outputs a classifier of so many labels has."""
@@ -50,7 +50,7 @@ class OutputLayout:
         """Return subclass logits f (batch, heads, labels, subclasses) of outputs (batch, all)."""
         labels = outputs.shape[1] // self.outputs_per_class
         inside = outputs[:, labels * self.label_head :]
-        return inside.reshape(outputs.shape[0], self.heads, labels, self.subclasses)
+        return inside.reshape(outputs.shape[0], self.num_heads, labels, self.num_subclasses)
 
     def class_logits(self, outputs: Tensor) -> Tensor:
         """Return label logits a (batch, labels): the label head's, else τ log Σ_s exp(f/τ).
@@ -67,9 +67,9 @@ class OutputLayout:
         """Return a name for each output."""
         subclasses = tuple(
             f"{name}/{head}.{number}"
-            for head in range(self.heads)
+            for head in range(self.num_heads)
             for name in class_names
-            for number in range(self.subclasses)
+            for number in range(self.num_subclasses)
         )
         return (*class_names, *subclasses) if self.label_head else subclasses
 
@@ -78,7 +78,7 @@ DEFAULT_LAYOUT = OutputLayout()
 
 
 @dataclass(frozen=True)
-class MarginalisedClassifier:
+class MarginalizedClassifier:
     """A classifier of subclasses that answers for labels, as its layout says.
 
     Attributes:
@@ -126,12 +126,12 @@ def describe_layout(layout: OutputLayout) -> str:
     tau = layout.temperature
     if layout.label_head:
         rule = "leave out the outputs `label/…`"
-    elif tau == 1 and layout.heads == 1:
+    elif tau == 1 and layout.num_heads == 1:
         rule = "add up the probabilities of `label/…`"
     else:
-        mean = "" if layout.heads == 1 else ", the mean over the sets,"
+        mean = "" if layout.num_heads == 1 else ", the mean over the sets,"
         rule = f"make a label's logit {tau:g} · log Σ exp(f / {tau:g}) of its outputs f{mean}"
-    return _README.format(count=layout.subclasses, heads=layout.heads, rule=rule)
+    return _README.format(count=layout.num_subclasses, heads=layout.num_heads, rule=rule)
 
 
 def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
@@ -142,8 +142,8 @@ def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
     try:
         facts = json.loads(file.read_text(encoding="utf-8"))
         layout = OutputLayout(
-            int(facts["heads"]),
-            int(facts["subclasses"]),
+            int(facts["num_heads"]),
+            int(facts["num_subclasses"]),
             float(facts["temperature"]),
             bool(facts["label_head"]),
         )

@@ -8,23 +8,23 @@ they are exactly one Gaussian.
 
 One answer with Gaussian noise as large as its sensitivity, and a hundred of them:
 
->>> round(epsilon_rdp([Event("gaussian", 1.0)], delta=1e-5), 2)
+>>> round(epsilon_rdp([PrivacyEvent("gaussian", 1.0)], delta=1e-5), 2)
 4.73
->>> round(epsilon_pld([Event("gaussian", 1.0)], delta=1e-5), 2)
+>>> round(epsilon_pld([PrivacyEvent("gaussian", 1.0)], delta=1e-5), 2)
 4.38
->>> round(epsilon_rdp([Event("gaussian", 1.0, count=100)], delta=1e-5), 1)
+>>> round(epsilon_rdp([PrivacyEvent("gaussian", 1.0, count=100)], delta=1e-5), 1)
 96.1
 
 DP-SGD with noise multiplier 4, sampling rate 0.01 and 10,000 steps, for which Abadi et al. (2016)
 state 1.26; the bound has been tightened since:
 
->>> round(epsilon_rdp([Event("sampled-gaussian", 4.0, count=10_000, rate=0.01)], delta=1e-5), 2)
+>>> round(epsilon_rdp([PrivacyEvent("sampled-gaussian", 4.0, count=10_000, rate=0.01)], delta=1e-5), 2)
 1.04
 
 How much noise keeps 100 steps at rate 0.2 within an epsilon of 3:
 
->>> steps = lambda noise: Event("sampled-gaussian", noise, count=100, rate=0.2)
->>> round(calibrate(steps, epsilon=3, delta=1e-5), 2)
+>>> steps = lambda noise: PrivacyEvent("sampled-gaussian", noise, count=100, rate=0.2)
+>>> round(calibrate_noise(steps, epsilon=3, delta=1e-5), 2)
 3.21
 """
 

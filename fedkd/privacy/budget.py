@@ -219,7 +219,7 @@ def start_new_budget(root: Path, client: str, reason: str, texts: Iterable[str])
         spent, seen = _read_spent(root), read_json_or_none(root / SEEN_FILE)
         known = [-1 if spent is None else spent.number, seen if isinstance(seen, int) else -1]
         number = max(*known, *(line.get("number", -1) for line in lines), -1) + 1
-        totals = Totals(events=[], units=[], rows=0, bytes=0)
+        totals = Totals(events=[], units=[], num_samples=0, bytes=0)
         known_rows = _known_rows(root)
         # Without the key that marked them nobody can tell old rows from new ones.
         unreadable = bool(known_rows) and not (root / KEY_FILE).is_file()
@@ -243,13 +243,15 @@ def start_new_budget(root: Path, client: str, reason: str, texts: Iterable[str])
 
 def _sum_up(lines: Iterable[LedgerEntry], known: Totals) -> Totals:
     """Return what all budgets in a ledger have spent together, and at least what is known."""
-    sums = Totals(events=[], units=[], rows=0, bytes=0)
+    sums = Totals(events=[], units=[], num_samples=0, bytes=0)
     for line in lines:
-        if "begins" in line:
-            sums = _at_least(sums, line["begins"])
+        if "opening_totals" in line:
+            sums = _at_least(sums, line["opening_totals"])
         sums["units"].append(get_privacy_unit(line))
         sums["events"] += [] if line["event"] is None else [line["event"]]
-        sums["rows"] += 0 if line["rows"] is None else line["rows"][1] - line["rows"][0]
+        sums["num_samples"] += (
+            0 if line["row_range"] is None else line["row_range"][1] - line["row_range"][0]
+        )
         sums["bytes"] += line["wire_bytes"]
     return _at_least(sums, known)
 
@@ -260,9 +262,9 @@ def _at_least(sums: Totals, known: Totals) -> Totals:
         count_events(map(PrivacyEvent.from_dict, totals["events"])) for totals in (sums, known)
     )
     events = [replace(event, count=count).to_dict() for event, count in (first | second).items()]
-    rows, size = max(sums["rows"], known["rows"]), max(sums["bytes"], known["bytes"])
+    rows, size = max(sums["num_samples"], known["num_samples"]), max(sums["bytes"], known["bytes"])
     units = sorted({*sums["units"], *known["units"]}, key=str)
-    return Totals(events=events, units=units, rows=rows, bytes=size)
+    return Totals(events=events, units=units, num_samples=rows, bytes=size)
 
 
 def _mark_rows(root: Path, texts: Iterable[str]) -> set[str]:

@@ -33,11 +33,11 @@ _UNITS = {
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Return an entry of the ledger in a sentence."""
     subject = _KINDS.get(str(entry["kind"]), str(entry["kind"]))
-    if REFUSED in entry["figures"]:
+    if REFUSED in entry["metric_names"]:
         return f"a refusal of this: {subject}"
-    if entry["rows"] is None:
+    if entry["row_range"] is None:
         return f"{subject}; exact, and covered by no guarantee"
-    rows = int(entry["rows"][1]) - int(entry["rows"][0])
+    rows = int(entry["row_range"][1]) - int(entry["row_range"][0])
     if "frequencies" in entry["arrays"]:
         subject = "words of private documents, and how many of these hold each"
         rows = int(entry["arrays"]["frequencies"]["shape"][0])

@@ -6,10 +6,10 @@ leaves none for the rows behind it, whatever was paid for the others.
 
 >>> def entry(unit, epsilon):
 ...     account = {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": None}
-...     return {"kind": "probabilities", "rows": [0, 9], "mechanism": "gaussian", **account}
->>> promised([entry("client", 2.0), entry("record", 5.625)])
+...     return {"kind": "probabilities", "row_range": [0, 9], "mechanism": "gaussian", **account}
+>>> compose_guarantee([entry("client", 2.0), entry("record", 5.625)])
 Guarantee(unit='record', delta=1e-05, epsilon_rdp=5.625, epsilon_pld=None)
->>> promised([entry(None, None), entry("record", 5.625)]).unit is None
+>>> compose_guarantee([entry(None, None), entry("record", 5.625)]).unit is None
 True
 """
 
@@ -30,9 +30,9 @@ PRIVACY_UNITS = (
     "document",
     UNPROTECTED,
 )  # each protects all that stand behind it
-_TRAININGS = ("train", "digest")
+_TRAININGS = ("train", "codistill")
 # Fields of a training reply that reveal nothing new: the sample count is reported anyway.
-_HARMLESS = {"rows", REFUSED, REFUSED_KEY, REFUSED_CODE}
+_HARMLESS = {"num_samples", REFUSED, REFUSED_KEY, REFUSED_CODE}
 
 
 @dataclass(frozen=True)
@@ -65,15 +65,15 @@ def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
     since: list[Mapping[str, Any]] = []
     units: set[str | None] = set()
     for entry in entries:
-        if "begins" in entry:
-            units = set(entry["begins"]["units"])
+        if "opening_totals" in entry:
+            units = set(entry["opening_totals"]["units"])
             since = since if units else []
         since.append(entry)
         units.add(get_privacy_unit(entry))
     unit = weakest_unit(units)
     if unit is None:
         return Guarantee()
-    covered = [entry for entry in since if entry["rows"] is not None]
+    covered = [entry for entry in since if entry["row_range"] is not None]
     # An entry's epsilon is a running total; lists of words alone are totalled by themselves.
     words = [entry for entry in covered if entry["mechanism"] == laplace_threshold.NAME]
     others = [entry for entry in covered if entry["mechanism"] != laplace_threshold.NAME]
@@ -109,10 +109,10 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
 
 def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     """Return whom an entry's guarantee protects; None for a reply that tells of no private row."""
-    if entry["rows"] is not None:
+    if entry["row_range"] is not None:
         bounded = entry["epsilon_rdp"] is not None and entry["unit"] in PRIVACY_UNITS
         return str(entry["unit"]) if bounded else UNPROTECTED
-    figures = set(entry["figures"])
+    figures = set(entry["metric_names"])
     telling = entry["kind"] == "evaluate" or (entry["kind"] in _TRAININGS and figures - _HARMLESS)
     return UNPROTECTED if telling else None
 

@@ -40,7 +40,7 @@ INCOMPATIBLE_HINT = (
 
 
 EventValues = Annotated[
-    dict[str, Any], AfterValidator(lambda values: PrivacyEvent.of(values).values())
+    dict[str, Any], AfterValidator(lambda values: PrivacyEvent.from_dict(values).to_dict())
 ]
 
 
@@ -52,7 +52,7 @@ class Totals(TypedDict):
 
     events: list[EventValues]
     units: list[Annotated[str, Field(pattern=f"^({'|'.join(PRIVACY_UNITS)})$")] | None]
-    rows: int
+    num_samples: int
     bytes: int
 
 
@@ -64,33 +64,33 @@ class LedgerEntry(TypedDict):
         request: the server's name for the question.
         kind: kind of release, or of request where the reply is figures.
         arrays: shape and dtype of every array by name.
-        figures: names of the figures.
+        metric_names: names of the figures.
         set: fingerprint of the public set that a release answers for.
-        rows: the half-open block of its rows.
+        row_range: the half-open block of its rows.
         payload_bytes: bytes of the arrays.
         wire_bytes: bytes of the whole reply.
         sha256: digest of what left.
-        made: what was done to the values, in words.
+        processing: what was done to the values, in words.
         epsilon_spent: running total of epsilon as the release itself tells it.
         mechanism: the next seven are those of :class:`~fedkd.protocol.release.PrivacyCost`.
-        plain: all of this in a sentence.
+        description: all of this in a sentence.
         receipt: the client's signature, on real machines; it covers the hash, and no hash covers it.
         run: configuration and seed, where a deployed client's runs share one ledger.
         origin: names the noise in a release, or in the teacher behind it, there.
-        begins: what a budget begins with; only the entry of no run that begins one has it.
+        opening_totals: what a budget begins with; only the entry of no run that begins one has it.
     """
 
     client: str
     request: str
     kind: str
     arrays: dict[str, dict[str, Any]]
-    figures: list[str]
+    metric_names: list[str]
     set: str | None
-    rows: Annotated[list[int], Len(2, 2)] | None
+    row_range: Annotated[list[int], Len(2, 2)] | None
     payload_bytes: int
     wire_bytes: int
     sha256: str
-    made: str
+    processing: str
     epsilon_spent: float | None
     mechanism: str
     parameters: dict[str, Any]
@@ -99,10 +99,10 @@ class LedgerEntry(TypedDict):
     event: EventValues | None
     epsilon_rdp: float | None
     epsilon_pld: float | None
-    plain: str
+    description: str
     run: NotRequired[str]
     origin: NotRequired[str]
-    begins: NotRequired[Totals]
+    opening_totals: NotRequired[Totals]
     number: NotRequired[int]
     format_version: NotRequired[int]
     previous: NotRequired[str]
@@ -132,13 +132,13 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
             "request": request,
             "kind": release.kind,
             "arrays": arrays,
-            "figures": [],
+            "metric_names": [],
             "set": release.transfer_id,
-            "rows": list(release.row_range),
+            "row_range": list(release.row_range),
             "payload_bytes": release.payload_bytes,
             "wire_bytes": size,
             "sha256": hash_release(release),
-            "made": release.mechanism,
+            "processing": release.mechanism,
             "epsilon_spent": release.epsilon_spent,
             **release.privacy_cost.to_dict(),
         }
@@ -163,13 +163,13 @@ def metrics_entry(
             "request": request,
             "kind": kind,
             "arrays": {},
-            "figures": names,
+            "metric_names": names,
             "set": None,
-            "rows": None,
+            "row_range": None,
             "payload_bytes": 0,
             "wire_bytes": len(content),
             "sha256": hashlib.sha256(content).hexdigest(),
-            "made": "exact",
+            "processing": "exact",
             "epsilon_spent": None,
             **PrivacyCost().to_dict(),
         }
@@ -187,12 +187,12 @@ def new_budget_entry(client: str, reason: str, totals: Totals, number: int) -> L
     """
     entry = metrics_entry(client, f"budget/{number}", "budget", [], b"")
     plain = f"another budget begins: {reason}"
-    place = {"run": "", "begins": totals, "number": number}
-    return cast("LedgerEntry", {**entry, "made": reason, "plain": plain, **place})
+    place = {"run": "", "opening_totals": totals, "number": number}
+    return cast("LedgerEntry", {**entry, "processing": reason, "description": plain, **place})
 
 
 def _with_words(entry: dict[str, Any]) -> LedgerEntry:
-    return cast("LedgerEntry", entry | {"plain": describe_entry(entry)})
+    return cast("LedgerEntry", entry | {"description": describe_entry(entry)})
 
 
 def hash_release(release: Release) -> str:
@@ -206,7 +206,7 @@ def hash_release(release: Release) -> str:
 
 def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return what both sides must agree on: no place in a chain, and no words of a version."""
-    own = (*CHAIN_KEYS, "run", "origin", "plain")
+    own = (*CHAIN_KEYS, "run", "origin", "description")
     return {key: value for key, value in entry.items() if key not in own}
 
 
@@ -274,7 +274,7 @@ class Ledger:
         return {
             "events": [event.to_dict() for event in self.events],
             "units": sorted(self.units, key=str),
-            "rows": self.samples_released,
+            "num_samples": self.samples_released,
             "bytes": self.bytes_sent,
         }
 
@@ -331,19 +331,19 @@ class Ledger:
     def _add(self, entry: LedgerEntry) -> None:
         self._entries[_identity(entry)] = entry
         self.hashes[entry["number"]] = entry["hash"]
-        if "begins" in entry:
-            self.budget_start, totals = entry["number"], entry["begins"]
+        if "opening_totals" in entry:
+            self.budget_start, totals = entry["number"], entry["opening_totals"]
             self.spent = count_events(map(PrivacyEvent.from_dict, totals["events"]))
             self.units = set(totals["units"])
-            self.samples_released, self.bytes_sent = totals["rows"], totals["bytes"]
+            self.samples_released, self.bytes_sent = totals["num_samples"], totals["bytes"]
         self.bytes_sent += entry["wire_bytes"]
         self.units.add(get_privacy_unit(entry))
         if entry["event"] is not None:
             events = count_events([PrivacyEvent.from_dict(entry["event"])])
             self.spent += events
             self.accounted |= {(event, entry.get("origin")) for event in events}
-        if entry["rows"] is not None:
-            rows = (entry["rows"][0], entry["rows"][1])
+        if entry["row_range"] is not None:
+            rows = (entry["row_range"][0], entry["row_range"][1])
             self.samples_released += 0 if self.has_released(entry) else rows[1] - rows[0]
             self._releases.add(_release_identity(entry))
             public_set = (entry.get("run"), entry["kind"], str(entry["set"]))
@@ -416,7 +416,9 @@ def _follows(entry: LedgerEntry, number: int, previous: str) -> bool:
     """Whether an entry is whole and comes after that of this number and hash."""
     body = {key: value for key, value in entry.items() if key not in ("hash", RECEIPT)}
     after = entry.get("number", -1) - number
-    linked = entry.get("previous") == previous and (after == 1 or (after > 1 and "begins" in entry))
+    linked = entry.get("previous") == previous and (
+        after == 1 or (after > 1 and "opening_totals" in entry)
+    )
     return linked and entry.get("hash") == _hash(body)
 
 
@@ -425,13 +427,13 @@ def _identity(entry: LedgerEntry) -> Hashable:
 
     Coarse answers are often equal for other rows, which count by themselves.
     """
-    rows = entry["kind"], entry["set"], tuple(entry["rows"] or ())
+    rows = entry["kind"], entry["set"], tuple(entry["row_range"] or ())
     return entry.get("run"), entry.get("origin"), rows, *entry_key(entry)
 
 
 def _release_identity(entry: LedgerEntry) -> Hashable:
     """Return what makes a release tell nothing new: the same noise on the same values."""
-    rows = tuple(entry["rows"] or ())
+    rows = tuple(entry["row_range"] or ())
     return entry["kind"], entry["set"], rows, entry["sha256"], entry.get("origin")
 
 

@@ -211,8 +211,10 @@ def _differences(
 
 
 def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> ClientTotals:
-    blocks = {(e["kind"], e["set"], tuple(e["rows"])) for e in entries if e["rows"] is not None}
-    releases = [entry for entry in entries if entry["rows"] is not None]
+    blocks = {
+        (e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"] is not None
+    }
+    releases = [entry for entry in entries if entry["row_range"] is not None]
     covered = [entry for entry in releases if entry["epsilon_rdp"] is not None]
     return ClientTotals(
         client=client,
@@ -222,7 +224,7 @@ def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) ->
         wire_bytes=sum(entry["wire_bytes"] for entry in entries),
         mechanism=", ".join(map(mechanism_label, dict.fromkeys(e["mechanism"] for e in releases)))
         or "none",
-        metric_names=tuple(sorted({name for entry in entries for name in entry["figures"]})),
+        metric_names=tuple(sorted({name for entry in entries for name in entry["metric_names"]})),
         guarantee=guarantee,
         partial_guarantee=compose_guarantee(covered),
     )

@@ -130,8 +130,8 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
             min, client_policy.vocabulary_epsilon, scenario_policy.vocabulary_epsilon
         ),
         "mechanism": mechanism,
-        "accepts": client_policy.allowed_mechanisms,
-        "requests": _merge_requests(client_policy, scenario_policy, mechanism),
+        "allowed_mechanisms": client_policy.allowed_mechanisms,
+        "allowed_requests": _merge_requests(client_policy, scenario_policy, mechanism),
         "max_queries": _choose(min, client_policy.max_queries, scenario_policy.max_queries),
         "max_bytes": _choose(min, client_policy.max_bytes, scenario_policy.max_bytes),
         "min_train_samples": max(
@@ -169,7 +169,9 @@ def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
     mechanism = get_mechanism(policy)
     if num_samples is not None and num_samples < mechanism.min_train_samples:
         relation = f"be at least {mechanism.min_train_samples} for {mechanism.name!r}"
-        raise PolicyError(expected("private rows", "fewer", relation, "fewer mechanism.teachers"))
+        raise PolicyError(
+            expected("private rows", "fewer", relation, "fewer mechanism.num_teachers")
+        )
     if policy.epsilon is not None and mechanism.unit is None:
         raise PolicyError(
             expected(
@@ -229,7 +231,7 @@ def check_requests(policy: PrivacyPolicy, requested: Mapping[RequestKind, str]) 
         if kind in policy.covered_requests:
             given, remedy = (
                 list(policy.allowed_requests or ()),
-                "adding it, or leaving requests out",
+                "adding it, or leaving allowed_requests out",
             )
             relation = f"hold {kind!r}, which {source} asks for"
             raise PolicyError(expected("privacy.allowed_requests", given, relation, remedy))
@@ -244,11 +246,11 @@ def restrict_requests(policy: PrivacyPolicy, requested: Collection[RequestKind])
     One whose list lacks digests says so to each, for without a word it would be out of the round.
     """
     kinds = tuple(kind for kind in policy.effective_requests if kind in requested)
-    if "digest" in requested and "digest" not in kinds:
+    if "codistill" in requested and "codistill" not in kinds:
         return policy.model_copy(
-            update={"requests": (*kinds, "digest"), "allow_codistillation": False}
+            update={"allowed_requests": (*kinds, "codistill"), "allow_codistillation": False}
         )
-    return policy.model_copy(update={"requests": kinds})
+    return policy.model_copy(update={"allowed_requests": kinds})
 
 
 def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> None:
@@ -304,7 +306,7 @@ def _merge_mechanisms(client_policy: PrivacyPolicy, mechanism: MechanismSpec) ->
                 "privacy.mechanism",
                 mechanism.name,
                 f"be one of {', '.join(allowed)}",
-                f"accepts = ['{mechanism.name}'] in {POLICY_FILE}",
+                f"allowed_mechanisms = ['{mechanism.name}'] in {POLICY_FILE}",
             )
         )
     return mechanism

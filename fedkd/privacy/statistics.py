@@ -42,7 +42,7 @@ DEFAULT_NOISE = 8.0
 
 def statistic_noise(policy: PrivacyPolicy) -> float | None:
     """Return σ for the ratios under a policy; None where they leave as they are."""
-    if get_mechanism(policy).protection != "private teacher":
+    if get_mechanism(policy).protection != "dp-training":
         return None
     if policy.epsilon is None:
         return DEFAULT_NOISE

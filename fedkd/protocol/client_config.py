@@ -30,14 +30,14 @@ class ClientConfig:
     Attributes:
         name: the client's name.
         seed: the run's seed, from which the client derives its own draws.
-        labels: names of all labels, in the order that everybody shares.
+        class_names: names of all labels, in the order that everybody shares.
         teacher: the kind of teacher and its settings.
         encoding: how its probabilities cross.
-        bias: how its bias vector is computed, from the mean answer or from the likeliest labels.
+        bias_estimator: how its bias vector is computed, from the mean answer or from the likeliest labels.
         num_bias_inputs: random inputs behind the bias vector.
-        public: folder of the public texts, relative to the client's own.
+        public_dir: folder of the public texts, relative to the client's own.
         faults: what it does wrong on purpose, in a simulation.
-        top: labels of a row that the encoding "top-k" keeps.
+        top_k: labels of a row that the encoding "top-k" keeps.
         secure_aggregation: no answer of its own leaves, only a masked one, as part of a sum.
         deployed: a real client, which mixes a secret of its own into the noise that protects it. A
             simulated one does not, so that runs can be repeated.
@@ -46,20 +46,20 @@ class ClientConfig:
         ground_cost: between labels, for the attack "farthest" and a teacher's ``loss``.
         density_ratios: whether it has agreed to release density ratios.
         rounds: how its teacher learns from digests. None: it takes none.
-        pretrains: whether its teacher learns labeled rows of the server's before its own.
+        pretrain_teacher: whether its teacher learns labeled rows of the server's before its own.
         student: the kind and settings of the finished student that it will measure. None: of none.
     """
 
     name: str
     seed: int
-    labels: tuple[str, ...]
+    class_names: tuple[str, ...]
     teacher: ModelSpec
     encoding: Encoding
-    bias: Literal["mean", "argmax"]
+    bias_estimator: Literal["mean", "argmax"]
     num_bias_inputs: int
-    public: str
+    public_dir: str
     faults: FaultsConfig = field(default_factory=FaultsConfig)
-    top: int = 8
+    top_k: int = 8
     secure_aggregation: bool = False
     deployed: bool = False
     plugins: tuple[str, ...] = ()
@@ -68,7 +68,7 @@ class ClientConfig:
     density_ratios: bool = False
     rounds: RoundsConfig | None = None
     student: ModelSpec | None = None
-    pretrains: bool = False
+    pretrain_teacher: bool = False
 
     def write(self, folder: Path) -> None:
         """Write the configuration into the client's folder."""
@@ -91,7 +91,7 @@ def read_client_config(folder: Path) -> ClientConfig:
     """Read the configuration in a client's folder, and import the plugins that it names."""
     values: dict[str, Any] = json.loads((folder / CLIENT_CONFIG_FILE).read_text(encoding="utf-8"))
     plugins = load_plugins(values.pop("plugins"))
-    labels = tuple(values.pop("labels"))
+    labels = tuple(values.pop("class_names"))
     values["ground_cost"] = tuple(map(tuple, values["ground_cost"]))
     teacher = ModelSpec(**values.pop("teacher"))
     faults = FaultsConfig(**values.pop("faults"))
@@ -102,7 +102,7 @@ def read_client_config(folder: Path) -> ClientConfig:
     if values["student"] is not None:
         values["student"] = ModelSpec(**values["student"])
     return ClientConfig(
-        labels=labels,
+        class_names=labels,
         teacher=teacher,
         faults=faults,
         plugins=plugins,

@@ -30,7 +30,7 @@ REFUSED = "refused"  # why a client learns nothing from a digest
 REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
 DESCRIPTION = "description"
 ARRAYS = "release.arrays"
-METADATA = "release.facts"
+METADATA = "release.metadata"
 _NO_EPSILON = "none"
 _ACCOUNT = TypeAdapter(PrivacyCost)
 _FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
@@ -153,7 +153,7 @@ def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
         "stop": release.row_range[1],
         "mechanism": release.mechanism,
         "epsilon_spent": epsilon,
-        "account": _account_text(release.privacy_cost),
+        "privacy_cost": _account_text(release.privacy_cost),
         "schema": release.schema,
         "request_id": request_id,
     }
@@ -189,7 +189,7 @@ def parse_release(content: RecordDict, request_id: str) -> Release:
             mechanism=str(facts["mechanism"]),
             epsilon_spent=None if epsilon == _NO_EPSILON else float(epsilon),
             schema=int(str(facts["schema"])),
-            privacy_cost=_account(str(facts["account"])),
+            privacy_cost=_account(str(facts["privacy_cost"])),
         )
     except (KeyError, ValueError, TypeError) as error:
         raise rejected("release", type(error).__name__, "decode") from error
@@ -215,7 +215,9 @@ def _account(text: str) -> PrivacyCost:
         _ACCOUNT.validate_python(values)
         return PrivacyCost(**values)
     except (TypeError, ValueError, RecursionError) as error:
-        raise rejected("account", type(error).__name__, "be one that a client writes") from error
+        raise rejected(
+            "privacy_cost", type(error).__name__, "be one that a client writes"
+        ) from error
 
 
 def description_content(fields: Fields) -> RecordDict:
@@ -242,7 +244,7 @@ def parse_metrics(content: RecordDict) -> Metrics:
     try:
         return {key: float(str(value)) for key, value in content.metric_records[METRICS].items()}
     except (KeyError, ValueError) as error:  # records of another kind, or lists of figures
-        raise rejected("figures", type(error).__name__, "decode") from error
+        raise rejected("metrics", type(error).__name__, "decode") from error
 
 
 def get_metric_names(content: RecordDict) -> list[str]:

@@ -78,7 +78,7 @@ class TeacherPredictions:
     prior_factors: Float64Array | None = None
     prior_strength: float = 0.0
     trust_weights: Float64Array | None = None
-    robust: Literal["none", "median", "trimmed", "geometric-median"] = "none"
+    robust: Literal["none", "median", "trimmed-mean", "geometric-median"] = "none"
     headers: dict[str, NpyHeader] = field(default_factory=dict, repr=False, compare=False)
 
     def path(self, client: str) -> Path:

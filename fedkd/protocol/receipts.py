@@ -144,5 +144,5 @@ def read_client_registry(folder: RunDirectory) -> ClientRegistry | None:
 
 def _statement(facts: EntryFields, run: str, number: int, entry_hash: str) -> bytes:
     """Return the bytes that are signed."""
-    values = {"facts": dict(facts), "run": run, "number": number, "hash": entry_hash}
+    values = {"entry": dict(facts), "run": run, "number": number, "hash": entry_hash}
     return json.dumps(values, sort_keys=True).encode()

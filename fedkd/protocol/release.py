@@ -223,7 +223,7 @@ def check_header(
         ("kind", release.kind, kind),
         ("transfer_id", release.transfer_id, transfer_id),
         ("label_id", release.label_id, label_id),
-        ("rows", tuple(release.row_range), tuple(row_range)),
+        ("row_range", tuple(release.row_range), tuple(row_range)),
         ("arrays", sorted(release.arrays), sorted(arrays)),
     ):
         if value != due:

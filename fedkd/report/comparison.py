@@ -190,7 +190,7 @@ def _test_rows(result: SeedResult) -> SortedTestSet | None:
     if not texts.is_file() or not result.folder.predictions_file.is_file():
         return None
     arrays = read_arrays(result.folder.predictions_file)
-    truth = arrays["truth"].astype(np.int64)
+    truth = arrays["y_true"].astype(np.int64)
     rows = read_rows(texts)["text"]
     order = sorted(range(len(rows)), key=lambda row: (str(rows[row]), truth[row]))
     probs = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fedkd._utils.files import write_text
 from fedkd.models.base import CLASS_NAMES_KEY
-from fedkd.models.onnx_export import OPSET, ExportResult
+from fedkd.onnx_export import OPSET, ExportResult
 from fedkd.report.parts import render_template
 
 

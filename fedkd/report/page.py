@@ -116,7 +116,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
 
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     first = results[0]
-    rows = sum(int(client.get("rows") or 0) for client in first.clients.values())
+    rows = sum(int(client.get("num_samples") or 0) for client in first.clients.values())
     return [
         describe_seeds(results),
         ("Clients", str(len(first.clients))),
@@ -146,7 +146,7 @@ def _table_note(summary: Summary) -> str:
 def _groups(summary: Summary) -> list[ScoreGroup]:
     groups = {
         "Methods": summary.methods_in_order,
-        "References": summary.select_baselines(MAX_TEACHERS),
+        "Baselines": summary.select_baselines(MAX_TEACHERS),
     }
     shown = [
         ScoreGroup(title, tuple(_score_row(row, summary) for row in rows))
@@ -261,8 +261,8 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
         (
             name,
             str(client.get("teacher", "–")),
-            f"{client.get('rows', 0):,}",
-            f"{client.get('test_rows', 0):,}",
+            f"{client.get('num_samples', 0):,}",
+            f"{client.get('num_test', 0):,}",
             *(map(format_bytes, traffic[name]) if name in traffic else ("–", "–")),
             *(
                 _mean_figure(results, name, figure)

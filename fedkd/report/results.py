@@ -35,7 +35,7 @@ class SeedResult:
         hashes: Hashes of the stored predictions and, under "student", of each student.
         rounds: Metrics of each round. Empty for a single round.
         per_class: Per-class precision, recall, F1 and support of each classifier.
-        student_at_clients: The student that clients evaluated, and those that reported nothing.
+        client_evaluation: The student that clients evaluated, and those that reported nothing.
         vocab_size: Vocabulary size of a topic model.
     """
 
@@ -55,7 +55,7 @@ class SeedResult:
     warnings: Sequence[str] = ()
     rounds: Sequence[Mapping[str, Any]] = ()
     per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
-    student_at_clients: Mapping[str, Any] = field(default_factory=dict)
+    client_evaluation: Mapping[str, Any] = field(default_factory=dict)
     vocab_size: int | None = None
 
     def write(self) -> None:
@@ -132,7 +132,7 @@ def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | N
         try:
             with np.load(result.folder.predictions_file) as file:
                 stored = np.asarray(file[f"probs/{key}"], np.float64)
-                labels = np.asarray(file["truth"]).astype(np.int64)
+                labels = np.asarray(file["y_true"]).astype(np.int64)
             check_predictions(stored, labels)
         except (OSError, KeyError, ValueError, zipfile.BadZipFile, DataError):
             continue

@@ -23,12 +23,12 @@ MAX_TEACHERS = 8
 METRIC_SPECS = {
     "accuracy": Metric("Accuracy", True, "acc", "accuracy"),
     "macro_f1": Metric("Macro-F1", True, "F1", "macro-F1"),
-    "semantic_distance": Metric("Semantic distance", False, "SD", "semantic distance"),
+    "semantic_distance": Metric("Semantic distance", False, "SemD", "semantic distance"),
     "w1": Metric("W1 to truth", False, "W1", "transport cost to the truth (W1)"),
     "nll": Metric("NLL", False, "NLL", "negative log-likelihood"),
     "ece": Metric("ECE", False, "ECE", "calibration error"),
-    "accuracy_gap": Metric("Accuracy lost", False, "acc lost", "accuracy"),
-    "macro_f1_gap": Metric("Macro-F1 lost", False, "F1 lost", "macro-F1"),
+    "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
+    "macro_f1_gap": Metric("Macro-F1 gap", False, "F1 gap", "macro-F1"),
 }
 
 
@@ -196,12 +196,12 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
 
     ``schema``, ``scenario``, ``seeds``; ``best`` {method, measure, title, mean, interval} or
     null;
-    ``methods`` and ``references`` {row: {measure: {mean,
+    ``methods`` and ``baselines`` {row: {measure: {mean,
     interval: [low, high] or null, values: one a seed}, clients: {client: the same measures}}};
     ``paired`` {baseline, methods and references {row: {measure: {mean, interval, seeds, lower,
     higher}}}}. A measure that a row lacks is null.
     """
-    groups = {"methods": summary.methods, "references": summary.baselines}
+    groups = {"methods": summary.methods, "baselines": summary.baselines}
     measured = {
         group: {
             row.name: _measures_values(row.metrics)
@@ -234,7 +234,7 @@ def best_to_dict(summary: Summary) -> dict[str, Any] | None:
     if best is None or (interval := best.metrics[name].interval) is None:
         return None
     title = summary.titles[name].short_name or summary.titles[name].title
-    return {"method": best.name, "measure": name, "title": title, **interval_to_dict(interval)}
+    return {"method": best.name, "metric": name, "title": title, **interval_to_dict(interval)}
 
 
 def _by_row(seeds: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, list[Mapping[str, Any]]]:

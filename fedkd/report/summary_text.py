@@ -64,7 +64,7 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
     flagged: dict[str, list[float]] = {}
     for result in results:
         for name, client in result.clients.items():
-            if client.get("outsider"):
+            if client.get("outlier"):
                 flagged.setdefault(name, []).append(client.get("influence", 0.0))
     if not flagged:
         return ()
@@ -85,7 +85,7 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
 def print_results(config_folder: Path) -> None:
     """Print references, then methods, one row each, over the finished seeds of a configuration.
 
-    Mean ± half width of the 95 % interval over seeds; "acc lost" is what a student loses
+    Mean ± half width of the 95 % interval over seeds; "acc gap" is what a student loses
     against the ensemble that taught it. The last column is the paired difference from the baseline,
     colored where its interval excludes zero. Clients whose answers stand alone are named below.
     """

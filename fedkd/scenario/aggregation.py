@@ -1,4 +1,4 @@
-"""The scenario's ``[targets]`` table: how the teachers' answers are combined into targets."""
+"""The scenario's ``[aggregation]`` table: how the teachers' answers are combined into targets."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from pydantic import Field
 
 from fedkd.scenario.base import BaseConfig
 
-RobustRule = Literal["none", "median", "trimmed", "geometric-median", "expguard", "agreement"]
+RobustRule = Literal["none", "median", "trimmed-mean", "geometric-median", "expguard", "agreement"]
 
 
 class AggregationConfig(BaseConfig):
     """What the server does with the teachers' answers before a method sees them.
 
-    A ``[[method]]`` may differ from the scenario with a table ``targets`` of its own, so that
+    A ``[[method]]`` may differ from the scenario with a table ``aggregation`` of its own, so that
     students of corrected and of uncorrected answers stand side by side.
     """
 
-    prior_correction: Literal["none", "mean-answer", "bias"] = Field(
-        "mean-answer",
+    prior_correction: Literal["none", "mean-prediction", "bias"] = Field(
+        "mean-prediction",
         description="divide each teacher's answers by what it answers anyway: its mean answer on "
         "the transfer set, or its answer to random text (bias)",
     )

@@ -97,7 +97,7 @@ class DataConfig(BaseConfig):
                 "be 0 where transfer rows are drawn from private dialogues, and would tell them"
             )
             remedy = "transfer = { from = 'validation' }, or another source"
-            raise ValueError(expected("context", self.context_turns, relation, remedy))
+            raise ValueError(expected("context_turns", self.context_turns, relation, remedy))
         return self
 
 
@@ -313,7 +313,7 @@ class ExecutionConfig(BaseConfig):
     def _check_workers(self) -> Self:
         if self.num_workers > 1 and self.backend != "inline":
             relation = f"be 1 for backend = {self.backend!r}, which places clients itself"
-            raise ValueError(expected("workers", self.num_workers, relation, "run.resources"))
+            raise ValueError(expected("num_workers", self.num_workers, relation, "run.resources"))
         return self
 
 
@@ -379,7 +379,7 @@ class Scenario(BaseConfig):
 
     @model_validator(mode="after")
     def _check_student(self) -> Self:
-        for key in ("subclasses", "loss", "balance_classes"):
+        for key in ("num_subclasses", "loss", "balance_classes"):
             if key in self.student.settings:
                 value, remedy = self.student.settings[key], f"[teacher] {key}, or the method's own"
                 raise ValueError(expected(f"student.{key}", value, "be absent", remedy))
@@ -452,7 +452,7 @@ class Scenario(BaseConfig):
     @property
     def needs_density_ratios(self) -> bool:
         """Whether any method weights the teachers by density ratios."""
-        tables = [(method.model_extra or {}).get("targets", {}) for method in self.method]
+        tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
         combinations = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
         return any(c.abstain == "density-ratio" for c in combinations)
 

@@ -14,7 +14,7 @@ FaultKind = Literal[
 ]
 # Follow-up questions are left out unless they are named: most methods ask none. "bias" includes
 # the density ratios.
-_USUAL: tuple[FaultStage, ...] = ("describe", "train", "answer", "bias", "evaluate")
+_USUAL: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias", "evaluate")
 
 
 class FaultsConfig(BaseConfig):
@@ -41,5 +41,5 @@ class FaultsConfig(BaseConfig):
     def always_fails(self) -> bool:
         """Whether a faulty client gives no usable reply, however often it is asked."""
         harmless = {"delay", "replay"}  # a late reply may still come in time
-        asked = {"describe", "train", "answer"}
+        asked = {"describe", "train", "predict"}
         return self.rate == 1 and not harmless & set(self.kinds) and bool(asked & set(self.stages))

@@ -115,7 +115,7 @@ class PrivacyPolicy(BaseConfig):
         "(clients.evaluate_student); when absent only in a simulation",
     )
 
-    @field_validator("accepts")
+    @field_validator("allowed_mechanisms")
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
         registry = get_registry(MECHANISMS_PACKAGE)
@@ -123,7 +123,7 @@ class PrivacyPolicy(BaseConfig):
             if registry.find(name) is None:
                 mechanisms = ", ".join(registry.names())
                 raise ValueError(
-                    expected("accepts", name, "be a mechanism", f"one of: {mechanisms}")
+                    expected("allowed_mechanisms", name, "be a mechanism", f"one of: {mechanisms}")
                 )
         return names
 
@@ -156,7 +156,7 @@ class PrivacyPolicy(BaseConfig):
         if uncovered:
             raise ValueError(
                 expected(
-                    "requests",
+                    "allowed_requests",
                     uncovered,
                     f"be kinds that {name!r} covers",
                     f"some of {', '.join(self.covered_requests)}",
@@ -229,5 +229,5 @@ class PrivacyConfig(PrivacyPolicy):
             values.pop("epsilon", None)
         if named and self.allowed_requests is not None:
             covered = PrivacyPolicy(mechanism=named[-1]).covered_requests
-            values["requests"] = [kind for kind in self.allowed_requests if kind in covered]
+            values["allowed_requests"] = [kind for kind in self.allowed_requests if kind in covered]
         return PrivacyPolicy(**apply_overrides(values, own, index, name))

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import ScenarioError, expected
 from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
-
-# 1 is one client and 1.0 all of them, so neither may turn into the other.
-_Number = Annotated[int, Field(ge=1, strict=True)]
-_Share = Annotated[float, Field(gt=0, le=1, strict=True)]
 
 
 class EarlyStoppingConfig(BaseConfig):
@@ -32,7 +28,7 @@ class RoundsConfig(BaseConfig):
     """Co-distillation: the clients' teachers learn from a digest of all answers, and answer again.
 
     The digest is label probabilities for public rows, or the first student's topics where there is
-    a table ``[topics]``, which reads ``count``, ``participate``, ``reuse_stale_predictions`` and ``early_stopping``
+    a table ``[topics]``, which reads ``count``, ``clients_per_round``, ``client_fraction``, ``reuse_stale_predictions`` and ``early_stopping``
     alone. It goes down to the clients; what comes up is what comes up without rounds.
     """
 
@@ -43,16 +39,19 @@ class RoundsConfig(BaseConfig):
         None,
         description="public rows of a round, others in each (as DS-FL); all, always, when absent",
     )
-    participate: _Number | _Share = Field(
-        1.0, description="clients that are drawn for a round: a number, or a share such as 0.5"
+    clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
+        None, description="number of clients sampled in each round; excludes client_fraction"
+    )
+    client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
+        None, description="fraction of clients sampled in each round; all if neither key is set"
     )
     reuse_stale_predictions: bool = Field(
         False,
         description="clients that are absent from a round count with what they last answered; "
         "when false they are left out of it",
     )
-    consensus: Literal["consensus", "learned"] = Field(
-        "consensus",
+    consensus: Literal["shared", "personalized"] = Field(
+        "shared",
         description="what a client learns from: what the first method makes of all answers; or a "
         "mixture of its own, with weights that are learned (as KT-pFL)",
     )
@@ -69,8 +68,17 @@ class RoundsConfig(BaseConfig):
         5, description="most passes over the private rows in a round"
     )
     uniformity_weight: PositiveFloat = Field(
-        0.7, description="ρ of digest = 'learned'; larger ones make all weights alike"
+        0.7, description="ρ of consensus = 'personalized'; larger ones make all weights alike"
     )
+
+    @model_validator(mode="after")
+    def _check_client_sampling(self) -> Self:
+        if self.clients_per_round is not None and self.client_fraction is not None:
+            relation = "be absent when clients_per_round is set"
+            raise ValueError(
+                expected("client_fraction", self.client_fraction, relation, "only one of the two")
+            )
+        return self
 
     @property
     def num_trainings(self) -> int:
@@ -93,16 +101,17 @@ class RoundsConfig(BaseConfig):
 
     def num_sampled(self, num_clients: int) -> int:
         """Return how many of so many clients take part in a round."""
-        if isinstance(self.participate, int):
-            return min(self.participate, num_clients)
-        return max(1, round(self.participate * num_clients))
+        if self.clients_per_round is not None:
+            return min(self.clients_per_round, num_clients)
+        return max(1, round((self.client_fraction or 1.0) * num_clients))
 
     def check_quorum(self, num_clients: int, quorum: int | None) -> None:
         """Raise :class:`ScenarioError` where more must answer than are drawn of so many clients."""
         drawn = self.num_sampled(num_clients)
         if quorum is not None and quorum > drawn:
             relation = f"be at most the {drawn} clients that are drawn for a round"
-            remedy = f"quorum = {drawn}, or a larger rounds.participate"
+            key = "client_fraction" if self.clients_per_round is None else "clients_per_round"
+            remedy = f"quorum = {drawn}, or a larger rounds.{key}"
             raise ScenarioError(expected("clients.quorum", quorum, relation, remedy))
 
     def sample_clients(self, names: Sequence[str], seed: int, round_index: int) -> frozenset[str]:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
 from pydantic import Field
 
 from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
 SERVER = "server"  # what its teacher is called among the clients'
 SERVER_MODEL, SERVER_LABELS_BASELINE = (
-    "global",
+    "server-model",
     "student-server-labels",
 )  # its models among the references
 
@@ -40,8 +38,8 @@ class ServerConfig(BaseConfig):
         None, description="folder of a saved student that is the global model, trained before"
     )
     use_as_teacher: bool = Field(True, description="the global model teaches beside the clients")
-    start: Literal["scratch", "pretrained"] = Field(
-        "pretrained", description="students begin with first weights, or as the global model"
+    warm_start: bool = Field(
+        True, description="initialize students from the server model instead of from scratch"
     )
     pretrain_teachers: bool = Field(
         False,

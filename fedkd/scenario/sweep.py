@@ -42,7 +42,7 @@ class SweepConfig(BaseConfig):
 
     grid: dict[str, Any] = Field(
         {},
-        description="values by key, such as { 'student.hidden' = [32, 64] }; every combination is "
+        description="values by key, such as { 'student.hidden_size' = [32, 64] }; every combination is "
         "run",
     )
     space: dict[str, Any] = Field(
@@ -55,7 +55,8 @@ class SweepConfig(BaseConfig):
     )
     num_trials: PositiveInt = Field(20, description="settings that a search tries")
     parallel_trials: PositiveInt = Field(
-        4, description="settings that it draws at a time, which run.workers can run side by side"
+        4,
+        description="settings that it draws at a time, which run.num_workers can run side by side",
     )
     prune: bool = Field(
         True,
@@ -80,7 +81,7 @@ class SweepConfig(BaseConfig):
     @field_validator("grid", "space", mode="after")
     @classmethod
     def _join_keys(cls, table: dict[str, Any]) -> dict[str, Any]:
-        """Read ``student.hidden = [1]`` without quotes, which TOML makes tables of, as one key."""
+        """Read ``student.hidden_size = [1]`` without quotes, which TOML makes tables of, as one key."""
         return dict(_flat(table))
 
     @property

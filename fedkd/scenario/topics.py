@@ -16,12 +16,12 @@ from fedkd.scenario.base import (
     apply_overrides,
 )
 
-TopicBaseline = Literal["lda", "prodlda", "neural-lda", "etm", "teacher-pooled", "student-pooled"]
+TopicBaseline = Literal["lda", "prodlda", "neural-lda", "etm", "centralized-teacher", "centralized"]
 # 1 is one document and 1.0 all of them, so neither may turn into the other.
 _Number = Annotated[int, Field(ge=1, strict=True)]
 _Words = Annotated[int, Field(ge=10)]  # as many as each topic is shown by
 _Share = Annotated[float, Field(gt=0, le=1, strict=True)]
-TopicInputs = Literal["bag", "combined", "zero-shot"]
+TopicInputs = Literal["bow", "combined", "zero-shot"]
 HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
 
 
@@ -30,7 +30,7 @@ class TopicModelConfig(BaseConfig):
 
     inputs: TopicInputs | None = Field(
         None,
-        description="what the model reads of a document: its word counts (bag, as ProdLDA), its "
+        description="what the model reads of a document: its word counts (bow, as ProdLDA), its "
         "embedding (zero-shot, as ZeroShotTM; default of the student) or both (combined, as "
         "CombinedTM; default of teachers)",
     )
@@ -71,7 +71,9 @@ class TopicModelConfig(BaseConfig):
     @model_validator(mode="after")
     def _check_topics(self) -> Self:
         if self.num_topics is not None and self.num_topics < 2:
-            raise ValueError(expected("topics", self.num_topics, "be at least 2", "topics = 20"))
+            raise ValueError(
+                expected("num_topics", self.num_topics, "be at least 2", "num_topics = 20")
+            )
         return self
 
 
@@ -157,12 +159,12 @@ class VocabularyConfig(BaseConfig):
 class TopicUploadConfig(BaseConfig):
     """The word distributions that a client sends for public documents."""
 
-    encoding: Literal["top", "dense"] = Field(
-        "top",
-        description="only the words that differ most from the client's average (top), or all words "
+    encoding: Literal["top-k", "dense"] = Field(
+        "top-k",
+        description="only the words that differ most from the client's average (top-k), or all words "
         "as float16 (dense)",
     )
-    top_k: PositiveInt = Field(64, description="words that are sent for each document (top)")
+    top_k: PositiveInt = Field(64, description="words that are sent for each document (top-k)")
     num_posterior_samples: PositiveInt = Field(
         10, description="draws of topic shares that a distribution averages"
     )

@@ -17,7 +17,7 @@ from fedkd.subclass.assignment import SubclassConfig
 FollowUpKind = Literal["subclasses", "embeddings"]
 FOLLOW_UP_KINDS: tuple[FollowUpKind, ...] = ("subclasses", "embeddings")
 ALLOWED_QUERIES_FILE = (
-    "questions.json"  # in a deployed client's folder: those that its scenario asks
+    "allowed-queries.json"  # in a deployed client's folder: those that its scenario asks
 )
 
 

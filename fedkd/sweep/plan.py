@@ -27,9 +27,9 @@ from fedkd.sweep.points import (
 from fedkd.task import get_task
 
 MAX_RUNS = 500  # that are started without being asked twice
-MANIFEST_FILE = "began.json"
+MANIFEST_FILE = "manifest.json"
 # Settings of a search that may change while it goes on.
-_FREE = {"trials", "against", "name", "grid"}
+_FREE = {"num_trials", "tradeoff_metric", "name", "grid"}
 
 
 @dataclass(frozen=True)
@@ -104,7 +104,7 @@ def plan_sweep(
     """
     for axis in grid:
         if "=" not in axis:
-            remedy = "--grid 'student.hidden=[32,64]'"
+            remedy = "--grid 'student.hidden_size=[32,64]'"
             raise ScenarioError(expected("--grid", axis, "read key=[value, …]", remedy))
     changes = [f"sweep.grid.{axis.strip()}" for axis in grid]
     if workers is not None:
@@ -113,7 +113,7 @@ def plan_sweep(
     settings = scenario.sweep or SweepConfig()
     if not settings.axes:
         relation = "name keys and their values"
-        remedy = "--grid 'student.hidden=[32,64]', or grid = { … } under [sweep]"
+        remedy = "--grid 'student.hidden_size=[32,64]', or grid = { … } under [sweep]"
         raise ScenarioError(expected("sweep.grid", {}, relation, remedy))
     runs = count_trials(settings) * len(scenario.seeds)
     if runs > MAX_RUNS and not allow_large:
@@ -157,7 +157,7 @@ def _choose_measures(scenarios: Sequence[Scenario], settings: SweepConfig) -> di
     if settings.method_index >= methods:
         relation = f"be below {methods}, the number of methods"
         raise ScenarioError(
-            expected("sweep.method_index", settings.method_index, relation, "method = 0")
+            expected("sweep.method_index", settings.method_index, relation, "method_index = 0")
         )
     first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
     costs = dict(COST_METRICS)
@@ -167,14 +167,14 @@ def _choose_measures(scenarios: Sequence[Scenario], settings: SweepConfig) -> di
     objective = settings.objective or next(iter(offered))
     if settings.objective is None and objective.startswith("test/"):
         relation = "be given where no public row is left to judge students by"
-        remedy = "[server] rows, or objective = 'test/accuracy'"
+        remedy = "[server] max_samples, or objective = 'test/accuracy'"
         raise ScenarioError(expected("sweep.objective", None, relation, remedy))
     against = (
         [settings.tradeoff_metric]
         if settings.tradeoff_metric
         else [n for n in costs if n != "seconds"]
     )
-    for key, name in (("objective", objective), *(("against", name) for name in against)):
+    for key, name in (("objective", objective), *(("tradeoff_metric", name) for name in against)):
         if name not in offered:
             relation = "be a measure that every setting has"
             raise ScenarioError(expected(f"sweep.{key}", name, relation, one_of(name, offered)))

@@ -42,7 +42,7 @@ class Trial:
     @property
     def single_worker_scenario(self) -> Scenario:
         """The scenario where ``run.num_workers`` run settings side by side, and not clients."""
-        run = self.scenario.run.model_copy(update={"workers": 1})
+        run = self.scenario.run.model_copy(update={"num_workers": 1})
         return self.scenario.model_copy(update={"run": run})
 
     @property

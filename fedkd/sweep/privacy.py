@@ -20,7 +20,7 @@ from fedkd.sweep.results import SweepResults
 
 METRIC_TITLES = {
     "accuracy": "Accuracy",
-    "semantic_distance": "SD",
+    "semantic_distance": "SemD",
     "epsilon_rdp": "Epsilon (RDP)",
     "epsilon_pld": "Epsilon (PLD)",
     "label_tv": "Label inference TV",

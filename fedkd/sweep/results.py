@@ -143,21 +143,21 @@ class SweepResults:
             VERSION_KEY: FORMAT_VERSION,
             "scenario": self.scenario,
             "objective": self.objective,
-            "against": self.cost_metric,
+            "tradeoff_metric": self.cost_metric,
             "uses_test_set": self.uses_test_set,
-            "method": self.method,
+            "method_index": self.method,
             "seeds": list(self.seeds),
             "best": next(iter(self.ranking), None),
             "tied_with_best": self.tied_with_best,
-            "frontier": self.pareto_front,
-            "points": [self._point_values(measured) for measured in self.trials],
+            "pareto_front": self.pareto_front,
+            "trials": [self._point_values(measured) for measured in self.trials],
         }
 
     def _point_values(self, stats: EvaluatedTrial) -> dict[str, Any]:
         scenario, outcome = stats.trial.scenario, stats.result
         return {
-            "values": dict(stats.trial.params),
-            "configuration": scenario.config_hash,
+            "params": dict(stats.trial.params),
+            "config_hash": scenario.config_hash,
             "seeds": {str(seed): students for seed, students in outcome.seeds.items()},
-            "fault": outcome.error,
+            "error": outcome.error,
         }

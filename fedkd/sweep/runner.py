@@ -20,7 +20,7 @@ from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
 # What reference students follow from; those of topic models, also from how they are taught.
 PARTITION_KEYS = {"data", "labels", "clients", "student", "server", "topics"}
-TRAINING_KEYS = {"teacher", "method", "targets", "privacy"}
+TRAINING_KEYS = {"teacher", "method", "aggregation", "privacy"}
 
 
 @dataclass

@@ -10,7 +10,6 @@ import hashlib
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
@@ -29,8 +28,8 @@ LOCATION_KEYS = (
     "path",
     "url",
     "function",
-    "key",
-    "trusted",
+    "api_key_env",
+    "trusted_types",
 )  # settings that lead to a teacher
 MIN_MASS = 1e-6  # on the labels of the scenario; a row with less has no answer
 TOLERANCE = 1e-3  # how far a distribution that others made may be off the simplex
@@ -117,8 +116,8 @@ class LabelMappedTeacher(PretrainedTeacher):
     class_names: tuple[str, ...] | None = Field(
         None, description="names of its outputs, in their order, where it does not tell them"
     )
-    on_unmapped: Literal["refuse", "drop"] = Field(
-        "refuse",
+    on_unmapped: Literal["error", "drop"] = Field(
+        "error",
         description="what happens to its labels that are none of ours: an error, or their "
         "probability is dropped and counted",
     )
@@ -152,7 +151,7 @@ class LabelMappedTeacher(PretrainedTeacher):
         if names is None or len(names) != num_outputs:
             raise ModelError(
                 expected(
-                    "teacher.outputs",
+                    "teacher.class_names",
                     None if names is None else list(names),
                     f"name the {num_outputs} outputs of this model, which does not tell them itself",
                     "their names in order, never those of the scenario by guess",
@@ -160,7 +159,7 @@ class LabelMappedTeacher(PretrainedTeacher):
             )
         ours = [self.label_map.get(name, name) for name in names]
         unknown = [name for name, our in zip(names, ours, strict=True) if our not in class_names]
-        if unknown and (self.on_unmapped == "refuse" or len(unknown) == len(names)):
+        if unknown and (self.on_unmapped == "error" or len(unknown) == len(names)):
             meant = closest(
                 unknown[0], class_names
             )  # never the first by guess: it would be believed
@@ -169,14 +168,14 @@ class LabelMappedTeacher(PretrainedTeacher):
                     "labels of the teacher",
                     unknown,
                     f"be among the scenario's, {', '.join(class_names)}",
-                    f"teacher.labels = {{ {_quoted(unknown[0])} = {repr(meant) if meant else '…'} "
-                    "}, or unmapped = 'drop'",
+                    f"teacher.label_map = {{ {_quoted(unknown[0])} = {repr(meant) if meant else '…'} "
+                    "}, or on_unmapped = 'drop'",
                 )
             )
         for name in self.label_map:
             if name not in names:
                 relation = "be a label of the teacher"
-                raise ModelError(expected("teacher.labels", name, relation, one_of(name, names)))
+                raise ModelError(expected("teacher.label_map", name, relation, one_of(name, names)))
         return {i: class_names.index(our) for i, our in enumerate(ours) if our in class_names}
 
 
@@ -247,15 +246,6 @@ def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64
         rows = [[row.get(name, 0.0) for name in names] for row in predictions]
         return tuple(str(name) for name in names), np.array(rows, np.float64)
     return None, np.asarray(predictions, np.float64)
-
-
-def import_optional(name: str, extra: str) -> Any:
-    """Return a package that only some teachers need, or say how it is installed."""
-    try:
-        return import_module(name)
-    except ImportError as error:
-        remedy = f'pip install "fedkd[{extra}]"'
-        raise ModelError(expected("package", name, "be installed", remedy)) from error
 
 
 def _quoted(name: str) -> str:

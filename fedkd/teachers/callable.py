@@ -18,7 +18,7 @@ from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 class CallableTeacher(LabelMappedTeacher):
     """A function that takes a list of texts and returns a table of probabilities.
 
-    It returns an array (texts, labels), whose columns ``outputs`` names, or a list of
+    It returns an array (texts, labels), whose columns ``class_names`` names, or a list of
     ``{label: probability}``.
     """
 

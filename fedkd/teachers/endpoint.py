@@ -89,7 +89,7 @@ class EndpointTeacher(PromptedTeacher):
                 )
         if len(texts) and not shares.any():
             relation = "list log-probabilities, and words of the labels among them"
-            remedy = "top = 5, or words = { label = 'its word' }"
+            remedy = "top_logprobs = 5, or verbalizer = { label = 'its word' }"
             raise ModelError(expected("endpoint's model", self.name, relation, remedy))
         return shares
 
@@ -105,7 +105,7 @@ class EndpointTeacher(PromptedTeacher):
         """Return the file of what the server has answered to prompts that begin like these."""
         if context.cache_dir is None:
             return None
-        asked = self.model_dump_json(include={"url", "name", "top"})
+        asked = self.model_dump_json(include={"url", "name", "top_logprobs"})
         name = hashlib.sha256(f"{asked}{self.format_instruction(words)}".encode()).hexdigest()[:16]
         return context.cache_dir / f"endpoint-{name}.jsonl"
 
@@ -116,7 +116,10 @@ class EndpointTeacher(PromptedTeacher):
             remedy = f"export {self.api_key_env}=…, on the client's machine"
             raise ModelError(
                 expected(
-                    "teacher.key", self.api_key_env, "be a variable of the environment", remedy
+                    "teacher.api_key_env",
+                    self.api_key_env,
+                    "be a variable of the environment",
+                    remedy,
                 )
             )
         return {"Authorization": f"Bearer {os.environ[self.api_key_env]}"}

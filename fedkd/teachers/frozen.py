@@ -12,6 +12,7 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, softmax
+from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError, expected
 from fedkd.models import classifier
 from fedkd.models.base import (
@@ -22,8 +23,7 @@ from fedkd.models.base import (
     OUTPUT_NAME,
 )
 from fedkd.models.determinism import default_device
-from fedkd.models.hf import tokenization as tokenizers
-from fedkd.models.hf import transformer_network as transformer
+from fedkd.models.hf import tokenization, transformer_network
 from fedkd.models.hf.loading import (
     load_config,
     load_model,
@@ -31,11 +31,11 @@ from fedkd.models.hf.loading import (
     resolve_model_dir,
     token_limit,
 )
-from fedkd.models.mlp import network as mlp
+from fedkd.models.mlp import network
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.scenario.base import PositiveInt
-from fedkd.teachers.base import LabelMappedTeacher, import_optional, parse_predictions
-from fedkd.training import trainer as training
+from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
+from fedkd.training import trainer
 
 NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
 PredictFunction = Callable[[Sequence[str]], NamedProbs]
@@ -100,7 +100,7 @@ def _open(
         return _FILES[place.suffix](place, max_tokens, trusted)
     if (place / METADATA_FILE).is_file():
         student, names = classifier.load_classifier(place), classifier.load_class_names(place)
-        return lambda texts: (names, training.predict_proba(student, texts))
+        return lambda texts: (names, trainer.predict_proba(student, texts))
     return _open_transformer(place, name, max_tokens)
 
 
@@ -112,11 +112,11 @@ def _open_transformer(folder: Path, name: str, max_tokens: int) -> PredictFuncti
         remedy = "model = 'encoder' or 'transformer', which train a head"
         raise ModelError(expected("teacher.name", name, relation, remedy))
     config.pad_token_id = tokenizer.pad_token_id
-    module = load_model(transformer.AUTO_CLASS, folder, name, config).to(default_device())
+    module = load_model(transformer_network.AUTO_CLASS, folder, name, config).to(default_device())
     limit = token_limit(tokenizer, config, max_tokens)
-    model = transformer.TransformerClassifier(config.num_labels, tokenizer, module, limit)
+    model = transformer_network.TransformerClassifier(config.num_labels, tokenizer, module, limit)
     names = tuple(str(config.id2label[number]) for number in range(config.num_labels))
-    return lambda texts: (names, training.predict_proba(model, texts))
+    return lambda texts: (names, trainer.predict_proba(model, texts))
 
 
 def _open_onnx(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> PredictFunction:
@@ -150,7 +150,7 @@ def _open_onnx(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> Predict
     if [put.name for put in inputs] == ["vectors"]:
 
         def ask_vectors(texts: Sequence[str]) -> NamedProbs:
-            vectors = mlp.parse_vectors(texts, inputs[0].shape[1])
+            vectors = network.parse_vectors(texts, inputs[0].shape[1])
             return names, np.asarray(session.run(None, {"vectors": vectors})[0], np.float64)
 
         return ask_vectors
@@ -166,7 +166,7 @@ def _open_onnx(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> Predict
         names = tuple(str(labels[number]) for number in range(len(labels)))
 
     def ask_tokens(texts: Sequence[str]) -> NamedProbs:
-        tokens, rows = tokenizers.tokenize(tokenizer, texts, limit), []
+        tokens, rows = tokenization.tokenize(tokenizer, texts, limit), []
         for row in range(len(texts)):
             batch = {k: v.numpy() for k, v in tokens.batch(np.array([row])).items()}
             if EMPTY_INPUT_KEY in facts and not tokens.lengths[row]:
@@ -187,7 +187,7 @@ def _open_skops(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> Predic
     unknown = sorted(set(skops.get_untrusted_types(file=file)) - set(trusted))
     if unknown:
         relation = "be only those that skops or this table trusts"
-        remedy = f"trusted = {unknown}, if you know who made the file"
+        remedy = f"trusted_types = {unknown}, if you know who made the file"
         raise ModelError(expected("types in the file", unknown, relation, remedy))
     pipeline = skops.load(file, trusted=list(trusted))
     if not hasattr(pipeline, "predict_proba"):

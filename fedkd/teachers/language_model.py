@@ -67,7 +67,9 @@ class PromptedTeacher(PretrainedTeacher):
         for label in self.verbalizer:
             if label not in class_names:
                 remedy = one_of(label, class_names)
-                raise ModelError(expected("teacher.words", label, "be one of the labels", remedy))
+                raise ModelError(
+                    expected("teacher.verbalizer", label, "be one of the labels", remedy)
+                )
         return [self.verbalizer.get(label, label) for label in class_names]
 
     def format_instruction(self, words: Sequence[str]) -> str:

@@ -21,7 +21,7 @@ from fedkd.protocol.release import fingerprint
 from fedkd.teachers.base import TOLERANCE, LabelMappedTeacher, TeacherContext, require_predictions
 
 MIN_LOGIT = -1e300  # a score that no sum feels, so that rows without any stay finite
-ValueScale = Literal["probabilities", "log-probabilities", "scores"]
+ValueScale = Literal["probabilities", "log-probabilities", "logits"]
 
 
 class PredictionsFileTeacher(LabelMappedTeacher):
@@ -34,7 +34,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
 
     accepts_any_text = False
 
-    model: Literal["answers"] = "answers"
+    model: Literal["predictions"] = "predictions"
     path: str = Field(description="parquet, csv or npz file with the answers")
     output_type: ValueScale = Field(
         "probabilities", description="what the columns of the labels hold"
@@ -54,8 +54,12 @@ class PredictionsFileTeacher(LabelMappedTeacher):
         """
         if not self._table().by_text and not self._counts(texts):
             relation = "be the fingerprint of the transfer set, in which `id` counts rows"
-            remedy = f"a column 'text', or transfer = {fingerprint(texts)[:12]!r} if it is this one"
-            raise ModelError(expected("teacher.transfer", self.transfer_hash, relation, remedy))
+            remedy = (
+                f"a column 'text', or transfer_hash = {fingerprint(texts)[:12]!r} if it is this one"
+            )
+            raise ModelError(
+                expected("teacher.transfer_hash", self.transfer_hash, relation, remedy)
+            )
         probs = self.predict_proba(texts, context)
         require_predictions(self, probs)
         missing = int((~probs.any(axis=1)).sum())
@@ -138,7 +142,7 @@ def _distributions(numbers: Float64Array, values: ValueScale, name: str) -> Floa
     listed = ~np.isnan(numbers)
     if values != "probabilities":
         numbers = np.where(listed, numbers, -np.inf)
-        if values == "scores":
+        if values == "logits":
             numbers = numbers - np.logaddexp.reduce(
                 numbers, axis=1, keepdims=True, initial=MIN_LOGIT
             )
@@ -150,7 +154,7 @@ def _distributions(numbers: Float64Array, values: ValueScale, name: str) -> Floa
     if wrong.any():
         row = int(wrong.argmax())
         relation = f"be probabilities that sum to 1 ({int(wrong.sum())} rows are not)"
-        remedy = "values = 'scores' or 'log-probabilities', if they are"
+        remedy = "output_type = 'logits' or 'log-probabilities', if they are"
         got = [round(float(value), 4) for value in probs[row]][:8]
         raise ModelError(expected(f"row {row} of {name}", got, relation, remedy))
     tail = np.maximum(1 - sums, 0) / np.maximum(missing, 1)

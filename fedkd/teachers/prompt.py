@@ -15,9 +15,10 @@ import torch
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError, expected
 from fedkd.models.determinism import default_device
-from fedkd.models.hf import tokenization as tokenizers
+from fedkd.models.hf import tokenization
 from fedkd.models.hf.loading import (
     GGUF_SUFFIX,
     load_config,
@@ -27,7 +28,7 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.inputs import eval_batches
 from fedkd.scenario.base import PositiveInt
-from fedkd.teachers.base import TeacherContext, import_optional
+from fedkd.teachers.base import TeacherContext
 from fedkd.teachers.language_model import PromptedTeacher
 
 _GENERATIVE = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
@@ -68,7 +69,9 @@ class CausalLMTeacher(PromptedTeacher):
         if self.shots_per_class and not context.examples:
             relation = "be private rows of this client, which has none"
             raise ModelError(
-                expected("teacher.examples", self.shots_per_class, relation, "examples = 0")
+                expected(
+                    "teacher.shots_per_class", self.shots_per_class, relation, "shots_per_class = 0"
+                )
             )
         return super().check(texts, context)
 
@@ -96,8 +99,8 @@ class CausalLMTeacher(PromptedTeacher):
         )
 
     def _cut(self, reader: CausalLM, texts: Sequence[str]) -> list[str]:
-        """Return the texts as far as ``max_tokens`` go."""
-        tokens = tokenizers.tokenize(reader.tokenizer, texts, self.max_length)
+        """Return the texts as far as ``max_length`` go."""
+        tokens = tokenization.tokenize(reader.tokenizer, texts, self.max_length)
         decode = reader.tokenizer.decode
         return [
             decode(tokens.batch(np.array([row]))["input_ids"][0], skip_special_tokens=True)
@@ -130,7 +133,7 @@ class CausalLM:
         alike = [word for word, token in zip(words, first, strict=True) if first.count(token) > 1]
         if alike:
             relation = "begin with different tokens"
-            remedy = f"words = {{ '{alike[1]}' = 'a word that begins otherwise' }}"
+            remedy = f"verbalizer = {{ '{alike[1]}' = 'a word that begins otherwise' }}"
             raise ModelError(expected("words of the labels", alike, relation, remedy))
         return np.array(first, np.int64)
 
@@ -152,7 +155,7 @@ class CausalLM:
         needed = len(prefix) + int(lengths.max(initial=0))
         if longest is not None and needed > longest:
             relation = f"fit the {longest} that the model can read"
-            remedy = "fewer examples, or a smaller max_tokens"
+            remedy = "fewer examples, or a smaller max_length"
             raise ModelError(expected("tokens of the prompt", needed, relation, remedy))
         device, shares = self.module.device, np.zeros((len(sequences), len(token_ids)))
         with torch.inference_mode():

@@ -102,13 +102,13 @@ class BaselineTrainer:
         if name == "lda":
             return self._measure_lda()
         if name in BOW_MODELS:
-            model = self.topics.student.model_copy(update={"inputs": "bag", "hidden": None})
+            model = self.topics.student.model_copy(update={"inputs": "bow", "hidden_sizes": None})
             settings = student_settings(model, self.topics.encoder)
             network = self._train(settings, "private", name, kind=BOW_MODELS[name])
             return self._measure(settings, network)
         settings = teacher_settings(self.topics.teacher, self.topics.encoder)
         teacher = self._train(settings, "private", "pooled")
-        if name == "teacher-pooled":
+        if name == "centralized-teacher":
             return self._measure(settings, teacher)
         mean, log_variance = infer_posterior(teacher, self._documents(settings, "transfer"))
         words = word_distributions(

@@ -43,7 +43,13 @@ from fedkd.topics.prepare import (
 )
 from fedkd.topics.protocol.client_config import ALLOWED_QUERIES_FILE, topic_client_config
 
-_REQUESTS: tuple[RequestKind, ...] = ("describe", "receive", "train", "answer", "evaluate")
+_REQUESTS: tuple[RequestKind, ...] = (
+    "describe",
+    "send_public_data",
+    "train",
+    "predict_transfer",
+    "evaluate",
+)
 
 
 @dataclass(frozen=True)
@@ -84,7 +90,7 @@ class TopicDeployment:
         """
         if is_octis(file.path):
             corpus = build_corpus(*read_octis(file.path, file.raw_path))
-            measures = (corpus.splits == "test") == (file.key == "data.test_size")
+            measures = (corpus.splits == "test") == (file.key == "data.test")
             texts, notes = list(compress(corpus.texts, measures)), list(corpus.warnings)
         else:
             data = settings.data
@@ -112,7 +118,7 @@ class TopicDeployment:
         """Allow what will be asked; refuse a mechanism, which changes label probabilities."""
         check_topic_policy(policy)
         return restrict_requests(
-            policy, (*_REQUESTS, "digest") if self.uses_consensus else _REQUESTS
+            policy, (*_REQUESTS, "codistill") if self.uses_consensus else _REQUESTS
         )
 
     def write_client(
@@ -126,7 +132,7 @@ class TopicDeployment:
         """Check the topic model against the documents, write them, and embed them ahead."""
         config = topic_client_config(self.topics, settings.topics or TopicModelConfig())
         model = teacher_settings(config.model, config.encoder)
-        _check_topics(model, private.text, "private documents", "topics.topics of client.toml")
+        _check_topics(model, private.text, "private documents", "topics.num_topics of client.toml")
         self._embed(model, home, {"private": private, "own-test": test})
         if not self.delivered:
             public = {"transfer": self.public.transfer, "test": self.public.test}
@@ -145,7 +151,7 @@ class TopicDeployment:
         """
         transfer, test = self.public.transfer, self.public.test
         student = student_settings(self.topics.student, self.topics.encoder)
-        _check_topics(student, transfer.text, "public documents", "topics.student.topics")
+        _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
         self._embed(student, folder.public, {"transfer": transfer, "test": test})
         documents = [*transfer.text, *test.text]
         write_evaluation_data(folder, documents, self.corpus.vocabulary, self.corpus.topics)
@@ -201,6 +207,6 @@ def _check_topics(
                     key,
                     model.num_topics,
                     f"be at most the number of {kind}, {count}",
-                    f"topics = {max(2, count // 10)}",
+                    f"num_topics = {max(2, count // 10)}",
                 )
             )

@@ -79,8 +79,10 @@ class TopicMethod(BaseConfig):
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
         if self.alpha and not (self.word_loss or self.latent_weight or self.proportions_weight):
-            relation = "be true where latent and proportions are 0, and teachers would say nothing"
-            raise ValueError(expected("words", False, relation, "words = true, or alpha = 0"))
+            relation = "be true where latent_weight and proportions_weight are 0, and teachers would say nothing"
+            raise ValueError(
+                expected("word_loss", False, relation, "word_loss = true, or alpha = 0")
+            )
         return self
 
     @property

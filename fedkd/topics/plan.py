@@ -119,13 +119,13 @@ def _deal(
     teachers = resolve_teachers(topics, federation)
     words, notes = _foresee_vocabulary(topics, federation, corpus)
     student = student_settings(topics.student, topics.encoder)
-    remedy = "fewer topics.student.topics, or a larger topics.public"
+    remedy = "fewer topics.student.num_topics, or a larger topics.public_fraction"
     if told := _too_few(federation.transfer, student.num_topics, words, remedy):
         raise ScenarioError(told)
     held_out = (text for client in federation.clients for text in client.test.text)
     if all(words.isdisjoint(text.split()) for text in held_out):
         relation = "hold some that the clients agree on"
-        remedy = "a smaller topics.vocabulary.least, or longer documents"
+        remedy = "a smaller topics.vocabulary.min_df, or longer documents"
         raise ScenarioError(expected("words of held-out documents", [], relation, remedy))
     if topics.vocabulary.epsilon is None:  # else noise decides how many words there are
         _check_bytes(scenario, federation, teachers, len(words))
@@ -145,24 +145,24 @@ def _check_bytes(
     least = questions * len(federation.transfer) * row
     if limit is not None and limit < least:
         relation = f"be at least {least}, which answers about the public documents take"
-        remedy = "a larger one, or fewer data.transfer.rows"
+        remedy = "a larger one, or fewer data.transfer.max_samples"
         raise PolicyError(expected("privacy.max_bytes", limit, relation, remedy))
 
 
 def _check_student(topics: TopicsConfig, corpus: TopicCorpus, public: int) -> None:
     student = student_settings(topics.student, topics.encoder)
-    check_topic_count(student.num_topics, corpus, "topics.student.topics")
+    check_topic_count(student.num_topics, corpus, "topics.student.num_topics")
     size = topics.vocabulary.max_size
     if size is not None and size < student.num_topics:
-        relation = f"be at least topics={student.num_topics}"
+        relation = f"be at least num_topics={student.num_topics}"
         raise ScenarioError(expected("topics.vocabulary.max_size", size, relation, "fewer topics"))
     if public < student.num_topics:
         raise ScenarioError(
             expected(
                 "public documents",
                 public,
-                f"be at least topics={student.num_topics}",
-                "a larger topics.public, or fewer topics",
+                f"be at least num_topics={student.num_topics}",
+                "a larger topics.public_fraction, or fewer topics",
             )
         )
 
@@ -276,7 +276,11 @@ def _foresee_vocabulary(
     words = vocabulary.words if lowest == math.inf else corpus.vocabulary
     if not silent:
         return frozenset(words), notes
-    key = "smaller topics.vocabulary.anonymous" if rule.epsilon is None else "larger epsilon there"
+    key = (
+        "smaller topics.vocabulary.min_client_df"
+        if rule.epsilon is None
+        else "larger epsilon there"
+    )
     note = (
         f"{format_truncated(silent)} would tell no word that is agreed on, for none is in {least} "
         f"documents there: the words are those of the others. Try a {key}"
@@ -294,7 +298,7 @@ def _too_few(
         ("words of its own", len(frozenset().union(*documents))),
     ):
         if count < num_topics:
-            return expected(name, count, f"be at least topics={num_topics}", hint)
+            return expected(name, count, f"be at least num_topics={num_topics}", hint)
     return None
 
 

@@ -48,7 +48,7 @@ from fedkd.topics.protocol.client_config import topic_client_config
 
 TRUE_TOPICS_FILE = "true-topics.npz"
 DEFAULT_CLASS_NAME = "document"
-_ASKED: tuple[RequestKind, ...] = ("describe", "answer", "train")
+_ASKED: tuple[RequestKind, ...] = ("describe", "predict_transfer", "train")
 
 
 def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
@@ -111,8 +111,8 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
                 expected(
                     "clients.count",
                     scenario.clients.count,
-                    "be 1 with topics.whole",
-                    "whole = false",
+                    "be 1 with topics.centralized",
+                    "centralized = false",
                 )
             )
         return CorpusSplit(np.arange(count), held_out, np.arange(count))
@@ -134,13 +134,13 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
         key, value, remedy = (
             "topics.public_fraction",
             topics.public_fraction,
-            f"public = {len(rest) / 2 / count:.2g}",
+            f"public_fraction = {len(rest) / 2 / count:.2g}",
         )
         if scenario.data.transfer.max_samples:
             key, value, remedy = (
                 "data.transfer.max_samples",
                 public_size,
-                f"rows = {len(rest) // 2}",
+                f"max_samples = {len(rest) // 2}",
             )
         relation = (
             f"leave private documents: {public_size} would be public of {len(rest)} that are not "
@@ -195,7 +195,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     encoders = {student_settings(topics.student, topics.encoder).encoder}
-    encoders |= {teacher.encoder for teacher in teachers if teacher.inputs != "bag"}
+    encoders |= {teacher.encoder for teacher in teachers if teacher.inputs != "bow"}
     vectors = {
         encoder: _embed(corpus.texts, encoder, Path(scenario.run.output_dir) / "vectors", public)
         for encoder in sorted(encoders)
@@ -206,7 +206,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
         topic_client_config(topics, topics.teacher.for_client(index, client.name)).write(home)
         if client.name in policies:
             write_policy(home, policies[client.name])
-        if teacher.inputs != "bag":
+        if teacher.inputs != "bow":
             for name, texts in (("private", client.train.text), ("own-test", client.test.text)):
                 file = home / embeddings_filename(name, teacher.encoder)
                 _write_vectors(file, vectors[teacher.encoder], texts)
@@ -228,10 +228,10 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
     policies, asked = {}, dict.fromkeys(_ASKED, "every scenario")
     rounds = 1 if scenario.rounds is None else scenario.rounds.count
     if rounds > 1:
-        asked["digest"] = "[rounds]"
+        asked["codistill"] = "[rounds]"
     delivered = scenario.data.transfer.delivery == "server"
     if delivered:
-        asked["receive"] = "data.transfer.delivery = 'server'"
+        asked["send_public_data"] = "data.transfer.delivery = 'server'"
     questions = len(distinct_queries(parse_topic_methods(scenario.method)))
     for index, client in enumerate(federation.clients):
         policies[client.name] = scenario.privacy.for_client(index, client.name)
@@ -249,7 +249,7 @@ def _check_rows(policy: PrivacyPolicy, asked: int, num_rounds: int) -> None:
     least = 2 * asked * (1 if policy.allow_codistillation is False else num_rounds)
     if policy.max_queries is not None and policy.max_queries < least:
         relation = f"be at least {least}, which answers about the public documents take"
-        remedy = "a larger one, or fewer data.transfer.rows"
+        remedy = "a larger one, or fewer data.transfer.max_samples"
         raise PolicyError(expected("privacy.max_queries", policy.max_queries, relation, remedy))
 
 
@@ -274,7 +274,7 @@ def _check_words(policy: PrivacyPolicy, vocabulary: VocabularyConfig) -> None:
 def check_encoders(topics: TopicsConfig, federation: Federation) -> None:
     """Raise :class:`~fedkd.errors.ModelError` for a text encoder that could not be loaded."""
     student = student_settings(topics.student, topics.encoder)
-    teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bag")
+    teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
     for encoder in dict.fromkeys(model.encoder for model in (student, *teachers)):
         check_encoder(encoder, federation.transfer.text)
 

@@ -6,7 +6,13 @@ from fedkd.errors import ScenarioError, expected
 from fedkd.scenario.config import ClientsConfig
 from fedkd.scenario.rounds import RoundsConfig
 
-_READ = {"count", "participate", "reuse_stale_predictions", "until"}
+_READ = {
+    "count",
+    "clients_per_round",
+    "client_fraction",
+    "reuse_stale_predictions",
+    "early_stopping",
+}
 
 
 def check_rounds(rounds: RoundsConfig | None, clients: ClientsConfig) -> None:
@@ -26,7 +32,7 @@ def check_rounds(rounds: RoundsConfig | None, clients: ClientsConfig) -> None:
         raise ScenarioError(expected(f"rounds.{key}", value, relation, f"removing {key}"))
     if rounds.early_stopping is not None and rounds.early_stopping.metric != "coherence":
         relation = "be 'coherence' beside [topics], whose answers are no labels"
-        measure, remedy = rounds.early_stopping.metric, "measure = 'coherence'"
+        measure, remedy = rounds.early_stopping.metric, "metric = 'coherence'"
         raise ScenarioError(expected("rounds.early_stopping.metric", measure, relation, remedy))
     if rounds.count > 1:  # a single one asks everybody
         rounds.check_quorum(clients.count, clients.quorum)

@@ -19,8 +19,7 @@ from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyConfig
 from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
 from fedkd.student import Prediction, check_texts
-from fedkd.topics import baselines as references
-from fedkd.topics import deployment, selection
+from fedkd.topics import baselines, deployment, selection
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
 from fedkd.topics.plan import plan
@@ -54,7 +53,7 @@ class TopicTask:
                     "topics.centralized",
                     True,
                     "be false in a deployment, whose clients have documents of their own",
-                    "whole = false, or `fedkd run` on one machine",
+                    "centralized = false, or `fedkd run` on one machine",
                 )
             )
 
@@ -72,11 +71,11 @@ class TopicTask:
 
     def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
         """Whether the result holds every reference model that the scenario names."""
-        return references.has_baselines(scenario, folder)
+        return baselines.has_baselines(scenario, folder)
 
     def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         """Train the reference models that the scenario names under ``topics.baselines``."""
-        references.add_baselines(scenario, seed, folder)
+        baselines.add_baselines(scenario, seed, folder)
 
     def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
         """Return measures on the public and the held-out documents."""

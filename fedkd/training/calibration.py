@@ -20,8 +20,8 @@ from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.inputs import Inputs
-from fedkd.models.subclass_head import MarginalisedClassifier
-from fedkd.training import trainer as training
+from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.training import trainer
 
 MIN_TEMPERATURE = 0.05  # of many labels, one that is right may have had a tenth
 MAX_TEMPERATURE = 10.0
@@ -62,11 +62,11 @@ def calibrate(
         ModelError: the outputs of this kind of classifier are not linear in its last layer; it is
             as it was.
     """
-    probs = training.predict_proba(classifier, inputs)
+    probs = trainer.predict_proba(classifier, inputs)
     temperature = estimate_temperature(probs, label)
     calibrated = fold_temperature(classifier, temperature)
     due = softmax(np.log(np.maximum(probs, TINY)) / temperature)
-    if np.abs(training.predict_proba(calibrated, inputs) - due).max(axis=1).mean() > TOLERANCE:
+    if np.abs(trainer.predict_proba(calibrated, inputs) - due).max(axis=1).mean() > TOLERANCE:
         fold_temperature(calibrated, 1 / temperature)
         relation = "end in a linear layer, whose weights hold a temperature"
         remedy = "another kind of model, or calibrate = false under [server]"
@@ -76,7 +76,7 @@ def calibrate(
 
 def fold_temperature(classifier: Classifier, temperature: float) -> Classifier:
     """Divide a classifier's logits by T, in its last layer's weights; return it."""
-    if isinstance(classifier, MarginalisedClassifier):
+    if isinstance(classifier, MarginalizedClassifier):
         # τ log Σ exp(f/τ) is divided by T where f and τ are.
         layout = classifier.layout
         return replace(

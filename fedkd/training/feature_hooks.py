@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier
-from fedkd.models.embeddings import capture_inputs, last_layer, pool_features
+from fedkd.training.embeddings import capture_inputs, last_layer, pool_features
 from fedkd.training.trainer import LossFunction
 
 

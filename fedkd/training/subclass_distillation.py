@@ -15,7 +15,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import Inputs
-from fedkd.models.subclass_head import MarginalisedClassifier, OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
 from fedkd.training.trainer import LossFunction, hard_label_loss, predict_proba
 
 MIN_VARIANCE = 1e-12
@@ -65,14 +65,14 @@ def learned_conditionals(
     Raises:
         ModelError: the teacher did not learn so many subclasses.
     """
-    learned = teacher.layout.subclasses if isinstance(teacher, MarginalisedClassifier) else 1
-    if not isinstance(teacher, MarginalisedClassifier) or learned != num_subclasses:
+    learned = teacher.layout.num_subclasses if isinstance(teacher, MarginalizedClassifier) else 1
+    if not isinstance(teacher, MarginalizedClassifier) or learned != num_subclasses:
         raise ModelError(
             expected(
-                "teacher.subclasses",
+                "teacher.num_subclasses",
                 learned,
-                f"equal subclasses = {num_subclasses}",
-                f"[teacher] subclasses = {num_subclasses}",
+                f"equal num_subclasses = {num_subclasses}",
+                f"[teacher] num_subclasses = {num_subclasses}",
             )
         )
     probs = predict_proba(teacher.inner, texts).reshape(-1, teacher.num_classes, num_subclasses)

@@ -22,7 +22,7 @@ from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier, Precision, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Inputs, eval_batches, training_batches
-from fedkd.training import optimizer as optimizers
+from fedkd.training.optimizer import Optimizer
 
 LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 """(logits (batch, labels) float32, rows (batch,) int64 on the CPU, numbered in the whole set)
@@ -288,9 +288,9 @@ def mean_loss(
     return total / len(indices)
 
 
-def make_optimizer(module: torch.nn.Module, settings: TrainableModel) -> optimizers.Optimizer:
+def make_optimizer(module: torch.nn.Module, settings: TrainableModel) -> Optimizer:
     """Return the optimizer of what is not frozen, with the settings' step size and decay."""
-    return optimizers.Optimizer(module, settings.learning_rate, settings.weight_decay)
+    return Optimizer(module, settings.learning_rate, settings.weight_decay)
 
 
 def training_step(
@@ -298,7 +298,7 @@ def training_step(
     inputs: Inputs,
     loss: LossFunction,
     indices: Int64Array,
-    optimizer: optimizers.Optimizer,
+    optimizer: Optimizer,
     *,
     step_config: StepConfig = DEFAULT_STEP_CONFIG,
     timer: StepTimer | None = None,

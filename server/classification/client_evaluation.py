@@ -109,7 +109,7 @@ def _send_student(
     for fields in iter_student_chunks(student, step):
         start = fields["start"]
         requests = [
-            Request(client, "query.student", f"send-student/{client}/{start}", fields)
+            Request(client, "query.send_student", f"send-student/{client}/{start}", fields)
             for client in active
         ]
         active = dispatcher.send(requests, accept, "sending the student to clients")

@@ -49,7 +49,7 @@ def build_consensus(
         consensus: what the first method makes of them, (rows, labels).
         row_range: the slice of the transfer set that they are about.
     """
-    if rounds.consensus == "consensus":
+    if rounds.consensus == "shared":
         return Consensus(row_range, consensus)
     weights = knowledge_coefficients(read_predictions(predictions), rounds.uniformity_weight)
     own = {
@@ -87,7 +87,7 @@ def send_consensus(
                 "start": start,
                 "probs": encode_membership(probs.astype(np.float16)),
             }
-            requests.append(Request(client, "train.digest", f"digest/{client}/{start}", fields))
+            requests.append(Request(client, "train.codistill", f"digest/{client}/{start}", fields))
         title = f"learning from rows {start}–{stop}"
         taken, declined = offer_digest(dispatcher, requests, parse_metrics, title)
         refusing.update(declined)

@@ -24,13 +24,19 @@ from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import Inputs, Subset
 from fedkd.models.serialization import HISTORY_FILE
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalisedClassifier, OutputLayout
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
-from fedkd.training import trainer as training
 from fedkd.training.calibration import calibrate, fold_temperature
 from fedkd.training.feature_hooks import FeatureDistillationWrapper
-from fedkd.training.trainer import History, LossFunction
+from fedkd.training.trainer import (
+    History,
+    LossFunction,
+    as_inputs,
+    fit,
+    predict_proba,
+    train_val_split,
+)
 from fedkd.transport.ground_cost import LabelSpace
 
 from .subclass_view import write_subclasses
@@ -154,7 +160,7 @@ class StudentTrainer:
         student, history = self.train_student(tuned, targets, predictions, space)
         with single_thread():
             student, temperature = self._calibrate(method, student)
-            probs = training.predict_proba(student, self._featurize(student, "test", self.test))
+            probs = predict_proba(student, self._featurize(student, "test", self.test))
         student.save(folder, self.class_names)
         self._log_history(method, folder, history, temperature)
         for warning in targets.warnings:
@@ -189,7 +195,7 @@ class StudentTrainer:
         if len(candidates) == 1:
             return candidates[0]
         inputs = self._featurize(self.build_student(), "transfer", self.transfer)
-        rows = training.train_val_split(len(inputs), TUNING_FRACTION, self.student_seed)
+        rows = train_val_split(len(inputs), TUNING_FRACTION, self.student_seed)
         scores = [
             self._held_out_score(
                 candidate, candidate.build_targets(predictions, space), inputs, rows
@@ -239,7 +245,7 @@ class StudentTrainer:
 
             judge = self._judge(self._for_labels(student, targets.layout))
 
-            def fit(
+            def fit_stage(
                 trained: Classifier,
                 loss: LossFunction,
                 title: str,
@@ -250,7 +256,7 @@ class StudentTrainer:
                     read = Subset(inputs, answered)
                     read_loss = lambda outputs, rows: loss(outputs, index[rows])  # noqa: E731
                 seed = self.student_seed
-                return training.fit(
+                return fit(
                     trained,
                     read,
                     read_loss,
@@ -263,14 +269,14 @@ class StudentTrainer:
             with fork_rng(derive_seed(self.student_seed, "", 0, "beside")):
                 auxiliary = method.auxiliary_module(predictions, space, student)
             if auxiliary is None:
-                history = fit(student, loss, title)
+                history = fit_stage(student, loss, title)
             else:
                 tap = FeatureDistillationWrapper(student, auxiliary.to(device))
                 if method.pretrain_auxiliary:
-                    fit(tap, tap.auxiliary_loss, f"{title}, hints", None)
-                    history = fit(student, loss, title)
+                    fit_stage(tap, tap.auxiliary_loss, f"{title}, hints", None)
+                    history = fit_stage(student, loss, title)
                 else:
-                    history = fit(tap, tap.with_auxiliary(loss), title)
+                    history = fit_stage(tap, tap.with_auxiliary(loss), title)
         return self._for_labels(student, targets.layout), history
 
     @property
@@ -311,7 +317,7 @@ class StudentTrainer:
             moved = targets.to(next(student.module.parameters()).device)
             label_classifier = self._for_labels(student, targets.layout)
             judge = self._judge(label_classifier)
-            training.fit(
+            fit(
                 student,
                 Subset(inputs, training_rows),
                 lambda logits, rows: method.loss(logits, moved, index[rows]),
@@ -322,7 +328,7 @@ class StudentTrainer:
             )
             if judge is not None:
                 return judge()
-            probs = training.predict_proba(label_classifier, Subset(inputs, held_out))
+            probs = predict_proba(label_classifier, Subset(inputs, held_out))
         consensus = targets.probs[torch.from_numpy(held_out)].double().numpy()
         return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
 
@@ -337,18 +343,18 @@ class StudentTrainer:
             self._featurize(student, "judged", self.validation.text),
             self.validation.label,
         )
-        return lambda: negative_log_likelihood(training.predict_proba(student, inputs), label)
+        return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
 
     def _for_labels(self, student: Classifier, layout: OutputLayout) -> Classifier:
         """Return the student as it answers for labels, whatever outputs it has."""
         if layout == DEFAULT_LAYOUT:
             return student
-        return MarginalisedClassifier(len(self.class_names), student, layout)
+        return MarginalizedClassifier(len(self.class_names), student, layout)
 
     def _featurize(self, student: Classifier, name: str, texts: Sequence[str]) -> Inputs:
         """Return a public set as the students read it, the same for all of them."""
         if name not in self._inputs:
-            self._inputs[name] = training.as_inputs(student, texts)
+            self._inputs[name] = as_inputs(student, texts)
         return self._inputs[name]
 
     def _log_history(

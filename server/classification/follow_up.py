@@ -43,7 +43,7 @@ def request_follow_ups(
         failed = set(unfinished) - set(_send_consensus(dispatcher, store, unfinished))
         name, kind = question.name, question.kind
         fields: dict[str, Scalar] = {**question.split.to_fields(), "kind": kind, "name": name}
-        queries_ = [Request(p, "query.further", f"further/{name}/{p}", fields) for p in clients]
+        queries_ = [Request(p, "query.follow_up", f"further/{name}/{p}", fields) for p in clients]
         title = f"{kind} for transfer rows"
         collect_blocks(dispatcher, store, queries_, title, quorum=quorum, skip=failed)
         for client in clients:
@@ -62,7 +62,9 @@ def _send_consensus(
             "membership": encode_membership(question.membership[start:stop]),
         }
         requests = [
-            Request(client, "query.agree", f"agree/{question.name}/{client}/{start}", fields)
+            Request(
+                client, "query.send_consensus", f"agree/{question.name}/{client}/{start}", fields
+            )
             for client in active
         ]
         title = f"telling the consensus on rows {start}–{stop}"

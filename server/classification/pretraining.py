@@ -29,7 +29,7 @@ def send_labeled_data(
         part = slice(start, start + chunk_size)
         fields: dict[str, Scalar] = {
             "start": start,
-            "rows": len(dataset),
+            "num_samples": len(dataset),
             "texts": json.dumps(dataset.text[part], ensure_ascii=False),
             "labels": json.dumps(dataset.label[part].tolist()),
         }

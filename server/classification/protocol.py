@@ -31,7 +31,13 @@ from .consensus import Consensus, send_consensus
 from .pretraining import send_labeled_data
 from .store import MAX_ITEM_BYTES, PredictionStore, VectorName
 
-_MOST = {"rows": MAX_SAMPLES, "accuracy": 1, "macro_f1": 1, "nll": -log(PROB_FLOOR), "ece": 1}
+_MOST = {
+    "num_samples": MAX_SAMPLES,
+    "accuracy": 1,
+    "macro_f1": 1,
+    "nll": -log(PROB_FLOOR),
+    "ece": 1,
+}
 _ROUNDING = 1e-9
 
 
@@ -192,7 +198,7 @@ def _collect(
 ) -> None:
     """Ask for the label probabilities that are missing; ``quorum`` clients must have each block."""
     name = store.public.name
-    queries = [Request(p, "query.answer", f"answer/{name}/{p}", {"set": name}) for p in clients]
+    queries = [Request(p, "query.predict", f"predict/{name}/{p}", {"set": name}) for p in clients]
     collect_blocks(dispatcher, store, queries, f"answers for {name} rows", quorum=quorum)
 
 
@@ -232,9 +238,10 @@ def _collect_vector(
     fields: dict[str, Scalar] = {"transfer_id": store.public.id}
     if name == "domain":
         fields["test_id"] = test.public.id
+    message_type = {"bias": "query.bias", "domain": "query.density_ratio"}[name]
     limit = FRAMING_BYTES + MAX_ITEM_BYTES * max(store.num_classes, count)
     requests = [
-        Request(client, f"query.{name}", f"{name}/{client}", fields, limit)
+        Request(client, message_type, f"{name}/{client}", fields, limit)
         for client in clients
         if not store.has_vector(client, name)
     ]
@@ -255,12 +262,12 @@ def parse_local_metrics(content: RecordDict) -> Metrics:
     Raises :class:`~fedkd.errors.ReleaseError` for other names, and for values that no measure has.
     """
     figures = parse_metrics(content)
-    if figures == {"rows": 0}:
+    if figures == {"num_samples": 0}:
         return figures
-    personal = {f"personal_{name}": most for name, most in _MOST.items() if name != "rows"}
+    personal = {f"personal_{name}": most for name, most in _MOST.items() if name != "num_samples"}
     due = _MOST | personal if figures.keys() & personal.keys() else _MOST
     if figures.keys() != due.keys():
-        raise rejected("figures", sorted(figures)[:20], f"be {', '.join(due)}")
+        raise rejected("metrics", sorted(figures)[:20], f"be {', '.join(due)}")
     for name, value in figures.items():
         if not 0 <= value <= due[name] + _ROUNDING:
             raise rejected(name, value, f"lie in 0..{due[name]:g}")

@@ -85,15 +85,15 @@ def evaluate_classifiers(
         },
         clients=_client_metrics(history, client_evaluation),
         hashes={
-            "intake": answers.transfer.content_hash(),
+            "teacher_predictions": answers.transfer.content_hash(),
             "student": {key: student_hash(folder, key) for key in outcome.students},
         },
         warnings=space.warnings,
         rounds=describe_rounds(history, folder),
-        student_at_clients=(
+        client_evaluation=(
             {
                 "method": outcome.methods[0].key,
-                "kept": client_evaluation.withheld,
+                "withheld": client_evaluation.withheld,
                 "absent": client_evaluation.absent,
             }
             if client_evaluation
@@ -109,12 +109,12 @@ def _client_metrics(
     clients: dict[str, dict[str, Any]] = defaultdict(dict, client_agreement_metrics(history[-1]))
     intake = history[-1].replies.transfer
     for client, rows in zip(intake.clients, intake.client_sizes, strict=True):
-        clients[client]["rows"] = int(rows)
+        clients[client]["num_samples"] = int(rows)
     for outcome in history:
         for client, figures in outcome.replies.teacher_metrics.items():
-            clients[client]["own_test"] = figures
+            clients[client]["local_test"] = figures
             if len(history) > 1 and "personal_accuracy" not in figures:
-                clients[client].setdefault("alone", figures)
+                clients[client].setdefault("local_only", figures)
     for client, figures in client_evaluation.reported.items() if client_evaluation else ():
         clients[client]["student"] = figures
     return clients
@@ -162,7 +162,7 @@ def _spent_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]
 def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
     """Return how each client's answers go with those of the others; nothing for a secure aggregation.
 
-    ``agreement``, ``distance`` and ``outsider`` are those of
+    ``agreement``, ``distance`` and ``outlier`` are those of
     :class:`~fedkd.aggregation.robust.AgreementScores`; ``influence`` is how far the main method's
     mixture of teachers moves without this one.
     """
@@ -179,7 +179,7 @@ def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float
             "agreement": float(agreement),
             "distance": float(distance),
             "influence": float(influence),
-            "outsider": bool(outsider),
+            "outlier": bool(outsider),
         }
         for client, agreement, distance, influence, outsider in zip(clients, *columns, strict=True)
     }
@@ -298,7 +298,7 @@ def write_predictions(
         y_true: true labels, (rows,).
         owner: number of the client that each row belongs to, (rows,).
     """
-    arrays: dict[str, AnyArray] = {"truth": y_true, "client": owner}
+    arrays: dict[str, AnyArray] = {"y_true": y_true, "client": owner}
     for key, probs in predictions.items():
         arrays[f"probs/{key}"] = probs.astype(np.float16)
     write_arrays(folder.predictions_file, arrays)

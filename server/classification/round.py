@@ -57,7 +57,7 @@ def method_views(
         clients: their answers, for methods with follow-up questions, which they alone are asked.
         everyone: those with the server's own teacher, or the same again.
         methods: the students that are to be taught.
-        settings: the scenario's ``[targets]``.
+        settings: the scenario's ``[aggregation]``.
         agreement_scores: of the clients' answers.
     """
     same = everyone is clients

@@ -92,7 +92,7 @@ class ClassificationServer:
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
             tells = scenario.privacy is None or not scenario.privacy.secure_aggregation
-            with context.folder.stage("student at the clients"):
+            with context.folder.stage("client evaluation"):
                 at_clients = evaluate_on_clients(
                     context.dispatcher,
                     student,
@@ -165,7 +165,7 @@ def _open_own_teacher(scenario: Scenario, trainer: StudentTrainer) -> ServerTeac
     """Return the global model, trained unless it is there; None without ``[server]``."""
     if scenario.server is None:
         return None
-    with trainer.folder.stage("global model"):
+    with trainer.folder.stage("server model"):
         return ServerTeacher.load_or_train(scenario.server, scenario.release, trainer)
 
 

@@ -206,23 +206,23 @@ class SecureAggregationServer:
         self._require("shares", shares, len(keys))
         return shares
 
-    def _ask_answers(self, sharers: Sequence[str], roster: int) -> dict[str, list[str]]:
+    def _ask_answers(self, participants: Sequence[str], roster: int) -> dict[str, list[str]]:
         """Collect masked blocks; a client that fails on one is out of the whole sum."""
         masked, public = self._masked, self.store.public
         shared: dict[str, Scalar] = {
             "session": self.session,
             "set": public.name,
             "transfer_id": public.id,
-            **self._settings(sharers).to_dict(),
-            "sharers": json.dumps(sharers),
+            **self._settings(participants).to_dict(),
+            "participants": json.dumps(participants),
         }
-        alive = list(sharers)
+        alive = list(participants)
         for start, stop in public.chunks:
             block = (start, stop)
             requests = [
                 Request(
                     client,
-                    "query.masked",
+                    "query.secagg_masked",
                     f"masked/{self.session}/{client}/{start}-{stop}",
                     shared | {"start": start, "stop": stop},
                     max_reply_bytes=masked.max_reply_bytes(client, block),
@@ -236,11 +236,11 @@ class SecureAggregationServer:
         self._require("masked answers", alive, roster)
         return {"clients": alive}
 
-    def _settings(self, sharers: Collection[str]) -> masking.SecureAggregationSettings:
+    def _settings(self, participants: Collection[str]) -> masking.SecureAggregationSettings:
         """Return what all clients in the sum are told alike."""
-        plan, total = self.plan, sum(self.sizes[client] for client in sharers)
+        plan, total = self.plan, sum(self.sizes[client] for client in participants)
         return masking.SecureAggregationSettings(
-            tuple(sorted(sharers)), plan.weights, total, plan.prior_strength
+            tuple(sorted(participants)), plan.weights, total, plan.prior_strength
         )
 
     def _open(
@@ -281,7 +281,7 @@ class SecureAggregationServer:
         shutil.rmtree(folder, ignore_errors=True)
         write_array(folder / "probs.npy", probs)
         for block in self.store.public.chunks:
-            append_jsonl(folder / self.store.log_name, {"rows": list(block)})
+            append_jsonl(folder / self.store.log_name, {"row_range": list(block)})
         self.store.received_chunks(AGGREGATE_NAME).update(self.store.public.chunks)
 
     def _ask_secrets(
@@ -330,7 +330,7 @@ class SecureAggregationServer:
         requests = [
             Request(
                 client,
-                f"query.{action}",
+                f"query.secagg_{action}",
                 f"{action}/{self.session}/{client}",
                 {"session": self.session, **client_fields},
                 max_reply_bytes=FRAMING_BYTES + SHARE_BYTES * max(len(fields), 1),

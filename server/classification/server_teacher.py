@@ -23,7 +23,7 @@ from fedkd.privacy.statistics import density_ratios
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import ReleaseConfig
 from fedkd.scenario.server import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
-from fedkd.training import trainer as training
+from fedkd.training.trainer import predict_proba
 
 from .distill import StudentTrainer
 
@@ -66,7 +66,7 @@ class ServerTeacher:
 
     def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
         """Return what trains students from the global model on, chosen by labels, as is asked."""
-        pretrained = self.settings.start == "pretrained"
+        pretrained = self.settings.warm_start
         return replace(
             trainer,
             init_from=self.model.folder if pretrained else None,
@@ -114,7 +114,7 @@ class ServerTeacher:
         """Return how well a saved student knows the rows that judge, by the mean log-likelihood."""
         with single_thread():
             model = classifier.load_classifier(student, self.trainer.folder.root / "cache")
-            probs = training.predict_proba(model, self.validation.text)
+            probs = predict_proba(model, self.validation.text)
         return -negative_log_likelihood(probs, self.validation.label)
 
     def _bias(self) -> Float64Array:

@@ -20,7 +20,7 @@ from fedkd.subclass.query import FollowUpQuery
 from ..store import FRAMING_BYTES, ReleaseStore
 
 MAX_ITEM_BYTES = 8  # bytes
-MASK_FILE = "answered.npy"
+MASK_FILE = "mask.npy"
 VectorName = Literal["bias", "domain"]
 """What a client tells once for a whole set, named as the request that asks for it."""
 
@@ -30,7 +30,7 @@ class PredictionStore(ReleaseStore):
     """Label probabilities in ``<client>/probs.npy``, as encoded, and vectors beside them.
 
     ``num_classes`` is how many there are. Rows that never came stay zeros, as those without an answer;
-    ``<client>/answered.npy`` tells them from the others where a client has some.
+    ``<client>/mask.npy`` tells them from the others where a client has some.
     """
 
     num_classes: int

@@ -39,7 +39,7 @@ def write_subclasses(
         texts: the transfer texts, which every client and the server know; none where rows are no
             text.
     """
-    if not isinstance(targets, SubclassTargets) or targets.layout.subclasses < 2:
+    if not isinstance(targets, SubclassTargets) or targets.layout.num_subclasses < 2:
         return
     joint = targets.subclasses.double().numpy()  # (rows, heads, labels, S)
     probs = targets.probs.double().numpy()
@@ -52,7 +52,7 @@ def write_subclasses(
         {
             "method": key,
             "heads": heads,
-            "labels": list(class_names),
+            "class_names": list(class_names),
             "usage": subclass_distribution(inside, probs).round(4).tolist(),
             "map": {"head": 0, "label": label}
             | project_samples(inside[:, 0, label], probs[:, label]),

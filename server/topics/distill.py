@@ -125,7 +125,7 @@ class TopicStudentTrainer:
                     on_epoch_start=each_epoch,
                     progress=f"student {method.key}",
                 )
-                encoder = settings.encoder if settings.inputs == "bag" else self._text_encoder
+                encoder = settings.encoder if settings.inputs == "bow" else self._text_encoder
             write_json(folder / "history.json", history.epochs)
             save_topic_model(network, folder, self.predictions.vocabulary.words, encoder)
         return TopicStudent(folder, load_topic_model(folder)[0])
@@ -134,7 +134,7 @@ class TopicStudentTrainer:
         """Return the model of a method's student, or the scenario's own."""
         model = self.topics.student
         if method is not None and method.hidden_sizes is not None:
-            model = model.model_copy(update={"hidden": method.hidden_sizes})
+            model = model.model_copy(update={"hidden_sizes": method.hidden_sizes})
         return student_settings(model, self.topics.encoder)
 
     @property
@@ -225,7 +225,7 @@ class TopicStudentTrainer:
     @cached_property
     def _sizes(self) -> dict[str, float]:
         clients = self.predictions.clients
-        sizes = np.array([client["rows"] for client in clients.values()], np.float64)
+        sizes = np.array([client["num_samples"] for client in clients.values()], np.float64)
         return dict(
             zip(clients, cap_client_sizes(sizes, self.max_client_weight).tolist(), strict=True)
         )

@@ -106,7 +106,7 @@ class TopicProtocol:
             ledger.
         """
         fields = _training_fields(vocabulary, round_index) | {"beta": beta}
-        requests = [Request(p, "train.digest", f"digest/{p}", fields) for p in clients]
+        requests = [Request(p, "train.codistill", f"digest/{p}", fields) for p in clients]
         parse = partial(_training_metrics, vocabulary, round_index)
         return offer_digest(self.dispatcher, requests, parse, "training topic models")
 
@@ -134,7 +134,7 @@ class TopicProtocol:
                     self.public.id,
                     vocabulary.id,
                     len(vocabulary.words),
-                    int(figures["topics"]),
+                    int(figures["num_topics"]),
                     None if upload.encoding == "dense" else upload.top_k,
                 )
                 for client, figures in trained.items()

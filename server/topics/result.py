@@ -87,7 +87,10 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
     for client, trained in intake.clients.items():
         errors = outcome.teacher_metrics.get(client, {})
         clients[client] = {
-            **{key: trained[key] for key in ("rows", "topics", "words", "empty")},
+            **{
+                key: trained[key]
+                for key in ("num_samples", "num_topics", "vocab_size", "num_empty_docs")
+            },
             "teacher": "topics",
             "upload_error": {k: v for k, v in errors.items() if k.startswith("upload_")},
         }
@@ -107,7 +110,7 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
         clients=clients,
         hashes={
             "vocabulary": intake.vocabulary.id,
-            "intake": intake.content_hash(),
+            "teacher_predictions": intake.content_hash(),
             "student": {key: student_hash(folder, key) for key in students},
         },
         vocab_size=len(intake.vocabulary.words),
@@ -158,9 +161,9 @@ def _measure_topics(
 
 def _held_out_perplexity(metrics: Mapping[str, float]) -> float | None:
     """Return the perplexity of a client's model on held-out documents, None where it told none."""
-    if not metrics.get("words"):
+    if not metrics.get("num_tokens"):
         return None
-    return perplexity(metrics["log_likelihood"], metrics["words"])
+    return perplexity(metrics["log_likelihood"], metrics["num_tokens"])
 
 
 def _measure_student(
@@ -212,8 +215,8 @@ def _measure_teacher(outcome: TopicRound, client: str, evaluator: TopicEvaluator
     held_out = _held_out_perplexity(figures)
     if held_out is not None:
         measured["perplexity"] = held_out
-    if figures.get("own_words"):
-        own_perplexity = perplexity(figures["own_log_likelihood"], figures["own_words"])
+    if figures.get("local_num_tokens"):
+        own_perplexity = perplexity(figures["local_log_likelihood"], figures["local_num_tokens"])
         measured["clients"] = {client: {"perplexity": own_perplexity}}
     return measured
 
@@ -221,7 +224,7 @@ def _measure_teacher(outcome: TopicRound, client: str, evaluator: TopicEvaluator
 def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
     """Return which of each client's topics matches a student's.
 
-    For each client ``likeness`` (student's topics, client's topics), 1 less the Hellinger distance of
+    For each client ``similarity`` (student's topics, client's topics), 1 less the Hellinger distance of
     their words, and ``match``, for every topic of the student the number of the client's topic that
     matches it best, one to one (None where there is none).
     """
@@ -237,7 +240,7 @@ def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
         matching = match_topics(teacher, student)
         likeness = 1 - hellinger(student.words, teacher.words)
         matches[client] = {
-            "likeness": np.round(likeness, 4).tolist(),
+            "similarity": np.round(likeness, 4).tolist(),
             "match": [int(column.argmax()) if column.any() else None for column in matching.T],
         }
     return matches

@@ -95,7 +95,7 @@ class TopicServer:
         quorum.
 
         Returns:
-            What ``sealed-<round>.json`` keeps: the vocabulary, what the clients said of their
+            What ``round-<round>.json`` keeps: the vocabulary, what the clients said of their
             models, how well these predict held-out documents, and whose budget is spent.
         """
         protocol = replace(self.protocol, quorum=draw.quorum)
@@ -124,12 +124,16 @@ class TopicServer:
             complete = protocol.collect_predictions(trained, vocabulary, query, self.topics.upload)
             trained = {client: trained[client] for client in trained if client in complete}
         require_quorum("all questions", len(trained), draw.quorum)
-        empty = {client: int(f["empty"]) for client, f in trained.items() if f.get("empty")}
+        empty = {
+            client: int(f["num_empty_docs"])
+            for client, f in trained.items()
+            if f.get("num_empty_docs")
+        }
         if empty:
             folder.warn(f"private documents without an agreed word: {empty}")
         teachers = protocol.evaluate_teachers(trained, vocabulary)
         answered = {
-            client: {**figures, "rows": sizes[client]} for client, figures in trained.items()
+            client: {**figures, "num_samples": sizes[client]} for client, figures in trained.items()
         }
         if history and self.context.rounds.reuse_stale_predictions:
             last = history[-1]

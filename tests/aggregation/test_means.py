@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.arrays import softmax
-from fedkd.aggregation import chunks as blocks
+from fedkd.aggregation import chunks
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.priors import apply_aggregation_config, mean_predictions
@@ -43,7 +43,7 @@ def stored(folder: Path, code: str, labels: int) -> TeacherPredictions:
 
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocks, "CPU_CACHE_FLOATS", 150)
+    monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", 150)
 
 
 @pytest.mark.usefixtures("small_blocks")
@@ -59,12 +59,12 @@ def test_means_equal_plain_sums_for_every_encoding(code: str, labels: int, tmp_p
 
 @pytest.mark.parametrize("code", CODES)
 @pytest.mark.parametrize("labels", [3, 16, 21])
-@pytest.mark.parametrize("robust", ["none", "median", "trimmed"])
+@pytest.mark.parametrize("robust", ["none", "median", "trimmed-mean"])
 def test_mixture_is_bitwise_independent_of_chunk_size(code, labels, robust, tmp_path, monkeypatch):
     intake = replace(stored(tmp_path, code, labels), robust=robust)
     whole = mixture(intake, "confidence")
     for chunk_size in (1, 7):
-        monkeypatch.setattr(blocks, "CPU_CACHE_FLOATS", chunk_size * labels)
+        monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", chunk_size * labels)
         assert mixture(intake, "confidence").tobytes() == whole.tobytes()
 
 

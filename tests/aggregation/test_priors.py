@@ -22,7 +22,7 @@ from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig
 from fedkd.transport.ground_cost import LabelSpace, build_label_space
 
-CORRECTED = AggregationConfig(prior_correction="mean-answer", prior_strength=1.0)
+CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)
 SPACE: LabelSpace = build_label_space(LabelsConfig(), ("a", "b", "c"))
 
 
@@ -163,7 +163,7 @@ def test_no_client_weighs_more_than_its_share(sizes, most, right) -> None:
 def test_a_client_counts_where_rows_look_like_its_own(make_intake) -> None:
     probs = answers(teachers=2, rows=4)
     ratios = np.array([[2.0, 2, 0, 0], [0, 30, 30, 0]])  # the second one boasts
-    intake = replace(make_intake(probs), domain=ratios)
+    intake = replace(make_intake(probs), density_ratios=ratios)
     targets = mixture(intake, AggregationConfig(prior_correction="none", abstain="density-ratio"))
     np.testing.assert_allclose(targets[0], probs[0, 0], atol=1e-5)
     np.testing.assert_allclose(targets[2], probs[1, 2], atol=1e-5)

@@ -34,14 +34,14 @@ def teachers(count: int, seed: int = 0, noise: float = 1.0) -> np.ndarray:
 
 
 def test_influence_is_what_the_mixture_loses_without_a_teacher(make_intake):
-    intake = replace(make_intake(teachers(4)), sizes=np.array([4.0, 1.0, 2.0, 1.0]))
+    intake = replace(make_intake(teachers(4)), client_sizes=np.array([4.0, 1.0, 2.0, 1.0]))
     influence = leave_one_out_influence(intake, "size")
     for number, client in enumerate(intake.clients):
         others = [k for k in range(4) if k != number]
         rest = replace(
             intake,
             clients=tuple(intake.clients[k] for k in others),
-            sizes=intake.sizes[others],
+            client_sizes=intake.client_sizes[others],
         )
         moved = np.abs(mixture(intake, "size") - mixture(rest, "size")).sum(axis=1) / 2
         assert influence[number] == pytest.approx(moved.mean(), rel=1e-4), client
@@ -125,7 +125,7 @@ def test_rows_that_a_teacher_did_not_answer_are_not_held_against_it(make_intake)
     probs[1:, 150:] = 0.25
     present = np.ones((5, 300), bool)
     present[1:, 150:] = False
-    part = conformity(replace(make_intake(probs), present=present))
+    part = conformity(replace(make_intake(probs), mask=present))
     np.testing.assert_allclose(part.agreement, whole.agreement, atol=0.03)
     np.testing.assert_allclose(part.distance[1:], whole.distance[1:], atol=1e-6)
 
@@ -163,7 +163,7 @@ def test_a_row_that_nobody_answered_changes_no_comparison(make_intake):
     probs = teachers(4)
     present = np.ones(probs.shape[:2], bool)
     present[:, 7] = False
-    with_gap = conformity(replace(make_intake(probs), present=present))
+    with_gap = conformity(replace(make_intake(probs), mask=present))
     without = conformity(make_intake(np.delete(probs, 7, axis=1)))
     np.testing.assert_allclose(with_gap.distance, without.distance, atol=1e-6)
     np.testing.assert_allclose(with_gap.agreement, without.agreement, atol=1e-6)

@@ -46,14 +46,14 @@ def audited(tmp_path_factory):
     """A whole run, audited by the command, and what that printed."""
     scenario = small(
         tmp_path_factory.mktemp("audit"),
-        teacher={"model": "bow", "hidden": 32, "steps": 100},
+        teacher={"model": "bow", "hidden_size": 32, "max_steps": 100},
         student={"model": "bow", "epochs": 1},
-        method=[{"name": "lelp", "split_at": "server", "subclasses": 2}],
+        method=[{"name": "lelp", "split_at": "server", "num_subclasses": 2}],
     )
     finished = run_scenario(scenario)
     intake = finished.seeds[0].transfer_predictions
     before = sorted((path, path.stat().st_mtime_ns) for path in intake.rglob("*"))
-    result = CliRunner().invoke(app, ["audit", str(finished.folder.parent), "--suspects", "60"])
+    result = CliRunner().invoke(app, ["audit", str(finished.folder.parent), "--max-members", "60"])
     assert result.exit_code == 0, result.output
     assert before == sorted((path, path.stat().st_mtime_ns) for path in intake.rglob("*"))
     return finished, result.output
@@ -122,7 +122,7 @@ def test_promise_that_an_attack_exceeds_fails_loudly(audited, tmp_path):
     shutil.copytree(finished.seeds[0].root, folder, symlinks=True)
     ledger = folder / "ledger.jsonl"
     account = {"unit": "record", "delta": 1e-5, "epsilon_rdp": 1e-4, "epsilon_pld": 1e-4}
-    lines = [entry | account for entry in read_jsonl(ledger) if entry["rows"] is not None]
+    lines = [entry | account for entry in read_jsonl(ledger) if entry["row_range"] is not None]
     ledger.write_text("".join(json.dumps(line) + "\n" for line in lines))
     ((_, result),) = audit_run(folder)
     with pytest.raises(AuditError, match="promised at most"):
@@ -150,7 +150,7 @@ def test_run_of_topic_models_is_refused(tmp_path):
 
 def test_rounds_that_ask_about_other_rows_are_audited(run):
     """The last round keeps its own rows alone, which begin behind those of the first."""
-    rounds = {"count": 2, "rows": 60, "digest_epochs": 1, "revisit_epochs": 1}
+    rounds = {"count": 2, "samples_per_round": 60, "digest_epochs": 1, "revisit_epochs": 1}
     folder = run(rounds=rounds, teacher={"model": "bow", "epochs": 1})
     answers, _ = read_predictions(folder, ["food"], num_classes=6)
     assert answers["food"].indices.tolist() == list(range(60, 120))
@@ -179,10 +179,10 @@ def test_unfinished_run_is_refused(tmp_path):
 def test_overfitted_teachers_on_real_text_are_found_out(real_data, run):
     """Stars of real reviews, teachers that know their rows by heart, no protection."""
     folder = run(
-        data={"source": "amazon_stars", "transfer": {"rows": 100}, "rows": 800},
+        data={"source": "amazon_stars", "transfer": {"max_samples": 100}, "max_samples": 800},
         labels={"geometry": "ordinal", "values": [-2, -1, 1, 2]},
         clients={"count": 2},
-        teacher={"model": "bow", "hidden": 32, "steps": 200},
+        teacher={"model": "bow", "hidden_size": 32, "max_steps": 200},
     )
     result = audit_seed(folder, 200)
     assert min(attacks["confidence"].low for attacks in result.membership.values()) > 0.6

@@ -10,7 +10,7 @@ from tests.audit.conftest import Run
 
 SKEWED = {
     "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
-    "teacher": {"model": "bow", "steps": 80},
+    "teacher": {"model": "bow", "max_steps": 80},
 }
 
 
@@ -41,5 +41,5 @@ def test_probes_are_answered_as_a_release_would_be(run: Run) -> None:
     folder = run(**SKEWED, privacy={"mechanism": {"name": "argmax"}})
     audit_seed(folder, 20)
     with np.load(folder.root / "audit" / "probes.npz") as arrays:
-        answers = [arrays[name] for name in arrays.files if name.startswith("answer/")]
+        answers = [arrays[name] for name in arrays.files if name.startswith("probs/")]
     assert set(np.unique(np.concatenate(answers))) == {0.0, 1.0}

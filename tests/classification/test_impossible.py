@@ -9,10 +9,10 @@ import pytest
 from fedkd.errors import FedkdError
 from tests.classification.test_prepare import plan
 
-HIDDEN = {"hidden": 8}
+HIDDEN = {"hidden_size": 8}
 GAUSSIAN = {"epsilon": 9, "mechanism": {"name": "gaussian"}}
 RESPONSE = {"epsilon": 9, "mechanism": {"name": "randomized-response"}}
-PATE = {"epsilon": 9, "mechanism": {"name": "pate", "teachers": 400}}
+PATE = {"epsilon": 9, "mechanism": {"name": "pate", "num_teachers": 400}}
 DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
 
 
@@ -21,12 +21,12 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
     [
         (
             {
-                "data": {"source": "generated:clusters", "transfer": {"rows": 9}},
+                "data": {"source": "generated:clusters", "transfer": {"max_samples": 9}},
                 "student": {"model": "mlp"},
                 "teacher": {"model": "mlp"},
-                "method": [{"name": "kd", "targets": {"abstain": "density-ratio"}}],
+                "method": [{"name": "kd", "aggregation": {"abstain": "density-ratio"}}],
             },
-            r"method\.0\.targets\.abstain='density-ratio' to be 'none' for vectors",
+            r"method\.0\.aggregation\.abstain='density-ratio' to be 'none' for vectors",
         ),
         (
             {"method": [{"name": "kd"}, {"name": "knot", "geometry": "ordinal"}]},
@@ -35,8 +35,8 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         ({"privacy": {"max_queries": 8}}, "privacy.max_queries=8 to be at least 9"),
         ({"privacy": {"max_bytes": 80}}, "privacy.max_bytes=80 to be at least"),
         (
-            {"privacy": {"requests": ["describe", "train"]}},
-            "privacy.allowed_requests=.* to hold 'answer'",
+            {"privacy": {"allowed_requests": ["describe", "train"]}},
+            "privacy.allowed_requests=.* to hold 'predict_transfer'",
         ),
         ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, r"ted privacy\.epsilon=None to be given"),
         ({"privacy": {"mechanism": {"name": "pate"}}}, r"ted privacy\.epsilon=None to be given"),
@@ -55,29 +55,29 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
             "'randomized-response' to cover 'bias'",
         ),
         (
-            {"privacy": GAUSSIAN, "method": [{"name": "lelp"}], "teacher": {"hidden": 64}},
-            "'gaussian' to cover 'agree', which 'lelp",
+            {"privacy": GAUSSIAN, "method": [{"name": "lelp"}], "teacher": {"hidden_size": 64}},
+            "'gaussian' to cover 'send_consensus', which 'lelp",
         ),
         ({"student": {"model": "static", "name": "./gone"}}, r"student\.name='./gone' to be a fol"),
         ({"teacher": {"model": "static", "name": "./gone"}}, r"teacher\.name='./gone' to be a fol"),
         (
             {
-                "method": [{"name": "lelp", "split_at": "server", "subclasses": 9}],
+                "method": [{"name": "lelp", "split_at": "server", "num_subclasses": 9}],
                 "teacher": HIDDEN,
             },
-            r"embedding=8 to be at least subclasses = 9 wide for 'lelp",
+            r"embedding=8 to be at least num_subclasses = 9 wide for 'lelp",
         ),
         ({"method": [{"name": "lelp"}], "teacher": HIDDEN}, r"subclasses \+ outputs = 12 wide"),
         (
-            {"method": [{"name": "lelp", "splitter": "learned"}], "teacher": {"subclasses": 3}},
-            r"teacher\.subclasses=3 to be 5",
+            {"method": [{"name": "lelp", "splitter": "learned"}], "teacher": {"num_subclasses": 3}},
+            r"teacher\.num_subclasses=3 to be 5",
         ),
         (
             {
-                "method": [{"name": "lelp", "subclasses": 2}],
-                "teacher": {"hidden": 64, "override": [{"clients": [1], "hidden": 0}]},
+                "method": [{"name": "lelp", "num_subclasses": 2}],
+                "teacher": {"hidden_size": 64, "override": [{"clients": [1], "hidden_size": 0}]},
             },
-            r"teacher\.override\.0\.hidden=0 to be above 0 for 'lelp.*'\. Try hidden = 64",
+            r"teacher\.override\.0\.hidden_size=0 to be above 0 for 'lelp.*'\. Try hidden_size = 64",
         ),
         (
             {"faults": {"rate": 1.0, "kinds": ["corrupt", "drop"]}},
@@ -91,7 +91,10 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
             {"privacy": DP_SGD, "seeds": [0, 1, 2], "run": {"backend": "remote"}},
             "privacy.epsilon=9.0 to be at least .* 3 seeds, which share the budget",
         ),
-        ({"run": {"backend": "remote"}}, r"data\.transfer\.rows=9 to be at least 50 on real"),
+        (
+            {"run": {"backend": "remote"}},
+            r"data\.transfer\.max_samples=9 to be at least 50 on real",
+        ),
         (
             {
                 "privacy": {"max_queries": 20},
@@ -114,12 +117,12 @@ def test_clients_that_the_quorum_spares_may_refuse() -> None:
 
 
 def test_a_single_round_asks_all_clients_about_all_rows() -> None:
-    """Noise was calibrated to rounds.rows, and the budget did not suffice for all."""
+    """Noise was calibrated to rounds.samples_per_round, and the budget did not suffice for all."""
     alone = plan(privacy=GAUSSIAN)
-    rounds = {"count": 1, "rows": 4, "participate": 1}
+    rounds = {"count": 1, "samples_per_round": 4, "clients_per_round": 1}
     planned = plan(privacy=GAUSSIAN, rounds=rounds, clients={"count": 2, "quorum": 2})
     assert planned.releases == alone.releases
-    assert plan(rounds=rounds | {"rows": 4000}).num_transfer == alone.num_transfer
+    assert plan(rounds=rounds | {"samples_per_round": 4000}).num_transfer == alone.num_transfer
 
 
 def test_what_one_client_lacks_is_told_of_the_table_that_it_is_alone_in() -> None:
@@ -145,7 +148,7 @@ def test_what_one_client_lacks_is_told_of_the_table_that_it_is_alone_in() -> Non
 def test_the_budget_is_forecast_over_the_seeds_that_share_it(
     backend: str, told: tuple[str, ...]
 ) -> None:
-    data = {"source": "generated:moods", "transfer": {"rows": 50}, "rows": 150}
+    data = {"source": "generated:moods", "transfer": {"max_samples": 50}, "max_samples": 150}
     planned = plan(privacy=GAUSSIAN, seeds=[0, 1], run={"backend": backend}, data=data)
     sentences = " ".join(sentence for _, sentence in planned.releases)
     assert all(part in sentences for part in told), sentences

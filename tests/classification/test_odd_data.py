@@ -30,13 +30,16 @@ def rows(*labels: str, count: int = 60, mark: str = "", domains: tuple[str, ...]
 def plan(folder: Path, files: Files, tables: Mapping[str, Any]) -> Plan:
     for name, content in files.items():
         (folder / name).write_text(content, encoding="utf-8")
-    data = {"source": str(folder), "transfer": {"rows": 9}} | dict(tables.get("data", {}))
+    data = {"source": str(folder), "transfer": {"max_samples": 9}} | dict(tables.get("data", {}))
     common = {"name": "a", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     return make_plan(parse_scenario(common | dict(tables) | {"data": data}))
 
 
 PLAIN = {"train.csv": rows("a", "b")}
-BY_SITE = {"data": {"domain": "site"}, "clients": {"count": 2, "partition": {"by": "domain"}}}
+BY_SITE = {
+    "data": {"domain_column": "site"},
+    "clients": {"count": 2, "partition": {"by": "domain"}},
+}
 ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
 
 
@@ -55,7 +58,7 @@ ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
         (PLAIN | {"labels.json": '["a", "b", "c"]'}, {}, "no training row has the label 'c'"),
         (
             PLAIN | {"more.csv": rows("a", "c", mark="m")},
-            {"data": {"transfer": {"from": "more", "rows": 9}}},
+            {"data": {"transfer": {"from": "more", "max_samples": 9}}},
             "no training row has the label 'c'",
         ),
         (PLAIN | {"Test.csv": rows("a", "b")}, {}, "20% of its training rows .* Test is not read"),
@@ -100,7 +103,7 @@ def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: s
             {"data": {"on_bad_rows": "drop"}},
             "count the names x, y, z from 0, not from 1",
         ),
-        (PLAIN, {"data": {"label": "text"}}, "60 texts and 60 labels differ"),
+        (PLAIN, {"data": {"label_column": "text"}}, "60 texts and 60 labels differ"),
         (PLAIN, {"data": {"source": ""}}, "data.source='' to name a source"),
         (PLAIN, {"data": {"source": "C:\new.csv"}}, "control characters. Try 'single quotes'"),
         (PLAIN | {"test.csv": rows("a", "b")}, {}, "all 60 are in the test set too"),
@@ -114,7 +117,7 @@ def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: s
         ),
         (
             PLAIN,
-            {"data": {"test": 0.001}},
+            {"data": {"test_size": 0.001}},
             "data.test_size=0.001 to hold out at least one of 60 texts",
         ),
         (
@@ -123,9 +126,13 @@ def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: s
             r"Expected data\.transfer\.source='gone\.csv' to be a file",
         ),
         (PLAIN, {"server": {"source": "gone.csv"}}, r"Expected server\.source='gone\.csv' to be"),
-        (PLAIN, {"server": {"path": "gone", "rows": 9}}, r"ted server\.path='gone' to hold fedkd"),
+        (
+            PLAIN,
+            {"server": {"model_path": "gone", "max_samples": 9}},
+            r"ted server\.model_path='gone' to hold fedkd",
+        ),
         (PLAIN, {"student": {"model": "mlp"}}, "be finite numbers.* or a model of texts"),
-        ({"train.csv": rows("a")}, {}, "Try another column as data.label"),
+        ({"train.csv": rows("a")}, {}, "Try another column as data.label_column"),
         (
             {"Reviews_Train.csv": rows("a", "b"), "reviews_test.csv": rows("a", "b")},
             {},
@@ -134,7 +141,7 @@ def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: s
         (PLAIN, {"labels": {"rename": {"a": ""}}}, "labels.rename.a"),
         (PLAIN, {"name": "my data"}, "my-data"),
         (PLAIN, BY_SITE, "which 39 private rows lack"),
-        (PLAIN, {"server": {"rows": 99}}, "Try rows = 9 under .server."),
+        (PLAIN, {"server": {"max_samples": 99}}, "Try max_samples = 9 under .server."),
         (
             PLAIN,
             {"privacy": {"epsilon": 1, "delta": 0.2, "mechanism": {"name": "gaussian"}}},
@@ -158,8 +165,8 @@ def test_clients_that_lack_most_labels_are_told_to_abstain(
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
     tables = BY_SITE | {"clients": {"count": 4, "partition": {"by": "domain"}}}
     warnings = " ".join(plan(tmp_path, files, tables).warnings)
-    assert ("targets.abstain = 'density-ratio'" in warnings) == advised
-    abstaining = tables | {"targets": {"abstain": "density-ratio"}}
+    assert ("aggregation.abstain = 'density-ratio'" in warnings) == advised
+    abstaining = tables | {"aggregation": {"abstain": "density-ratio"}}
     assert "guesses" not in " ".join(plan(tmp_path, files, abstaining).warnings)
 
 
@@ -183,7 +190,10 @@ def test_transport_needs_teachers_that_know_most_labels(
     ]
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
     clients = {"count": 4, "partition": {"by": "domain"}}
-    tables = {"data": {"domain": "site", "transfer": {"rows": 20}}, "clients": clients}
+    tables = {
+        "data": {"domain_column": "site", "transfer": {"max_samples": 20}},
+        "clients": clients,
+    }
     warnings = " ".join(
         plan(tmp_path, files, tables | {"method": [{"name": "knot", "objective": "sum"}]}).warnings
     )

@@ -17,12 +17,12 @@ from fedkd.cli.app import app
 from fedkd.errors import FedkdError
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.subclass_head import (
-    MarginalisedClassifier,
+    MarginalizedClassifier,
     OutputLayout,
     describe_layout,
     read_layout,
 )
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from tests.models.conftest import LABELS, make, sentences
 
 TEXTS, TRUTH = sentences(300)
@@ -33,7 +33,7 @@ def student(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A student that is right, and not sure of it."""
     model, folder = BagOfWords(epochs=1), tmp_path_factory.mktemp("made") / "student"
     classifier = make(model, TEXTS)
-    training.fit(classifier, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(classifier, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
     classifier.save(folder, LABELS)
     return folder
 
@@ -75,7 +75,7 @@ def test_a_copy_is_as_sure_as_it_is_right_and_chooses_the_same_labels(student, t
 def test_what_cannot_be_is_told_before_anything_is_written(student, tmp_path):
     with pytest.raises(FedkdError, match="labeled rows=5 to be at least 20"):
         calibrate(student, write_rows(tmp_path / "few.csv", 5), tmp_path / "copy")
-    with pytest.raises(FedkdError, match=r"ROWS='none\.csv'"):
+    with pytest.raises(FedkdError, match=r"DATA='none\.csv'"):
         calibrate(student, "none.csv", tmp_path / "copy")
     assert not (tmp_path / "copy").exists()
     with pytest.raises(FedkdError, match="be new"):
@@ -111,13 +111,13 @@ def test_a_column_that_is_missing_is_told_with_its_option(student, tmp_path):
 
 
 def test_the_card_of_a_copy_says_how_its_own_subclasses_are_read(tmp_path):
-    layout = OutputLayout(subclasses=2, temperature=4)
+    layout = OutputLayout(num_subclasses=2, temperature=4)
     inner = BagOfWords(hidden_size=8).build(6, seed=0, public_texts=TEXTS, fit_texts=TEXTS)
     student, copy = tmp_path / "student", tmp_path / "copy"
     with torch.no_grad():
         for weight in inner.module.parameters():
             weight.copy_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(1)))
-    MarginalisedClassifier(3, inner, layout).save(student, LABELS)
+    MarginalizedClassifier(3, inner, layout).save(student, LABELS)
     calibrate(student, write_rows(tmp_path / "rows.csv", 100), copy)
     read = read_layout(copy)
     assert read is not None and read[1].temperature != 4

@@ -28,19 +28,19 @@ def run(tmp_path_factory) -> Path:
 
 
 def test_csv_and_parquet_hold_exactly_the_figures_of_the_summary(run, tmp_path):
-    export(run, tmp_path / "figures.csv", to=ExportFormat.CSV)
-    export(run, tmp_path / "figures.parquet", to=ExportFormat.PARQUET)
-    with (tmp_path / "figures.csv").open() as file:
+    export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
+    export(run, tmp_path / "metrics.parquet", to=ExportFormat.PARQUET)
+    with (tmp_path / "metrics.csv").open() as file:
         lines = list(csv.DictReader(file))
-    columns = pq.read_table(tmp_path / "figures.parquet").to_pylist()
+    columns = pq.read_table(tmp_path / "metrics.parquet").to_pylist()
     numbers = [
-        {name: value if name in ("model", "kind", "client", "measure") else number(value)}
+        {name: value if name in ("model", "kind", "client", "metric") else number(value)}
         for line in lines
         for name, value in line.items()
     ]
     assert numbers == [{name: value} for line in columns for name, value in line.items()]
     summary = json.loads((run / "summary.json").read_text())
-    rows = summary["methods"] | summary["references"]
+    rows = summary["methods"] | summary["baselines"]
     expected = {
         (model, client, measure): (figure["mean"], *figure["interval"], *figure["values"])
         for model, row in rows.items()
@@ -50,7 +50,7 @@ def test_csv_and_parquet_hold_exactly_the_figures_of_the_summary(run, tmp_path):
     }
     seeds = [f"seed {seed}" for seed in summary["seeds"]]
     assert expected == {
-        (line["model"], line["client"], line["measure"]): tuple(
+        (line["model"], line["client"], line["metric"]): tuple(
             line[name] for name in ("mean", "low", "high", *seeds)
         )
         for line in columns
@@ -77,7 +77,7 @@ def test_latex_has_a_line_a_method_and_the_best_value_in_bold(run, tmp_path):
     body = re.search(r"\\midrule\n(.*)\\bottomrule", text, re.DOTALL)
     assert body is not None
     rows = [line.removesuffix(r" \\").split(" & ") for line in body[1].splitlines()]
-    assert len(rows) == sum("control" not in name for name in summary["methods"])
+    assert len(rows) == sum("entropy-matched" not in name for name in summary["methods"])
     best = max(summary["methods"][row[0]]["accuracy"]["mean"] for row in rows)
     for row in rows:
         mean = summary["methods"][row[0]]["accuracy"]["mean"]
@@ -113,7 +113,7 @@ def test_drawings_are_files_of_the_same_bytes_each_time(run, tmp_path, to):
 
 def test_a_run_in_progress_is_not_exported(run, tmp_path):
     with lock_run_directory(run), pytest.raises(DataError, match="a process works on it"):
-        export(run, tmp_path / "figures.csv", to=ExportFormat.CSV)
+        export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
 
 
 @pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF, ExportFormat.TENSORBOARD])
@@ -189,6 +189,6 @@ def test_a_drawing_names_every_method_and_measure_in_text_that_stays_text(run, t
     export(run, tmp_path / "figure.svg", to=ExportFormat.SVG)
     texts = re.findall(r"<text[^>]*>([^<]+)</text>", (tmp_path / "figure.svg").read_text())
     summary = json.loads((run / "summary.json").read_text())
-    methods = [name for name in summary["methods"] if "control" not in name]
+    methods = [name for name in summary["methods"] if "entropy-matched" not in name]
     assert [text for text in texts if text in summary["methods"]] == methods
     assert {"Accuracy ↑", "Semantic distance ↓"} <= set(texts)

@@ -61,10 +61,15 @@ def test_a_folder_that_is_missing_is_answered_with_the_nearest(tmp_path):
 
 
 def test_runs_of_one_scenario_are_told_apart_by_their_settings(tmp_path, capsys):
-    for run, name, epsilon in (("a/1", "a", 0.1), ("a/2", "a", 0.5), ("b/3", "b", 0.7)):
+    for run, name, relative_reg in (("a/1", "a", 0.1), ("a/2", "a", 0.5), ("b/3", "b", 0.7)):
         file = write_fake_run(tmp_path / "runs" / run, rows=60, seeds=(0,)) / "0/scenario.toml"
-        file.write_text(f'name = "{name}"\nseeds = [0]\n[[method]]\nepsilon = {epsilon}\n')
+        file.write_text(
+            f'name = "{name}"\nseeds = [0]\n[[method]]\nrelative_reg = {relative_reg}\n'
+        )
     list_results(tmp_path / "runs")
-    told = {line for line in capsys.readouterr().out.splitlines() if "epsilon" in line}
+    told = {line for line in capsys.readouterr().out.splitlines() if "relative_reg" in line}
     folder = tmp_path / "runs/a"
-    assert told == {f"{folder}/1  method.0.epsilon=0.1", f"{folder}/2  method.0.epsilon=0.5"}
+    assert told == {
+        f"{folder}/1  method.0.relative_reg=0.1",
+        f"{folder}/2  method.0.relative_reg=0.5",
+    }

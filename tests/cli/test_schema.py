@@ -51,7 +51,7 @@ def test_methods_and_models_of_ones_own_have_keys_that_no_schema_knows(validator
     [
         ("geometry", "# labels.geometry"),
         ("labels.geometry", "all mistakes cost the same"),
-        ("method.knot", "[targets]"),
+        ("method.knot", "[aggregation]"),
         ("[clients]", "count = (required)"),
         ("teacher.epochs", 'model = "bow"'),
     ],

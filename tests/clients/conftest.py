@@ -87,7 +87,7 @@ class DeployedClient:
         home = self.state / run
         if not home.exists():
             shutil.copytree(self.prepared.client(0), home)
-            changes = {"deployed": True, "public": str(self.prepared.public.resolve())}
+            changes = {"deployed": True, "public_dir": str(self.prepared.public.resolve())}
             changes["seed"] = int(home.name)
             write_json(home / "client.json", read_json(home / "client.json") | changes)
         return home

@@ -25,14 +25,14 @@ def test_an_error_leaves_with_its_type_alone(folder, ask, monkeypatch):
 
 
 def test_a_mistake_in_the_request_explains_itself(ask):
-    reason = refusal_reason(ask("query.answer", transfer_id="0" * 64))
+    reason = refusal_reason(ask("query.predict", transfer_id="0" * 64))
     assert reason is not None and reason.startswith("ReleaseError: Expected transfer_id=")
-    assert "KeyError" in (refusal_reason(ask("query.receive")) or "")
+    assert "KeyError" in (refusal_reason(ask("query.send_public_data")) or "")
 
 
 @pytest.mark.parametrize(
     "message_type",
-    ["query.answer", "query.bias", "query.agree", "query.further", "evaluate.teacher"],
+    ["query.predict", "query.bias", "query.send_consensus", "query.follow_up", "evaluate.teacher"],
 )
 def test_who_agreed_to_secure_sums_answers_nothing_alone(message_type, folder, ask):
     file = folder.client(0) / "client.json"
@@ -44,7 +44,7 @@ def test_who_agreed_to_secure_sums_answers_nothing_alone(message_type, folder, a
 
 
 def test_a_client_that_answers_alone_takes_no_part_in_secure_sums(ask):
-    reason = refusal_reason(ask("query.keys", session="transfer-0123456789ab"))
+    reason = refusal_reason(ask("query.secagg_keys", session="transfer-0123456789ab"))
     assert reason is not None and "client.json" in reason
 
 
@@ -58,7 +58,7 @@ def test_drawn_faults_spoil_the_reply_and_not_the_client(kind, told, folder, ask
     write_json(file, honest | {"faults": {"rate": 1.0, "kinds": [kind], "stages": ["train"]}})
     assert set(ask("train.teacher")) == told
     write_json(file, honest)
-    assert parse_metrics(ask("train.teacher"))["rows"] > 0
+    assert parse_metrics(ask("train.teacher"))["num_samples"] > 0
 
 
 def test_a_scenario_that_is_edited_meanwhile_counts_from_the_next_run_on(tmp_path):

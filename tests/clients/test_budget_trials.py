@@ -27,7 +27,7 @@ from tests.clients.conftest import DeployedClient
 
 ONE, TWO = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"
 SAMPLE, ALL = 5, 100
-MECHANISM = {"name": "gaussian", "noise": 40.0}
+MECHANISM = {"name": "gaussian", "noise_scale": 40.0}
 CAP = epsilon_rdp([PrivacyEvent("gaussian", 40.0 / 2**0.5, 100)], 1e-5) + 1e-6  # 100 rows
 
 
@@ -83,7 +83,7 @@ def ask(client: DeployedClient, run: str, start: int, stop: int, **fields: objec
     """Ask for a block of rows; return why it was refused."""
     request = f"{start}-{stop}"
     return refusal_reason(
-        client.ask(run, "query.answer", request, start=start, stop=stop, **fields)
+        client.ask(run, "query.predict", request, start=start, stop=stop, **fields)
     )
 
 
@@ -132,7 +132,7 @@ def kill(number: int, client: DeployedClient) -> None:
     process, read = fork(act)
     os.close(read)
     os.waitpid(process, 0)
-    first, again = (client.ask(ONE, "query.answer", "0-60", stop=60) for _ in range(2))
+    first, again = (client.ask(ONE, "query.predict", "0-60", stop=60) for _ in range(2))
     probs = [parse_release(content, "0-60").arrays["probs"] for content in (first, again)]
     np.testing.assert_array_equal(*probs)
     assert "BudgetError" in str(ask(client, TWO, 60, 120))

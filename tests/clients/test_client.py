@@ -37,13 +37,13 @@ def teacher(client) -> ClassifierClient:
 def test_answers_are_slices_of_one_reading(client, teacher):
     texts = client.public_texts("transfer")
     known = fingerprint(texts)
-    whole = teacher.answer("transfer", (0, len(texts)), known)
+    whole = teacher.release_predictions("transfer", (0, len(texts)), known)
     trained = (client.folder / "teacher.json").stat().st_mtime_ns
     part = ClassifierClient(load_client(client.folder)).release_predictions(
         "transfer", (10, 20), known
     )
     np.testing.assert_array_equal(part.arrays["probs"], whole.arrays["probs"][10:20])
-    assert part.row_range == (10, 20) and part.label_id == fingerprint(client.config.labels)
+    assert part.row_range == (10, 20) and part.label_id == fingerprint(client.config.class_names)
     assert teacher.train() and (client.folder / "teacher.json").stat().st_mtime_ns == trained
 
 
@@ -61,7 +61,7 @@ def test_a_real_client_embeds_each_text_once_for_all_its_runs(
     bert = write_tiny_bert(tmp_path / "bert", ["a text"])
     for run in ("one/0", "one/1", "two/0"):
         home = here.home(run)
-        teacher = {"model": "encoder", "name": bert, "steps": 1}
+        teacher = {"model": "encoder", "name": bert, "max_steps": 1}
         write_json(home / "client.json", read_json(home / "client.json") | {"teacher": teacher})
         client = load_client(home)
         known = fingerprint(client.public_texts("transfer"))
@@ -74,16 +74,16 @@ def test_a_real_client_embeds_each_text_once_for_all_its_runs(
 def test_rows_that_are_not_there_are_refused(rows, client, teacher):
     known = fingerprint(client.public_texts("transfer"))
     with pytest.raises(ReleaseError, match="rows"):
-        teacher.answer("transfer", rows, known)
+        teacher.release_predictions("transfer", rows, known)
 
 
 def test_a_bias_vector_counts_or_averages_what_random_inputs_say(client, teacher):
     known = fingerprint(client.public_texts("transfer"))
-    mean = teacher.bias(known).arrays["bias"]
+    mean = teacher.release_bias(known).arrays["bias"]
     file = client.folder / "client.json"
-    write_json(file, read_json(file) | {"bias": "argmax"})
+    write_json(file, read_json(file) | {"bias_estimator": "argmax"})
     counts = ClassifierClient(load_client(client.folder)).release_bias(known).arrays["bias"]
-    inputs, labels = client.config.num_bias_inputs, len(client.config.labels)
+    inputs, labels = client.config.num_bias_inputs, len(client.config.class_names)
     np.testing.assert_allclose([mean.sum(), counts.sum()], 1, rtol=1e-5)
     assert counts.min() >= 1 / (inputs + labels) - 1e-9
     np.testing.assert_allclose(
@@ -112,14 +112,15 @@ def test_a_follow_up_question_needs_the_whole_consensus(client, teacher):
         "name": "subclasses-0123456789ab",
     }
     with pytest.raises(ReleaseError, match="consensus"):
-        teacher.follow_up(fields, (0, 5), known)
+        teacher.release_follow_up(fields, (0, 5), known)
 
 
 def test_a_real_client_answers_the_follow_up_questions_of_its_scenario_alone(client):
     teacher = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
     known = fingerprint(client.public_texts("transfer"))
     write_json(
-        client.folder / "questions.json", [{"kind": "subclasses", **SubclassConfig().to_fields()}]
+        client.folder / "allowed-queries.json",
+        [{"kind": "subclasses", **SubclassConfig().to_fields()}],
     )
     for kind, split, reason in (
         ("subclasses", SubclassConfig(), "consensus"),
@@ -136,15 +137,15 @@ def test_a_consensus_cannot_fill_the_disk_or_be_any_number_of_others(client):
     asked = [
         {"kind": kind, **SubclassConfig().to_fields()} for kind in ("subclasses", "embeddings")
     ]
-    write_json(client.folder / "questions.json", asked)
+    write_json(client.folder / "allowed-queries.json", asked)
 
     def send(number: int, start: int, rows: int) -> object:
-        block = encode_membership(np.zeros((rows, len(client.config.labels)), np.float16))
+        block = encode_membership(np.zeros((rows, len(client.config.class_names)), np.float16))
         name = f"subclasses-{number:012x}"
         return real.receive_consensus({"name": name, "start": start, "membership": block})
 
     taken = (0, 20, 40), (0, 20, 40), (1, 0, 150), (2, 0, 1)
-    assert [send(*block) for block in taken] == [{"rows": rows} for *_, rows in taken]
+    assert [send(*block) for block in taken] == [{"num_samples": rows} for *_, rows in taken]
     for start, rows in ((20, 39), (0, 21), (140, 11), (-1, 1), (10**9, 1)):
         with pytest.raises(ReleaseError, match="rows"):
             send(0, start, rows)

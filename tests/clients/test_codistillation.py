@@ -27,14 +27,14 @@ def digest(folder, ask):
     file = folder.client(0) / "client.json"
     values = read_json(file)
     write_json(file, values | {"rounds": {"count": 3}})
-    labels = len(values["labels"])
+    labels = len(values["class_names"])
     assert refusal_reason(ask("train.teacher")) is None
     probs = np.full((ROWS, labels), 0.1 / (labels - 1))
     probs[:, 1] = 0.9
 
     def send(start=0, stop=ROWS, *, round_number=1, probs=probs, **fields):
         return ask(
-            "train.digest",
+            "train.codistill",
             f"digest/{start}/{round_number}",
             **{"first": 0, "last": ROWS, "start": start, "round_number": round_number} | fields,
             probs=encode_membership(probs[start:stop].astype(np.float16)),
@@ -44,15 +44,15 @@ def digest(folder, ask):
 
 
 def answers(ask, **fields):
-    name = f"answer/{fields}"
-    return parse_release(ask("query.answer", name, **fields), name).arrays["probs"]
+    name = f"predict/{fields}"
+    return parse_release(ask("query.predict", name, **fields), name).arrays["probs"]
 
 
 def test_teacher_moves_towards_the_digest_once_all_of_it_is_there(digest, ask, folder):
     alone = answers(ask)
-    assert parse_metrics(digest(0, 100)) == {"rows": 0}
+    assert parse_metrics(digest(0, 100)) == {"num_samples": 0}
     assert (answers(ask, round_number=1) == alone).all()
-    assert parse_metrics(digest(100)) == {"rows": ROWS}
+    assert parse_metrics(digest(100)) == {"num_samples": ROWS}
     taught = answers(ask, round_number=1)
     assert taught[:, 1].mean() > alone[:, 1].mean()
     assert (answers(ask) == alone).all(), "the first round's teacher is still there"
@@ -65,7 +65,7 @@ def test_teacher_moves_towards_the_digest_once_all_of_it_is_there(digest, ask, f
 def test_a_digest_that_comes_again_changes_nothing(digest, ask):
     digest()
     taught = answers(ask, round_number=1)
-    assert parse_metrics(digest(probs=np.full((ROWS, 7), 1 / 7))) == {"rows": ROWS}
+    assert parse_metrics(digest(probs=np.full((ROWS, 7), 1 / 7))) == {"num_samples": ROWS}
     assert (answers(ask, round_number=1) == taught).all()
 
 
@@ -77,9 +77,9 @@ def test_blocks_that_overlap_are_refused(digest, folder):
     stored = folder.client(0) / "rounds/1/digest"
     assert [file.name for file in stored.iterdir()] == [f"{20:012d}.npy"]
     assert [parse_metrics(digest(*rows)) for rows in ((20, 60), (60, 150), (0, 20))] == [
-        {"rows": 0},
-        {"rows": 0},
-        {"rows": ROWS},
+        {"num_samples": 0},
+        {"num_samples": 0},
+        {"num_samples": ROWS},
     ]
 
 
@@ -97,8 +97,8 @@ def test_what_is_no_digest_is_refused_in_the_ledger(fields, reason, digest, ask,
     alone = answers(ask)
     assert reason in str(parse_description(digest(**fields))["refused"])
     entry = read_ledger(folder.client(0) / "ledger.jsonl")[-1]
-    assert entry["kind"] == "digest" and "refused" in entry["figures"]
-    assert entry["plain"].startswith("a refusal")
+    assert entry["kind"] == "codistill" and "refused" in entry["metric_names"]
+    assert entry["description"].startswith("a refusal")
     assert (answers(ask, round_number=1) == alone).all()
 
 
@@ -113,9 +113,11 @@ def test_a_real_client_learns_only_where_its_operator_says_so(deployed):
     write_json(file, read_json(file) | {"rounds": {"count": 2}})
     probs = encode_membership(np.full((ROWS, 7), 1 / 7, np.float16))
     fields = {"first": 0, "last": ROWS, "start": 0, "round_number": 1, "probs": probs}
-    reply = deployed.ask(run, "train.digest", "one", **fields)
+    reply = deployed.ask(run, "train.codistill", "one", **fields)
     assert "allow_codistillation=None" in str(parse_description(reply)["refused"])
-    deployed.apply_mechanism(run, allow_codistillation=True)
-    assert parse_metrics(deployed.ask(run, "train.digest", "two", **fields)) == {"rows": ROWS}
-    kinds = [(e["kind"], e["figures"]) for e in read_ledger(deployed.state / "ledger.jsonl")]
-    assert kinds == [("digest", ["refused", "refused_key"]), ("digest", ["rows"])]
+    deployed.protect(run, allow_codistillation=True)
+    assert parse_metrics(deployed.ask(run, "train.codistill", "two", **fields)) == {
+        "num_samples": ROWS
+    }
+    kinds = [(e["kind"], e["metric_names"]) for e in read_ledger(deployed.state / "ledger.jsonl")]
+    assert kinds == [("codistill", ["refused", "refused_key"]), ("codistill", ["num_samples"])]

@@ -33,16 +33,16 @@ def teach(deployed):
         probs = np.full((ROWS, LABELS), 0.1 / (LABELS - 1), np.float16)
         probs[:, likely] = 0.9
         fields = {"first": 0, "last": ROWS, "start": 0, "probs": encode_membership(probs)}
-        reply = deployed.ask(run, "train.digest", "digest", round_number=1, **fields)
-        assert parse_metrics(reply) == {"rows": ROWS}
+        reply = deployed.ask(run, "train.codistill", "codistill", round_number=1, **fields)
+        assert parse_metrics(reply) == {"num_samples": ROWS}
 
     return send
 
 
 def test_a_digest_of_no_round_tells_nothing_of_the_first_training(deployed):
     """How many epochs that took depends on private rows."""
-    deployed.apply_mechanism(RUNS[0], epsilon=9, mechanism={"name": "gaussian", "noise": 20.0})
-    reply = deployed.ask(RUNS[0], "train.digest")
+    deployed.protect(RUNS[0], epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
+    reply = deployed.ask(RUNS[0], "train.codistill")
     assert "be one that this client has agreed to" in str(parse_description(reply)["refused"])
 
 
@@ -51,8 +51,10 @@ def test_two_digests_never_meet_the_same_noise(deployed, teach):
     steps = []
     for likely, run in enumerate(RUNS):
         remove_teacher(deployed.home(run))
-        deployed.apply_mechanism(
-            run, allow_codistillation=True, mechanism={"name": "dp-sgd", "noise": 50.0, "steps": 1}
+        deployed.protect(
+            run,
+            allow_codistillation=True,
+            mechanism={"name": "dp-sgd", "noise_multiplier": 50.0, "steps": 1},
         )
         assert refusal_reason(deployed.ask(run, "train.teacher")) is None
         teach(run, likely)
@@ -67,13 +69,13 @@ def test_two_digests_never_meet_the_same_noise(deployed, teach):
 def test_two_lists_of_labels_never_meet_the_same_noise(deployed):
     """A label that no row has changes every gradient, and nothing else of a training."""
     teachers = []
-    labels = read_json(deployed.home(RUNS[0]) / "client.json")["labels"]
+    labels = read_json(deployed.home(RUNS[0]) / "client.json")["class_names"]
     for run, unused in ((RUNS[0], []), (RUNS[0], []), (RUNS[1], ["zeal"])):
         home = deployed.home(run)
         remove_teacher(home)
         config = read_json(home / "client.json")
-        write_json(home / "client.json", config | {"labels": labels + unused})
-        deployed.apply_mechanism(run, mechanism={"name": "dp-sgd", "noise": 4.0, "steps": 1})
+        write_json(home / "client.json", config | {"class_names": labels + unused})
+        deployed.protect(run, mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
         assert refusal_reason(deployed.ask(run, "train.teacher")) is None
         weights = load_file(next((home / "teacher").glob("*.safetensors")))["weight"]
         teachers.append(weights[:, :LABELS].ravel())
@@ -83,14 +85,16 @@ def test_two_lists_of_labels_never_meet_the_same_noise(deployed):
 
 def test_what_an_unprotected_teacher_became_never_answers_for_a_protected_one(deployed, teach):
     run = RUNS[0]
-    deployed.apply_mechanism(run, allow_codistillation=True)
+    deployed.protect(run, allow_codistillation=True)
     teach(run, 1, private_training="first-round")
-    deployed.apply_mechanism(
-        run, allow_codistillation=True, mechanism={"name": "dp-sgd", "noise": 4.0, "steps": 2}
+    deployed.protect(
+        run,
+        allow_codistillation=True,
+        mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2},
     )
     remove_teacher(deployed.home(run))
     later, first = (
-        parse_release(deployed.ask(run, "query.answer", name, round_number=number), name)
+        parse_release(deployed.ask(run, "query.predict", name, round_number=number), name)
         for name, number in (("later", 1), ("first", 0))
     )
     assert later.privacy_cost.unit == "record"
@@ -100,8 +104,10 @@ def test_what_an_unprotected_teacher_became_never_answers_for_a_protected_one(de
 
 def test_who_lists_requests_without_digests_refuses_each_and_stays_in_the_rounds(tmp_path):
     scenario = small(tmp_path, method=[{"name": "cross-entropy"}], rounds={"count": 2})
-    allowed = ("describe", "train", "answer")
+    allowed = ("describe", "train", "predict_transfer")
     policy = restrict_policy(
         PrivacyPolicy(allowed_requests=allowed, allow_codistillation=True), scenario
     )
-    assert policy.allowed_requests == (*allowed, "digest") and policy.allow_codistillation is False
+    assert (
+        policy.allowed_requests == (*allowed, "codistill") and policy.allow_codistillation is False
+    )

@@ -14,8 +14,14 @@ from tests.system.small import small
 
 CLIENTS = 20
 TEACHER = {
-    **{"model": "transformer", "layers": 1, "width": 8, "heads": 1, "vocabulary": 280},
-    **{"max_tokens": 8, "steps": 1, "batch_size": 4},
+    **{
+        "model": "transformer",
+        "num_layers": 1,
+        "hidden_size": 8,
+        "num_heads": 1,
+        "vocab_size": 280,
+    },
+    **{"max_length": 8, "max_steps": 1, "batch_size": 4},
 }
 
 
@@ -33,7 +39,11 @@ def test_no_client_leaves_its_model_in_memory(tmp_path: Path) -> None:
         tmp_path,
         clients={"count": CLIENTS, "partition": {"by": "iid"}},
         teacher=TEACHER,
-        data={"source": "generated:moods", "rows": 160, "transfer": {"from": "train", "rows": 20}},
+        data={
+            "source": "generated:moods",
+            "max_samples": 160,
+            "transfer": {"from": "train", "max_samples": 20},
+        },
     )
     folder, held = prepare_run(scenario, 0), {}
     for number in range(CLIENTS):

@@ -18,14 +18,14 @@ from fedkd.scenario.privacy import PrivacyPolicy
 from tests.clients.conftest import Ask
 from tests.clients.test_teacher_changes import remove_teacher
 
-PRIVATE = {"name": "dp-sgd", "noise": 4.0, "steps": 2}
+PRIVATE = {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2}
 
 
 @pytest.fixture
 def rows(folder) -> dict[str, list[Any]]:
     """Labeled rows that another client happens to hold, for a first client that has agreed."""
     file = folder.client(0) / "client.json"
-    write_json(file, read_json(file) | {"pretrains": True})
+    write_json(file, read_json(file) | {"pretrain_teacher": True})
     columns = read_rows(folder.client(1) / "private.jsonl")
     return {name: values[:60] for name, values in columns.items()}
 
@@ -34,7 +34,7 @@ def send(ask: Ask, labeled: dict[str, list[Any]], start: int = 0, stop: int = 60
     fields = {
         "texts": json.dumps(labeled["text"][start:stop]),
         "labels": json.dumps(labeled["label"][start:stop]),
-        "rows": len(labeled["text"]),
+        "num_samples": len(labeled["text"]),
         "start": start,
     }
     return ask("query.labeled", f"labeled/{start}", **fields | changes)
@@ -45,7 +45,7 @@ def teacher_after(ask: Ask, folder, rows: dict[str, list[Any]] | None) -> str:
     for name in ("labeled.jsonl", "teacher.json"):
         (folder.client(0) / name).unlink(missing_ok=True)
     if rows is not None:
-        assert parse_metrics(send(ask, rows, 0, 999)) == {"rows": len(rows["text"])}
+        assert parse_metrics(send(ask, rows, 0, 999)) == {"num_samples": len(rows["text"])}
     assert refusal_reason(ask("train.teacher")) is None
     return load_client(folder.client(0)).teacher_hash
 
@@ -53,11 +53,11 @@ def teacher_after(ask: Ask, folder, rows: dict[str, list[Any]] | None) -> str:
 def test_rows_count_once_all_are_there(rows, ask, folder):
     alone = teacher_after(ask, folder, None)
     (folder.client(0) / "teacher.json").unlink()
-    assert parse_metrics(send(ask, rows, 0, 40)) == {"rows": 40}
+    assert parse_metrics(send(ask, rows, 0, 40)) == {"num_samples": 40}
     assert refusal_reason(ask("train.teacher")) is None
     assert load_client(folder.client(0)).teacher_hash == alone
-    assert parse_metrics(send(ask, rows, 0, 40)) == {"rows": 40}, "it may come again"
-    assert parse_metrics(send(ask, rows, 40)) == {"rows": 60}
+    assert parse_metrics(send(ask, rows, 0, 40)) == {"num_samples": 40}, "it may come again"
+    assert parse_metrics(send(ask, rows, 40)) == {"num_samples": 60}
     (folder.client(0) / "teacher.json").unlink()
     assert refusal_reason(ask("train.teacher")) is None
     taught = load_client(folder.client(0)).teacher_hash
@@ -103,7 +103,7 @@ def test_private_training_does_not_cover_what_was_learned_in_public(rows, ask, f
         ({"texts": json.dumps([["a"]] * 60)}, "be texts with a label each"),
         ({"texts": "[" * 100_000}, "be JSON"),
         ({"start": 1}, "follow the rows that are there"),
-        ({"rows": 59}, "follow the rows that are there"),
+        ({"num_samples": 59}, "follow the rows that are there"),
     ],
 )
 def test_what_are_no_labeled_rows_is_refused(changes, reason, rows, ask, folder):
@@ -122,7 +122,7 @@ def test_policy_has_the_last_word(rows, ask, folder, deployed):
 
     assert "agreed scenario" in str(refusal_reason(send(real, rows)))
     file = deployed.home(run) / "client.json"
-    write_json(file, read_json(file) | {"pretrains": True})
+    write_json(file, read_json(file) | {"pretrain_teacher": True})
     assert "allow_pretraining" in str(refusal_reason(send(real, rows)))
-    deployed.apply_mechanism(run, allow_pretraining=True)
-    assert parse_metrics(send(real, rows)) == {"rows": 60}
+    deployed.protect(run, allow_pretraining=True)
+    assert parse_metrics(send(real, rows)) == {"num_samples": 60}

@@ -18,14 +18,14 @@ TEXTS = ["one", "two", "drei", "vier", "fünf"]
 
 @pytest.fixture
 def config(prepared):
-    return replace(load_client(prepared.client(0)).config, public=DELIVERED_DIR)
+    return replace(load_client(prepared.client(0)).config, public_dir=DELIVERED_DIR)
 
 
 def block(start: int, stop: int, texts: list[str] = TEXTS) -> dict[str, int | str]:
     return {
         "set": "transfer",
         "start": start,
-        "rows": len(TEXTS),
+        "num_samples": len(TEXTS),
         "texts": json.dumps(texts[start:stop]),
         "transfer_id": fingerprint(TEXTS),
     }
@@ -50,8 +50,8 @@ def test_texts_that_are_not_the_announced_ones_are_thrown_away(tmp_path, config)
 
 def test_texts_without_end_cannot_fill_the_disk(tmp_path, config, monkeypatch):
     """A server may announce any number of rows, and send texts of any length."""
-    monkeypatch.setattr("clients.public_sets.LARGEST", 100)
-    endless = {"rows": 10**12, "texts": json.dumps(["x" * 40])}
+    monkeypatch.setattr("clients.public_sets.MAX_PUBLIC_SET_BYTES", 100)
+    endless = {"num_samples": 10**12, "texts": json.dumps(["x" * 40])}
     for start in (0, 1, 1):
         assert (
             store_text_chunk(tmp_path, config, block(0, 1) | endless | {"start": start})
@@ -66,7 +66,7 @@ def test_there_is_one_set_for_all_questions(tmp_path, config):
     others = ["one", "two", "drei", "vier", "Herr Muster hat Gicht"]
     assert store_text_chunk(tmp_path, config, block(0, 5)) == 5
     second = block(0, 5, others) | {"transfer_id": fingerprint(others)}
-    for fields in (second, block(0, 5) | {"rows": 6}, block(3, 5) | {"start": 4}):
+    for fields in (second, block(0, 5) | {"num_samples": 6}, block(3, 5) | {"start": 4}):
         with pytest.raises(PolicyError, match="be always the same"):
             store_text_chunk(tmp_path, config, fields)
     assert public_texts(tmp_path, config, "transfer") == TEXTS

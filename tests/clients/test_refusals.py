@@ -18,9 +18,11 @@ RUN = "0123456789ab/0"
 
 def test_near_duplicates_tell_a_server_no_member(deployed, prepared):
     """It sent a set for each text that it wondered about; refused were those of the client."""
-    deployed.apply_mechanism(RUN, max_near_duplicate_fraction=0.0)
+    deployed.protect(RUN, max_near_duplicate_fraction=0.0)
     home = deployed.home(RUN)
-    write_json(home / "client.json", read_json(home / "client.json") | {"public": DELIVERED_DIR})
+    write_json(
+        home / "client.json", read_json(home / "client.json") | {"public_dir": DELIVERED_DIR}
+    )
     filler = read_rows(prepared.public / "transfer.jsonl")["text"][:59]
     members = read_rows(home / "private.jsonl")["text"][:20]
     others = read_rows(prepared.client(1) / "private.jsonl")["text"][:20]
@@ -28,9 +30,9 @@ def test_near_duplicates_tell_a_server_no_member(deployed, prepared):
     for number, text in enumerate((*members, *others)):
         texts = [text, *filler]
         asked = {"transfer_id": fingerprint(texts), "start": 0, "stop": 60}
-        sent = asked | {"rows": 60, "texts": json.dumps(texts)}
-        replies = [deployed.ask(RUN, "query.receive", f"receive {number}", **sent)]
-        replies.append(deployed.ask(RUN, "query.answer", f"answer {number}", **asked))
+        sent = asked | {"num_samples": 60, "texts": json.dumps(texts)}
+        replies = [deployed.ask(RUN, "query.send_public_data", f"receive {number}", **sent)]
+        replies.append(deployed.ask(RUN, "query.predict", f"answer {number}", **asked))
         reasons.append([refusal_reason(reply) for reply in replies])
     assert reasons[0][0] is None and all(refused for _, refused in reasons)
     assert len({refused for _, refused in reasons}) == 1, "the answer is the same for all"
@@ -57,5 +59,5 @@ def test_errors_beside_private_rows_have_one_text_and_an_end(deployed, monkeypat
 
 
 def test_what_no_row_decides_is_explained(deployed):
-    deployed.apply_mechanism(RUN, requests=("describe",))
+    deployed.protect(RUN, allowed_requests=("describe",))
     assert "be one of describe" in refusal_reason(deployed.ask(RUN, "train.teacher"))

@@ -28,7 +28,7 @@ SESSION = f"transfer-{fingerprint(TRANSFER)[:12]}"
 def clients(prepared, tmp_path) -> dict[str, Client]:
     """Four clients of a deployment, without rows and teachers."""
     config = load_client(prepared.client(0)).config
-    config = replace(config, public="texts", deployed=True, secure_aggregation=True)
+    config = replace(config, public_dir="texts", deployed=True, secure_aggregation=True)
     keys = {name: make_node_key(tmp_path / name / "node.key", name) for name in homes(tmp_path)}
     clients = {}
     for name in NAMES:
@@ -110,7 +110,7 @@ def open_sum(client, session, alive):
     """Ask a client to open a sum of all four, as if it had sent its answers."""
     client_ = SecureAggregationClient(client, session)
     folder = client.folder / "secure" / session
-    write_json(folder / "sum.json", {"sharers": list(NAMES)})
+    write_json(folder / "sum.json", {"participants": list(NAMES)})
     return client_.reveal_shares({"alive": json.dumps(alive), "sealed": json.dumps({})})
 
 
@@ -139,9 +139,9 @@ def test_clients_that_were_told_otherwise_share_no_mask():
     """Else all others could be told to weigh nothing, and the sum be one client's answers."""
     settings = masking.SecureAggregationSettings(NAMES, "size", 100, 0.0)
     others = [
-        replace(settings, total=10**9),
+        replace(settings, total_samples=10**9),
         replace(settings, weights="norm"),
-        replace(settings, sharers=NAMES[:3]),
+        replace(settings, participants=NAMES[:3]),
         replace(settings, prior_strength=0.5),
     ]
     assert len({one.key_context(SESSION) for one in (settings, *others)}) == 5

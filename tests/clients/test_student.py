@@ -24,20 +24,20 @@ from fedkd.protocol.messages import parse_metrics, refusal_reason
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from server.classification.client_evaluation import iter_student_chunks
 
-SETTINGS = {"model": "bow", "epochs": 2, "hidden": 4, "features": 4096}
+SETTINGS = {"model": "bow", "epochs": 2, "hidden_size": 4, "num_features": 4096}
 
 
 def make_student(home: Path, folder: RunDirectory, **changes: Any) -> Path:
     """Save a student that knows other texts than the clients' public ones, too."""
     model = parse_model(ModelSpec(**SETTINGS | changes), "student")
-    labels = read_json(folder.client(0) / "client.json")["labels"]
+    labels = read_json(folder.client(0) / "client.json")["class_names"]
     texts = [*read_rows(folder.public / "transfer.jsonl")["text"], "words nobody else has here"]
     student = model.build(len(labels), seed=3, public_texts=texts, fit_texts=texts)
     rows = np.arange(len(texts)) % len(labels)
-    training.fit(student, texts, training.hard_label_loss(rows), model, seed=3)
+    trainer.fit(student, texts, trainer.hard_label_loss(rows), model, seed=3)
     student.save(home, labels)
     return home
 
@@ -52,29 +52,29 @@ def student(tmp_path, folder) -> Path:
 
 def send(ask, student: Path, step: int = 2**30, **changes: Any) -> RecordDict:
     for fields in iter_student_chunks(student, step):
-        reply = ask("query.student", f"send/{fields['start']}", **fields | changes)
+        reply = ask("query.send_student", f"send/{fields['start']}", **fields | changes)
     return reply
 
 
 def test_client_measures_the_student_and_tells_three_digits(student, ask, folder):
     own = read_rows(folder.client(0) / "test.jsonl")
-    probs = training.predict_proba(classifier.load_classifier(student), own["text"])
+    probs = trainer.predict_proba(classifier.load_classifier(student), own["text"])
     accuracy = (probs.argmax(axis=1) == own["label"]).mean()
     size = (student / WEIGHTS_FILE).stat().st_size
     assert parse_metrics(send(ask, student, 5000)) == {"bytes": size}
     told = parse_metrics(ask("evaluate.student"))
-    assert told["rows"] == len(own["text"])
+    assert told["num_samples"] == len(own["text"])
     assert told["accuracy"] == round(accuracy, 3) and told["nll"] == round(told["nll"], 3)
     kept = read_json(folder.client(0) / "student.json")
     assert kept["student"]["accuracy"] == pytest.approx(accuracy)
-    assert kept["alone"] == parse_metrics(ask("evaluate.teacher"))
+    assert kept["local_only"] == parse_metrics(ask("evaluate.teacher"))
     assert np.array_equal(
-        training.predict_proba(
+        trainer.predict_proba(
             classifier.load_classifier(folder.client(0) / "student"), own["text"]
         ),
         probs,
     )
-    again = [ask("query.student", **fields) for fields in iter_student_chunks(student, 5000)]
+    again = [ask("query.send_student", **fields) for fields in iter_student_chunks(student, 5000)]
     assert [parse_metrics(reply)["bytes"] for reply in again] == [*range(5000, size, 5000), size]
 
 
@@ -164,12 +164,12 @@ def test_a_client_that_is_killed_while_it_measures_needs_the_last_block_alone(
     shutil.rmtree(home)
     left.rename(home)
     *_, last = iter_student_chunks(student, 5000)
-    assert refusal_reason(ask("query.student", **last)) is None
+    assert refusal_reason(ask("query.send_student", **last)) is None
     assert read_json(home / "student.json") == measured
 
 
 def test_a_student_of_another_build_is_refused(student, ask, folder, tmp_path):
-    other = make_student(tmp_path / "other", folder, features=2048)
+    other = make_student(tmp_path / "other", folder, num_features=2048)
     assert "by the agreed scenario" in str(refusal_reason(send(ask, other)))
 
 
@@ -185,7 +185,7 @@ def test_a_teacher_that_is_trained_later_makes_room_for_no_second_student(studen
     private.write_text("")
     assert refusal_reason(send(ask, student)) is None
     told = parse_metrics(ask("evaluate.student"))
-    assert told["rows"] > 0 and refusal_reason(ask("train.teacher")) is not None
+    assert told["num_samples"] > 0 and refusal_reason(ask("train.teacher")) is not None
     change(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
     assert "be the one that this client has taken" in str(refusal_reason(send(ask, student)))
 
@@ -200,11 +200,11 @@ def test_a_student_without_an_answer_for_a_row_tells_no_more_of_it(student, ask,
     arrays["weight"][word, 0] = arrays["bias"][0] = 3e38
     arrays["out.weight"][:, 0] = 1e-38
     save_file(arrays, student / WEIGHTS_FILE)
-    assert np.isnan(training.predict_proba(classifier.load_classifier(student), texts[:1])).all()
+    assert np.isnan(trainer.predict_proba(classifier.load_classifier(student), texts[:1])).all()
     assert refusal_reason(send(ask, student)) is None
     told = parse_metrics(ask("evaluate.student"))
-    labels = len(read_json(folder.client(0) / "client.json")["labels"])
-    assert (told["rows"], told["nll"]) == (len(texts), round(np.log(labels), 3))
+    labels = len(read_json(folder.client(0) / "client.json")["class_names"])
+    assert (told["num_samples"], told["nll"]) == (len(texts), round(np.log(labels), 3))
 
 
 def test_reply_is_the_same_whatever_the_student_says_of_private_rows(student, ask, folder):
@@ -218,27 +218,29 @@ def test_reply_is_the_same_whatever_the_student_says_of_private_rows(student, as
 
 
 def test_under_a_guarantee_the_figures_stay(student, ask, folder):
-    policy = PrivacyPolicy(mechanism={"name": "dp-sgd", "noise": 4.0, "steps": 1})
+    policy = PrivacyPolicy(mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
     write_policy(folder.client(0), policy)
     assert refusal_reason(send(ask, student)) is None
     assert "PolicyError" in str(refusal_reason(ask("evaluate.student")))
-    assert read_json(folder.client(0) / "student.json")["student"]["rows"] > 0
+    assert read_json(folder.client(0) / "student.json")["student"]["num_samples"] > 0
     (entry,) = read_ledger(folder.client(0) / "ledger.jsonl")
-    assert (entry["kind"], entry["figures"]) == ("student", ["bytes"])
+    assert (entry["kind"], entry["metric_names"]) == ("send_student", ["bytes"])
 
 
 def test_a_real_client_takes_no_student_unless_its_operator_says_so(deployed, folder, tmp_path):
     run, student = "aaaaaaaaaaaa/0", make_student(tmp_path / "student", folder)
     (fields,) = iter_student_chunks(student, 2**30)
-    assert "agreed scenario" in str(refusal_reason(deployed.ask(run, "query.student", **fields)))
+    assert "agreed scenario" in str(
+        refusal_reason(deployed.ask(run, "query.send_student", **fields))
+    )
     file = deployed.home(run) / "client.json"
     write_json(file, read_json(file) | {"student": SETTINGS})
     assert "allow_student_evaluation" in str(
-        refusal_reason(deployed.ask(run, "query.student", **fields))
+        refusal_reason(deployed.ask(run, "query.send_student", **fields))
     )
-    deployed.apply_mechanism(run, allow_student_evaluation=True)
-    assert refusal_reason(deployed.ask(run, "query.student", **fields)) is None
-    assert parse_metrics(deployed.ask(run, "evaluate.student"))["rows"] > 0
+    deployed.protect(run, allow_student_evaluation=True)
+    assert refusal_reason(deployed.ask(run, "query.send_student", **fields)) is None
+    assert parse_metrics(deployed.ask(run, "evaluate.student"))["num_samples"] > 0
     assert read_metadata(deployed.home(run) / "student").kind == "bow"
-    deployed.apply_mechanism(run, allow_student_evaluation=False)
+    deployed.protect(run, allow_student_evaluation=False)
     assert "allow_student_evaluation" in str(refusal_reason(deployed.ask(run, "evaluate.student")))

@@ -37,16 +37,16 @@ def events(client: DeployedClient) -> list[dict[str, object] | None]:
 
 
 def test_a_teacher_trained_on_other_rows_is_paid_for_again(deployed):
-    deployed.apply_mechanism(RUN, epsilon=9, mechanism={"name": "gaussian", "noise": 20.0})
-    first, home = deployed.ask(RUN, "query.answer", "a"), deployed.home(RUN)
+    deployed.protect(RUN, epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
+    first, home = deployed.ask(RUN, "query.predict", "a"), deployed.home(RUN)
     remove_teacher(home)
-    same = deployed.ask(RUN, "query.answer", "a")
+    same = deployed.ask(RUN, "query.predict", "a")
     np.testing.assert_array_equal(answers(first, "a"), answers(same, "a"))
     assert len(events(deployed)) == 1, "the same rows and seed give the same teacher"
     remove_teacher(home)
     rows = {name: column[1:] for name, column in read_rows(home / "private.jsonl").items()}
     write_rows(home / "private.jsonl", rows)
-    other = parse_release(deployed.ask(RUN, "query.answer", "a"), "a")
+    other = parse_release(deployed.ask(RUN, "query.predict", "a"), "a")
     assert not np.array_equal(other.arrays["probs"], answers(first, "a"))
     paid = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
     assert events(deployed) == [paid.to_dict()] * 2
@@ -55,13 +55,13 @@ def test_a_teacher_trained_on_other_rows_is_paid_for_again(deployed):
 
 def test_labels_that_are_equal_by_chance_are_paid_for(deployed):
     """A server could else ask row by row, and get most answers of a new teacher for nothing."""
-    deployed.apply_mechanism(
-        RUN, mechanism={"name": "randomized-response", "epsilon_per_query": 12.0}
-    )
+    deployed.protect(RUN, mechanism={"name": "randomized-response", "epsilon_per_query": 12.0})
 
     def ask_row_by_row() -> list[int]:
         blocks = [(f"row {row}", {"start": row, "stop": row + 1}) for row in range(10)]
-        replies = [(deployed.ask(RUN, "query.answer", name, **rows), name) for name, rows in blocks]
+        replies = [
+            (deployed.ask(RUN, "query.predict", name, **rows), name) for name, rows in blocks
+        ]
         return [int(answers(*reply).argmax()) for reply in replies]
 
     first, home = ask_row_by_row(), deployed.home(RUN)
@@ -73,8 +73,8 @@ def test_labels_that_are_equal_by_chance_are_paid_for(deployed):
 
 
 MECHANISMS = {
-    "trained without noise": {"name": "dp-sgd", "noise": 4.0, "steps": 2},
-    "sub-teachers": {"name": "pate", "noise": 4.0, "teachers": 3},
+    "trained without noise": {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2},
+    "sub-teachers": {"name": "pate", "noise_scale": 4.0, "num_teachers": 3},
 }
 
 
@@ -89,15 +89,15 @@ def test_answers_of_an_unprotected_teacher_never_leave_under_a_mechanism(
     unprotected = (
         ClassifierClient(client).release_predictions("transfer", (0, 50), public_id).arrays["probs"]
     )
-    deployed.apply_mechanism(RUN, mechanism=MECHANISMS[told])
-    reason = refusal_reason(deployed.ask(RUN, "query.answer", "a"))
+    deployed.protect(RUN, mechanism=MECHANISMS[told])
+    reason = refusal_reason(deployed.ask(RUN, "query.predict", "a"))
     assert told in reason and "removing teacher/ and teacher.json" in reason
     remove_teacher(home)
-    protected = answers(deployed.ask(RUN, "query.answer", "a"), "a")
+    protected = answers(deployed.ask(RUN, "query.predict", "a"), "a")
     # A client with the same key that never had another teacher.
     pristine = DeployedClient(tmp_path / "pristine" / "state", prepared)
     pristine.protect(RUN, mechanism=MECHANISMS[told])
     shutil.copy(deployed.state / "noise.key", pristine.state / "noise.key")
-    np.testing.assert_array_equal(protected, answers(pristine.ask(RUN, "query.answer", "a"), "a"))
+    np.testing.assert_array_equal(protected, answers(pristine.ask(RUN, "query.predict", "a"), "a"))
     assert not np.array_equal(protected, unprotected)
     assert None not in events(deployed)

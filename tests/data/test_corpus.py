@@ -91,7 +91,7 @@ def test_rename_comes_before_keep_and_keep_gives_the_order(write) -> None:
 def test_a_union_maps_labels_by_name(write) -> None:
     one = folder(write, "one", [("a", 0), ("b", 1)], [("x", 0)], '["neg", "pos"]')
     two = folder(write, "two", [("c", 0), ("d", 1)], [("y", 0)], '["pos", "neg"]')
-    corpus = load([one, two], domain="source")
+    corpus = load([one, two], domain_column="source")
     assert corpus.class_names == ("neg", "pos")
     assert named(corpus) == [("a", "neg"), ("b", "pos"), ("c", "pos"), ("d", "neg")]
     assert named(corpus, "test") == [("x", "neg"), ("y", "pos")]
@@ -167,7 +167,7 @@ def test_the_held_out_share_is_stratified_and_shares_no_text(write) -> None:
     train = [(f"row {n}", "abc"[min(n % 10, 2)]) for n in range(500)]
     repeats = [(f" ROW  {n}", "abc"[min(n % 10, 2)]) for n in range(0, 500, 7)]
     path = str(write("all.csv", train + repeats))
-    corpus = load(path, test=0.2)
+    corpus = load(path, test_size=0.2)
     test, rest = corpus.splits["test"], corpus.splits["train"]
     assert len(test) + len(rest) == len(train) + len(repeats)
     assert not {normalize_text(t) for t in test.text} & {normalize_text(t) for t in rest.text}
@@ -182,8 +182,8 @@ def test_the_held_out_share_is_stratified_and_shares_no_text(write) -> None:
 
 def test_hash_choices_do_not_depend_on_the_order_of_rows(write) -> None:
     rows = [(f"row {n}", "ab"[n % 2]) for n in range(200)]
-    there = load(str(write("a.csv", rows)), rows=50)
-    back = load(str(write("b.csv", rows[::-1])), rows=50)
+    there = load(str(write("a.csv", rows)), max_samples=50)
+    back = load(str(write("b.csv", rows[::-1])), max_samples=50)
     for split in ("train", "test"):
         assert set(named(there, split)) == set(named(back, split))
     assert len(there.splits["train"]) == 50
@@ -195,7 +195,7 @@ def test_hash_choices_do_not_depend_on_the_order_of_rows(write) -> None:
 
 def test_a_label_with_one_text_stays_in_training(write) -> None:
     rows = [(f"row {n}", "common") for n in range(20)] + [("single", "rare")]
-    corpus = load(str(write("a.csv", rows)), test=0.5)
+    corpus = load(str(write("a.csv", rows)), test_size=0.5)
     assert ("single", "rare") in named(corpus)
 
 

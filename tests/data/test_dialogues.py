@@ -41,7 +41,7 @@ def test_rows_whose_label_is_not_kept_are_context_all_the_same(write) -> None:
     assert not any(text.startswith("train mid") for text in federation.clients[0].train.text)
     tables = {
         "name": "talk",
-        "data": {"source": folder, "context": 2, "transfer": {"from": "validation"}},
+        "data": {"source": folder, "context_turns": 2, "transfer": {"from": "validation"}},
         "clients": {"count": 1},
         "method": [{"name": "cross-entropy"}],
     }
@@ -52,11 +52,11 @@ def test_rows_whose_label_is_not_kept_are_context_all_the_same(write) -> None:
 
 
 def test_dialogues_without_turn_numbers_are_refused(write) -> None:
-    data = {"context": 8, "transfer": {"from": "validation"}}
+    data = {"context_turns": 8, "transfer": {"from": "validation"}}
     folder = str(write("a/train.csv", [("hi", "x", 1)], HEADER[:3]).parent)
     for split in ("test", "validation"):
         write(f"a/{split}.csv", [("hi", "x", 1)], HEADER[:3])
-    with pytest.raises(DataError, match=r"data\.turn='utterance_id' to be a column"):
+    with pytest.raises(DataError, match=r"data\.turn_column='utterance_id' to be a column"):
         split_federation(
             DataConfig(source=folder, **data), LabelsConfig(), ClientsConfig(count=1), 0
         )  # type: ignore[arg-type]
@@ -70,5 +70,5 @@ def test_dialogues_without_turn_numbers_are_refused(write) -> None:
 
 def test_private_dialogues_are_not_told_by_transfer_rows() -> None:
     tables = {"name": "a", "clients": {"count": 1}, "method": [{"name": "knot"}]}
-    with pytest.raises(Exception, match=r"data\.context=8 to be 0 where transfer rows"):
-        parse_scenario(tables | {"data": {"source": "meld", "context": 8}})
+    with pytest.raises(Exception, match=r"data\.context_turns=8 to be 0 where transfer rows"):
+        parse_scenario(tables | {"data": {"source": "meld", "context_turns": 8}})

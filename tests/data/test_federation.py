@@ -9,7 +9,7 @@ from fedkd.data.federation import Federation, split_federation
 from fedkd.data.samples import normalize_text
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
 
-MOODS = {"source": "generated:moods", "domain": "domain", "transfer": {"rows": 1000}}
+MOODS = {"source": "generated:moods", "domain_column": "domain", "transfer": {"max_samples": 1000}}
 
 
 def split(data: dict, clients: dict, labels: dict | None = None, seed: int = 0) -> Federation:
@@ -68,7 +68,7 @@ def test_another_seed_is_another_split() -> None:
 
 def test_an_answer_is_kept_until_a_file_changes(write) -> None:
     rows = [(f"row {n}", "ab"[n % 2]) for n in range(40)]
-    data = {"source": str(write("a.csv", rows)), "transfer": {"rows": 5}}
+    data = {"source": str(write("a.csv", rows)), "transfer": {"max_samples": 5}}
     first = split(data, {"count": 2})
     assert split(data, {"count": 2}) is first
     write("a.csv", [*rows, ("a new row", "a")])
@@ -84,7 +84,7 @@ def test_thin_clients_and_leaks_are_counted(write) -> None:
     source = str(write("a/train.csv", train, header).parent)
     write("a/test.csv", test, header)
     pool = str(write("pool.csv", [("public", "")]))
-    data = {"source": source, "domain": "domain", "transfer": {"source": pool}}
+    data = {"source": source, "domain_column": "domain", "transfer": {"source": pool}}
     notes = " | ".join(split(data, {"count": 2, "partition": {"by": "domain"}}).warnings)
     for part in (
         "1 test rows have the text of a private training row",
@@ -99,15 +99,19 @@ def test_thin_clients_and_leaks_are_counted(write) -> None:
 def test_the_real_federations_keep_the_laws(real_data: Path) -> None:
     domains = {"by": "domain"}
     stars = split(
-        {"source": "amazon_stars", "domain": "domain", "transfer": {"rows": 1600}},
+        {"source": "amazon_stars", "domain_column": "domain", "transfer": {"max_samples": 1600}},
         {"count": 4, "partition": domains},
     )
     sst = split(
-        {"source": "sst5", "transfer": {"rows": 2000}},
+        {"source": "sst5", "transfer": {"max_samples": 2000}},
         {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}},
     )
     talk = split(
-        {"source": ["meld", "dailydialog"], "domain": "source", "transfer": {"rows": 2000}},
+        {
+            "source": ["meld", "dailydialog"],
+            "domain_column": "source",
+            "transfer": {"max_samples": 2000},
+        },
         {"count": 2, "partition": domains},
         {"rename": {"joy": "happiness"}},
     )

@@ -62,5 +62,7 @@ def test_each_domain_is_best_known_to_its_own_model(corpus) -> None:
 
 
 def test_a_column_that_is_not_there_is_named() -> None:
-    with pytest.raises(DataError, match=r"data\.label='emotion'.*Try data\.label = 'label'"):
+    with pytest.raises(
+        DataError, match=r"data\.label_column='emotion'.*Try data\.label_column = 'label'"
+    ):
         generate_moods(ColumnNames("text", "emotion", None))

@@ -134,13 +134,13 @@ def test_what_cannot_be_dealt_is_an_error() -> None:
     with pytest.raises(DataError, match=r"larger alpha"):
         deal(private, test, {"by": "dirichlet", "alpha": 0.01}, 9)
     with pytest.raises(DataError, match=r"fewer shards"):
-        deal(private, test, {"by": "shards", "shards": 3}, 5)
+        deal(private, test, {"by": "shards", "shards_per_client": 3}, 5)
     with pytest.raises(DataError, match=r"fewer clients"):
         deal(private, test, {"by": "quantity"}, 9)
     with pytest.raises(DataError, match=r"'toys'.*books, dvd, kitchen"):
         deal(rows(50, 0), test, {"by": "domain"}, 2, names=("toys", "dvd"))
     blank = TextDataset(("a", "b"), np.zeros(2, np.int64), ("", "x"))
-    with pytest.raises(DataError, match=r"data\.domain="):
+    with pytest.raises(DataError, match=r"data\.domain_column="):
         deal(blank, test, {"by": "domain"}, 2)
 
 

@@ -20,7 +20,7 @@ KINDS: dict[str, tuple[dict[str, Any], Any]] = {
     "iid": ({}, lambda count, draw: peers.IidPartitioner(count)),
     "quantity": ({}, lambda count, draw: peers.LinearPartitioner(count)),
     "shards": (
-        {"shards": 3},
+        {"shards_per_client": 3},
         lambda count, draw: peers.ShardPartitioner(count, "label", 3, seed=draw),
     ),
     "dirichlet": (

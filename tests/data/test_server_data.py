@@ -28,7 +28,7 @@ def draw(
 ) -> ServerSplit:
     """Take three transfer rows of the training rows, then the server's."""
     corpus = Corpus(labels, {"train": rows(train), "test": rows(test)}, None, None, ())
-    choice = choose(rows(train), rows(test), seed, rows=transfer)
+    choice = choose(rows(train), rows(test), seed, max_samples=transfer)
     table = ServerConfig(**server)  # type: ignore[arg-type]
     return split_server_data(
         corpus, choice, DataConfig(source="given"), LabelsConfig(keep=keep), table, seed=seed
@@ -38,14 +38,14 @@ def draw(
 @given(some, some, st.integers(1, 10), st.randoms(use_true_random=False))
 def test_server_shares_no_text_with_anybody(train, test, size, random) -> None:
     try:
-        drawn = draw(train, test, labels=("x",), rows=size)
+        drawn = draw(train, test, labels=("x",), max_samples=size)
     except DataError:
         return
     own = concat_datasets([drawn.dataset.validation, drawn.dataset.train])
-    transfer = choose(rows(train), rows(test), rows=3).transfer
+    transfer = choose(rows(train), rows(test), max_samples=3).transfer
     assert not forms(own) & (forms(rows(test)) | forms(transfer) | forms(drawn.private))
     assert len(forms(own)) == len(own) <= size
-    again = draw(random.sample(train, len(train)), test, labels=("x",), rows=size)
+    again = draw(random.sample(train, len(train)), test, labels=("x",), max_samples=size)
     assert again.dataset.train.text == drawn.dataset.train.text
 
 
@@ -55,7 +55,7 @@ def test_repeats_are_dropped_and_counted(write) -> None:
     file = write("own.csv", [*theirs[:30], ("Tested", "x"), *((f"new {n}", "z") for n in range(9))])
     drawn = draw(train, [("tested", 0)], source=str(file))
     own = concat_datasets([drawn.dataset.validation, drawn.dataset.train])
-    transfer = forms(choose(rows(train), rows([("tested", 0)]), rows=3).transfer)
+    transfer = forms(choose(rows(train), rows([("tested", 0)]), max_samples=3).transfer)
     assert not forms(own) & ({"tested"} | transfer)
     assert len(own) + len(drawn.private) == 40 - 3 + 9
     shared = len(transfer & {text for text, _ in train[:30]})
@@ -69,7 +69,7 @@ def test_repeats_are_dropped_and_counted(write) -> None:
 
 def test_rows_are_of_one_domain_and_a_quarter_judges() -> None:
     train = [(f"row {n}", n % 3) for n in range(43)]
-    drawn = draw(train, [("t", 0)], rows=20)
+    drawn = draw(train, [("t", 0)], max_samples=20)
     assert (len(drawn.dataset.validation), len(drawn.dataset.train)) == (5, 15)
     with pytest.raises(DataError, match=r"server\.domain='books'"):
         draw(train, [("t", 0)], domain="books")
@@ -78,7 +78,7 @@ def test_rows_are_of_one_domain_and_a_quarter_judges() -> None:
 @pytest.mark.parametrize(
     ("server", "words"),
     [
-        ({"rows": 2}, r"server\.rows=2 to be at least the number of labels, 3"),
+        ({"max_samples": 2}, r"server\.max_samples=2 to be at least the number of labels, 3"),
         ({"from": "test"}, r"server\.from='test'"),
         ({"from": "dev"}, r"server\.from='dev'"),
     ],

@@ -194,17 +194,17 @@ def test_reading_leaves_nothing_on_the_disk(write, tmp_path: Path, monkeypatch) 
 
 def test_a_missing_column_lists_the_columns_there_are(write) -> None:
     path = write("a.csv", ROWS, header=("sentence", "stars"))
-    with pytest.raises(DataError, match=r"data\.text='text'.*sentence, stars"):
+    with pytest.raises(DataError, match=r"data\.text_column='text'.*sentence, stars"):
         read(str(path))
-    with pytest.raises(DataError, match=r"data\.domain='place'.*sentence, stars"):
+    with pytest.raises(DataError, match=r"data\.domain_column='place'.*sentence, stars"):
         read(str(path), ColumnNames("sentence", "stars", "place"))
-    with pytest.raises(DataError, match=r"data\.label='star'.*Try 'stars'"):
+    with pytest.raises(DataError, match=r"data\.label_column='star'.*Try 'stars'"):
         read(str(path), ColumnNames("sentence", "star", None))
 
 
 def test_a_wanted_column_must_have_its_name_alone(write) -> None:
     path = write("a.csv", [("a", 0, 1)], header=("text", "label", "label"))
-    with pytest.raises(DataError, match=r"data\.label='label' to be one column .*, not 2"):
+    with pytest.raises(DataError, match=r"data\.label_column='label' to be one column .*, not 2"):
         read(str(path))
 
 

@@ -37,7 +37,7 @@ def forms(given: TextDataset) -> set[str]:
 @given(some, some, st.integers(1, 10), st.integers(0, 3), st.randoms(use_true_random=False))
 def test_transfer_private_and_test_share_no_text(train, test, size, seed, random) -> None:
     try:
-        chosen = choose(rows(train), rows(test), seed, rows=size)
+        chosen = choose(rows(train), rows(test), seed, max_samples=size)
     except DataError:
         fresh = forms(rows(train)) - forms(rows(test))
         assert not fresh or (size >= len(fresh) and forms(rows(train)) == fresh)
@@ -46,25 +46,25 @@ def test_transfer_private_and_test_share_no_text(train, test, size, seed, random
     assert len(forms(chosen.transfer)) == len(chosen.transfer) <= size
     assert forms(chosen.transfer) | forms(chosen.private) == forms(rows(train))
     shuffled = random.sample(train, len(train))
-    again = choose(rows(shuffled), rows(test), seed, rows=size)
+    again = choose(rows(shuffled), rows(test), seed, max_samples=size)
     assert again.transfer.text == chosen.transfer.text
     assert again.transfer.label.tolist() == chosen.transfer.label.tolist()
 
 
 def test_a_smaller_transfer_set_is_the_start_of_a_larger_one() -> None:
     train, test = rows([(f"row {n}", n % 3) for n in range(100)]), rows([("t", 0)])
-    small, large = (choose(train, test, rows=size).transfer for size in (10, 30))
+    small, large = (choose(train, test, max_samples=size).transfer for size in (10, 30))
     assert large.text[:10] == small.text
-    assert choose(train, test, seed=1, rows=10).transfer.text != small.text
+    assert choose(train, test, seed=1, max_samples=10).transfer.text != small.text
 
 
 def test_repeats_of_test_rows_and_missing_rows_are_counted() -> None:
     train = rows([("Hello  World", 0), *((f"row {n}", 1) for n in range(20))])
-    chosen = choose(train, rows([("hello world", 0)]), rows=19)
+    chosen = choose(train, rows([("hello world", 0)]), max_samples=19)
     assert any(text.startswith("1 texts of 'train'") for text in chosen.warnings)
     spare = rows([(f"row {n}", 1) for n in range(5)] * 2)
-    with pytest.raises(DataError, match=r"transfer\.rows=9 to leave private rows"):
-        choose(spare, rows([("t", 0)]), rows=9)
+    with pytest.raises(DataError, match=r"transfer\.max_samples=9 to leave private rows"):
+        choose(spare, rows([("t", 0)]), max_samples=9)
 
 
 def test_nothing_left_to_transfer_is_an_error() -> None:
@@ -77,7 +77,7 @@ def test_nothing_left_to_transfer_is_an_error() -> None:
 def test_another_source_is_unlabeled_and_leaves_the_private_rows_whole(write) -> None:
     path = write("pool.csv", [("a", 5), ("PRIVATE", 5), ("tested", 5), ("b", 5), ("b", 5)])
     train = rows([("private", 0), ("more", 1)])
-    chosen = choose(train, rows([("Tested", 0)]), source=str(path), rows=4)
+    chosen = choose(train, rows([("Tested", 0)]), source=str(path), max_samples=4)
     assert set(chosen.transfer.text) == {"a", "b"}
     assert chosen.transfer.label.tolist() == [-1, -1]
     assert chosen.private.text == train.text

@@ -35,7 +35,7 @@ def test_the_axes_of_the_two_cluster_sets_differ_as_told():
 
 
 def test_columns_that_are_not_there_are_told():
-    with pytest.raises(DataError, match=r"data\.label"):
+    with pytest.raises(DataError, match=r"data\.label_column"):
         generate_vectors("digits", ColumnNames("text", "stars", None), 0)
 
 

@@ -210,9 +210,9 @@ def test_an_example_is_deployed_by_its_name(tmp_path: Path) -> None:
 
 
 def test_agreed_rows_are_those_of_clients(tmp_path):
-    file, settings = tmp_path / "server.toml", "host = 'localhost'\nparties = ['food', 'work']\n"
-    file.write_text(f"{settings}rows = {{ food = 500 }}\n")
-    assert read_server_settings(tmp_path).data_path == {"food": 500}
-    file.write_text(f"{settings}rows = {{ foot = 500 }}\n")
+    file, settings = tmp_path / "server.toml", "host = 'localhost'\nclients = ['food', 'work']\n"
+    file.write_text(f"{settings}max_client_samples = {{ food = 500 }}\n")
+    assert read_server_settings(tmp_path).max_client_samples == {"food": 500}
+    file.write_text(f"{settings}max_client_samples = {{ foot = 500 }}\n")
     with pytest.raises(DeployError, match="'food'"):
         read_server_settings(tmp_path)

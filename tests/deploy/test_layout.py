@@ -70,7 +70,7 @@ def set_data(client: Path, path: str, more: str = "") -> None:
 def test_where_a_finished_teacher_lies_is_for_its_client_to_say(
     tmp_path: Path, simulated: RunDirectory
 ) -> None:
-    teacher = {"model": "answers", "path": "of/the/scenario.csv", "unmapped": "drop"}
+    teacher = {"model": "predictions", "path": "of/the/scenario.csv", "on_unmapped": "drop"}
     folder, file = tmp_path / "made", tmp_path / "finished.toml"
     write_scenario(file, small(tmp_path / "runs", teacher=teacher))
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
@@ -85,12 +85,12 @@ def test_where_a_finished_teacher_lies_is_for_its_client_to_say(
         csv.writer(table).writerows([("text", "calm", "joy"), *((text, 1, 0) for text in known)])
     assert "own.csv has no answer for 10 of 150 texts" in " ".join(prepare_client_dirs(client))
     laid_out = load_client(home(client))
-    assert laid_out.describe()["rows"] == laid_out.num_samples == 0
+    assert laid_out.describe()["num_samples"] == laid_out.num_samples == 0
     public = fingerprint(laid_out.public_texts("transfer"))
     answer = (
         ClassifierClient(laid_out).release_predictions("transfer", (0, 5), public).arrays["probs"]
     )
-    assert answer[:, laid_out.config.labels.index("calm")].tolist() == [1] * 5
+    assert answer[:, laid_out.config.class_names.index("calm")].tolist() == [1] * 5
 
 
 def home(folder: Path) -> Path:
@@ -106,18 +106,18 @@ def test_client_folder_is_that_of_the_simulation(deployment: Path, simulated: Ru
         transfer = (simulated.public / "transfer.jsonl").read_bytes()
         assert (own / "texts" / "transfer.jsonl").read_bytes() == transfer
         card, other = read_json(own / "client.json"), read_json(theirs / "client.json")
-        told = {"public": "", "deployed": True}
+        told = {"public_dir": "", "deployed": True}
         assert card | told == other | told
         assert card["deployed"] and not other["deployed"]
 
 
 def test_server_and_clients_agree_and_the_server_holds_no_private_row(deployment: Path) -> None:
     with (deployment / "server" / "server.toml").open("a") as settings:
-        settings.write("rows = { food = 100 }\n")
+        settings.write("max_client_samples = { food = 100 }\n")
     prepare_server_dirs(deployment / "server")
     scenario = load_deployed_scenario(deployment / "server")
     run = RunDirectory(deployment / "server" / "work" / scenario.folder(0))
-    agreed = {name: {} for name in CLIENTS} | {"food": {"rows": 100}}
+    agreed = {name: {} for name in CLIENTS} | {"food": {"num_samples": 100}}
     assert run.client_key("work").is_file()
     (deployment / "server" / "nodes" / "work.pub").unlink()
     prepare_server_dirs(deployment / "server")
@@ -142,21 +142,21 @@ def test_public_texts_come_from_the_server_only_where_all_agreed_to_it(deploymen
     client = deployment / "clients" / "food"
     prepare_client_dirs(client)
     local = load_client(home(client))
-    assert local.config.public != DELIVERED_DIR
+    assert local.config.public_dir != DELIVERED_DIR
     text = (client / "scenario.toml").read_text()
     changed = text.replace("[data.transfer]", '[data.transfer]\ndelivery = "server"')
     assert changed != text
     (client / "scenario.toml").write_text(changed)
     prepare_client_dirs(client)
     assert home(client) != local.folder
-    assert load_client(home(client)).config.public == DELIVERED_DIR
+    assert load_client(home(client)).config.public_dir == DELIVERED_DIR
     assert not list(home(client).rglob("transfer.jsonl"))
 
 
 def test_label_names_and_csv_are_read(deployment: Path, simulated: RunDirectory) -> None:
     client = deployment / "clients" / "food"
     rows = read_rows(simulated.client(0) / "private.jsonl")
-    labels = read_client_config(simulated.client(0)).labels
+    labels = read_client_config(simulated.client(0)).class_names
     with (client / "mine.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow(["id", "text", "label"])
@@ -189,8 +189,8 @@ def test_public_texts_are_not_trained_on(deployment: Path, simulated: RunDirecto
         ("", "", r"data\.path of client food=''"),
         ("gone.csv", None, r"data\.path of client food='gone\.csv'"),
         ("rows.txt", "text,label\na,0\n", "be a csv, jsonl or parquet file"),
-        ("rows.csv", "words,label\na,0\n", r"data\.text='text' to be a column"),
-        ("rows.csv", "text,mood\na,0\n", r"data\.label='label' to be a column"),
+        ("rows.csv", "words,label\na,0\n", r"data\.text_column='text' to be a column"),
+        ("rows.csv", "text,mood\na,0\n", r"data\.label_column='label' to be a column"),
         ("rows.csv", "text,label\na,glee\n", "rows.csv with label 'glee'"),
         ("rows.csv", "text,label\na,77\n", "rows.csv with label '77'"),
         ("rows.csv", "text,label\n", "it is empty"),
@@ -237,7 +237,7 @@ def test_files_that_the_scenario_names_lie_in_each_operators_own_folder(tmp_path
     np.save(tmp_path / "cost.npy", 1 - np.eye(len(names)))
     scenario = small(
         tmp_path,
-        data={"source": "public.csv", "transfer": {"from": "train", "rows": 150}},
+        data={"source": "public.csv", "transfer": {"from": "train", "max_samples": 150}},
         labels={"geometry": "matrix", "matrix": "cost.npy"},
         clients={"count": 1},
         teacher={"model": "bow", "loss": "transport"},
@@ -338,7 +338,7 @@ def test_a_client_that_has_decided_nothing_allows_what_the_scenario_needs(deploy
     assert read_policy(client) == PrivacyPolicy()
     notes = prepare_client_dirs(client)
     assert any("No formal privacy guarantee" in note for note in notes)
-    needed = ("describe", "train", "answer", "measure", "evaluate")
+    needed = ("describe", "train", "predict_transfer", "predict_test", "evaluate")
     assert read_policy(home(client)) == PrivacyPolicy(allowed_requests=needed)
 
 
@@ -347,7 +347,7 @@ def test_a_new_budget_is_written_down_with_its_reason(deployment: Path) -> None:
     command = ["deploy", "new-budget", str(client), "--reason", "other patients"]
     assert "nothing is spent" in CliRunner().invoke(app, command).output
     (entry,) = read_ledger(client / "state" / "ledger.jsonl")
-    assert (entry["client"], entry["made"]) == ("food", "other patients")
+    assert (entry["client"], entry["processing"]) == ("food", "other patients")
 
 
 def test_questions_about_single_texts_are_refused(deployment: Path) -> None:
@@ -356,7 +356,7 @@ def test_questions_about_single_texts_are_refused(deployment: Path) -> None:
         ("server", prepare_server_dirs),
     ):
         file = deployment / folder / "scenario.toml"
-        file.write_text(file.read_text().replace("rows = 150", "rows = 49"))
+        file.write_text(file.read_text().replace("max_samples = 150", "max_samples = 49"))
         with pytest.raises(DataError, match=r"data.transfer.max_samples=49 to be at least 50"):
             write_federation(deployment / folder)
 
@@ -376,7 +376,7 @@ def test_the_clients_policy_is_calibrated_and_bounds_the_scenario(deployment: Pa
     notes = prepare_client_dirs(client)
     assert any("epsilon 3 at delta 1e-06" in note for note in notes)
     settled = read_policy(home(client))
-    assert settled is not None and (settled.mechanism.noise or 0) > 1
+    assert settled is not None and (settled.mechanism.noise_scale or 0) > 1
     file = client / "scenario.toml"
     asked = file.read_text() + "\n[privacy]\nepsilon = 50\nmechanism = { name = 'argmax' }\n"
     file.write_text(asked)
@@ -410,8 +410,8 @@ def test_client_uses_code_that_its_own_operator_names(deployment: Path) -> None:
 def test_client_attacks_by_its_own_settings_alone(deployment: Path) -> None:
     client = deployment / "clients" / CLIENTS[0]
     with (client / "client.toml").open("a") as file:
-        file.write('\n[adversary]\nkind = "farthest"\nshare = 0.5\n')
+        file.write('\n[adversary]\nkind = "farthest"\nfraction = 0.5\n')
     prepare_client_dirs(client)
     config = read_client_config(home(client))
     assert config.adversary == AttackConfig(kind="farthest", fraction=0.5)
-    assert np.shape(config.ground_cost) == (len(config.labels),) * 2
+    assert np.shape(config.ground_cost) == (len(config.class_names),) * 2

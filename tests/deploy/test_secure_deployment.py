@@ -44,7 +44,7 @@ def test_clients_that_know_each_other_come_to_the_sum_of_the_simulation(tmp_path
         grid = InlineGrid(at_operators(folder, CLIENTS), len(CLIENTS), config, None)
         run_seed(grid, agreed, seed, apart)
         result = read_json(apart.result)
-        assert "teachers-mean" in result["references"], "both sums were opened"
+        assert "teachers-mean" in result["baselines"], "both sums were opened"
         if seed == 0:
             assert result["hashes"] == read_json(inline.result)["hashes"]
     (folder / "clients" / "food" / "peers" / "work.pub").unlink()

@@ -22,7 +22,10 @@ def test_no_client_needs_the_servers_rows(tmp_path: Path) -> None:
     file = own_rows(tmp_path / "own.csv")
     quick = {"model": "bow", "epochs": 1}
     scenario = small(
-        tmp_path / "runs", server={"source": str(file)}, teacher=quick, run={"out": str(tmp_path)}
+        tmp_path / "runs",
+        server={"source": str(file)},
+        teacher=quick,
+        run={"output_dir": str(tmp_path)},
     )
     inline, folder = run(scenario), tmp_path / "made"
     settings = write_scenario(tmp_path / "small.toml", scenario)

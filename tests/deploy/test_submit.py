@@ -24,7 +24,7 @@ def server(*replies: str) -> SimpleNamespace:
 
     stopped: list[int] = []
     return SimpleNamespace(
-        status=status, log=lambda run: iter(()), stop=stopped.append, ended=stopped
+        status=status, stream_logs=lambda run: iter(()), stop=stopped.append, ended=stopped
     )
 
 

@@ -28,7 +28,7 @@ def test_client_file_holds_the_topic_model_of_its_client(with_topics: Path) -> N
     for name, topics in zip(NAMES, (5, 4, 5), strict=True):
         file = with_topics / "clients" / name / "client.toml"
         values = tomllib.loads(file.read_text())
-        assert "teacher" not in values and "label =" not in file.read_text()
+        assert "teacher" not in values and "label_column =" not in file.read_text()
         settings = read_client_settings(file.parent)
         assert settings.topics is not None and settings.topics.num_topics == topics
         assert settings.topics.hidden_sizes == (12,) and settings.topics.epochs == 2
@@ -40,12 +40,12 @@ def test_client_file_holds_the_topic_model_of_its_client(with_topics: Path) -> N
 def test_apart_they_answer_with_the_bytes_of_the_simulation(
     tmp_path: Path, delivery: str, rounds: int
 ) -> None:
-    data = {"source": "generated:topics", "transfer": {"rows": 200, "delivery": delivery}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 200, "delivery": delivery}}
     methods = [
         {"name": "topics"},
-        {"name": "topics", "latent": 0.1},
+        {"name": "topics", "latent_weight": 0.1},
     ]
-    topics = {"companions": ["lda"]}
+    topics = {"baselines": ["lda"]}
     scenario = scenario_for(
         tmp_path / "runs", data=data, method=methods, topics=topics, rounds={"count": rounds}
     )
@@ -76,9 +76,9 @@ def test_apart_they_answer_with_the_bytes_of_the_simulation(
     assert one["true_topics"] == two["true_topics"]
     # The draws behind it go by the order of the held-out documents.
     assert one["perplexity"] == pytest.approx(two["perplexity"], rel=0.01)
-    assert "lda" not in result["references"] and "companions (lda)" in str(result["warnings"])
+    assert "lda" not in result["baselines"] and "companions (lda)" in str(result["warnings"])
     assert write_topic_report(run.root.parent).is_file()
-    trained = sorted((folder / "clients").glob("*/state/*/0/topics/*/figures.json"))
+    trained = sorted((folder / "clients").glob("*/state/*/0/topics/*/metrics.json"))
     before = [file.stat().st_mtime_ns for file in trained]
     for file in (
         run.topics_checkpoint(rounds - 1),
@@ -170,9 +170,13 @@ def test_raw_texts_become_words_as_the_public_ones_do(tmp_path: Path) -> None:
     scenario = parse_scenario(
         {
             "name": "raw",
-            "data": {"source": str(tmp_path / "public.csv"), "test": 0.2},
+            "data": {"source": str(tmp_path / "public.csv"), "test_size": 0.2},
             "clients": {"count": 3},
-            "topics": {"encoder": "lsa:3", "teacher": {"topics": 2}, "student": {"topics": 2}},
+            "topics": {
+                "encoder": "lsa:3",
+                "teacher": {"num_topics": 2},
+                "student": {"num_topics": 2},
+            },
             "method": [{"name": "topics"}],
         }
     )

@@ -77,7 +77,7 @@ def test_real_client_does_for_its_scenario_alone_and_learns_few_lists_of_words(
     folder = with_topics / "clients" / "client-0"
     prepare_client_dirs(folder)
     client = load_topic_client(load_client(home(folder)))
-    monkeypatch.setattr(TopicClient, "_fit", lambda *asked: {"rows": 1.0})
+    monkeypatch.setattr(TopicClient, "_fit", lambda *asked: {"num_samples": 1.0})
 
     def fields(word: str, round_: int = 0) -> Fields:
         words = Vocabulary((*word.split("\n"), "zeta"))
@@ -91,7 +91,7 @@ def test_real_client_does_for_its_scenario_alone_and_learns_few_lists_of_words(
     with pytest.raises(ReleaseError, match="be at most 65535 words"):
         client.train(fields("\n".join(map(str, range(MAX_VOCAB_SIZE)))))
     for word in "abca":
-        assert client.train(fields(word)) == {"rows": 1.0}
+        assert client.train(fields(word)) == {"num_samples": 1.0}
     with pytest.raises(PolicyError, match="one of the first 3"):
         client.train(fields("d"))
     with pytest.raises(ReleaseError, match="agreed scenario"):
@@ -107,13 +107,13 @@ def test_documents_that_changed_after_training_are_refused(
 ) -> None:
     client = with_topics / "clients" / "client-0"
     prepare_client_dirs(client)
-    trained = home(client) / "topics" / "0123456789ab-0" / "figures.json"
+    trained = home(client) / "topics" / "0123456789ab-0" / "metrics.json"
     trained.parent.mkdir(parents=True)
     trained.write_text("{}")
     prepare_client_dirs(client)
     file = client / "client.toml"
     before = file.read_text()
-    file.write_text(before.replace("topics = 5", "topics = 6"))
+    file.write_text(before.replace("num_topics = 5", "num_topics = 6"))
     with pytest.raises(DataError, match=r"changed after the teacher was trained.*topics\.json"):
         prepare_client_dirs(client)
     file.write_text(before)
@@ -126,7 +126,7 @@ def test_documents_that_changed_after_training_are_refused(
     ("topics", "method", "told"),
     [
         (
-            {"whole": True},
+            {"centralized": True},
             {"name": "topics"},
             "topics.centralized=True to be false in a deployment",
         ),
@@ -145,19 +145,19 @@ def test_scenarios_that_cannot_be_deployed_are_told(
 
 
 def test_the_plan_says_what_real_machines_would_do(tmp_path: Path) -> None:
-    run = {"out": str(tmp_path), "backend": "remote"}
-    plan = make_plan(scenario_for(tmp_path, run=run, topics={"companions": ["lda"]}))
+    run = {"output_dir": str(tmp_path), "backend": "remote"}
+    plan = make_plan(scenario_for(tmp_path, run=run, topics={"baselines": ["lda"]}))
     assert plan.data[0] == ("engine", "remote: every client on its own machine")
     assert "3 clients with documents of their own" in str(plan)
     assert plan.clients == ()
     assert plan.warnings[-1].startswith("companions (lda)")
-    with pytest.raises(DeployError, match=r"topics\.whole"):
-        make_plan(scenario_for(tmp_path, run=run, topics={"whole": True}))
+    with pytest.raises(DeployError, match=r"topics\.centralized"):
+        make_plan(scenario_for(tmp_path, run=run, topics={"centralized": True}))
 
 
 def test_a_student_with_more_topics_than_public_documents_is_told(tmp_path: Path) -> None:
-    data = {"source": "generated:topics", "transfer": {"rows": 60}}
-    topics = {"student": {"topics": 61}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 60}}
+    topics = {"student": {"num_topics": 61}}
     folder = deployment_of(tmp_path, scenario_for(tmp_path, data=data, topics=topics), None)
-    with pytest.raises(DataError, match=r"topics\.student\.topics=61"):
+    with pytest.raises(DataError, match=r"topics\.student\.num_topics=61"):
         prepare_server_dirs(folder / "server")

@@ -14,10 +14,10 @@ from tests.topics.small_run import small_topics
 
 NAMES = ("client-0", "client-1", "client-2")
 UNLIKE = {
-    "topics": 5,
-    "hidden": [12],
+    "num_topics": 5,
+    "hidden_sizes": [12],
     "epochs": 2,
-    "override": [{"clients": ["client-1"], "topics": 4, "inputs": "bag"}],
+    "override": [{"clients": ["client-1"], "num_topics": 4, "inputs": "bow"}],
 }
 
 

@@ -21,11 +21,11 @@ BIG = MachineResources(cores=16, gpus=("A", "A"), memory=64e9)
 @pytest.mark.parametrize(
     ("resources", "at_once"),
     [
-        ({"cpus": 4}, 4),
-        ({"cpus": 1, "gpus": 0.5}, 4),
-        ({"cpus": 0.1, "gpus": 1}, 2),
-        ({"cpus": 1, "memory": 20}, 3),
-        ({"cpus": 8}, 2),
+        ({"num_cpus": 4}, 4),
+        ({"num_cpus": 1, "num_gpus": 0.5}, 4),
+        ({"num_cpus": 0.1, "num_gpus": 1}, 2),
+        ({"num_cpus": 1, "memory_gb": 20}, 3),
+        ({"num_cpus": 8}, 2),
     ],
 )
 def test_clients_at_once_by_the_scarcest_resource(resources, at_once):
@@ -37,11 +37,11 @@ def test_clients_at_once_by_the_scarcest_resource(resources, at_once):
 @pytest.mark.parametrize(
     ("resources", "message"),
     [
-        ({"gpus": 3}, "GPUs here"),
-        ({"cpus": 17}, "16 cores here"),
-        ({"memory": 65}, "64 GB of memory here"),
-        ({"cpus": 1.5}, r"be whole .*cpus = 2"),
-        ({"gpus": 1.5}, r"be whole .*gpus = 2"),
+        ({"num_gpus": 3}, "GPUs here"),
+        ({"num_cpus": 17}, "16 cores here"),
+        ({"memory_gb": 65}, "64 GB of memory here"),
+        ({"num_cpus": 1.5}, r"be whole .*num_cpus = 2"),
+        ({"num_gpus": 1.5}, r"be whole .*num_gpus = 2"),
     ],
 )
 def test_more_than_there_is_is_an_error(resources, message):

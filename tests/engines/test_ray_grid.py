@@ -14,7 +14,9 @@ from fedkd.run_directory import RunDirectory
 
 def test_heaviest_client_comes_first(tmp_path):
     teachers = {"a": ("bow", 9), "b": ("transformer", 1), "c": ("mlp", 30), "d": ("encoder", 2)}
-    clients = {name: {"teacher": kind, "rows": rows} for name, (kind, rows) in teachers.items()}
+    clients = {
+        name: {"teacher": kind, "num_samples": rows} for name, (kind, rows) in teachers.items()
+    }
     write_json(tmp_path / "federation.json", {"clients": clients})
     assert sort_clients_by_cost(RunDirectory(tmp_path)) == (1, 3, 2, 0)
 

@@ -48,7 +48,7 @@ def test_interrupt_waits_for_no_work():
 
 
 def test_process_that_dies_ends_the_run_with_a_remedy():
-    with worker_pool(2), pytest.raises(EngineError, match=r"run\.workers"):
+    with worker_pool(2), pytest.raises(EngineError, match=r"run\.num_workers"):
         list(parallel_starmap(os._exit, [(1,)]))
 
 

@@ -69,9 +69,9 @@ def hub_set(folder: Path) -> datasets.DatasetDict:
 
 def test_data_of_the_hub_are_known_by_their_commit(tmp_path: Path, monkeypatch) -> None:
     commits = {name: hub_set(tmp_path / (40 * name)) for name in "ab"}
-    asked = {"data": {"source": "hub:owner/name", "transfer": {"rows": 9}}}
+    asked = {"data": {"source": "hub:owner/name", "transfer": {"max_samples": 9}}}
     common = {"name": "own", "clients": {"count": 2}, "method": [{"name": "knot"}]}
-    run = {"run": {"out": str(tmp_path / "runs")}}
+    run = {"run": {"output_dir": str(tmp_path / "runs")}}
     scenario = parse_scenario(common | asked | run)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["a"])
     prepare_run(scenario, 0)
@@ -80,7 +80,7 @@ def test_data_of_the_hub_are_known_by_their_commit(tmp_path: Path, monkeypatch) 
     with pytest.raises(DataError, match=r"files=\['hub:owner/name'\]"):
         check_resumable(scenario)
     # Without a connection the library gives what it has, whatever revision was asked for.
-    pinned = {"source": f"hub:owner/name@{40 * 'a'}", "transfer": {"rows": 9}}
+    pinned = {"source": f"hub:owner/name@{40 * 'a'}", "transfer": {"max_samples": 9}}
     with pytest.raises(DataError, match="at hand at its revision, not only at bbb"):
         make_plan(parse_scenario(common | run | {"data": pinned}))
 

@@ -19,7 +19,7 @@ def message_of(numbers: int) -> Message:
     set_identity(1)
     arrays = ArrayRecord({"probs": Array(np.random.default_rng(0).random(numbers))})
     facts = ConfigRecord({"zeta": 1.5, "alpha": "x", "count": 2**40})
-    return Message(RecordDict({"release.arrays": arrays, "facts": facts}), 7, "query.answer")
+    return Message(RecordDict({"release.arrays": arrays, "facts": facts}), 7, "query.predict")
 
 
 def pieces_of(parcel: OutgoingMessage) -> Callable[[str], bytes]:

@@ -65,7 +65,7 @@ def test_server_that_fails_and_a_piece_that_never_comes_end_no_run(
     set_identity(1)
     monkeypatch.setattr(executor, "_runtime_client", lambda *_: busy_server())
     fields = {"request_id": "a", "attempt": 0, "limit": 10 * MAX_INLINE_BYTES}
-    requests = [Message(request_content(fields), node, "query.answer") for node in (7, 8)]
+    requests = [Message(request_content(fields), node, "query.predict") for node in (7, 8)]
     replies = list(
         LongPollingGrid("server:1", b"", "run", max_reply_bytes).send_and_receive(
             requests, timeout=60

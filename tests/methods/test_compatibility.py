@@ -1,4 +1,4 @@
-"""The table of what goes together with [targets] says what scenarios are really refused."""
+"""The table of what goes together with [aggregation] says what scenarios are really refused."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.system.small import small
 PLAIN = [{"name": "cross-entropy"}]
 SCENARIOS: dict[Setting, dict[str, Any]] = {
     "secure aggregation": {"privacy": {"secure_aggregation": True}},
-    "noisy answers": {"privacy": {"mechanism": {"name": "gaussian", "noise": 1}}},
-    "noisy labels": {"privacy": {"mechanism": {"name": "pate"}}},
+    "noisy-probabilities": {"privacy": {"mechanism": {"name": "gaussian", "noise_scale": 1}}},
+    "noisy-labels": {"privacy": {"mechanism": {"name": "pate"}}},
     "each teacher": {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]},
     "topics": {
         "topics": {},
@@ -34,7 +34,7 @@ def asking_for(feature: CompatibilityRule) -> dict[str, Any]:
     if feature.key == "adversary":
         return {"adversary": [{"clients": [0], "kind": "flip"}]}
     value = feature.values[-1] if feature.values else 0.5
-    return {"targets": {feature.key: value}}
+    return {"aggregation": {feature.key: value}}
 
 
 @pytest.mark.parametrize("setting", SCENARIOS)
@@ -51,28 +51,28 @@ def test_check_refuses_what_the_table_says(setting, feature, tmp_path):
 
 def test_a_method_may_go_without_what_the_others_have(tmp_path):
     robust = {
-        "method": [*PLAIN, {"name": "knot", "objective": "sum", "targets": {"robust": "none"}}]
+        "method": [*PLAIN, {"name": "knot", "objective": "sum", "aggregation": {"robust": "none"}}]
     }
-    scenario = small(tmp_path, targets={"robust": "median"}, **robust)
+    scenario = small(tmp_path, aggregation={"robust": "median"}, **robust)
     get_task(scenario).check(scenario)
 
 
 @pytest.mark.parametrize(
     ("targets", "fields"),
     [
-        ({"prior_strength": 2}, {"key": "method.0.targets.prior_strength"}),
-        ({"robusst": "median"}, {"key": "method.0.targets.robusst", "suggestion": "robust"}),
+        ({"prior_strength": 2}, {"key": "method.0.aggregation.prior_strength"}),
+        ({"robusst": "median"}, {"key": "method.0.aggregation.robusst", "suggestion": "robust"}),
     ],
 )
 def test_mistakes_in_targets_of_a_method_name_their_path_and_its_keys(targets, fields):
     with raises(ScenarioError, **fields):
-        parse_methods([MethodSpec(name="cross-entropy", targets=targets)])
+        parse_methods([MethodSpec(name="cross-entropy", aggregation=targets)])
 
 
 def test_remedy_for_the_method_that_cannot_be_robust_works(tmp_path):
     methods = {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]}
-    scenario = small(tmp_path, targets={"robust": "median"}, **methods)
-    with pytest.raises(ScenarioError, match=r"Try method\.1\.targets\.robust = 'none'"):
+    scenario = small(tmp_path, aggregation={"robust": "median"}, **methods)
+    with pytest.raises(ScenarioError, match=r"Try method\.1\.aggregation\.robust = 'none'"):
         get_task(scenario).check(scenario)
 
 

@@ -15,7 +15,7 @@ from fedkd.methods import METHODS, Method
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
-from fedkd.models.hf import transformer_network as transformer
+from fedkd.models.hf import transformer_network
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs, as_indices
 from fedkd.models.mlp.config import MLP
@@ -27,13 +27,13 @@ from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 
-from .follow_up_queries import answer_follow_ups
+from .follow_ups import answer_follow_ups
 
 ROWS, LABELS = 12, ("bad", "fine", "good")
 # Neither a line nor equal costs: transport has no closed form.
 SPACE = build_label_space(LabelsConfig(geometry="hybrid", values=(0, 1, 4)), LABELS)
 VECTORS = [f"{number} {number % 3} 1" for number in range(ROWS)]
-SHORT: dict[str, Any] = {"steps": 2, "learning_rate": 0.01}
+SHORT: dict[str, Any] = {"max_steps": 2, "learning_rate": 0.01}
 TRANSFORMER = Transformer(
     num_layers=1, hidden_size=8, num_heads=1, vocab_size=300, max_length=16, **SHORT
 )
@@ -70,7 +70,7 @@ EVERY: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().it
     "knot, debiased and unbalanced": KNOT(objective="sum", debias=True, reach=0.5, max_iter=5),
     "knot, closed form": KNOT(objective="sum", geometry="onehot"),
     "lelp, one distribution": LELP(objective="joint"),
-    "lelp, outputs of the labels' own": LELP(label_head="own"),
+    "lelp, outputs of the labels' own": LELP(label_head="separate"),
     "lelp, server split": LELP(split_at="server", label_head="none"),
 }
 
@@ -116,7 +116,7 @@ def test_a_transformer_learns_the_same_on_another_device(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = weights(KNOT(objective="sum"), TRANSFORMER)
-    monkeypatch.setattr(transformer, "default_device", lambda: SECOND)
+    monkeypatch.setattr(transformer_network, "default_device", lambda: SECOND)
     with SecondDevice():
         there = weights(KNOT(objective="sum"), TRANSFORMER)
     for one, other in zip(here, there, strict=True):

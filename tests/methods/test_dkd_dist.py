@@ -23,7 +23,7 @@ def setting(make_intake, labels: int):
 
 
 def gradient(method, intake, space, logits):
-    loss = method.loss(logits, method.targets(intake, space), torch.arange(ROWS))
+    loss = method.loss(logits, method.build_targets(intake, space), torch.arange(ROWS))
     return torch.autograd.grad(loss, logits)[0]
 
 

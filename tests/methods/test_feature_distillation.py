@@ -82,8 +82,8 @@ def test_regression_has_no_error_where_embeddings_are_linear_in_the_students():
     hidden, turn = normal(ROWS, WIDTH), normal(WIDE, WIDTH, seed=3)
     term = HintLoss(WIDTH, hidden @ turn.T + 1).double()
     with torch.no_grad():
-        term.map.weight.copy_(turn)
-        term.map.bias.fill_(1)
+        term.projection.weight.copy_(turn)
+        term.projection.bias.fill_(1)
     assert term(hidden, torch.arange(ROWS)).item() < 1e-20
 
 
@@ -91,7 +91,7 @@ def test_best_variance_of_a_channel_is_its_mean_squared_error():
     term = VIDLoss(WIDTH, normal(ROWS, WIDE)).double()
     hidden, rows = normal(ROWS, WIDTH, seed=1), torch.arange(ROWS)
     assert torch.nn.functional.softplus(term.raw_variance)[0].item() == pytest.approx(5, abs=1e-4)
-    error = (term.map(hidden) - term.teacher).square().mean(dim=0).detach()
+    error = (term.projection(hidden) - term.teacher).square().mean(dim=0).detach()
     with torch.no_grad():
         term.raw_variance.copy_(torch.expm1(error - 1e-5).log())
     loss = term(hidden, rows)
@@ -187,7 +187,7 @@ def weights(student) -> dict[str, torch.Tensor]:
 def distilled(
     trainer: StudentTrainer, intake: TeacherPredictions, method
 ) -> dict[str, torch.Tensor]:
-    targets = method.targets(intake, SPACE)
+    targets = method.build_targets(intake, SPACE)
     student, _ = trainer.train_student(method, targets, intake, SPACE)
     return weights(student)
 
@@ -208,7 +208,7 @@ def test_fitnet_trains_on_hints_first_and_then_without_them(trainer):
     method = FitNet()
     one, intake = trainer(method)
     student, targets = one.build_student(), method.build_targets(intake, SPACE)
-    inputs = student.inputs(one.transfer)
+    inputs = student.featurize(one.transfer)
     with fork_rng(derive_seed(one.student_seed, "", 0, "beside")):
         tapped = FeatureDistillationWrapper(
             student, method.auxiliary_module(intake, SPACE, student)
@@ -224,7 +224,7 @@ def test_feature_tap_returns_logits_and_the_last_layers_input(trainer):
     one, _ = trainer(KD(temperature=4))
     student = one.build_student()
     tapped, rows = FeatureDistillationWrapper(student, MeanOverTeachers([], 1.0)), torch.arange(7)
-    outputs = tapped.logits(student.inputs(one.transfer), rows)
+    outputs = tapped.logits(student.featurize(one.transfer), rows)
     assert outputs.shape == (7, 2 + 8)
     torch.testing.assert_close(student.module.out(outputs[:, 2:]), outputs[:, :2])
     assert tapped.auxiliary_loss(outputs, rows).item() == 0

@@ -15,7 +15,7 @@ from fedkd.models.subclass_head import OutputLayout
 from fedkd.scenario.config import LabelsConfig, MethodSpec
 from fedkd.transport.ground_cost import build_label_space
 
-from .follow_up_queries import answer_follow_ups
+from .follow_ups import answer_follow_ups
 
 ROWS, LABELS, WIDTH = 60, 2, 16
 
@@ -97,7 +97,7 @@ def test_decoupled_loss_equals_its_definition_head_by_head(answered, space):
 
 def test_labels_with_a_head_of_their_own_learn_as_in_plain_distillation(answered, space):
     """So a student without a hidden layer, where heads share nothing, is that of `kd`."""
-    method, plain = LELP(label_head="own"), KD(temperature=4)
+    method, plain = LELP(label_head="separate"), KD(temperature=4)
     intake, rows, logits = answered(method, 3), torch.arange(ROWS), outputs(LABELS * 16)
     targets = method.build_targets(intake, space)
     found = gradient(method.loss(logits, targets, rows), logits)
@@ -228,7 +228,7 @@ def test_subclasses_never_teach_more_than_the_labels_do(make_intake, space):
     assert found[1] == pytest.approx(0.3**2 / 8 / np.log(5), rel=0.1)
     tuned = LELP(subclass_weight="tuned", label_head="none")
     assert [m.subclass_weight for m in tuned.tuning_candidates] == [1, 0.3, 0.1, 0]
-    assert [m.label_head for m in LELP().tuning_candidates] == ["none", "own"]
+    assert [m.label_head for m in LELP().tuning_candidates] == ["none", "separate"]
     assert tuned.key == "lelp/client/decoupled/tuned/label-head-none"
     joint = LELP(objective="joint")
     assert joint.tuning_candidates == (joint,)
@@ -239,9 +239,9 @@ def test_subclasses_never_teach_more_than_the_labels_do(make_intake, space):
     [
         ({"beta": 0}, "greater than 0"),
         ({"temperature": -1}, "greater than 0"),
-        ({"subclasses": 0}, "subclasses"),
+        ({"num_subclasses": 0}, "num_subclasses"),
         ({"splitter": "oracle", "split_at": "server"}, "split_at"),
-        ({"objective": "joint", "label_head": "own"}, "label_head"),
+        ({"objective": "joint", "label_head": "separate"}, "label_head"),
         ({"splitter": "learned", "split_at": "server"}, "split_at"),
         ({"normalize_weights": False}, "normalize_weights"),
     ],

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.aggregation import chunks as blocks
+from fedkd.aggregation import chunks
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets
 from fedkd.methods.baselines import CrossEntropy, LogitAverage, SharpenedAverage, SymmetricKL
@@ -163,7 +163,7 @@ def test_the_gradient_is_that_of_the_loss(
     method: Method, geometry: str, make_intake: MakeIntake
 ) -> None:
     if isinstance(method, KNOT):
-        method = method.model_copy(update={"iterations": 2000, "tolerance": 1e-10})
+        method = method.model_copy(update={"max_iter": 2000, "tolerance": 1e-10})
     intake, rows = make_intake(answers(), SIZES), torch.tensor([2, 5])
     targets = method.build_targets(intake, line(geometry))
     logits = student()[rows].requires_grad_()
@@ -178,8 +178,8 @@ def test_targets_do_not_depend_on_the_block_size(
 ) -> None:
     intake = make_intake(answers(), SIZES)
     whole = method.build_targets(intake, line())
-    monkeypatch.setattr(blocks, "MAX_CHUNK_FLOATS", 2 * TEACHERS * LABELS)
-    monkeypatch.setattr(blocks, "CPU_CACHE_FLOATS", 2 * LABELS)
+    monkeypatch.setattr(chunks, "MAX_CHUNK_FLOATS", 2 * TEACHERS * LABELS)
+    monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", 2 * LABELS)
     pieces = method.build_targets(intake, line())
     assert torch.equal(whole.probs, pieces.probs)
     assert whole.probs.dtype == torch.float32

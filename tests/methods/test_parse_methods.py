@@ -36,10 +36,10 @@ def test_built_in_methods_have_these_names() -> None:
     }
 
 
-@pytest.mark.parametrize("label", ["student-pooled", "teacher/client-0", "ensemble"])
+@pytest.mark.parametrize("label", ["centralized", "teacher/client-0", "ensemble"])
 def test_methods_are_not_called_like_references(label: str) -> None:
-    with pytest.raises(ScenarioError, match="differ from references"):
-        parse_methods(specs({"name": "knot", "label": label}))
+    with pytest.raises(ScenarioError, match="differ from baselines"):
+        parse_methods(specs({"name": "knot", "display_name": label}))
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_methods_are_not_called_like_references(label: str) -> None:
         ({"name": "cross-entropy"}, "cross-entropy"),
         ({"name": "cross-entropy", "weights": "uniform"}, "cross-entropy/uniform"),
         ({"name": "logit-average"}, "logit-average"),
-        ({"name": "knot", "label": "mine"}, "mine"),
+        ({"name": "knot", "display_name": "mine"}, "mine"),
     ],
 )
 def test_keys_name_what_differs(table: dict[str, Any], key: str) -> None:
@@ -65,7 +65,7 @@ def test_keys_name_what_differs(table: dict[str, Any], key: str) -> None:
 
 def test_methods_keep_their_order_and_values() -> None:
     first, second = parse_methods(
-        specs({"name": "cross-entropy"}, {"name": "knot", "epsilon": 0.1, "cross_entropy": 1})
+        specs({"name": "cross-entropy"}, {"name": "knot", "relative_reg": 0.1, "ce_weight": 1})
     )
     assert first.name == "cross-entropy"
     assert isinstance(second, KNOT)
@@ -76,12 +76,15 @@ def test_methods_keep_their_order_and_values() -> None:
     ("tables", "fields"),
     [
         ([{"name": "knott"}], {"key": "method.0.name", "suggestion": "knot"}),
-        ([{"name": "knot", "epsilo": 1}], {"key": "method.0.epsilo", "suggestion": "epsilon"}),
-        ([{"name": "knot", "epsilon": 0}], {"key": "method.0.epsilon"}),
-        ([{"name": "knot", "epsilon": "big"}], {"key": "method.0.epsilon"}),
+        (
+            [{"name": "knot", "relative_re": 1}],
+            {"key": "method.0.relative_re", "suggestion": "relative_reg"},
+        ),
+        ([{"name": "knot", "relative_reg": 0}], {"key": "method.0.relative_reg"}),
+        ([{"name": "knot", "relative_reg": "big"}], {"key": "method.0.relative_reg"}),
         ([{"name": "knot", "weights": "sizes"}], {"key": "method.0.weights", "suggestion": "size"}),
         ([{"name": "knot", "objective": "max"}], {"key": "method.0.objective"}),
-        ([{"name": "cross-entropy", "epsilon": 1}], {"key": "method.0.epsilon"}),
+        ([{"name": "cross-entropy", "relative_reg": 1}], {"key": "method.0.relative_reg"}),
         ([{"name": "logit-average", "temperature": -1}], {"key": "method.0.temperature"}),
         (
             [{"name": "knot", "objective": "mixture", "normalize_weights": False}],
@@ -95,9 +98,9 @@ def test_methods_keep_their_order_and_values() -> None:
             [{"name": "sharpened-average", "normalize_weights": False}],
             {"key": "method.0.normalize_weights"},
         ),
-        ([{"name": "knot"}, {"name": "knot", "epsilon": 0.1}], {"key": "method.1"}),
+        ([{"name": "knot"}, {"name": "knot", "relative_reg": 0.1}], {"key": "method.1"}),
         (
-            [{"name": "knot", "label": "a"}, {"name": "cross-entropy", "label": "a"}],
+            [{"name": "knot", "display_name": "a"}, {"name": "cross-entropy", "display_name": "a"}],
             {"key": "method.1"},
         ),
     ],
@@ -110,5 +113,5 @@ def test_tables_that_are_no_method_are_refused(
 
 
 def test_a_label_tells_two_equal_keys_apart() -> None:
-    methods = parse_methods(specs({"name": "knot"}, {"name": "knot", "label": "again"}))
+    methods = parse_methods(specs({"name": "knot"}, {"name": "knot", "display_name": "again"}))
     assert [method.key for method in methods] == ["knot/mixture/size", "again"]

@@ -51,7 +51,13 @@ def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
 def model(request: pytest.FixtureRequest, tiny_bert: str) -> TrainableModel:
     """Each kind of model, small and quick."""
     short = {"epochs": 12, "patience": 12, "batch_size": 8}
-    small = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300, "learning_rate": 0.01}
+    small = {
+        "num_layers": 1,
+        "hidden_size": 16,
+        "num_heads": 2,
+        "vocab_size": 300,
+        "learning_rate": 0.01,
+    }
     match request.param:
         case "bow":
             return BagOfWords(**short)

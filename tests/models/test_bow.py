@@ -18,7 +18,7 @@ from fedkd.models import classifier
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from .conftest import LABELS, make, sentences
 
@@ -50,7 +50,7 @@ def test_features_are_tfidf_with_light_bigrams_where_no_words_collide():
 def test_the_sparse_product_equals_the_dense_one(hidden: int, features: int):
     model = BagOfWords(hidden_size=hidden, num_features=features, epochs=2)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
     inputs = built.featurize(["", *TEXTS])
     state = {name: tensor.double().numpy() for name, tensor in built.module.state_dict().items()}
     logits = dense(inputs, len(built.features.buckets)) @ state["weight"] + state["bias"]
@@ -80,7 +80,7 @@ def test_weights_that_do_not_fit_are_named(
         classifier.load_classifier(tmp_path)
 
 
-@pytest.mark.parametrize("change", [{"labels": LABELS[:2]}, {"hidden": 0}, {"hidden": 5}])
+@pytest.mark.parametrize("change", [{"labels": LABELS[:2]}, {"hidden_size": 0}, {"hidden_size": 5}])
 def test_a_card_that_does_not_fit_the_weights_is_refused(change: dict[str, Any], tmp_path: Path):
     make(BagOfWords(hidden_size=8), TEXTS).save(tmp_path, LABELS)
     card = json.loads((tmp_path / METADATA_FILE).read_text())
@@ -91,10 +91,10 @@ def test_a_card_that_does_not_fit_the_weights_is_refused(change: dict[str, Any],
 
 def test_order_and_batch_size_change_no_bit():
     built = make(SHORT, TEXTS)
-    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), SHORT, seed=0)
-    probs = training.predict_proba(built, TEXTS)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), SHORT, seed=0)
+    probs = trainer.predict_proba(built, TEXTS)
     order = np.random.default_rng(0).permutation(len(TEXTS))
-    assert np.array_equal(training.predict_proba(built, [TEXTS[i] for i in order], 3), probs[order])
+    assert np.array_equal(trainer.predict_proba(built, [TEXTS[i] for i in order], 3), probs[order])
 
 
 def test_rows_have_norm_one_or_zero():
@@ -110,8 +110,8 @@ def test_the_number_of_threads_changes_no_bit():
         for count in (1, 2):
             torch.set_num_threads(count)
             built = make(SHORT, TEXTS)
-            training.fit(built, TEXTS, training.hard_label_loss(TRUTH), SHORT, seed=0)
-            found.append(training.predict_proba(built, TEXTS))
+            trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), SHORT, seed=0)
+            found.append(trainer.predict_proba(built, TEXTS))
     finally:
         torch.set_num_threads(threads)
     assert np.array_equal(*found)
@@ -119,14 +119,14 @@ def test_the_number_of_threads_changes_no_bit():
 
 def test_the_idf_is_that_of_the_fit_text_alone():
     known = make(BagOfWords(), ["red red", "red apple", "apple tree", "tree"])
-    assert training.predict_proba(known, ["blue sky"]).tolist() == [[1 / 3] * 3]
+    assert trainer.predict_proba(known, ["blue sky"]).tolist() == [[1 / 3] * 3]
     assert not len(known.featurize(["blue sky"]).columns)
 
 
 def test_a_folder_that_is_no_model_is_refused(tmp_path: Path):
     with pytest.raises(ModelError, match=r"hold fedkd\.json"):
         classifier.load_classifier(tmp_path)
-    (tmp_path / "fedkd.json").write_text('{"format_version": 1, "kind": "tree", "labels": []}')
+    (tmp_path / "fedkd.json").write_text('{"format_version": 2, "kind": "tree", "labels": []}')
     with pytest.raises(ModelError, match="one of bow, encoder"):
         classifier.load_classifier(tmp_path)
     (tmp_path / "fedkd.json").write_text("nonsense")

@@ -9,7 +9,7 @@ from fedkd._utils.arrays import softmax
 from fedkd.errors import ModelError
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.bow.network import BowClassifier
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.calibration import calibrate, estimate_temperature, temper
 
 from .conftest import make, sentences
@@ -47,9 +47,9 @@ class Bounded(BowClassifier):
 def test_what_holds_no_temperature_is_refused_and_stays_as_it_was():
     texts, label = sentences(80)
     plain = make(BagOfWords(), texts)
-    training.fit(plain, texts, training.hard_label_loss(label), BagOfWords(), seed=0)
+    trainer.fit(plain, texts, trainer.hard_label_loss(label), BagOfWords(), seed=0)
     bounded = Bounded(plain.num_classes, plain.features, plain.module)
-    probs = training.predict_proba(bounded, texts)
+    probs = trainer.predict_proba(bounded, texts)
     with pytest.raises(ModelError, match="end in a linear layer"):
         calibrate(bounded, bounded.featurize(texts), label)
-    np.testing.assert_allclose(training.predict_proba(bounded, texts), probs, atol=1e-6)
+    np.testing.assert_allclose(trainer.predict_proba(bounded, texts), probs, atol=1e-6)

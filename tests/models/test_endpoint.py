@@ -75,7 +75,7 @@ def test_answers_are_right_calibrated_and_asked_for_once(tmp_path: Path) -> None
 )
 def test_a_passing_fault_is_asked_again(fault: Reply) -> None:
     with serve(lambda prompt, number: GOOD if number > 2 else fault) as server:
-        answers, _ = query_teacher(teacher(server.url, retries=2), ["a day"], HOME)
+        answers, _ = query_teacher(teacher(server.url, max_retries=2), ["a day"], HOME)
     np.testing.assert_allclose(answers, [[0.25, 0.75]])
     assert len(server.prompts) == 3
 
@@ -95,7 +95,7 @@ def test_a_passing_fault_is_asked_again(fault: Reply) -> None:
 def test_an_endpoint_that_answers_nothing_is_an_error(reply: Reply, words: str) -> None:
     with serve(lambda prompt, number: reply) as server:
         with pytest.raises(ModelError, match=words) as caught:
-            query_teacher(teacher(server.url, retries=1), ["a day"], HOME)
+            query_teacher(teacher(server.url, max_retries=1), ["a day"], HOME)
         assert "127.0.0.1" not in str(caught.value)
         assert len(server.prompts) == (2 if words == "status 503" else 1)
 
@@ -113,22 +113,22 @@ def test_slow_and_unreachable_servers_are_given_up() -> None:
         return GOOD
 
     with serve(answer) as server, pytest.raises(ModelError, match="ReadTimeout"):
-        query_teacher(teacher(server.url, retries=1, timeout=0.02), ["a day"], HOME)
+        query_teacher(teacher(server.url, max_retries=1, timeout=0.02), ["a day"], HOME)
     with pytest.raises(ModelError, match="ConnectError"):
-        query_teacher(teacher(server.url, retries=1), ["a day"], HOME)
+        query_teacher(teacher(server.url, max_retries=1), ["a day"], HOME)
 
 
 def test_requests_keep_to_the_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
     monkeypatch.setattr(endpoint.time, "sleep", waits.append)
     with serve(lambda prompt, number: GOOD) as server:
-        query_teacher(teacher(server.url, rate=120), ["a day", "a night"], HOME)
+        query_teacher(teacher(server.url, requests_per_minute=120), ["a day", "a night"], HOME)
     assert waits == [0.5, 0.5]
 
 
 def test_the_key_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     with serve(lambda prompt, number: GOOD) as server:
-        keyed = teacher(server.url, key="OWN_KEY")
+        keyed = teacher(server.url, api_key_env="OWN_KEY")
         with pytest.raises(ModelError, match="export OWN_KEY="):
             query_teacher(keyed, ["a day"], HOME)
         monkeypatch.setenv("OWN_KEY", "secret")

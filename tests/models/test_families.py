@@ -12,13 +12,13 @@ from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
 
 from fedkd.models import classifier
 from fedkd.models.determinism import fork_rng
-from fedkd.models.embeddings import embed, head_weights, last_layer
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.tokenization import train_tokenizer
 from fedkd.models.hf.transformer import Transformer
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.prompt import CausalLMTeacher
-from fedkd.training import trainer as training
+from fedkd.training import trainer
+from fedkd.training.embeddings import embed, head_weights, last_layer
 
 from .conftest import LABELS, make, sentences
 
@@ -87,11 +87,11 @@ def test_every_family_gives_logits_and_the_embeddings_that_they_follow_from(
 ) -> None:
     model = Transformer(name=write_tiny(tmp_path / "base", family), max_length=128, epochs=1)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
     texts = [*TEXTS, LONG, ""]
-    probs = training.predict_proba(built, texts)
+    probs = trainer.predict_proba(built, texts)
     assert np.isfinite(probs).all()
-    alone = np.concatenate([training.predict_proba(built, [text]) for text in texts[-4:]])
+    alone = np.concatenate([trainer.predict_proba(built, [text]) for text in texts[-4:]])
     np.testing.assert_allclose(alone, probs[-4:], atol=1e-5)
     vectors, head = embed(built, texts), last_layer(built)
     bias = 0 if head.bias is None else head.bias.detach().numpy()
@@ -99,7 +99,7 @@ def test_every_family_gives_logits_and_the_embeddings_that_they_follow_from(
     np.testing.assert_allclose(torch.softmax(logits.double(), -1), probs, atol=1e-5)
     built.save(tmp_path / "saved", LABELS)
     loaded = classifier.load_classifier(tmp_path / "saved")
-    np.testing.assert_allclose(training.predict_proba(loaded, texts), probs, atol=1e-6)
+    np.testing.assert_allclose(trainer.predict_proba(loaded, texts), probs, atol=1e-6)
 
 
 @pytest.mark.slow

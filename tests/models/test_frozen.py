@@ -14,7 +14,7 @@ from fedkd.models.bow.config import BagOfWords
 from fedkd.models.determinism import fork_rng
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from .conftest import LABELS, make, sentences
 
@@ -26,10 +26,10 @@ RENAMED = {name: name.lower() for name in THEIRS}
 
 def test_a_student_of_fedkd_teaches_again(tmp_path: Path) -> None:
     student = make(BagOfWords(epochs=1), TEXTS)
-    training.fit(student, TEXTS, training.hard_label_loss(TRUTH), BagOfWords(epochs=1), seed=0)
+    trainer.fit(student, TEXTS, trainer.hard_label_loss(TRUTH), BagOfWords(epochs=1), seed=0)
     student.save(tmp_path / "student", LABELS)
     answers, _ = query_teacher(FrozenTeacher(name=str(tmp_path / "student")), TEXTS, HOME)
-    np.testing.assert_allclose(answers, training.predict_proba(student, TEXTS))
+    np.testing.assert_allclose(answers, trainer.predict_proba(student, TEXTS))
 
 
 def test_a_classifier_of_transformers_is_read_by_its_label_names(
@@ -83,7 +83,7 @@ def test_a_pipeline_of_scikit_learn_answers_alike_as_onnx_and_skops(tmp_path: Pa
     own = pipeline.predict_proba(TEXTS)[:, [0, 1, 2]]
     for file, settings in (
         ("named.onnx", {}),
-        ("plain.onnx", {"outputs": ("BAD", "FINE", "GOOD")}),
+        ("plain.onnx", {"class_names": ("BAD", "FINE", "GOOD")}),
         ("model.skops", {}),
     ):
         teacher = FrozenTeacher(name=str(tmp_path / file), label_map=RENAMED, **settings)

@@ -26,7 +26,7 @@ from fedkd.teachers.endpoint import EndpointTeacher
 from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.teachers.predictions_file import PredictionsFileTeacher
 from fedkd.teachers.prompt import CausalLMTeacher
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
@@ -34,7 +34,7 @@ from .conftest import LABELS, make, sentences
 
 def test_the_kinds_and_their_defaults() -> None:
     assert MODELS.built_in() == {
-        "answers": PredictionsFileTeacher,
+        "predictions": PredictionsFileTeacher,
         "bow": BagOfWords,
         "callable": CallableTeacher,
         "encoder": EncoderModel,
@@ -57,9 +57,9 @@ def test_the_kinds_and_their_defaults() -> None:
         (BagOfWords(hidden_size=8, learning_rate=0.1), {"learning_rate": 0.1}),
         (
             EncoderModel(name="a"),
-            {"hidden": 64, "learning_rate": 0.001, "epochs": 60, "patience": 5},
+            {"hidden_size": 64, "learning_rate": 0.001, "epochs": 60, "patience": 5},
         ),
-        (MLP(), {"widths": (64,), "learning_rate": 0.005, "epochs": 100, "patience": 10}),
+        (MLP(), {"hidden_sizes": (64,), "learning_rate": 0.005, "epochs": 100, "patience": 10}),
         (Transformer(), {"epochs": 30, "learning_rate": 5e-4, "batch_size": 32, "patience": 5}),
         (Transformer(name="a"), {"epochs": 10, "learning_rate": 5e-5, "patience": 2}),
     ],
@@ -73,9 +73,12 @@ def test_defaults_follow_what_else_is_given(
 def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() -> None:
     teacher = TeacherSpec(
         model="bow",
-        hidden=8,
+        hidden_size=8,
         epochs=7,
-        override=[{"clients": [1], "model": "mlp", "widths": [5]}, {"clients": ["c"], "hidden": 0}],
+        override=[
+            {"clients": [1], "model": "mlp", "hidden_sizes": [5]},
+            {"clients": ["c"], "hidden_size": 0},
+        ],
     )
     check_model_specs(teacher, ModelSpec())
     assert parse_teachers(teacher, ["a", "b", "c"]) == (
@@ -91,19 +94,25 @@ def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() ->
         ({"student": {"model": "magic"}}, {"key": "student.model"}),
         ({"student": {"epoch": 4}}, {"key": "student.epoch", "suggestion": "epochs"}),
         ({"student": {"model": "encoder"}}, {"key": "student.name"}),
-        ({"student": {"model": "transformer", "width": 30, "heads": 4}}, {"key": "student.width"}),
-        ({"teacher": {"features": 0}}, {"key": "teacher.features"}),
+        (
+            {"student": {"model": "transformer", "hidden_size": 30, "num_heads": 4}},
+            {"key": "student.hidden_size"},
+        ),
+        ({"teacher": {"num_features": 0}}, {"key": "teacher.num_features"}),
         ({"teacher": {"override": [{"model": "magic"}]}}, {"key": "teacher.override.0.model"}),
         (
-            {"teacher": {"override": [{}, {"model": "mlp", "widths": ["a"]}]}},
-            {"key": "teacher.override.1.widths.0"},
+            {"teacher": {"override": [{}, {"model": "mlp", "hidden_sizes": ["a"]}]}},
+            {"key": "teacher.override.1.hidden_sizes.0"},
         ),
         ({"teacher": {"override": [{"sizes": 1}]}}, {"key": "teacher.override.0.sizes"}),
-        ({"student": {"widths": [3]}}, {"key": "student.widths"}),
-        ({"teacher": {"model": "frozen", "name": "a", "examples": 4}}, {"key": "teacher.examples"}),
+        ({"student": {"hidden_sizes": [3]}}, {"key": "student.hidden_sizes"}),
         (
-            {"teacher": {"override": [{"model": "transformer", "hidden": 8}]}},
-            {"key": "teacher.override.0.hidden"},
+            {"teacher": {"model": "frozen", "name": "a", "shots_per_class": 4}},
+            {"key": "teacher.shots_per_class"},
+        ),
+        (
+            {"teacher": {"override": [{"model": "transformer", "num_features": 8}]}},
+            {"key": "teacher.override.0.num_features"},
         ),
     ],
 )
@@ -133,14 +142,14 @@ def test_the_kind_in_the_guide_works_as_it_stands(tmp_path: Path) -> None:
     plugin.write_text(dedent(code.partition("\nand a scenario")[0]), encoding="utf-8")
     load_plugins([plugin])
     texts, truth = sentences(60)
-    model = parse_model(ModelSpec(**tables["teacher"], epochs=3, hidden=4), "teacher")
+    model = parse_model(ModelSpec(**tables["teacher"], epochs=3, hidden_size=4), "teacher")
     assert model.model_dump(include={"alphabet", "epochs"}) == {"alphabet": "aeiou", "epochs": 3}
     trained = make(model, texts)
-    training.fit(trained, texts, training.hard_label_loss(truth), model, seed=0)
+    trainer.fit(trained, texts, trainer.hard_label_loss(truth), model, seed=0)
     trained.save(tmp_path / "student", LABELS)
     loaded = classifier.load_classifier(tmp_path / "student")
     assert np.array_equal(
-        training.predict_proba(loaded, texts), training.predict_proba(trained, texts)
+        trainer.predict_proba(loaded, texts), trainer.predict_proba(trained, texts)
     )
 
 

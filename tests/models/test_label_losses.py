@@ -17,7 +17,7 @@ from fedkd.models.bow.config import BagOfWords
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.scenario.config import ModelSpec
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
 
 from .conftest import LABELS, make, sentences
@@ -48,8 +48,8 @@ def test_with_class_weights_each_label_has_the_same_part_of_the_loss(kind: Any) 
 
 
 def test_subclasses_are_learned_by_cross_entropy_alone() -> None:
-    with pytest.raises(ScenarioError, match=r"teacher\.subclasses=2 to be absent beside loss"):
-        parse_model(ModelSpec(subclasses=2, loss="transport"), "teacher")
+    with pytest.raises(ScenarioError, match=r"teacher\.num_subclasses=2 to be absent beside loss"):
+        parse_model(ModelSpec(num_subclasses=2, loss="transport"), "teacher")
 
 
 @pytest.mark.slow
@@ -60,17 +60,17 @@ def test_lora_trains_the_head_and_small_changes_and_saves_them_merged(
     model = Transformer(name=tiny_bert, lora_rank=2, max_steps=4, learning_rate=0.01)
     built, plain = make(model, TEXTS), make(Transformer(name=tiny_bert), TEXTS)
     np.testing.assert_allclose(
-        training.predict_proba(built, TEXTS), training.predict_proba(plain, TEXTS)
+        trainer.predict_proba(built, TEXTS), trainer.predict_proba(plain, TEXTS)
     )
     before = {name: p.clone() for name, p in built.module.named_parameters()}
-    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
     changed = {n for n, p in built.module.named_parameters() if not torch.equal(p, before[n])}
     assert changed and all("lora" in name or "classifier" in name for name in changed)
-    probs = training.predict_proba(built, TEXTS)
+    probs = trainer.predict_proba(built, TEXTS)
     built.save(tmp_path, LABELS)
     loaded = classifier.load_classifier(tmp_path)
     assert not any("lora" in name for name, _ in loaded.module.named_parameters())
-    np.testing.assert_allclose(training.predict_proba(loaded, TEXTS), probs, atol=1e-5)
+    np.testing.assert_allclose(trainer.predict_proba(loaded, TEXTS), probs, atol=1e-5)
 
 
 def test_the_rate_rises_and_falls_in_a_line() -> None:
@@ -83,10 +83,10 @@ def test_parts_of_a_batch_add_up_to_its_gradient_and_clipping_shortens_it() -> N
     def gradient(**settings: Any) -> torch.Tensor:
         model = Transformer(num_layers=1, hidden_size=16, vocab_size=300, max_steps=1, **settings)
         classifier = make(model, TEXTS)  # in evaluation mode, so without dropout
-        optimizer = training.make_optimizer(classifier.module, model)
-        loss, inputs = training.hard_label_loss(TRUTH), classifier.featurize(TEXTS)
+        optimizer = trainer.make_optimizer(classifier.module, model)
+        loss, inputs = trainer.hard_label_loss(TRUTH), classifier.featurize(TEXTS)
         rows = np.arange(len(TEXTS))
-        training.training_step(
+        trainer.training_step(
             classifier, inputs, loss, rows, optimizer, step_config=model.step_config
         )
         grads = [p.grad.flatten() for p in classifier.module.parameters() if p.grad is not None]
@@ -94,7 +94,7 @@ def test_parts_of_a_batch_add_up_to_its_gradient_and_clipping_shortens_it() -> N
 
     with single_thread():
         whole = gradient()
-        torch.testing.assert_close(gradient(parts=5), whole, atol=1e-6, rtol=1e-4)
-        clipped = gradient(clip=0.001)
+        torch.testing.assert_close(gradient(num_microbatches=5), whole, atol=1e-6, rtol=1e-4)
+        clipped = gradient(max_grad_norm=0.001)
     assert float(clipped.norm()) == pytest.approx(0.001, rel=1e-3)
     assert float(whole.norm()) > 0.002

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from functools import cache
 from pathlib import Path
 
@@ -15,14 +14,14 @@ from fedkd.errors import DataError, ModelError
 from fedkd.models import classifier
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.config import BagOfWords
-from fedkd.models.embeddings import embed, head_weights
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
 from fedkd.models.mlp.config import MLP
 from fedkd.models.mlp.network import parse_vectors
-from fedkd.models.subclass_head import MarginalisedClassifier, OutputLayout
-from fedkd.training import trainer as training
+from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
+from fedkd.training import trainer
 from fedkd.training.calibration import calibrate
+from fedkd.training.embeddings import embed, head_weights
 
 from .conftest import LABELS, make, sentences
 
@@ -39,7 +38,7 @@ SMALL_TRANSFORMER = Transformer(
 @cache
 def trained() -> Classifier:
     classifier = make(MLP_CONFIG, TEXTS)
-    training.fit(classifier, TEXTS, training.hard_label_loss(TRUTH), MLP_CONFIG, seed=0)
+    trainer.fit(classifier, TEXTS, trainer.hard_label_loss(TRUTH), MLP_CONFIG, seed=0)
     return classifier
 
 
@@ -55,18 +54,18 @@ def test_what_is_no_vector_is_told(text):
 
 def test_an_mlp_learns_saves_and_answers_as_before(tmp_path: Path):
     built = trained()
-    probs = training.predict_proba(built, TEXTS)
+    probs = trainer.predict_proba(built, TEXTS)
     assert (probs.argmax(axis=1) == TRUTH).mean() > 0.8
     built.save(tmp_path, LABELS)
     np.testing.assert_array_equal(
-        training.predict_proba(classifier.load_classifier(tmp_path), TEXTS), probs
+        trainer.predict_proba(classifier.load_classifier(tmp_path), TEXTS), probs
     )
     with pytest.raises(DataError, match="be 4 finite numbers"):
         built.featurize(["1 2 3"])
 
 
 def test_a_given_number_of_steps_is_taken_and_repeats():
-    model = MLP_CONFIG.model_copy(update={"steps": 7})
+    model = MLP_CONFIG.model_copy(update={"max_steps": 7})
     seen: list[int] = []
     truth = torch.from_numpy(TRUTH)
 
@@ -78,7 +77,7 @@ def test_a_given_number_of_steps_is_taken_and_repeats():
     weights = []
     for _ in range(2):
         built = make(model, TEXTS)
-        history = training.fit(built, TEXTS, loss, model, seed=0)
+        history = trainer.fit(built, TEXTS, loss, model, seed=0)
         weights.append(torch.cat([p.detach().flatten() for p in built.module.parameters()]))
     assert len(seen) == 14 and seen[:3] == [32, 32, 26]
     assert torch.equal(*weights)
@@ -104,7 +103,7 @@ def test_embeddings_and_head_make_the_logits():
 
 def test_a_linear_bag_of_words_has_no_embedding():
     texts = sentences(30)[0]
-    with pytest.raises(ModelError, match="hidden = 64"):
+    with pytest.raises(ModelError, match="hidden_size = 64"):
         embed(make(BagOfWords(), texts), texts)
 
 
@@ -126,21 +125,15 @@ def test_a_student_of_subclasses_answers_for_labels_after_loading(
     inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
     if isinstance(model, BagOfWords):
         torch.nn.init.normal_(inner.module.weight, generator=torch.Generator().manual_seed(0))
-    whole = MarginalisedClassifier(3, inner, layout)
-    probs = training.predict_proba(whole, texts)
+    whole = MarginalizedClassifier(3, inner, layout)
+    probs = trainer.predict_proba(whole, texts)
     assert probs.shape == (len(texts), 3) and np.ptp(probs) > 0
     whole.save(tmp_path, LABELS)
     assert classifier.load_class_names(tmp_path) == LABELS
     loaded = classifier.load_classifier(tmp_path)
     assert loaded.num_classes == 3
-    np.testing.assert_array_equal(training.predict_proba(loaded, texts), probs)
+    np.testing.assert_array_equal(trainer.predict_proba(loaded, texts), probs)
     assert "4 subclasses" in (tmp_path / "README.md").read_text()
-    old = {"labels": LABELS, "heads": 2, "subclasses": 4}  # what fedkd 0.1 wrote
-    (tmp_path / "subclasses.json").write_text(json.dumps(old))
-    if layout == OutputLayout(2, 4):
-        np.testing.assert_array_equal(
-            training.predict_proba(classifier.load_classifier(tmp_path), texts), probs
-        )
     (tmp_path / "subclasses.json").write_text("{}")
     with pytest.raises(ModelError, match=r"subclasses\.json"):
         classifier.load_classifier(tmp_path)
@@ -160,8 +153,8 @@ def test_a_subset_is_the_same_rows():
     inputs = built.featurize(TEXTS)
     rows = np.array([5, 3, 70])
     np.testing.assert_allclose(
-        training.predict_proba(built, Subset(inputs, rows)),
-        training.predict_proba(built, inputs)[rows],
+        trainer.predict_proba(built, Subset(inputs, rows)),
+        trainer.predict_proba(built, inputs)[rows],
         atol=1e-6,
     )
 
@@ -170,15 +163,15 @@ def test_a_subset_is_the_same_rows():
     "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
 )
 def test_students_of_subclasses_are_calibrated_as_they_answer_for_labels(layout, tmp_path):
-    inner = MLP_CONFIG.build(layout.outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
-    student = MarginalisedClassifier(3, inner, layout)
+    inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
+    student = MarginalizedClassifier(3, inner, layout)
     with torch.no_grad():
         for weight in inner.module.parameters():
             noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(1))
             weight.add_(noise, alpha=0.5)
-    probs = training.predict_proba(student, TEXTS)
+    probs = trainer.predict_proba(student, TEXTS)
     calibrated, temperature = calibrate(student, student.featurize(TEXTS), TRUTH)
     calibrated.save(tmp_path, LABELS)
-    after = training.predict_proba(classifier.load_classifier(tmp_path), TEXTS)
+    after = trainer.predict_proba(classifier.load_classifier(tmp_path), TEXTS)
     assert abs(temperature - 1) > 0.01
     np.testing.assert_allclose(after, softmax(np.log(probs) / temperature), atol=1e-4)

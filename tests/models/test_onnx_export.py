@@ -15,13 +15,13 @@ from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.mlp.config import MLP
-from fedkd.models.onnx_export import TOLERANCE, export_onnx
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalisedClassifier, OutputLayout
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.onnx_export import TOLERANCE, export_onnx
 from fedkd.report.onnx_readme import write_onnx_readme
 from fedkd.task import task_from_student
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from .conftest import LABELS, sentences
 
@@ -37,7 +37,7 @@ VECTORS = [
 
 def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, list[str]]:
     """Return a small student of a kind with weights drawn at random, and rows that it reads."""
-    small = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300}
+    small = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300}
     model = {
         "bow": lambda: BagOfWords(hidden_size=8),
         "mlp": lambda: MLP(hidden_sizes=(5,)),
@@ -53,7 +53,7 @@ def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, 
     with torch.no_grad():
         for weight in inner.module.parameters():
             weight.add_(torch.randn(weight.shape, generator=generator), alpha=0.5)
-    student = inner if layout == DEFAULT_LAYOUT else MarginalisedClassifier(3, inner, layout)
+    student = inner if layout == DEFAULT_LAYOUT else MarginalizedClassifier(3, inner, layout)
     return student, texts
 
 
@@ -80,7 +80,7 @@ def test_an_exported_student_answers_alike_everywhere(
     export = export_onnx(tmp_path / "student", file)
     write_onnx_readme(export)
     assert export.max_abs_error <= TOLERANCE
-    own = training.predict_proba(student, texts)
+    own = trainer.predict_proba(student, texts)
     assert np.ptp(own, axis=0).min() > 1e-3, "a student that always says the same shows nothing"
     again, _ = query_teacher(FrozenTeacher(name=str(file)), texts, TeacherContext(LABELS))
     np.testing.assert_allclose(again, own, atol=TOLERANCE)
@@ -91,7 +91,7 @@ def test_an_exported_student_answers_alike_everywhere(
     assert names["labels"] == list(LABELS)
     shown = "0.0 " * 3 if kind == "mlp" else "a text"
     np.testing.assert_allclose(
-        names["probabilities"], training.predict_proba(student, [shown]), atol=TOLERANCE
+        names["probabilities"], trainer.predict_proba(student, [shown]), atol=TOLERANCE
     )
 
 

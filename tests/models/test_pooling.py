@@ -16,7 +16,7 @@ from fedkd.errors import ModelError
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.static import StaticEmbeddingModel
-from fedkd.models.onnx_export import TOLERANCE, export_onnx
+from fedkd.onnx_export import TOLERANCE, export_onnx
 
 from .conftest import LABELS, make, sentences
 

@@ -22,7 +22,7 @@ from fedkd.models.hf.loading import resolve_model_dir, token_limit
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
 from fedkd.models.hf.tokenization import tokenize, train_tokenizer
 from fedkd.models.hf.transformer import Transformer
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from tests.fake_hub import serve_hub
 
 from .conftest import LABELS, make, sentences
@@ -39,10 +39,10 @@ def copy_without(folder: str, target: Path, *files: str) -> str:
 def test_plain_transformers_give_the_same_probabilities(
     named: bool, tiny_bert: str, tmp_path: Path
 ):
-    size = {"name": tiny_bert} if named else {"layers": 1, "width": 16, "vocabulary": 300}
+    size = {"name": tiny_bert} if named else {"num_layers": 1, "hidden_size": 16, "vocab_size": 300}
     model = Transformer(epochs=2, max_length=16, **size)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
     built.save(tmp_path, LABELS)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path)
     plain = AutoModelForSequenceClassification.from_pretrained(tmp_path).eval()
@@ -53,7 +53,7 @@ def test_plain_transformers_give_the_same_probabilities(
         ).logits
     np.testing.assert_allclose(
         torch.softmax(logits.double(), dim=-1).numpy(),
-        training.predict_proba(built, texts),
+        trainer.predict_proba(built, texts),
         atol=1e-6,
     )
     assert plain.config.id2label == dict(enumerate(LABELS))
@@ -64,7 +64,7 @@ def test_a_finished_classifier_lends_its_body_and_not_its_head(tmp_path: Path):
         num_layers=1, hidden_size=16, vocab_size=300, max_steps=5, learning_rate=0.01
     )
     finished = make(model, TEXTS)
-    training.fit(finished, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(finished, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
     finished.save(tmp_path, LABELS)
     begun = make(Transformer(name=str(tmp_path)), TEXTS)
     bodies = (dict(built.module.bert.named_parameters()) for built in (finished, begun))
@@ -141,8 +141,8 @@ def test_a_head_is_not_loaded_onto_another_encoder(tiny_bert: str, tmp_path: Pat
     beside = tmp_path / "head" / "encoder"
     copy_without(tiny_bert, beside)
     assert np.array_equal(
-        training.predict_proba(classifier.load_classifier(tmp_path / "head"), TEXTS),
-        training.predict_proba(built, TEXTS),
+        trainer.predict_proba(classifier.load_classifier(tmp_path / "head"), TEXTS),
+        trainer.predict_proba(built, TEXTS),
     )
     tokenizer = train_tokenizer(["other words entirely"], 290, 64)
     tokenizer.save_pretrained(beside)

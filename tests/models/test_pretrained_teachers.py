@@ -44,12 +44,18 @@ class Stub(LabelMappedTeacher):
     ("names", "says", "settings", "probs", "kept"),
     [
         (("good", "bad"), (0.9, 0.1), {}, (0.1, 0.9), 1.0),
-        (("POS", "bad"), (0.9, 0.1), {"labels": {"POS": "good"}}, (0.1, 0.9), 1.0),
-        (("great", "good", "bad"), (0.5, 0.3, 0.2), {"labels": {"great": "good"}}, (0.2, 0.8), 1.0),
-        (("good", "so-so", "bad"), (0.3, 0.5, 0.2), {"unmapped": "drop"}, (0.4, 0.6), 0.5),
-        (("good", "so-so"), (0.0, 1.0), {"unmapped": "drop"}, (0.0, 0.0), 0.0),
-        (None, (0.9, 0.1), {"outputs": ("good", "bad")}, (0.1, 0.9), 1.0),
-        (("0", "1"), (0.9, 0.1), {"outputs": ("good", "bad")}, (0.1, 0.9), 1.0),
+        (("POS", "bad"), (0.9, 0.1), {"label_map": {"POS": "good"}}, (0.1, 0.9), 1.0),
+        (
+            ("great", "good", "bad"),
+            (0.5, 0.3, 0.2),
+            {"label_map": {"great": "good"}},
+            (0.2, 0.8),
+            1.0,
+        ),
+        (("good", "so-so", "bad"), (0.3, 0.5, 0.2), {"on_unmapped": "drop"}, (0.4, 0.6), 0.5),
+        (("good", "so-so"), (0.0, 1.0), {"on_unmapped": "drop"}, (0.0, 0.0), 0.0),
+        (None, (0.9, 0.1), {"class_names": ("good", "bad")}, (0.1, 0.9), 1.0),
+        (("0", "1"), (0.9, 0.1), {"class_names": ("good", "bad")}, (0.1, 0.9), 1.0),
     ],
     ids=["any order", "renamed", "merged", "dropped", "nothing left", "told", "told otherwise"],
 )
@@ -64,12 +70,12 @@ def test_labels_are_found_by_name(
 @pytest.mark.parametrize(
     ("names", "settings", "words"),
     [
-        (("LABEL_0", "LABEL_1"), {}, ["LABEL_0", "bad, good", "labels = { LABEL_0 = … }, or"]),
-        (("Good", "Bad"), {}, ["teacher.labels = { Good = 'good' }, or"]),
-        (("great", "awful"), {"unmapped": "drop"}, ["great", "awful"]),
-        (("good", "bad"), {"labels": {"goood": "bad"}}, ["goood", "'good'"]),
-        (("good", "bad"), {"outputs": ("good",)}, ["name the 2 outputs"]),
-        (None, {}, ["teacher.outputs", "name the 2 outputs"]),
+        (("LABEL_0", "LABEL_1"), {}, ["LABEL_0", "bad, good", "label_map = { LABEL_0 = … }, or"]),
+        (("Good", "Bad"), {}, ["teacher.label_map = { Good = 'good' }, or"]),
+        (("great", "awful"), {"on_unmapped": "drop"}, ["great", "awful"]),
+        (("good", "bad"), {"label_map": {"goood": "bad"}}, ["goood", "'good'"]),
+        (("good", "bad"), {"class_names": ("good",)}, ["name the 2 outputs"]),
+        (None, {}, ["teacher.class_names", "name the 2 outputs"]),
     ],
 )
 def test_names_that_match_nothing_are_an_error(
@@ -88,13 +94,15 @@ def test_answers_must_be_probabilities(says: tuple[float, ...]) -> None:
 
 
 def test_a_finished_teacher_is_no_student_and_needs_no_private_training() -> None:
-    table = ModelSpec(model="answers", path="a.csv", epochs=3)
+    table = ModelSpec(model="predictions", path="a.csv", epochs=3)
     assert parse_teacher(table, "teacher") == PredictionsFileTeacher(path="a.csv")
-    with pytest.raises(ScenarioError, match=r"student\.model='answers' to be a kind that is train"):
+    with pytest.raises(
+        ScenarioError, match=r"student\.model='predictions' to be a kind that is train"
+    ):
         parse_model(table, "student")
     for mechanism in ("dp-sgd", "pate"):
         policy = PrivacyPolicy(mechanism={"name": mechanism}, epsilon=3)
-        with pytest.raises(PolicyError, match="'answers' was trained before, without it"):
+        with pytest.raises(PolicyError, match="'predictions' was trained before, without it"):
             check_teacher(policy, table, pretrained=True)
     policy = PrivacyPolicy(mechanism={"name": "gaussian"}, epsilon=3)
     check_teacher(policy, table, pretrained=True)
@@ -131,7 +139,7 @@ def test_answers_follow_their_text_and_missing_ones_are_absent(suffix: str, tmp_
     [
         ("probabilities", {"good": [0.7, None], "bad": [None, None]}, [(0.3, 0.7), (0, 0)]),
         ("log-probabilities", {"good": [np.log(0.7)], "bad": [None]}, [(0.3, 0.7)]),
-        ("scores", {"good": [np.log(3.0), None], "bad": [0.0, None]}, [(0.25, 0.75), (0, 0)]),
+        ("logits", {"good": [np.log(3.0), None], "bad": [0.0, None]}, [(0.25, 0.75), (0, 0)]),
     ],
 )
 def test_what_a_row_does_not_list_shares_the_rest(
@@ -139,7 +147,7 @@ def test_what_a_row_does_not_list_shares_the_rest(
 ) -> None:
     floats = {name: pa.array(column, pa.float64()) for name, column in columns.items()}
     file = write(tmp_path / "a.parquet", {"text": TEXTS[: len(rows)]} | floats)
-    teacher = file.model_copy(update={"values": values})
+    teacher = file.model_copy(update={"output_type": values})
     np.testing.assert_allclose(query_teacher(teacher, TEXTS[: len(rows)], HOME)[0], rows)
 
 
@@ -151,9 +159,9 @@ def test_texts_may_come_again_and_have_blanks_around_them(tmp_path: Path) -> Non
 
 def test_numbered_rows_count_in_their_transfer_set_alone(tmp_path: Path) -> None:
     teacher = write(tmp_path / "a.csv", {"id": [2, 0], "good": [1.0, 0.0], "bad": [0.0, 1.0]})
-    with pytest.raises(ModelError, match=f"transfer = '{fingerprint(TEXTS)[:12]}'"):
+    with pytest.raises(ModelError, match=f"transfer_hash = '{fingerprint(TEXTS)[:12]}'"):
         teacher.check(TEXTS, HOME)
-    told = teacher.model_copy(update={"transfer": fingerprint(TEXTS)[:12]})
+    told = teacher.model_copy(update={"transfer_hash": fingerprint(TEXTS)[:12]})
     told.check(TEXTS, HOME)
     assert query_teacher(told, TEXTS, HOME)[0].tolist() == [[1, 0], [0, 0], [0, 1], [0, 0]]
     assert not query_teacher(told, TEXTS[::-1], HOME)[0].any()
@@ -164,7 +172,7 @@ def test_numbered_rows_count_in_their_transfer_set_alone(tmp_path: Path) -> None
     [
         ({"text": ["a", "a"], "good": [1, 0], "bad": [0, 1]}, ["'a'", "be one", "0 and 1 differ"]),
         ({"text": ["a"], "good": [0.9], "bad": [0.9]}, ["sum to 1", "row 0 of a.csv"]),
-        ({"text": ["a"], "good": [0.2], "bad": [0.2]}, ["sum to 1", "values = 'scores'"]),
+        ({"text": ["a"], "good": [0.2], "bad": [0.2]}, ["sum to 1", "output_type = 'logits'"]),
         ({"text": ["a"], "good": [1.5], "bad": [-0.5]}, ["sum to 1"]),
         ({"text": ["a"], "good": ["much"], "bad": [0]}, ["numbers by label"]),
         ({"title": ["a"], "good": [1], "bad": [0]}, ["'text' or 'id'"]),

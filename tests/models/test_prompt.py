@@ -41,11 +41,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 def teacher(folder: str, **settings: Any) -> CausalLMTeacher:
-    return CausalLMTeacher(**{"name": folder, "examples": 1, "calibrate": False} | settings)
+    return CausalLMTeacher(**{"name": folder, "shots_per_class": 1, "calibrate": False} | settings)
 
 
 def test_it_says_what_the_model_says_of_the_whole_prompt(folder: str) -> None:
-    asked, shown = teacher(folder, examples=2, batch_size=3), home(2).examples
+    asked, shown = teacher(folder, shots_per_class=2, batch_size=3), home(2).examples
     answers, _ = query_teacher(asked, TEXTS[:7], home(asked.num_shots))
     reader = prompt.load_causal_lm(Path(folder), Path(folder).stat().st_mtime_ns, folder)
     assert sorted(label for _, label in shown) == [0, 0, 1, 1, 2, 2]
@@ -78,9 +78,12 @@ def test_another_seed_shows_other_examples_and_has_another_digest(folder: str) -
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"max_tokens": 250}, ["tokens of the prompt", "fit the 256", "fewer examples"]),
-        ({"words": {"fine": "good"}}, ["begin with different tokens", "words = { 'good'"]),
-        ({"words": {"great": "x"}}, ["teacher.words='great'", "bad, fine, good"]),
+        ({"max_length": 250}, ["tokens of the prompt", "fit the 256", "fewer examples"]),
+        (
+            {"verbalizer": {"fine": "good"}},
+            ["begin with different tokens", "verbalizer = { 'good'"],
+        ),
+        ({"verbalizer": {"great": "x"}}, ["teacher.verbalizer='great'", "bad, fine, good"]),
         ({"name": "no/such/folder/model.gguf"}, ["be a file that exists"]),
     ],
 )
@@ -94,9 +97,11 @@ def test_a_prompt_that_cannot_be_is_an_error_before_any_work(
 
 
 def test_examples_need_private_rows(folder: str) -> None:
-    with pytest.raises(ModelError, match=r"examples=1 to be private rows .* Try examples = 0"):
+    with pytest.raises(
+        ModelError, match=r"shots_per_class=1 to be private rows .* Try shots_per_class = 0"
+    ):
         teacher(folder).check(TEXTS, TeacherContext(LABELS))
-    assert teacher(folder, examples=0).check(TEXTS, TeacherContext(LABELS)) == ()
+    assert teacher(folder, shots_per_class=0).check(TEXTS, TeacherContext(LABELS)) == ()
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from fedkd.models.hf.encoder import EncoderModel
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.teachers.prompt import CausalLMTeacher
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from tests.hub import MINILM, SMOLLM2, SST2, from_hub
 
 PLEASED = [
@@ -33,8 +33,8 @@ def test_a_student_on_minilm_understands_words_that_no_target_was_about() -> Non
     texts = [*PLEASED, *ANNOYED]
     targets = torch.tensor([[0.9, 0.1]] * len(PLEASED) + [[0.1, 0.9]] * len(ANNOYED))
     student = model.build(2, seed=0, public_texts=texts, fit_texts=texts)
-    training.fit(student, texts, lambda z, rows: cross_entropy(z, targets[rows]), model, seed=0)
-    assert training.predict_proba(student, UNSEEN).argmax(axis=1).tolist() == [0, 0, 1, 1]
+    trainer.fit(student, texts, lambda z, rows: cross_entropy(z, targets[rows]), model, seed=0)
+    assert trainer.predict_proba(student, UNSEEN).argmax(axis=1).tolist() == [0, 0, 1, 1]
 
 
 def test_a_finished_classifier_teaches_once_its_labels_have_our_names() -> None:

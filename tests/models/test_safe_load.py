@@ -13,7 +13,7 @@ from fedkd.models.base import TrainableModel
 from fedkd.models.mlp.config import MLP
 from fedkd.models.safe_load import architecture_hash, check_portable, load_untrusted_weights
 from fedkd.models.serialization import WEIGHTS_FILE
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from .conftest import LABELS, make, sentences
 
@@ -21,14 +21,14 @@ from .conftest import LABELS, make, sentences
 def check_same_answers(model: TrainableModel, texts: list[str], folder: Path) -> None:
     there = make(model, texts, seed=1)
     label = np.arange(len(texts)) % len(LABELS)
-    training.fit(there, texts, training.hard_label_loss(label), model, seed=1)
+    trainer.fit(there, texts, trainer.hard_label_loss(label), model, seed=1)
     there.save(folder / "there", LABELS)
     data = (folder / "there" / WEIGHTS_FILE).read_bytes()
     make(model, texts[:9], seed=2).save(folder / "here", LABELS)
     load_untrusted_weights(folder / "here", data, model.vocab_weight_names)
     here = classifier.load_classifier(folder / "here")
     np.testing.assert_array_equal(
-        training.predict_proba(here, texts), training.predict_proba(there, texts)
+        trainer.predict_proba(here, texts), trainer.predict_proba(there, texts)
     )
     assert architecture_hash(folder / "here") == architecture_hash(folder / "there")
 

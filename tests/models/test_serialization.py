@@ -9,12 +9,12 @@ from huggingface_hub import ModelCard
 
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.serialization import README_FILE, update_readme
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from .conftest import LABELS, make, sentences
 
 TEXTS, _ = sentences(20)
-SMALL = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300, "max_tokens": 32}
+SMALL = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300, "max_length": 32}
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def test_transformers_name_the_labels_as_the_scenario_does(student: Path) -> Non
     from fedkd.models import classifier
 
     (answers,) = pipeline("text-classification", model=str(student), top_k=None)(TEXTS[:1])
-    (own,) = training.predict_proba(classifier.load_classifier(student), TEXTS[:1])
+    (own,) = trainer.predict_proba(classifier.load_classifier(student), TEXTS[:1])
     assert {a["label"]: a["score"] for a in answers} == pytest.approx(
         dict(zip(LABELS, own, strict=True)), abs=1e-5
     )

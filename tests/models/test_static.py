@@ -16,7 +16,7 @@ from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.static_network import sif_weighted_pca
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 from .conftest import LABELS, make, sentences
 
@@ -75,12 +75,12 @@ def test_static_embeddings_serve_frozen_and_trained(
 ):
     model = kind(name=static_folder, hidden_size=8, max_steps=150, learning_rate=0.01)
     built = make(model, TEXTS)
-    training.fit(built, TEXTS, training.hard_label_loss(TRUTH), model, seed=0)
-    probs = training.predict_proba(built, TEXTS)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
+    probs = trainer.predict_proba(built, TEXTS)
     assert (probs.argmax(axis=1) == TRUTH).mean() > 0.9
     built.save(tmp_path / "saved", LABELS)
     assert np.array_equal(
-        training.predict_proba(classifier.load_classifier(tmp_path / "saved"), TEXTS), probs
+        trainer.predict_proba(classifier.load_classifier(tmp_path / "saved"), TEXTS), probs
     )
 
 

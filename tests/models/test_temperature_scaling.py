@@ -27,17 +27,17 @@ class Linear:
     power: int = 1
 
     @property
-    def labels(self) -> int:
+    def num_classes(self) -> int:
         return self.module.out_features
 
-    def inputs(self, texts: Sequence[str]) -> VectorInputs:
+    def featurize(self, texts: Sequence[str]) -> VectorInputs:
         raise NotImplementedError
 
-    def save(self, folder: Path, label_names: Sequence[str]) -> None:
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
         raise NotImplementedError
 
-    def logits(self, inputs: VectorInputs, rows: Tensor | Int64Array) -> Tensor:
-        scores: Tensor = self.module(torch.from_numpy(inputs.values[np.asarray(rows)]))
+    def logits(self, inputs: VectorInputs, indices: Tensor | Int64Array) -> Tensor:
+        scores: Tensor = self.module(torch.from_numpy(inputs.values[np.asarray(indices)]))
         return scores**self.power
 
 

@@ -12,18 +12,18 @@ from fedkd.sweep.privacy import privacy_utility
 
 def release(unit, epsilon, *, pld=None, mechanism="gaussian", delta=1e-5, client="a"):
     account = {"unit": unit, "delta": delta, "epsilon_rdp": epsilon, "epsilon_pld": pld}
-    entry = {"client": client, "kind": "probabilities", "rows": [0, 9], "figures": []}
+    entry = {"client": client, "kind": "probabilities", "row_range": [0, 9], "metric_names": []}
     return entry | {"mechanism": mechanism} | account
 
 
 def figures(kind, *names):
-    entry = {"client": "a", "kind": kind, "rows": None, "figures": list(names)}
+    entry = {"client": "a", "kind": kind, "row_range": None, "metric_names": list(names)}
     return entry | {"mechanism": "none", "unit": None, "epsilon_rdp": None}
 
 
 NOTHING, NONE = Guarantee("client", 0.0, 0.0, 0.0), Guarantee()
 CASES = {
-    "nothing but the number of rows": ([figures("describe", "rows")], NOTHING),
+    "nothing but the number of rows": ([figures("describe", "num_samples")], NOTHING),
     "one unit": (
         [release("client", 1.0, pld=0.9), release("client", 2.0, pld=1.5)],
         Guarantee("client", 1e-5, 2.0, 1.5),
@@ -39,18 +39,18 @@ CASES = {
     "an earlier run without a mechanism": ([release(None, None), release("record", 3.0)], NONE),
     "a later run without a mechanism": ([release("record", 3.0), release(None, None)], NONE),
     "averages over private rows": ([release("record", 3.0), figures("evaluate", "nll")], NONE),
-    "epochs": ([figures("train", "rows", "epochs"), release("record", 3.0)], NONE),
+    "epochs": ([figures("train", "num_samples", "epochs"), release("record", 3.0)], NONE),
     "the loss of a topic model that began with a digest": (
-        [release("document", 0.5), figures("digest", "rows", "reconstruction")],
+        [release("document", 0.5), figures("codistill", "num_samples", "reconstruction")],
         NONE,
     ),
     "a private training": (
         [
-            figures("train", "rows"),
+            figures("train", "num_samples"),
             release("record", 3.0),
-            figures("digest", "rows"),
-            figures("digest", "refused"),
-            figures("student", "bytes"),
+            figures("codistill", "num_samples"),
+            figures("codistill", "refused"),
+            figures("send_student", "bytes"),
         ],
         Guarantee("record", 1e-5, 3.0, None),
     ),
@@ -77,7 +77,7 @@ def test_a_total_is_for_those_whom_every_release_protects(name):
 
 def test_another_budget_begins_with_what_it_takes_over():
     def begin(*units):
-        return figures("budget") | {"begins": {"units": list(units), "events": []}}
+        return figures("budget") | {"opening_totals": {"units": list(units), "events": []}}
 
     before, after = release(None, None), release("record", 3.0)
     assert compose_guarantee([before, begin(), after]) == Guarantee("record", 1e-5, 3.0, None)

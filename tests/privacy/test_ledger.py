@@ -40,12 +40,12 @@ def entry(
         total,
     )
     release = Release("probabilities", {"probs": probs}, "t", "l", rows, privacy_cost=account)
-    return release_entry(client, f"answer/{number}", release, 100 + number)
+    return release_entry(client, f"predict/{number}", release, 100 + number)
 
 
 def filled(path: Path, count: int = 6) -> Ledger:
     ledger = Ledger(path)
-    ledger.append(metrics_entry("a", "describe/0", "describe", ["rows"], b"content"))
+    ledger.append(metrics_entry("a", "describe/0", "describe", ["num_samples"], b"content"))
     for number in range(count):
         ledger.append(entry(number, event=PrivacyEvent("gaussian", 5.0, 4), total=number + 1.0))
     return ledger
@@ -54,11 +54,11 @@ def filled(path: Path, count: int = 6) -> Ledger:
 def test_entries_say_what_left(tmp_path):
     ledger = filled(tmp_path / "ledger.jsonl")
     first, second, *_ = read_ledger(ledger.path)
-    assert first["figures"] == ["rows"] and "no guarantee" in first["plain"]
+    assert first["metric_names"] == ["num_samples"] and "no guarantee" in first["description"]
     assert second["arrays"] == {"probs": {"shape": [4, 2], "dtype": "float32"}}
-    assert second["rows"] == [0, 4] and second["wire_bytes"] == 100
+    assert second["row_range"] == [0, 4] and second["wire_bytes"] == 100
     assert second["event"] == {"name": "gaussian", "noise": 5.0, "count": 4}
-    assert "epsilon 1 in all" in second["plain"]
+    assert "epsilon 1 in all" in second["description"]
     assert second["previous"] == first["hash"]
     assert ledger.events == (PrivacyEvent("gaussian", 5.0, 24),)
     assert ledger.samples_released == 24
@@ -79,7 +79,7 @@ def test_equal_answers_for_other_rows_are_other_replies(tmp_path):
     """Else a server could give all its requests one name, and rows would leave uncounted."""
     ledger, answer = Ledger(tmp_path / "ledger.jsonl"), entry(0)
     for start in range(3):
-        ledger.append(answer | {"rows": [start, start + 1]})
+        ledger.append(answer | {"row_range": [start, start + 1]})
     assert ledger.samples_released == 3
 
 
@@ -89,7 +89,7 @@ def test_a_tampered_line_is_named(change, tmp_path):
     lines = path.read_text().splitlines()
     third = json.loads(lines[3])
     if change == "value":
-        lines[3] = json.dumps(third | {"rows": [0, 1]})
+        lines[3] = json.dumps(third | {"row_range": [0, 1]})
     elif change == "event":
         lines[3] = json.dumps(third | {"event": None, "epsilon_rdp": 0.1})
     elif change == "drop":
@@ -104,7 +104,7 @@ def test_a_tampered_line_is_named(change, tmp_path):
     with pytest.raises(LedgerError, match="entry 3") as error:
         read_ledger(path)
     if change in ("value", "event"):
-        assert "'answer/2' of 'a'" in str(error.value)
+        assert "'predict/2' of 'a'" in str(error.value)
     with pytest.raises(LedgerError):
         Ledger(path).append(entry(9))
 
@@ -115,7 +115,7 @@ def test_a_line_torn_by_a_kill_is_no_tampering(missing, tmp_path):
     path.write_bytes(path.read_bytes()[:-missing])
     assert len(read_ledger(path)) == 6
     Ledger(path).append(entry(7))
-    assert [line["request"] for line in read_ledger(path)][-2:] == ["answer/4", "answer/7"]
+    assert [line["request"] for line in read_ledger(path)][-2:] == ["predict/4", "predict/7"]
 
 
 def test_a_long_ledger_is_read_once(tmp_path, monkeypatch):
@@ -125,7 +125,7 @@ def test_a_long_ledger_is_read_once(tmp_path, monkeypatch):
     monkeypatch.setattr(json, "loads", lambda line: parsed.append(1) or loads(line))
     ledger = Ledger(tmp_path / "ledger.jsonl")
     for number in range(1000):
-        ledger.append(metrics_entry("a", f"train/{number}", "train", ["rows"], b"x"))
+        ledger.append(metrics_entry("a", f"train/{number}", "train", ["num_samples"], b"x"))
     assert len(parsed) == 1000
 
 
@@ -153,7 +153,7 @@ def test_agreeing_sides_are_totalled(tmp_path, capsys):
     assert total.guarantee == Guarantee("client", 1e-5, 3.0, 3.0)
     print_ledger(found, entries=True)
     out = capsys.readouterr().out
-    assert "epsilon 3 (RDP)" in out and "both sides agree" in out and "answer/2" in out
+    assert "epsilon 3 (RDP)" in out and "both sides agree" in out and "predict/2" in out
 
 
 def test_a_total_holds_for_all_runs_of_a_client(tmp_path):
@@ -174,11 +174,11 @@ def test_differences_are_named(tmp_path):
     run = sides(tmp_path, [entry(0), entry(1), entry(3)], [changed, entry(0), entry(2)])
     found = compare_ledgers(run)
     assert sorted(found.differences) == [
-        "a, answer/1: the sides differ in mechanism",
-        "a, answer/2: the server has what its client never recorded",
-        "a, answer/3: left the client, and the server has no entry",
+        "a, predict/1: the sides differ in mechanism",
+        "a, predict/2: the server has what its client never recorded",
+        "a, predict/3: left the client, and the server has no entry",
     ]
-    with pytest.raises(LedgerError, match="answer/3"):
+    with pytest.raises(LedgerError, match="predict/3"):
         check_ledgers_match(found)
 
 
@@ -189,7 +189,7 @@ def test_one_client_alone_is_compared_with_its_own_part_of_the_servers_ledger(tm
         Ledger(run / "ledger.jsonl").append(one)
     ledger.append(entry(0) | {"run": run_name(run)})
     found = compare_ledgers(run, [ledger.path])
-    assert found.differences == ("a, answer/1: the server has what its client never recorded",)
+    assert found.differences == ("a, predict/1: the server has what its client never recorded",)
     ledger.append(entry(1) | {"run": run_name(run)})
     found = compare_ledgers(run, [ledger.path.parent])
     assert not found.differences and found.absent == ("b",)
@@ -209,7 +209,7 @@ def test_a_client_that_recorded_nothing_of_a_run_differs(tmp_path):
 
 
 def test_a_reply_lost_on_the_way_is_no_difference(tmp_path):
-    event = {"event": "unusable reply", "client": "a", "request": "answer/1", "reason": "late"}
+    event = {"event": "unusable reply", "client": "a", "request": "predict/1", "reason": "late"}
     run = sides(tmp_path, [entry(0), entry(1)], [entry(0)], events=[event])
     found = compare_ledgers(run)
     assert found.lost == 1 and not found.differences
@@ -228,5 +228,5 @@ def test_facts_leave_out_the_chain_and_the_words(tmp_path):
             "format_version",
             "previous",
             "hash",
-            "plain",
+            "description",
         }

@@ -37,7 +37,7 @@ VALUES = (
         [0, 2**70],
     ),
     *({}, {"name": "gaussian"}, {"name": "gaussian", "noise": 0}, {"name": [], "noise": "1"}),
-    {"events": [{"name": "laplace", "noise": 1.0}], "units": ["x"], "rows": 1, "bytes": 1},
+    {"events": [{"name": "laplace", "noise": 1.0}], "units": ["x"], "num_samples": 1, "bytes": 1},
 )
 
 
@@ -47,7 +47,7 @@ def root(tmp_path_factory) -> Path:
     root = tmp_path_factory.mktemp("root")
     budget = open_budget(root, "aaaaaaaaaaaa/0")
     budget.record(
-        budget.tag_entry(metrics_entry("a", "describe/0", "describe", ["rows"], b"content"))
+        budget.tag_entry(metrics_entry("a", "describe/0", "describe", ["num_samples"], b"content"))
     )
     for number in range(4):
         cost = PrivacyEvent("gaussian", 5.0, 4)
@@ -69,7 +69,7 @@ def forge(text: bytes, generator: np.random.Generator) -> bytes:
     """Change a value as somebody does who knows how lines are chained."""
     lines = [json.loads(line) for line in text.splitlines()]
     line = lines[generator.integers(len(lines))]
-    key = (*line, "begins", "receipt")[generator.integers(len(line) + 2)]
+    key = (*line, "opening_totals", "receipt")[generator.integers(len(line) + 2)]
     line[key] = VALUES[generator.integers(len(VALUES))]
     if generator.random() < 0.1:
         del line[key]

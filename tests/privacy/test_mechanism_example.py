@@ -38,6 +38,6 @@ def test_pasted_example_protects_every_answer(
     assert {total.mechanism for total in comparison.totals} == {"noisy-label"}
     assert all(7.9 < float(total.guarantee.epsilon_rdp or 0) <= 8 for total in comparison.totals)
     answers = [e for e in read_ledger(folder.root / "ledger.jsonl") if e["kind"] == "probabilities"]
-    assert all("as noisy labels; spent with this" in entry["plain"] for entry in answers)
+    assert all("as noisy labels; spent with this" in entry["description"] for entry in answers)
     probs = np.load(folder.transfer_predictions / comparison.totals[0].client / "probs.npy")
     assert set(np.unique(probs)) == {0.0, 1.0}

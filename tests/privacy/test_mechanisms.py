@@ -33,7 +33,7 @@ from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 from fedkd.privacy.policy import calibrate_policy
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 KEY = NoiseKey(0, "client")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(4), 3000)
@@ -181,7 +181,7 @@ def texts_for(model: TrainableModel) -> list[str]:
 def test_one_step_moves_along_the_sum_of_clipped_gradients(model):
     texts, clip, truth = texts_for(model), 0.2, torch.from_numpy(LABEL)
     teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
-    inputs, network = teacher.inputs(texts), teacher.dense()
+    inputs, network = teacher.featurize(texts), teacher.as_dense()
     before = [parameter.detach().clone() for parameter in network.layers.parameters()]
     expected = [torch.zeros_like(parameter) for parameter in before]
     for row in range(len(texts)):
@@ -193,7 +193,9 @@ def test_one_step_moves_along_the_sum_of_clipped_gradients(model):
             total.add_(gradient, alpha=min(1.0, clip / length))
     everyone = PrivacyEvent("sampled-gaussian", 1e-9, count=1, rate=1.0)
     fit_dp_sgd(teacher, inputs, LABEL, event=everyone, max_grad_norm=clip, learning_rate=1, key=KEY)
-    for old, new, total in zip(before, teacher.dense().layers.parameters(), expected, strict=True):
+    for old, new, total in zip(
+        before, teacher.as_dense().layers.parameters(), expected, strict=True
+    ):
         torch.testing.assert_close((old - new) * len(texts), total, atol=1e-4, rtol=1e-3)
 
 
@@ -227,9 +229,15 @@ def test_private_training_learns_repeats_itself_and_needs_its_noise(model):
         own = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
         event = PrivacyEvent("sampled-gaussian", noise, 30, 0.5)
         fit_dp_sgd(
-            own, own.inputs(texts), LABEL, event=event, max_grad_norm=1.0, learning_rate=1, key=key
+            own,
+            own.featurize(texts),
+            LABEL,
+            event=event,
+            max_grad_norm=1.0,
+            learning_rate=1,
+            key=key,
         )
-        probs = training.predict_proba(own, texts)
+        probs = trainer.predict_proba(own, texts)
         return float((probs.argmax(axis=1) == LABEL).mean()), probs
 
     accuracy, first = train(0.3, KEY)
@@ -240,7 +248,7 @@ def test_private_training_learns_repeats_itself_and_needs_its_noise(model):
 
 
 def test_private_training_is_calibrated_and_says_what_it_cannot_train(tmp_path):
-    model = ModelSpec(model="transformer", layers=1, width=8, heads=1, vocabulary=64)
+    model = ModelSpec(model="transformer", num_layers=1, hidden_size=8, num_heads=1, vocab_size=64)
     setup = TeacherSetup(tmp_path, model, ("bad", "good"), 1, KEY, epsilon=3.0, delta=1e-5)
     event = DPSGD().training_event(setup)
     assert (event.count, event.rate) == (100, 0.2)
@@ -291,13 +299,13 @@ def test_rows_that_only_stop_the_training_are_told_from_members(tmp_path):
     setup = TeacherSetup(tmp_path, ModelSpec(model="bow"), ("a", "b"), 7, KEY, 3.0, 1e-5)
     unseen = Unprotected().validation_indices(setup, texts)
     assert np.array_equal(
-        unseen, training.train_val_split(300, BagOfWords().validation_fraction, 7)[1]
+        unseen, trainer.train_val_split(300, BagOfWords().validation_fraction, 7)[1]
     )
     assert not len(DPSGD().validation_indices(setup, texts))
     owner = pate.assign_shards(texts, 3, 7)
     rows = np.sort(PATE(num_teachers=3).validation_indices(setup, texts))
     sizes = [
-        len(training.train_val_split(n, BagOfWords().validation_fraction, 7)[1])
+        len(trainer.train_val_split(n, BagOfWords().validation_fraction, 7)[1])
         for n in np.bincount(owner)
     ]
     assert np.bincount(owner[rows]).tolist() == sizes

@@ -27,17 +27,17 @@ BAD = {
         "mechanism = { name = 'dp-sgd', temperature = 2 }\n",
         {"key": "mechanism.temperature"},
     ),
-    "missing parameter": ("mechanism = { name = 'top-k' }\n", {"key": "mechanism.keep"}),
+    "missing parameter": ("mechanism = { name = 'top-k' }\n", {"key": "mechanism.k"}),
     "uncovered": (
-        "epsilon = 3\nmechanism = { name = 'dp-sgd' }\nrequests = ['answer', 'evaluate']\n",
+        "epsilon = 3\nmechanism = { name = 'dp-sgd' }\nallowed_requests = ['predict_transfer', 'evaluate']\n",
         {"line": 3},
     ),
     "uncovered without a cap": (
-        "mechanism = { name = 'dp-sgd', noise = 2 }\nrequests = ['answer', 'evaluate']\n",
+        "mechanism = { name = 'dp-sgd', noise_multiplier = 2 }\nallowed_requests = ['predict_transfer', 'evaluate']\n",
         {"line": 2},
     ),
     "uncovered bias": (
-        "mechanism = { name = 'pate', noise = 9 }\nrequests = ['answer', 'bias']\n",
+        "mechanism = { name = 'pate', noise_scale = 9 }\nallowed_requests = ['predict_transfer', 'bias']\n",
         {"line": 2},
     ),
     "bytes": ("\xff", {"mentions": "policy.toml"}),
@@ -57,10 +57,10 @@ def test_a_policy_is_read_as_it_was_written(tmp_path):
     terms = PrivacyPolicy(
         epsilon=3,
         delta=1e-6,
-        mechanism={"name": "pate", "noise": 20},
+        mechanism={"name": "pate", "noise_scale": 20},
         max_queries=10,
         max_near_duplicate_fraction=0.0,
-        allowed_requests=("describe", "train", "answer"),
+        allowed_requests=("describe", "train", "predict_transfer"),
     )
     write_policy(tmp_path, terms)
     assert read_policy(tmp_path) == terms
@@ -82,22 +82,22 @@ def test_terms_that_mean_nothing_for_a_client_are_refused(terms, rows, told):
 
 def test_a_scenario_can_only_be_stricter():
     own = PrivacyPolicy(
-        epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "gaussian", "noise": 2}
+        epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "gaussian", "noise_scale": 2}
     )
     asked = PrivacyPolicy(
         epsilon=9,
         delta=1e-5,
         max_queries=5000,
         min_train_samples=7,
-        allowed_requests=("answer",),
-        mechanism={"name": "gaussian", "noise": 1},
+        allowed_requests=("predict_transfer",),
+        mechanism={"name": "gaussian", "noise_scale": 1},
     )
     both = merge_policies(own, asked)
     assert (both.epsilon, both.delta, both.max_queries, both.min_train_samples) == (3, 1e-6, 100, 7)
-    assert both.mechanism.noise == 2 and both.allowed_requests == ("answer",)
-    stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "gaussian", "noise": 5})
+    assert both.mechanism.noise_scale == 2 and both.allowed_requests == ("predict_transfer",)
+    stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "gaussian", "noise_scale": 5})
     assert merge_policies(own, stronger).epsilon == 1
-    assert merge_policies(own, stronger).mechanism.noise == 5
+    assert merge_policies(own, stronger).mechanism.noise_scale == 5
     assert merge_policies(own, PrivacyPolicy()).mechanism == own.mechanism
 
 
@@ -106,31 +106,43 @@ def test_a_scenario_can_only_be_stricter():
     [
         # 10,000 steps would have cost an epsilon of 2,081 instead of 5.56.
         (
-            {"name": "dp-sgd", "noise": 2},
-            {"name": "dp-sgd", "noise": 1, "steps": 10_000, "sample_rate": 0.9, "clip": 3},
-            {"name": "dp-sgd", "noise": 2, "steps": 100, "sample_rate": 0.2, "clip": 3},
+            {"name": "dp-sgd", "noise_multiplier": 2},
+            {
+                "name": "dp-sgd",
+                "noise_multiplier": 1,
+                "steps": 10_000,
+                "sample_rate": 0.9,
+                "max_grad_norm": 3,
+            },
+            {
+                "name": "dp-sgd",
+                "noise_multiplier": 2,
+                "steps": 100,
+                "sample_rate": 0.2,
+                "max_grad_norm": 3,
+            },
         ),
         (
-            {"name": "dp-sgd", "noise": 2},
-            {"name": "dp-sgd", "steps": 10, "noise": 3},
-            {"name": "dp-sgd", "steps": 10, "noise": 3},
+            {"name": "dp-sgd", "noise_multiplier": 2},
+            {"name": "dp-sgd", "steps": 10, "noise_multiplier": 3},
+            {"name": "dp-sgd", "steps": 10, "noise_multiplier": 3},
         ),
         (
-            {"name": "gaussian", "noise": 2},
-            {"name": "gaussian", "clip": 0.5},
-            {"name": "gaussian", "noise": 2, "clip": 0.5},
+            {"name": "gaussian", "noise_scale": 2},
+            {"name": "gaussian", "clip_norm": 0.5},
+            {"name": "gaussian", "noise_scale": 2, "clip_norm": 0.5},
         ),
         (
-            {"name": "laplace", "noise": 2, "clip": 0.1},
-            {"name": "laplace", "clip": 2},
-            {"name": "laplace", "noise": 2, "clip": 0.1},
+            {"name": "laplace", "noise_scale": 2, "clip_norm": 0.1},
+            {"name": "laplace", "clip_norm": 2},
+            {"name": "laplace", "noise_scale": 2, "clip_norm": 0.1},
         ),
         (
             {"name": "randomized-response", "epsilon_per_query": 0.2},
             {"name": "randomized-response", "epsilon_per_query": 5},
             {"name": "randomized-response", "epsilon_per_query": 0.2},
         ),
-        ({"name": "top-k", "keep": 2}, {"name": "top-k", "keep": 5}, {"name": "top-k", "keep": 2}),
+        ({"name": "top-k", "k": 2}, {"name": "top-k", "k": 5}, {"name": "top-k", "k": 2}),
     ],
 )
 def test_a_scenario_fills_nothing_with_less_than_the_default(own, asked, merged):
@@ -139,9 +151,9 @@ def test_a_scenario_fills_nothing_with_less_than_the_default(own, asked, merged)
 
 
 def test_a_scenarios_mechanism_leaves_only_requests_that_it_covers():
-    own = PrivacyPolicy(allowed_requests=("answer", "bias", "evaluate"))
-    asked = PrivacyPolicy(mechanism={"name": "pate", "noise": 9})
-    assert merge_policies(own, asked).allowed_requests == ("answer",)
+    own = PrivacyPolicy(allowed_requests=("predict_transfer", "bias", "evaluate"))
+    asked = PrivacyPolicy(mechanism={"name": "pate", "noise_scale": 9})
+    assert merge_policies(own, asked).allowed_requests == ("predict_transfer",)
 
 
 def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
@@ -150,7 +162,7 @@ def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
         merge_policies(own, PrivacyPolicy(mechanism={"name": "argmax"}))
     with pytest.raises(PolicyError, match="unit"):
         merge_policies(PrivacyPolicy(unit="record"), PrivacyPolicy(unit="client"))
-    with pytest.raises(PolicyError, match="accepts"):
+    with pytest.raises(PolicyError, match="allowed_mechanisms"):
         merge_policies(
             PrivacyPolicy(allowed_mechanisms=("dp-sgd",)),
             PrivacyPolicy(mechanism={"name": "laplace"}),
@@ -178,9 +190,14 @@ def test_a_scenario_with_impossible_privacy_is_refused(privacy, tmp_path):
 def test_a_client_with_another_mechanism_answers_what_that_covers_of_the_common_requests():
     """It was a fault of its own policy, in `fedkd check` already."""
     own = {"clients": [0], "mechanism": {"name": "randomized-response"}}
-    privacy = PrivacyConfig(allowed_requests=["train", "answer", "measure"], override=[own])
+    privacy = PrivacyConfig(
+        allowed_requests=["train", "predict_transfer", "predict_test"], override=[own]
+    )
     requests = [privacy.for_client(index, "a").allowed_requests for index in (0, 1)]
-    assert requests == [("train", "answer"), ("train", "answer", "measure")]
+    assert requests == [
+        ("train", "predict_transfer"),
+        ("train", "predict_transfer", "predict_test"),
+    ]
 
 
 def test_a_common_unit_holds_for_every_client():

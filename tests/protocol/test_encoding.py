@@ -20,7 +20,7 @@ from fedkd.scenario.config import Encoding
 
 ROWS, LABELS = 40, 9
 PROBS = np.random.default_rng(0).dirichlet(np.full(LABELS, 0.2), ROWS)
-FACTS: Any = {"kind": "probabilities", "transfer_id": "t", "label_id": "l", "rows": (0, ROWS)}
+FACTS: Any = {"kind": "probabilities", "transfer_id": "t", "label_id": "l", "row_range": (0, ROWS)}
 
 
 def check(arrays: dict[str, Any]) -> None:

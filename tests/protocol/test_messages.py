@@ -39,7 +39,7 @@ def test_a_release_is_the_same_on_the_other_side():
     data = encode_content(release_content(RELEASE, "r"))
     received = parse_release(decode_content(data), "r")
     assert received.arrays["probs"].tobytes() == RELEASE.arrays["probs"].tobytes()
-    for name in ("kind", "rows", "mechanism", "epsilon_spent", "account", "label_id"):
+    for name in ("kind", "row_range", "mechanism", "epsilon_spent", "privacy_cost", "label_id"):
         assert getattr(received, name) == getattr(RELEASE, name)
     assert content_bytes(decode_content(data)) == len(data)
 
@@ -55,10 +55,10 @@ def test_a_release_answers_one_request():
         ("start", "many", "decode"),
         ("epsilon_spent", "little", "decode"),
         ("epsilon_spent", "nan", "be at least 0"),
-        ("account", "[]", "account"),
-        ("account", '{"cost": 1}', "account"),
-        ("account", '{"parameters": {"noise": 1e999}}', "account"),
-        ("account", '{"parameters": {"noise": {"of": {}}}}', "account"),
+        ("privacy_cost", "[]", "privacy_cost"),
+        ("privacy_cost", '{"cost": 1}', "privacy_cost"),
+        ("privacy_cost", '{"parameters": {"noise": 1e999}}', "privacy_cost"),
+        ("privacy_cost", '{"parameters": {"noise": {"of": {}}}}', "privacy_cost"),
     ],
 )
 def test_a_garbled_release_is_rejected(fact, value, reason):
@@ -69,10 +69,13 @@ def test_a_garbled_release_is_rejected(fact, value, reason):
 
 
 def test_figures_come_alone():
-    assert parse_metrics(metrics_content({"rows": 3, "nll": 0.5})) == {"rows": 3.0, "nll": 0.5}
+    assert parse_metrics(metrics_content({"num_samples": 3, "nll": 0.5})) == {
+        "num_samples": 3.0,
+        "nll": 0.5,
+    }
     for other in (
         refusal_content(Failure("no")),
-        RecordDict({"metrics": ConfigRecord({"rows": "3"})}),
+        RecordDict({"metrics": ConfigRecord({"num_samples": "3"})}),
     ):
         with pytest.raises(ReleaseError):
             parse_metrics(other)
@@ -80,5 +83,8 @@ def test_figures_come_alone():
 
 def test_a_refusal_has_a_reason_and_nothing_else_has():
     assert refusal_reason(refusal_content(Failure("too much"))) == "too much"
-    assert refusal_reason(metrics_content({"rows": 3})) is None
-    assert get_metric_names(description_content({"client": "a", "rows": 3})) == ["client", "rows"]
+    assert refusal_reason(metrics_content({"num_samples": 3})) is None
+    assert get_metric_names(description_content({"client": "a", "num_samples": 3})) == [
+        "client",
+        "num_samples",
+    ]

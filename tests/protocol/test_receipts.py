@@ -21,7 +21,7 @@ from fedkd.protocol.receipts import (
 )
 
 RUN = "0123456789ab/3"
-ENTRY = metrics_entry("a", "train/a", "train", ["rows"], b"content")
+ENTRY = metrics_entry("a", "train/a", "train", ["num_samples"], b"content")
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ def signed_line(root: Path, ledger: Path) -> dict:
 def test_a_receipt_crosses_beside_the_content_and_leaves_it_as_it_was(clients, tmp_path):
     root, public = clients["a"]
     line = signed_line(root, tmp_path / "ledger.jsonl")
-    content = metrics_content({"rows": 3})
+    content = metrics_content({"num_samples": 3})
     honest = encode_content(content)
     attach_receipt(content, line)
     received = decode_content(encode_content(content))

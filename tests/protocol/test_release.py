@@ -88,7 +88,7 @@ def test_other_arrays_are_rejected(given, reason):
         ({"schema": 99}, "schema"),
         ({"transfer_id": "other"}, "transfer_id"),
         ({"label_id": "other"}, "label_id"),
-        ({"rows": (1, ROWS + 1)}, "rows"),
+        ({"row_range": (1, ROWS + 1)}, "row_range"),
     ],
 )
 def test_an_answer_to_something_else_is_rejected(change, reason):

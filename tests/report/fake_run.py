@@ -17,14 +17,14 @@ from fedkd.metrics.scores import compute_scores, per_class_scores
 STARS = ("one star", "two stars", "three stars", "four stars", "five stars")
 CLIENTS = ("books", "dvd", "electronics", "kitchen")
 METHODS = ("cross-entropy", "knot/sum/size", "knot/mix/size", "logit-average", "barycenter/size")
-CONTROL = "sharpness-control/knot/sum/size"
+CONTROL = "entropy-matched/knot/sum/size"
 
 # (how well the student knows the label, how sharp it is, how far its mistakes spread)
 _SKILL = {
     "teachers-mean": (1.15, 0.9, 1.0),
     "teachers-geometric-mean": (1.15, 1.1, 1.0),
     "student-transfer-labels": (1.3, 1.2, 1.0),
-    "student-pooled": (1.5, 1.3, 0.9),
+    "centralized": (1.5, 1.3, 0.9),
     "cross-entropy": (1.0, 1.0, 1.0),
     "knot/sum/size": (1.02, 1.45, 0.85),
     "knot/mix/size": (1.01, 1.1, 0.95),
@@ -77,7 +77,7 @@ def _write_seed(  # noqa: PLR0917
     }
     np.savez_compressed(
         folder / "predictions.npz",
-        truth=truth,
+        y_true=truth,
         client=client,
         **{f"probs/{name}": p.astype(np.float16) for name, p in probs.items()},
     )
@@ -91,13 +91,13 @@ def _write_seed(  # noqa: PLR0917
     _write_json(
         folder / "result.json",
         {
-            "format_version": 1,
+            "format_version": 2,
             "scenario": scenario,
             "seed": seed,
-            "labels": list(labels),
+            "class_names": list(labels),
             "methods": {name: measured[name] for name in methods},
-            "references": {name: measured[name] for name in references},
-            "by_label": {
+            "baselines": {name: measured[name] for name in references},
+            "per_class": {
                 n: per_class_scores(truth, p.argmax(axis=1), labels) for n, p in probs.items()
             },
             "bytes": {p: {"up": 43_100 + 900 * i, "down": 288_000} for i, p in enumerate(clients)},
@@ -108,19 +108,22 @@ def _write_seed(  # noqa: PLR0917
             },
             "clients": {
                 p: {
-                    "rows": 1200 // (i + 1),
-                    "test_rows": int(np.sum(client == i)),
+                    "num_samples": 1200 // (i + 1),
+                    "num_test": int(np.sum(client == i)),
                     "label_counts": generator.multinomial(1200 // (i + 1), prior).tolist(),
                     "teacher": "bow",
                     "agreement": 0.5 - 0.4 * (p == "dvd"),
                     "distance": 0.4,
                     "influence": 0.25 if p == "dvd" else 0.1,
-                    "outsider": p == "dvd" and seed > 0,
+                    "outlier": p == "dvd" and seed > 0,
                 }
                 for i, p in enumerate(clients)
             },
-            "hashes": {"intake": "ab" * 32, "student": dict.fromkeys(methods, "cd" * 32)},
-            "transfer_rows": 1600,
+            "hashes": {
+                "teacher_predictions": "ab" * 32,
+                "student": dict.fromkeys(methods, "cd" * 32),
+            },
+            "num_transfer": 1600,
             "warnings": ["3 transfer rows were also test rows and were left out"]
             + (["teacher/kitchen: 1 label is missing in its rows"] if seed == 1 else []),
         },
@@ -162,7 +165,7 @@ def _predict(
 
 
 def _seconds(generator: np.random.Generator) -> dict[str, float]:
-    stages = {"deal": 0.4, "teachers": 6.1, "answers": 1.2, "distill": 14.0, "measure": 0.9}
+    stages = {"partition": 0.4, "teachers": 6.1, "predict": 1.2, "distill": 14.0, "evaluate": 0.9}
     return {stage: t * float(generator.uniform(0.9, 1.1)) for stage, t in stages.items()}
 
 

@@ -59,7 +59,7 @@ def label_page(folder: Path) -> Path:
 
 
 def audit_page(folder: Path) -> Path:
-    methods = ("cross-entropy", "knot/sum/size", "sharpness-control/knot/sum/size")
+    methods = ("cross-entropy", "knot/sum/size", "entropy-matched/knot/sum/size")
     run = write_fake_run(
         folder, seeds=(0,), clients=CLIENTS, labels=LABELS, methods=methods, rows=400
     )

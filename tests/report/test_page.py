@@ -41,7 +41,13 @@ def test_page_is_whole_and_loads_nothing(html: str) -> None:
 def test_page_names_every_row_and_figure(html: str, five_seeds: Path) -> None:
     text = Page(html).text
     result = json.loads((five_seeds / "0" / "result.json").read_text())
-    for name in (*METHODS, CONTROL, *result["references"], *result["clients"], *result["labels"]):
+    for name in (
+        *METHODS,
+        CONTROL,
+        *result["baselines"],
+        *result["clients"],
+        *result["class_names"],
+    ):
         assert name in text
     assert "left out" not in text.replace("were left out", "").replace("are left out.", "")
     assert "(seed 1)" in text
@@ -61,7 +67,7 @@ def test_page_names_every_row_and_figure(html: str, five_seeds: Path) -> None:
 
 def test_page_has_recall_and_support_of_every_label(html: str, five_seeds: Path) -> None:
     files = [five_seeds / str(seed) / "result.json" for seed in range(5)]
-    scores = [json.loads(file.read_text())["by_label"]["cross-entropy"] for file in files]
+    scores = [json.loads(file.read_text())["per_class"]["cross-entropy"] for file in files]
     recall, rows = (np.mean([s["one star"][key] for s in scores]) for key in ("recall", "support"))
     precision, f1 = (np.mean([s["one star"][key] for s in scores]) for key in ("precision", "f1"))
     row = rf"one star\s*{precision:.3f}\s*{recall:.3f}\s*{f1:.3f}\s*{rows:.0f}"
@@ -115,7 +121,7 @@ def test_what_is_missing_is_said(tmp_path: Path) -> None:
         (folder / "4" / name).unlink()
     file = folder / "4" / "result.json"
     values = json.loads(file.read_text())
-    for key in ("bytes", "seconds", "clients", "hashes", "references", "warnings"):
+    for key in ("bytes", "seconds", "clients", "hashes", "baselines", "warnings"):
         del values[key]
     file.write_text(json.dumps(values))
     page = Page(write_report(folder).read_text(encoding="utf-8"))
@@ -133,7 +139,7 @@ def test_broken_predictions_are_left_out_not_drawn(tmp_path: Path) -> None:
     assert found.probs.sum(axis=1) == pytest.approx(1)
     np.savez(
         folder / "1" / "predictions.npz",
-        **{"truth": np.array([0, 9]), "probs/cross-entropy": np.eye(2)},
+        **{"y_true": np.array([0, 9]), "probs/cross-entropy": np.eye(2)},
     )
     assert load_predictions(load_results(folder), "cross-entropy") is None
     assert "Reliability is left out" in write_report(folder).read_text(encoding="utf-8")

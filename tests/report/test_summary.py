@@ -24,7 +24,7 @@ def scores(sd: float | None, accuracy: float = 0.5) -> dict[str, Any]:
 def write_seed(folder: Path, seed: int, methods: dict[str, Any], **others: Any) -> None:
     path = folder / str(seed)
     path.mkdir(parents=True)
-    values = {"format_version": 1, "scenario": "small", "seed": seed, "methods": methods, **others}
+    values = {"format_version": 2, "scenario": "small", "seed": seed, "methods": methods, **others}
     (path / "result.json").write_text(json.dumps(values), encoding="utf-8")
     (path / "DONE").touch()
 
@@ -36,7 +36,7 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
             tmp_path,
             seed,
             {"cross-entropy": scores(p), "knot": scores(k)},
-            references={"teachers-mean": scores(k - 0.1)},
+            baselines={"teachers-mean": scores(k - 0.1)},
         )
     values = summary_to_dict(summarize(load_results(tmp_path)))
     assert {
@@ -45,7 +45,7 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
         "seeds",
         "best",
         "methods",
-        "references",
+        "baselines",
         "paired",
     } == set(values)
     assert values["seeds"] == [0, 2, 10]
@@ -60,7 +60,7 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
     assert (paired["lower"], paired["higher"], paired["seeds"]) == (3, 0, 3)
     assert values["paired"]["baseline"] == "cross-entropy"
     assert "cross-entropy" not in values["paired"]["methods"]
-    assert "teachers-mean" in values["paired"]["references"]
+    assert "teachers-mean" in values["paired"]["baselines"]
 
 
 def test_first_method_stands_in_where_cross_entropy_did_not_run(tmp_path: Path) -> None:
@@ -101,7 +101,7 @@ def test_clients_keep_their_own_figures(five_seeds: Path) -> None:
 
 
 def test_control_shares_the_gain_between_sharpness_and_meaning(tmp_path: Path) -> None:
-    rows = {"cross-entropy": 0.8, "knot": 0.4, "sharpness-control/knot": 0.5}
+    rows = {"cross-entropy": 0.8, "knot": 0.4, "entropy-matched/knot": 0.5}
     for seed, step in enumerate((-0.01, 0.0, 0.01)):
         write_seed(tmp_path, seed, {name: scores(sd * (1 + step)) for name, sd in rows.items()})
     summary = summarize(load_results(tmp_path))
@@ -134,7 +134,7 @@ def test_both_intervals_are_told_apart_and_the_best_of_many_is_corrected(
     print_results(tmp_path)
     printed = " ".join(capsys.readouterr().out.split())
     assert (
-        "± is over seeds alone. Other test rows may move acc by 0.030 and ΔSD by 0.001" in printed
+        "± is over seeds alone. Other test rows may move acc by 0.030 and ΔSemD by 0.001" in printed
     )
 
 
@@ -171,7 +171,7 @@ def test_clients_named_differently_across_seeds_are_counted_once(tmp_path: Path)
             seed,
             {"knot": scores(0.5)},
             clients={name: {} for name in names},
-            references={f"teacher/{name}": scores(0.5, 0.2 + 0.4 * seed) for name in names},
+            baselines={f"teacher/{name}": scores(0.5, 0.2 + 0.4 * seed) for name in names},
             bytes={name: {"up": 100 * (seed + 1)} for name in names},
         )
     results = load_results(tmp_path)

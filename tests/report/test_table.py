@@ -17,7 +17,7 @@ from tests.report.fake_run import write_fake_run
 
 HEADER = ["", "accuracy", "Δ to cross-entropy"]
 ROWS = [
-    ["sharpness-control/knot/sum/size", "0.412 ± 0.031", Text("-0.104 ± 0.020", "bold green")],
+    ["entropy-matched/knot/sum/size", "0.412 ± 0.031", Text("-0.104 ± 0.020", "bold green")],
     ["kd", "0.380 ± 0.120", "–"],
 ]
 
@@ -41,9 +41,9 @@ def test_a_file_gets_one_aligned_line_a_row(capsys: pytest.CaptureFixture[str]) 
     print_table(HEADER, ROWS, title="two students")
     assert capsys.readouterr().out.splitlines() == [
         "two students",
-        "                                      accuracy  Δ to cross-entropy",
-        "sharpness-control/knot/sum/size  0.412 ± 0.031      -0.104 ± 0.020",
-        "kd                               0.380 ± 0.120                   –",
+        "                                    accuracy  Δ to cross-entropy",
+        "entropy-matched/knot/sum/size  0.412 ± 0.031      -0.104 ± 0.020",
+        "kd                             0.380 ± 0.120                   –",
     ]
 
 
@@ -58,8 +58,8 @@ def test_a_narrow_terminal_breaks_cells_where_they_may_go_on(
         "                       accuracy     Δ to",
         "                                  cross-",
         "                                 entropy",
-        "sharpness-control/        0.412   -0.104",
-        "knot/sum/size           ± 0.031  ± 0.020",
+        "entropy-matched/knot/     0.412   -0.104",
+        "sum/size                ± 0.031  ± 0.020",
         "kd                        0.380        –",
         "                        ± 0.120",
     ]
@@ -69,7 +69,7 @@ def test_names_stand_above_their_figures_where_there_is_no_room_beside(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lines = printed_on_terminal(monkeypatch, 24)
-    assert lines[3:5] == ["sharpness-c…not/sum/size", "  0.412 ± 0.031   -0.104"]
+    assert lines[3:5] == ["entropy-mat…not/sum/size", "  0.412 ± 0.031   -0.104"]
 
 
 @pytest.mark.parametrize(
@@ -91,9 +91,9 @@ def test_references_come_first_and_controls_follow_their_method(
     print_results(five_seeds)
     header, *lines = capsys.readouterr().out.splitlines()
     names = [line.split()[0] for line in lines]
-    assert " ".join(header.split()) == "acc F1 SD W1 NLL ECE acc lost ΔSD to cross-entropy"
+    assert " ".join(header.split()) == "acc F1 SemD W1 NLL ECE acc gap ΔSemD to cross-entropy"
     assert names.index("teachers-mean") < names.index("cross-entropy")
-    assert names[names.index("knot/sum/size") + 1] == "sharpness-control/knot/sum/size"
+    assert names[names.index("knot/sum/size") + 1] == "entropy-matched/knot/sum/size"
 
 
 def test_of_many_teachers_only_the_best_is_printed(
@@ -115,7 +115,7 @@ def test_columns_that_are_not_essential_go_before_figures_are_broken(
     monkeypatch.setenv("TERM", "xterm")
     print_results(five_seeds)
     lines = re.sub(r"\x1b\[[\d;]*m", "", terminal.getvalue()).splitlines()
-    assert lines[0].split() == ["acc", "SD", "ΔSD", "to", "cross-"]
+    assert lines[0].split() == ["acc", "SemD", "ΔSemD", "to", "cross-"]
     (own,) = (line for line in lines if line.startswith("knot/sum/size"))
     assert own.count("±") == 3
     assert max(map(cell_len, lines)) <= 80

@@ -33,14 +33,14 @@ def test_hash_survives_saving_and_loading(name):
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        ({}, {"seeds": [1, 2], "run": {"out": "elsewhere", "workers": 2}}),
+        ({}, {"seeds": [1, 2], "run": {"output_dir": "elsewhere", "num_workers": 2}}),
         ({}, {"sweep": {"grid": {"student.epochs": [1, 2]}}}),
         ({}, {"release": {"encoding": "float16"}, "student": {"epochs": BagOfWords().epochs}}),
         ({"teacher": {"epochs": 2, "patience": 1}}, {"teacher": {"patience": 1, "epochs": 2}}),
         ({"teacher": {"learning_rate": 1}}, {"teacher": {"learning_rate": 1.0}}),
         (
-            {"privacy": {"epsilon": 3, "mechanism": {"name": "dp-sgd", "clip": 1}}},
-            {"privacy": {"epsilon": 3.0, "mechanism": {"name": "dp-sgd", "clip": 1.0}}},
+            {"privacy": {"epsilon": 3, "mechanism": {"name": "dp-sgd", "max_grad_norm": 1}}},
+            {"privacy": {"epsilon": 3.0, "mechanism": {"name": "dp-sgd", "max_grad_norm": 1.0}}},
         ),
     ],
 )
@@ -58,8 +58,8 @@ def test_settings_that_change_results_change_the_hash():
         {"teacher": {"override": [{"clients": [1], "epochs": 2}]}},
         {"method": [{"name": "knot", "weights": "bias"}]},
         {"privacy": {"mechanism": {"name": "argmax"}}},
-        {"rounds": {"participate": 1}},
-        {"rounds": {"participate": 1.0}},
+        {"rounds": {"clients_per_round": 1}},
+        {"rounds": {"client_fraction": 1.0}},
     ]
     assert len(set(map(hash_of, changes))) == len(changes)
 

@@ -59,8 +59,8 @@ def test_byte_order_mark_is_no_part_of_the_file(tmp_path):
 
 
 def test_effective_scenario_reads_back_unchanged(tmp_path):
-    scenario = load_scenario(write(tmp_path, PLAIN), ["teacher.hidden=8", "seeds=[3,4]"])
-    assert scenario.teacher.hidden == 8 and scenario.seeds == (3, 4)
+    scenario = load_scenario(write(tmp_path, PLAIN), ["teacher.hidden_size=8", "seeds=[3,4]"])
+    assert scenario.teacher.hidden_size == 8 and scenario.seeds == (3, 4)
     values = json.loads(scenario.model_dump_json(by_alias=True, exclude_unset=True))
     again = parse_scenario(values)
     assert again == scenario
@@ -86,14 +86,14 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
     [
         ('[labels]\ngeometri = "ordinal"', {"key": "labels.geometri", "suggestion": "geometry"}),
         ('[labels]\ngeometry = "round"', {"key": "labels.geometry"}),
-        ("[run]\nblock_rows = 0", {"key": "run.chunk_size"}),
+        ("[run]\nchunk_size = 0", {"key": "run.chunk_size"}),
         ('seeds = ["a"]', {"key": "seeds.0"}),
         ("seeds = [true]", {"key": "seeds"}),
-        ("[[privacy.override]]\nparties = [true]", {"key": "privacy.override.0.clients"}),
-        ("[targets]\nprior_strength = 1.5", {"key": "targets.prior_strength"}),
+        ("[[privacy.override]]\nclients = [true]", {"key": "privacy.override.0.clients"}),
+        ("[aggregation]\nprior_strength = 1.5", {"key": "aggregation.prior_strength"}),
         (
-            "[targets]\nprior_strength = 'tune'",
-            {"key": "targets.prior_strength", "suggestion": "tuned"},
+            "[aggregation]\nprior_strength = 'tune'",
+            {"key": "aggregation.prior_strength", "suggestion": "tuned"},
         ),
         ("[labels]\ngeometry = 'ordnal'", {"key": "labels.geometry", "suggestion": "ordinal"}),
         ("[faults]\nrate = 1.0\nkinds = ['drop']", {"key": "faults.rate"}),
@@ -104,23 +104,23 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
         ('[clients.partition]\nby = "dirichlet"\nalpha = -1.0', {"key": "clients.partition.alpha"}),
         ('[clients.partition]\nby = "iid"\nalpha = 1.0', {"key": "clients.partition.alpha"}),
         ('[clients.partition]\nby = "domain"', {"key": "data.domain_column"}),
-        ("[[teacher.override]]\nparties = [4]", {"key": "teacher.override.0.clients"}),
-        ("[[privacy.override]]\nparties = [4]", {"key": "privacy.override.0.clients"}),
-        ("[[privacy.override]]\nparties = []", {"key": "privacy.override.0.clients"}),
+        ("[[teacher.override]]\nclients = [4]", {"key": "teacher.override.0.clients"}),
+        ("[[privacy.override]]\nclients = [4]", {"key": "privacy.override.0.clients"}),
+        ("[[privacy.override]]\nclients = []", {"key": "privacy.override.0.clients"}),
         ("[clients.partition]\nby = 'shards'\nalpha = 1", {"key": "clients.partition.alpha"}),
         ("[labels]\nvalues = ['a']", {"key": "labels.values.0"}),
-        ("[run]\ndeadline = inf", {"key": "run.timeout"}),
+        ("[run]\ntimeout = inf", {"key": "run.timeout"}),
         ("[labels]\nvalues = [0, nan]", {"key": "labels.values.1"}),
         (
-            "[privacy]\nmechanism = { name = 'dp-sgd', noise = inf }",
-            {"key": "privacy.mechanism.noise"},
+            "[privacy]\nmechanism = { name = 'dp-sgd', noise_multiplier = inf }",
+            {"key": "privacy.mechanism.noise_multiplier"},
         ),
         (
-            "[privacy]\nmechanism = { name = 'dp-sgd', nose = 1 }",
-            {"key": "privacy.mechanism.nose", "suggestion": "noise"},
+            "[privacy]\nmechanism = { name = 'dp-sgd', nose_multiplier = 1 }",
+            {"key": "privacy.mechanism.nose_multiplier", "suggestion": "noise_multiplier"},
         ),
         ("[adversary]\nkind = 'flip'", {"key": "adversary", "suggestion": "[[adversary]]"}),
-        ("[run]\ndedline = 3", {"key": "run.dedline", "suggestion": "deadline"}),
+        ("[run]\ntimout = 3", {"key": "run.timout", "suggestion": "timeout"}),
     ],
 )
 def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, fields):
@@ -145,7 +145,7 @@ def test_a_table_is_found_wherever_it_stands_in_the_file(tmp_path):
 
 @pytest.mark.parametrize("table", ["teacher", "privacy"])
 def test_an_override_for_a_client_that_is_not_there_is_refused(tmp_path, table):
-    override = f"[[{table}.override]]\nparties = ['client-O']\n"
+    override = f"[[{table}.override]]\nclients = ['client-O']\n"
     scenario = load_scenario(write(tmp_path, PLAIN + override), ["data.transfer.max_samples=9"])
     key = rf"{table}\.override\.0\.clients='client-O'"
     with pytest.raises(

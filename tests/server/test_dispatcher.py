@@ -28,7 +28,7 @@ from tests.errors import codes, events
 from tests.server.clients import CLIENTS, dispatcher, reasons
 
 PUBLIC = PublicSet("transfer", ["one", "two"], 2)
-HONEST = metrics_content({"rows": 3})
+HONEST = metrics_content({"num_samples": 3})
 
 
 def ask_all(asker: RequestDispatcher, message_type: str = "train.teacher") -> list[str]:
@@ -41,10 +41,12 @@ def test_a_rejected_reply_is_asked_for_again_with_the_reason(tmp_path):
 
     def reply(client, fields):
         told.append((client, fields["attempt"], fields.get("rejected")))
-        return metrics_content({"rows": -1 if client == "b" and fields["attempt"] < 2 else 3})
+        return metrics_content(
+            {"num_samples": -1 if client == "b" and fields["attempt"] < 2 else 3}
+        )
 
     def accept(request, content):
-        if parse_metrics(content)["rows"] < 0:
+        if parse_metrics(content)["num_samples"] < 0:
             raise ReleaseError("Expected more rows.")
 
     asker = dispatcher(tmp_path, reply)
@@ -102,7 +104,7 @@ def test_a_client_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
         )
 
     asker = dispatcher(tmp_path, reply)
-    assert ask_all(asker, "query.answer") == ["b", "c"]
+    assert ask_all(asker, "query.predict") == ["b", "c"]
     asked.clear()
     assert ask_all(asker, "query.bias") == ["b", "c"]
     assert ask_all(asker, "evaluate.teacher") == ["a", "b", "c"]
@@ -111,11 +113,14 @@ def test_a_client_without_budget_is_asked_for_nothing_that_costs_any(tmp_path):
 
 
 def test_refusal_fields_reach_the_event_log_without_the_value(tmp_path):
-    error = PolicyError("No.", key="requests", value="secret", code="forbidden")
+    error = PolicyError("No.", key="allowed_requests", value="secret", code="forbidden")
     content = refusal_content(Failure.from_error(error))
     asker = dispatcher(tmp_path, lambda client, fields: content)
     ask_all(asker)
-    assert len(events(asker.folder, error="PolicyError", key="requests", code="forbidden")) == 3
+    assert (
+        len(events(asker.folder, error="PolicyError", key="allowed_requests", code="forbidden"))
+        == 3
+    )
     assert "secret" not in repr(content)
 
 
@@ -152,15 +157,15 @@ def released(fields, **changes) -> RecordDict:
 )
 def test_an_account_that_no_client_writes_harms_nobody_else(account, tmp_path):
     def reply(client, fields):
-        return released(fields, account=account if client == "a" else PrivacyCost())
+        return released(fields, privacy_cost=account if client == "a" else PrivacyCost())
 
     asker = dispatcher(tmp_path, reply, retries=0)
-    store = PredictionStore(tmp_path / "intake", PUBLIC, "l", 2)
-    requests = [Request(client, "query.answer", client) for client in CLIENTS]
+    store = PredictionStore(tmp_path / "teacher_predictions", PUBLIC, "l", 2)
+    requests = [Request(client, "query.predict", client) for client in CLIENTS]
     asker.request_chunk(store, (0, 2), requests, "answers")
     assert [client for client in CLIENTS if store.received_chunks(client)] == ["b", "c"]
     assert [entry["client"] for entry in asker.folder.records("ledger")] == ["b", "c"]
-    assert "account" in reasons(asker)[0]
+    assert "privacy_cost" in reasons(asker)[0]
 
 
 def test_a_quorum_is_enough_and_less_is_not(tmp_path, monkeypatch):

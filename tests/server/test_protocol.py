@@ -15,7 +15,7 @@ from server.protocol import cap_sample_counts, discover_clients, send_public_tex
 from server.store import PublicSet
 from tests.server.clients import CLIENTS, dispatcher, reasons
 
-HONEST = {"client": "x", "rows": 3, "label_id": "l", "teacher": "bow"}
+HONEST = {"client": "x", "num_samples": 3, "label_id": "l", "teacher": "bow"}
 
 
 def test_clients_are_known_by_the_names_they_tell(tmp_path):
@@ -34,9 +34,9 @@ def test_clients_are_known_by_the_names_they_tell(tmp_path):
     [
         ({"client": "d"}, "be one of ['c']"),
         ({"client": "b"}, "be one of ['c']"),
-        ({"rows": -1}, "whole number"),
-        ({"rows": "3"}, "whole number"),
-        ({"rows": 10**15}, "whole number"),
+        ({"num_samples": -1}, "whole number"),
+        ({"num_samples": "3"}, "whole number"),
+        ({"num_samples": 10**15}, "whole number"),
         ({"label_id": "other"}, "label_id"),
     ],
 )
@@ -56,17 +56,17 @@ def test_a_client_that_describes_itself_badly_is_left_out(change, reason, tmp_pa
     [
         ({"accuracy": 7.0}, "lie in 0..1"),
         ({"nll": -1.0}, "lie in 0..27.631"),
-        ({"rows": 1e300}, "lie in 0.."),
-        ({"size": 3}, "be rows, accuracy"),
-        ({"accuracy": None}, "be rows, accuracy"),
+        ({"num_samples": 1e300}, "lie in 0.."),
+        ({"size": 3}, "be num_samples, accuracy"),
+        ({"accuracy": None}, "be num_samples, accuracy"),
         ({"personal_accuracy": 1.0}, "personal_ece"),
     ],
 )
 def test_only_measures_are_taken_for_measures(change, reason):
     """The report reads them by name."""
-    figures = {"rows": 3, "accuracy": 1.0, "macro_f1": 1.0, "nll": 27.631, "ece": 0.0}
-    personal = {f"personal_{name}": 0.5 for name in figures if name != "rows"}
-    for honest in ({"rows": 0}, figures, figures | personal):
+    figures = {"num_samples": 3, "accuracy": 1.0, "macro_f1": 1.0, "nll": 27.631, "ece": 0.0}
+    personal = {f"personal_{name}": 0.5 for name in figures if name != "num_samples"}
+    for honest in ({"num_samples": 0}, figures, figures | personal):
         assert parse_local_metrics(metrics_content(honest)) == honest
     wrong = {name: value for name, value in (figures | change).items() if value is not None}
     with pytest.raises(ReleaseError, match=reason):
@@ -80,7 +80,7 @@ def test_public_texts_go_out_whole_to_those_that_take_them(tmp_path):
         if client == "b" and fields["start"] == 2:
             raise RuntimeError
         received[client] += json.loads(fields["texts"])
-        return metrics_content({"rows": len(received[client])})
+        return metrics_content({"num_samples": len(received[client])})
 
     texts = ["one", "two", "drei", "vier", "fünf"]
     asker = dispatcher(tmp_path, reply, retries=0)
@@ -91,7 +91,10 @@ def test_public_texts_go_out_whole_to_those_that_take_them(tmp_path):
 def test_a_client_counts_for_the_rows_agreed_on_at_most(tmp_path):
     folder, claims = RunDirectory(tmp_path), {"a": 10**12, "b": 400, "c": 900}
     assert cap_sample_counts(folder, claims) == claims, "a simulation has agreed on nothing"
-    write_json(folder.deployment, {"clients": {"a": {"rows": 500}, "b": {"rows": 500}, "c": {}}})
+    write_json(
+        folder.deployment,
+        {"clients": {"a": {"num_samples": 500}, "b": {"num_samples": 500}, "c": {}}},
+    )
     assert cap_sample_counts(folder, claims) == {"a": 500, "b": 400, "c": 900}
     (warning,) = folder.warnings()
     assert warning.startswith("a claims 1,000,000,000,000 private rows and counts for the 500")

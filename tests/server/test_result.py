@@ -46,12 +46,12 @@ def test_a_student_s_digest_is_of_what_makes_it_up(tmp_path):
 
 
 def test_knot_is_held_against_cross_entropy_of_the_same_targets(tmp_path):
-    as_they_came = {"targets": AggregationConfig(prior_correction="none")}
+    as_they_came = {"aggregation": AggregationConfig(prior_correction="none")}
     methods = (CrossEntropy(), CrossEntropy(**as_they_came), KNOT(), KNOT(**as_they_came))
     students = {m.key: np.eye(4)[[k]] * 0.6 + 0.1 for k, m in enumerate(methods)}
     outcome = RoundOutcome(RunDirectory(tmp_path), methods, None, None, None, students, {})
     favourites = {key: int(p.argmax()) for key, p in sharpness_controls(outcome).items()}
     assert favourites == {
-        "sharpness-control/knot/mixture/size": 0,
-        "sharpness-control/knot/mixture/size/prior-none": 1,
+        "entropy-matched/knot/mixture/size": 0,
+        "entropy-matched/knot/mixture/size/prior_correction-none": 1,
     }

@@ -43,9 +43,11 @@ def signing(
     def reply(client: str, fields: dict[str, object]) -> RecordDict:
         request, name = str(fields["request_id"]), (names or {}).get(client, client)
         described = request.startswith("describe")
-        facts_of_client = {"client": name, "rows": 3, "label_id": "l", "teacher": "bow"}
+        facts_of_client = {"client": name, "num_samples": 3, "label_id": "l", "teacher": "bow"}
         content = (
-            description_content(facts_of_client) if described else metrics_content({"rows": 3})
+            description_content(facts_of_client)
+            if described
+            else metrics_content({"num_samples": 3})
         )
         kind, data = "describe" if described else "train", encode_content(content)
         entry = metrics_entry(name, request, kind, get_metric_names(content), data)
@@ -61,7 +63,7 @@ def signing(
 
 def train(asker, clients=CLIENTS) -> list[str]:
     requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
-    return asker.ask(requests, accept_metrics)
+    return asker.send(requests, accept_metrics)
 
 
 def test_what_a_client_has_signed_stands_in_the_server_s_ledger_and_comes_back(run):
@@ -96,7 +98,9 @@ def test_one_client_that_answers_as_another_is_named_and_the_other_is_heard(run)
 
 def test_replies_without_a_signature_are_no_use(run):
     def reply(client, fields):
-        return description_content({"client": client, "rows": 3, "label_id": "l", "teacher": "bow"})
+        return description_content(
+            {"client": client, "num_samples": 3, "label_id": "l", "teacher": "bow"}
+        )
 
     asker = dispatcher(run.root, reply, retries=0)
     with pytest.raises(QuorumError, match="describe"):

@@ -89,7 +89,9 @@ def test_a_block_whose_line_was_torn_by_a_kill_is_asked_for_again(tmp_path):
     again = probability_store(tmp_path)
     assert again.missing_chunks("a") == BLOCKS[2:]
     accept(again, "a", probabilities(BLOCKS[2]))
-    assert [json.loads(line)["rows"] for line in log.read_text().splitlines()[-1:]] == [[8, 10]]
+    assert [json.loads(line)["row_range"] for line in log.read_text().splitlines()[-1:]] == [
+        [8, 10]
+    ]
     assert again.load_predictions({"a": 1}).mask is None
 
 
@@ -105,7 +107,7 @@ def test_bias_vectors_lie_beside_the_probabilities(tmp_path):
     for client in "ba":
         accept(store, client, probabilities(BLOCKS[0]))
         bias = release("statistic", (0, 50), bias=PROBS[ord(client) - ord("a")])
-        with pytest.raises(ReleaseError, match="rows"):
+        with pytest.raises(ReleaseError, match="row_range"):
             store.check_vector("bias", bias, 60)
         store.check_vector("bias", bias, 50)
         assert not store.has_vector(client, "bias")

@@ -92,7 +92,7 @@ def test_rows_lie_where_their_subclass_pulls():
 def test_the_page_shows_what_the_server_wrote(run):
     folder, method = run
     facts = read_json(next((folder / "0" / "subclasses").glob("*.json")))
-    assert facts["heads"] == ["one", "two"] and facts["labels"] == ["no", "yes"]
+    assert facts["heads"] == ["one", "two"] and facts["class_names"] == ["no", "yes"]
     section = subclass_section(load_results(folder))
     assert "<h2>Subclasses</h2>" in section and f"{method}, seed 0" in section
     assert "public text &lt;0&gt;" in section and "public text <0>" not in section

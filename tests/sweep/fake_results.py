@@ -27,7 +27,7 @@ def fake_results(
     points = [
         EvaluatedTrial(
             Trial(
-                {"student.hidden": 2**number},
+                {"student.hidden_size": 2**number},
                 scenario.model_copy(update={"name": f"point-{number}"}),
             ),
             TrialResult({seed: {"knot": {SCORE: row[seed], COST: cost}} for seed in seeds}),
@@ -36,7 +36,7 @@ def fake_results(
     ]
     measures = {SCORE: Metric("Agreement", higher), COST: Metric("Bytes", False)}
     measures["size"] = Metric("Size", False)
-    keys, method = ("student.hidden",), 0
+    keys, method = ("student.hidden_size",), 0
     return SweepResults(
         "small", folder / "sweep", keys, tuple(seeds), measures, method, tuple(points)
     )
@@ -64,7 +64,12 @@ def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
             point.scenario.folder(), seeds=found.seeds, clients=clients, rows=120 - 30 * index
         )
         epsilon = 10.0**index if unit else None
-        entry = {"kind": "probabilities", "rows": [0, 9], "figures": [], "mechanism": name}
+        entry = {
+            "kind": "probabilities",
+            "row_range": [0, 9],
+            "metric_names": [],
+            "mechanism": name,
+        }
         entry |= {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": epsilon}
         for seed in point.folders:
             write_fake_audit(seed.root, clients, 0.8 - 0.1 * index)

@@ -33,7 +33,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def test_point_is_the_scenario_that_the_same_set_options_give(file: Path) -> None:
-    values = {"student.hidden": 8, "clients.partition": {"by": "dirichlet", "alpha": 0.1}}
+    values = {"student.hidden_size": 8, "clients.partition": {"by": "dirichlet", "alpha": 0.1}}
     point = SweepFile(file, ("seeds=[1]",)).make_trial(values)
     same = load_scenario(file, ["seeds=[1]", *point.overrides])
     assert point.scenario == same
@@ -41,7 +41,7 @@ def test_point_is_the_scenario_that_the_same_set_options_give(file: Path) -> Non
 
 
 def test_sweep_table_changes_no_run(file: Path) -> None:
-    swept = load_scenario(file, ['sweep={ grid = { "student.hidden" = [8] } }'])
+    swept = load_scenario(file, ['sweep={ grid = { "student.hidden_size" = [8] } }'])
     assert swept.sweep is not None
     assert swept.folder() == load_scenario(file).folder()
 
@@ -54,11 +54,11 @@ def test_values_survive_the_command_line(value: object) -> None:
 
 
 def test_all_bad_settings_are_told_at_once_with_what_is_wrong(file: Path) -> None:
-    grid = {"student.hiden": [8], "student.epochs": [1, 0, -1]}
+    grid = {"student.hiden_size": [8], "student.epochs": [1, 0, -1]}
     with pytest.raises(ScenarioError) as error:
         SweepFile(file).check(iter_grid(grid))
     errors = error.value.flatten()
-    assert errors[0].suggestion == "hidden"
+    assert errors[0].suggestion == "hidden_size"
     assert [e.value for e in errors if e.key == "student.epochs"] == [0, -1]
 
 
@@ -75,26 +75,26 @@ def test_grid_has_every_combination_and_its_corners_every_value() -> None:
 
 
 def test_keys_are_named_as_short_as_they_can_be_told_apart() -> None:
-    values = {"student.hidden": 1, "teacher.hidden": 2, "clients.partition.alpha": 0.1}
-    assert format_params(values) == "student.hidden = 1, teacher.hidden = 2, alpha = 0.1"
+    values = {"student.hidden_size": 1, "teacher.hidden_size": 2, "clients.partition.alpha": 0.1}
+    assert format_params(values) == "student.hidden_size = 1, teacher.hidden_size = 2, alpha = 0.1"
 
 
 @pytest.mark.parametrize(
     ("overrides", "grid", "message"),
     [
         ([], [], "grid"),
-        ([], ["student.hidden"], "--grid"),
-        ([], ["student.hidden=8"], "list"),
+        ([], ["student.hidden_size"], "--grid"),
+        ([], ["student.hidden_size=8"], "list"),
         ([], ["method.0.weights=[size,norm]"], "quotes around texts"),
-        ([], ["student.hidden=[8,8]"], "once"),
+        ([], ["student.hidden_size=[8,8]"], "once"),
         ([], ["seeds=[0,1]"], "changes results"),
         ([], ["student.epoch=[1]"], "epochs"),
-        ([], [f"student.hidden={list(range(1, 600))}"], "--yes"),
-        (["run.backend=remote"], ["student.hidden=[8]"], "remote"),
+        ([], [f"student.hidden_size={list(range(1, 600))}"], "--yes"),
+        (["run.backend=remote"], ["student.hidden_size=[8]"], "remote"),
         (["sweep.objective=transfer/agrement"], ["student.epochs=[1]"], "'transfer/agreement'"),
         (["sweep.objective=server/accuracy"], ["student.epochs=[1]"], "transfer/agreement"),
         (["sweep.method_index=2"], ["student.epochs=[1]"], "number of methods"),
-        ([], ['student=[{ model = "bow" }, { model = "bow", steps = 9 }]'], "'test/accuracy'"),
+        ([], ['student=[{ model = "bow" }, { model = "bow", max_steps = 9 }]'], "'test/accuracy'"),
     ],
 )
 def test_sweeps_that_cannot_be_are_refused(
@@ -109,7 +109,7 @@ def test_points_with_the_same_resolved_configuration_are_refused() -> None:
         plan_sweep("quickstart", grid=["release=[{}, {encoding='float16'}]"])
 
 
-@pytest.mark.parametrize("key", ["objective", "against"])
+@pytest.mark.parametrize("key", ["objective", "tradeoff_metric"])
 def test_topic_models_have_no_epsilon_to_go_by(key: str) -> None:
     with pytest.raises(ScenarioError, match=f"{key}='epsilon' to be a measure"):
         plan_sweep(
@@ -136,8 +136,8 @@ def test_tables_that_cannot_be_are_refused(
 
 
 def test_keys_need_no_quotes() -> None:
-    quoted = SweepConfig(grid={"student.hidden": [1]}, objective="test/accuracy")
-    assert SweepConfig(grid={"student": {"hidden": [1]}}, objective="test/accuracy") == quoted
+    quoted = SweepConfig(grid={"student.hidden_size": [1]}, objective="test/accuracy")
+    assert SweepConfig(grid={"student": {"hidden_size": [1]}}, objective="test/accuracy") == quoted
 
 
 def test_search_without_its_package_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -155,9 +155,9 @@ def plan(file: Path, overrides: tuple[str, ...], grid: dict[str, list[object]]) 
 
 
 def test_sweep_says_what_has_changed_but_not_for_more_values_and_seeds(file: Path) -> None:
-    assert plan(file, (), {"student.hidden": [8]}).write_manifest() == []
-    more = ("seeds=[0,1]", "student.hidden=3")
-    assert plan(file, more, {"student.hidden": [8, 16]}).write_manifest() == []
-    other = plan(file, ("teacher.epochs=5",), {"student.hidden": [8]})
+    assert plan(file, (), {"student.hidden_size": [8]}).write_manifest() == []
+    more = ("seeds=[0,1]", "student.hidden_size=3")
+    assert plan(file, more, {"student.hidden_size": [8, 16]}).write_manifest() == []
+    other = plan(file, ("teacher.epochs=5",), {"student.hidden_size": [8]})
     assert other.write_manifest() == ["teacher.epochs"]
     assert other.write_manifest() == []

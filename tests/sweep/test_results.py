@@ -53,6 +53,6 @@ def test_setting_that_was_given_up_is_no_candidate(tmp_path: Path) -> None:
 
 def test_page_shows_every_setting_and_leads_to_its_report(tmp_path: Path) -> None:
     page = write_fake_page(tmp_path, [[0.5, 0.6], [0.7, 0.8]], [100, 200]).read_text("utf-8")
-    assert "fedkd run small.toml --set student.hidden=2" in page
+    assert "fedkd run small.toml --set student.hidden_size=2" in page
     assert page.count('<table class="strips"') == page.count("<svg") == 1
     assert "No test row had a say" in page

@@ -96,7 +96,7 @@ def kill_after_one_run(folder: Path, *arguments: str) -> None:
 def test_sweep_is_the_same_on_any_number_of_workers_after_a_kill_and_as_single_runs(
     tmp_path: Path,
 ) -> None:
-    grid, sweeps = "student.hidden=[0,8]", []
+    grid, sweeps = "student.hidden_size=[0,8]", []
     for workers in (1, 2):
         home = tmp_path / str(workers)
         home.mkdir()
@@ -105,14 +105,14 @@ def test_sweep_is_the_same_on_any_number_of_workers_after_a_kill_and_as_single_r
             kill_after_one_run(home, str(file), "--grid", grid)
         sweeps.append(run_sweep(plan_sweep(file, grid=[grid], workers=workers)))
     one, two = (read_json(sweep.folder / "sweep.json") for sweep in sweeps)
-    for point in (*one["points"], *two["points"]):
+    for point in (*one["trials"], *two["trials"]):
         for student in point["seeds"]["0"].values():
             assert student.pop("bytes") > 0  # a run that was killed may ask for an answer again
     assert one == two
     for hidden in (0, 8):
-        single = load_scenario(tmp_path / "1" / "small.toml", [f"student.hidden={hidden}"])
+        single = load_scenario(tmp_path / "1" / "small.toml", [f"student.hidden_size={hidden}"])
         assert is_complete(Trial({}, single)), "`fedkd run` would find it"
-        other = load_scenario(tmp_path / "2" / "small.toml", [f"student.hidden={hidden}"])
+        other = load_scenario(tmp_path / "2" / "small.toml", [f"student.hidden_size={hidden}"])
         assert same_result(RunDirectory(single.folder(0)), RunDirectory(other.folder(0)))
 
 
@@ -121,19 +121,19 @@ def test_faulty_setting_is_told_and_the_others_are_compared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
-    plan = plan_sweep(file, grid=["student.hidden=[0,8]"])
+    plan = plan_sweep(file, grid=["student.hidden_size=[0,8]"])
     broken = plan.trials[1].scenario.folder()
 
-    from fedkd.sweep import evaluation as measuring
+    from fedkd.sweep import evaluation
 
-    run = measuring.run_scenario
+    run = evaluation.run_scenario
 
     def run_or_fail(scenario: Scenario) -> object:
         if scenario.folder() == broken:
             raise ValueError("no room")
         return run(scenario)
 
-    monkeypatch.setattr(measuring, "run_scenario", run_or_fail)
+    monkeypatch.setattr(evaluation, "run_scenario", run_or_fail)
     results = run_sweep(plan)
     fine, faulty = (measured.result.error for measured in results.trials)
     assert fine == ""

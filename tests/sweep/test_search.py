@@ -14,19 +14,19 @@ from fedkd.sweep.search import OptunaSearch
 
 SPACE = {
     "student.learning_rate": {"low": 1e-4, "high": 1.0, "log": True},
-    "student.hidden": {"low": 8, "high": 64},
-    "clients.partition": [{"by": "iid"}, {"by": "shards", "shards": 2}],
+    "student.hidden_size": {"low": 8, "high": 64},
+    "clients.partition": [{"by": "iid"}, {"by": "shards", "shards_per_client": 2}],
 }
 Asked = list[tuple[int, int, TrialParams]]
 
 
 def settings(**changes: object) -> SweepConfig:
-    return SweepConfig(**{"space": SPACE, "trials": 14, "batch": 3} | changes)
+    return SweepConfig(**{"space": SPACE, "num_trials": 14, "parallel_trials": 3} | changes)
 
 
 def loss(values: TrialParams, seeds: int) -> float:
     by = 0.1 if values["clients.partition"] == {"by": "iid"} else 0.0
-    return (values["student.hidden"] - 40) ** 2 / 900 + by + 0.01 * seeds
+    return (values["student.hidden_size"] - 40) ** 2 / 900 + by + 0.01 * seeds
 
 
 def search(folder: Path, table: SweepConfig, asked: Asked, calls: int = 10**6) -> None:
@@ -67,7 +67,7 @@ def test_every_setting_lies_in_the_space_and_has_all_seeds_unless_it_was_given_u
     assert set(runs.values()) > {3}, "some are given up, some are not"
     for _, _, values in asked:
         assert 1e-4 <= values["student.learning_rate"] <= 1
-        assert isinstance(values["student.hidden"], int)
+        assert isinstance(values["student.hidden_size"], int)
         assert values["clients.partition"] in SPACE["clients.partition"]
     study = optuna.load_study(study_name=None, storage=f"sqlite:///{tmp_path / 'study.db'}")
     states = {trial.number: trial.state.name for trial in study.trials}
@@ -76,7 +76,7 @@ def test_every_setting_lies_in_the_space_and_has_all_seeds_unless_it_was_given_u
 
 def test_search_without_pruning_runs_all_seeds_of_a_setting_at_once(tmp_path: Path) -> None:
     asked: Asked = []
-    search(tmp_path, settings(prune=False, trials=4), asked)
+    search(tmp_path, settings(prune=False, num_trials=4), asked)
     assert [(number, seeds) for number, seeds, _ in asked] == [(n, 3) for n in range(4)]
 
 
@@ -87,5 +87,5 @@ def test_setting_that_cannot_be_measured_does_not_stop_the_search(tmp_path: Path
         drawn.extend(values)
         return dict.fromkeys(values)
 
-    OptunaSearch(settings(trials=5), 1, seed=0, maximize=True, folder=tmp_path).run(evaluate)
+    OptunaSearch(settings(num_trials=5), 1, seed=0, maximize=True, folder=tmp_path).run(evaluate)
     assert drawn == list(range(5))

@@ -20,7 +20,7 @@ from flwr.clientapp import ClientApp
 from clients.app import app
 from clients.faults import ClientCrashError
 from fedkd._flower.serde import decode_content, encode_content
-from fedkd.protocol.messages import ARRAYS, DESCRIPTION, METADATA, METRICS, refusal_content
+from fedkd.protocol.messages import ARRAYS, DESCRIPTION, METADATA, METRICS, Failure, refusal_content
 
 Spoil = Callable[[RecordDict], RecordDict | None]  # changes an honest reply, or returns another
 Table = Mapping[str, Mapping[str, Spoil]]
@@ -39,7 +39,7 @@ def told(record: str, **changes: Any) -> Spoil:
 
 
 def account(text: str) -> Spoil:
-    return told(METADATA, account=text)
+    return told(METADATA, privacy_cost=text)
 
 
 def array(change: Callable[[np.ndarray], np.ndarray], name: str = "probs") -> Spoil:
@@ -105,20 +105,20 @@ DESCRIPTIONS: Mapping[str, Spoil] = {
     "another client's name": told(DESCRIPTION, client="food"),
     "a path for a name": told(DESCRIPTION, client="../../intake"),
     "no name": told(DESCRIPTION, client=None),
-    "fewer rows than none": told(DESCRIPTION, rows=-1),
-    "more rows than there are": told(DESCRIPTION, rows=10**15),
-    "a boolean for a number": told(DESCRIPTION, rows=True),
-    "a text for a number": told(DESCRIPTION, rows="12"),
-    "a list for a number": told(DESCRIPTION, rows=[12]),
+    "fewer rows than none": told(DESCRIPTION, num_samples=-1),
+    "more rows than there are": told(DESCRIPTION, num_samples=10**15),
+    "a boolean for a number": told(DESCRIPTION, num_samples=True),
+    "a text for a number": told(DESCRIPTION, num_samples="12"),
+    "a list for a number": told(DESCRIPTION, num_samples=[12]),
     "control characters": told(DESCRIPTION, teacher="\x1b[2Jbow"),
     "other labels": told(DESCRIPTION, label_id="0" * 64),
 }
 FIGURES: Mapping[str, Spoil] = {
-    "a figure that is no number": told(METRICS, rows=float("nan")),
-    "an infinite figure": told(METRICS, rows=float("inf")),
-    "a list for a figure": told(METRICS, rows=[1.0, 2.0]),
+    "a figure that is no number": told(METRICS, num_samples=float("nan")),
+    "an infinite figure": told(METRICS, num_samples=float("inf")),
+    "a list for a figure": told(METRICS, num_samples=[1.0, 2.0]),
     "a figure with a wild name": told(METRICS, **{"\x1b]0;rows": 1}),
-    "texts for figures": instead(RecordDict({METRICS: ConfigRecord({"rows": "12"})})),
+    "texts for figures": instead(RecordDict({METRICS: ConfigRecord({"num_samples": "12"})})),
     "nothing at all": instead(RecordDict()),
     "a record too many": beside("weights", ArrayRecord({"layer": Array(np.zeros(3))})),
     "a huge text": told(METRICS, **{"x" * 100_000: 1}),
@@ -150,7 +150,7 @@ ANSWERS: Mapping[str, Spoil] = {
     "rows that sum to two": array(lambda probs: probs * 2),
     "codes out of range": array(lambda probs: np.full(probs.shape, 255, np.uint8)),
     "an array too many": beside(ARRAYS, ArrayRecord({"x": Array(np.zeros(3, "f4"))})),
-    "an answer to another request": told(METADATA, request_id="answer/transfer/food/0-64"),
+    "an answer to another request": told(METADATA, request_id="predict/transfer/food/0-64"),
     "other rows": told(METADATA, start=1),
     "another public set": told(METADATA, transfer_id="0" * 64),
     "another kind of release": told(METADATA, kind="topics"),
@@ -162,7 +162,9 @@ ANSWERS: Mapping[str, Spoil] = {
         json.dumps({"event": {"name": "gaussian", "noise": 1, "count": 10**40}})
     ),
     "an account with keys of its own": account('{"cost": 1}'),
-    "a budget that is not spent": instead(refusal_content("BudgetError: \x1b[2J" + "x" * 5_000)),
+    "a budget that is not spent": instead(
+        refusal_content(Failure("BudgetError: \x1b[2J" + "x" * 5_000, "BudgetError"))
+    ),
 }
 FOLLOW_UPS: Mapping[str, Spoil] = {
     "subclasses that are no numbers": array(cell(np.nan), "subclasses"),
@@ -172,7 +174,7 @@ FOLLOW_UPS: Mapping[str, Spoil] = {
 CLASSIFICATION: Table = {
     "describe": DESCRIPTIONS,
     "train": FIGURES,
-    "answer": ANSWERS,
+    "predict": ANSWERS,
     "further": FOLLOW_UPS,
 }
 TOPICS: Table = {
@@ -180,7 +182,7 @@ TOPICS: Table = {
         "words without a document": array(lambda counts: counts * 0, "frequencies"),
         "words that write on the screen": array(cell(27), "words"),
     },
-    "train": {"more topics than words": told(METRICS, topics=1e9)},
+    "train": {"more topics than words": told(METRICS, num_topics=1e9)},
     "summary": {"words beyond the vocabulary": array(cell(65_535), "top_words")},
     "topics": {"a variance beyond all numbers": array(cell(60_000), "log_variance")},
 }

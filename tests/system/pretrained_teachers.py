@@ -30,7 +30,7 @@ from fedkd.privacy.ledger_comparison import LedgerComparison, compare_ledgers
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 from tests.system.deployment import deployed
 
 LABELS = ("neg", "pos")
@@ -85,20 +85,20 @@ class FiveClients:
         )
         with single_thread():
             bert = model.build(2, seed=0, public_texts=others[0], fit_texts=others[0])
-            training.fit(bert, others[0], training.hard_label_loss(others[1]), model, seed=0)
+            trainer.fit(bert, others[0], trainer.hard_label_loss(others[1]), model, seed=0)
         bert.save(self.folder / "bert", ("BAD", "GOOD"))
         (self.folder / "bert" / "fedkd.json").unlink()  # as anybody's folder of transformers
 
     def scenario(self, backend: str) -> Scenario:
         """Return the one scenario of all engines; only ``run`` differs, which alters no result."""
         teachers: list[dict[str, Any]] = [
-            {"name": str(self.folder / "pipeline.onnx"), "labels": {"0": "neg", "1": "pos"}},
-            {"name": str(self.folder / "bert"), "labels": {"BAD": "neg", "GOOD": "pos"}},
-            {"model": "answers", "path": str(self.folder / "answers.parquet")},
+            {"name": str(self.folder / "pipeline.onnx"), "label_map": {"0": "neg", "1": "pos"}},
+            {"name": str(self.folder / "bert"), "label_map": {"BAD": "neg", "GOOD": "pos"}},
+            {"model": "predictions", "path": str(self.folder / "answers.parquet")},
             {
-                **{"model": "prompt", "name": self.language_model, "examples": 4},
+                **{"model": "prompt", "name": self.language_model, "shots_per_class": 4},
                 **{"instruction": "", "template": "Review: {text}\nSentiment:"},
-                "words": {"neg": "negative", "pos": "positive"},
+                "verbalizer": {"neg": "negative", "pos": "positive"},
             },
         ]
         override = [{"clients": [i], "model": "frozen"} | table for i, table in enumerate(teachers)]
@@ -106,12 +106,12 @@ class FiveClients:
         return parse_scenario(
             {
                 "name": "finished-teachers",
-                "data": {"source": files, "transfer": {"rows": self.transfer}},
+                "data": {"source": files, "transfer": {"max_samples": self.transfer}},
                 "clients": {"count": 5, "partition": {"by": "iid"}},
                 "teacher": {"model": "bow", "override": override},
                 "student": {"model": "bow"},
                 "method": [{"name": "cross-entropy"}],
-                "run": {"out": str(self.folder / backend), "backend": backend},
+                "run": {"output_dir": str(self.folder / backend), "backend": backend},
             }
         )
 

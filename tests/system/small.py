@@ -23,16 +23,16 @@ UNLIKE_TEACHERS = {
     "model": "bow",
     "epochs": 4,
     "override": [
-        {"clients": [1], "hidden": 8},
+        {"clients": [1], "hidden_size": 8},
         {"clients": [2], "model": "callable", "function": "tests.custom_teacher:guess_moods"},
         {
             "clients": [3],
             "model": "transformer",
-            "layers": 1,
-            "width": 16,
-            "heads": 2,
-            "vocabulary": 300,
-            "max_tokens": 32,
+            "num_layers": 1,
+            "hidden_size": 16,
+            "num_heads": 2,
+            "vocab_size": 300,
+            "max_length": 32,
             "epochs": 1,
         },
     ],
@@ -46,16 +46,16 @@ def small(out: Path, **changes: Any) -> Scenario:
         "seeds": [0],
         "data": {
             "source": "generated:moods",
-            "domain": "domain",
-            "transfer": {"from": "train", "rows": 150},
-            "rows": 800,
+            "domain_column": "domain",
+            "transfer": {"from": "train", "max_samples": 150},
+            "max_samples": 800,
         },
         "labels": {"geometry": "coordinates"},
         "clients": {"count": 4, "partition": {"by": "domain"}},
         "teacher": {"model": "bow", "epochs": 4},
         "student": {"model": "bow", "epochs": 4},
         "method": [{"name": "knot"}, {"name": "cross-entropy"}],
-        "run": {"out": str(out), "chunk_size": 64},
+        "run": {"output_dir": str(out), "chunk_size": 64},
     }
     return parse_scenario(values | changes)
 
@@ -83,7 +83,7 @@ def own_rows(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
 def same_result(one: RunDirectory, two: RunDirectory) -> bool:
     """Whether intake, students and every measure of two runs are the same."""
     first, second = read_json(one.result), read_json(two.result)
-    return all(first[key] == second[key] for key in ("hashes", "methods", "references"))
+    return all(first[key] == second[key] for key in ("hashes", "methods", "baselines"))
 
 
 # A shell's background jobs inherit deafness to interrupts, and so would the command they test.

@@ -16,7 +16,7 @@ from fedkd.task import make_plan
 from tests.system.small import Recorder, run, small
 
 TARGETS = {"abstain": "density-ratio"}
-VECTORS = ("query.bias", "query.domain")
+VECTORS = ("query.bias", "query.density_ratio")
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def traffic(tmp_path_factory):
     """Every message of one run, as the bytes that crossed."""
     recorder = Recorder()
     methods = [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy"}]
-    scenario = small(tmp_path_factory.mktemp("wire"), method=methods, targets=TARGETS)
+    scenario = small(tmp_path_factory.mktemp("wire"), method=methods, aggregation=TARGETS)
     return run(scenario, tap=recorder), recorder.messages
 
 
@@ -38,8 +38,8 @@ def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
         if direction == "down":
             assert set(content) == {"request"}
             told |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
-        elif message_type in ("query.answer", *VECTORS):
-            identifier = str(content.config_records["release.facts"]["request_id"])
+        elif message_type in ("query.predict", *VECTORS):
+            identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
             told |= set(release.arrays)
             assert release.transfer_id in public
@@ -49,17 +49,17 @@ def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
             told |= set(record)
     assert names == {
         ("down", "query.describe"): set(),
-        ("up", "query.describe"): {"client", "rows", "label_id", "teacher"},
+        ("up", "query.describe"): {"client", "num_samples", "label_id", "teacher"},
         ("down", "train.teacher"): set(),
-        ("up", "train.teacher"): {"rows", "epochs"},
-        ("down", "query.answer"): {"set", "start", "stop", "transfer_id"},
-        ("up", "query.answer"): {"probs"},
+        ("up", "train.teacher"): {"num_samples", "epochs"},
+        ("down", "query.predict"): {"set", "start", "stop", "transfer_id"},
+        ("up", "query.predict"): {"probs"},
         ("down", "query.bias"): {"transfer_id"},
         ("up", "query.bias"): {"bias"},
-        ("down", "query.domain"): {"transfer_id", "test_id"},
-        ("up", "query.domain"): {"ratios"},
+        ("down", "query.density_ratio"): {"transfer_id", "test_id"},
+        ("up", "query.density_ratio"): {"ratios"},
         ("down", "evaluate.teacher"): set(),
-        ("up", "evaluate.teacher"): {"rows", "accuracy", "macro_f1", "nll", "ece"},
+        ("up", "evaluate.teacher"): {"num_samples", "accuracy", "macro_f1", "nll", "ece"},
     }
 
 
@@ -113,13 +113,13 @@ def test_both_ledgers_agree(traffic):
 def test_plan_foretells_the_bytes_of_the_answers(traffic, tmp_path):
     _, messages = traffic
     methods = [{"name": "knot", "weights": "bias"}]
-    plan = make_plan(small(tmp_path, method=methods, targets=TARGETS))
+    plan = make_plan(small(tmp_path, method=methods, aggregation=TARGETS))
     for node, planned in zip(
         sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
             len(data)
             for way, kind, client, data in messages
-            if way == "up" and client == node and kind in ("query.answer", *VECTORS)
+            if way == "up" and client == node and kind in ("query.predict", *VECTORS)
         )
         assert abs(sent - planned.sent_bytes) <= 0.02 * sent

@@ -23,7 +23,7 @@ def check_figures(folder: RunDirectory, silent: dict[str, list[str]]) -> None:
     """Check that clients tell what the server of a simulation finds on their test rows."""
     result = read_json(folder.result)
     main = next(iter(result["methods"]))
-    assert result["student_at_clients"] == {"method": main, **silent}
+    assert result["client_evaluation"] == {"method": main, **silent}
     for name, client in result["clients"].items():
         assert ("student" in client) == all(name not in names for names in silent.values())
         if "student" in client:
@@ -34,19 +34,19 @@ def check_figures(folder: RunDirectory, silent: dict[str, list[str]]) -> None:
 
 def test_clients_find_what_a_simulation_knows_and_nothing_else_changes(honest, tmp_path):
     folder = run(small(tmp_path, clients=CLIENTS))
-    check_figures(folder, {"kept": [], "absent": []})
+    check_figures(folder, {"withheld": [], "absent": []})
     assert same_result(honest, folder)
 
 
 @pytest.fixture(scope="module")
 def reserved(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """A run with a client that takes no student, and one whose guarantee covers no average."""
-    private = {"name": "dp-sgd", "noise": 1.0, "steps": 2, "sample_rate": 0.1}
+    private = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 2, "sample_rate": 0.1}
     override: list[dict[str, Any]] = [
         {"clients": ["work"], "allow_student_evaluation": False},
         {"clients": ["travel"], "mechanism": private},
     ]
-    teacher = {"model": "bow", "features": 512, "epochs": 2}
+    teacher = {"model": "bow", "num_features": 512, "epochs": 2}
     return run(
         small(
             tmp_path_factory.mktemp("reserved"),
@@ -59,8 +59,8 @@ def reserved(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 
 
 def test_who_may_not_tell_keeps_the_figures(reserved):
-    check_figures(reserved, {"kept": ["travel"], "absent": ["work"]})
-    assert read_json(reserved.client(2) / "student.json")["student"]["rows"] > 0
+    check_figures(reserved, {"withheld": ["travel"], "absent": ["work"]})
+    assert read_json(reserved.client(2) / "student.json")["student"]["num_samples"] > 0
     assert not (reserved.client(3) / "student.json").exists()
     told = [e["client"] for e in reserved.records("ledger") if e["request"].startswith("student/")]
     assert sorted(told) == ["food", "music+sport"]
@@ -76,7 +76,7 @@ def test_report_says_who_told_nothing(reserved):
 def test_neither_silence_nor_nonsense_nor_a_stop_ends_the_run(tmp_path):
     def gone(message: Message, context: Context) -> Message:
         asked = message.metadata.message_type, context.node_config["partition-id"]
-        if asked == ("query.student", 3):
+        if asked == ("query.send_student", 3):
             raise RuntimeError("the disk is full")
         if asked == ("evaluate.student", 2):
             return Message(metrics_content({"accuracy": 7.0}), reply_to=message)
@@ -90,13 +90,13 @@ def test_neither_silence_nor_nonsense_nor_a_stop_ends_the_run(tmp_path):
     with pytest.raises(PowerCutError):
         run(scenario, tap=cut)
     folder = run(scenario, client_app=gone)  # type: ignore[arg-type]
-    check_figures(folder, {"kept": ["travel"], "absent": ["work"]})
+    check_figures(folder, {"withheld": ["travel"], "absent": ["work"]})
 
 
 def test_clients_of_a_secure_aggregation_are_asked_for_no_figures(tmp_path):
     method, privacy = [{"name": "cross-entropy"}], {"secure_aggregation": True}
     folder = run(small(tmp_path, clients=CLIENTS, method=method, privacy=privacy))
-    check_figures(folder, {"kept": ["food", "music+sport", "travel", "work"], "absent": []})
+    check_figures(folder, {"withheld": ["food", "music+sport", "travel", "work"], "absent": []})
     assert not [e for e in folder.records("events") if e["event"] == "unusable reply"]
 
 

@@ -35,7 +35,7 @@ def test_client_order_changes_nothing(tmp_path):
     names = ["food", "music", "sport", "travel"]
     hashes = []
     for order in (names, [names[2], names[0], names[3], names[1]]):
-        override = {"clients": [names[1]], "hidden": 8}
+        override = {"clients": [names[1]], "hidden_size": 8}
         scenario = small(
             tmp_path / "-".join(order),
             clients={"count": 4, "partition": {"by": "domain"}, "names": order},
@@ -48,7 +48,7 @@ def test_client_order_changes_nothing(tmp_path):
 def test_another_seed_gives_another_student(honest, tmp_path):
     other = read_json(run(small(tmp_path, seeds=[1])).result)["hashes"]
     first = read_json(honest.result)["hashes"]
-    assert other["intake"] != first["intake"]
+    assert other["teacher_predictions"] != first["teacher_predictions"]
     assert not set(other["student"].values()) & set(first["student"].values())
 
 
@@ -61,7 +61,9 @@ def copy_of(folder: RunDirectory, out: Path) -> RunDirectory:
     return copy
 
 
-@pytest.mark.parametrize("lost", ["students/cross-entropy", "intake", "evaluation"])
+@pytest.mark.parametrize(
+    "lost", ["students/cross-entropy", "teacher_predictions", "test_predictions"]
+)
 def test_resumed_run_equals_the_uninterrupted_one(honest, tmp_path, lost):
     shutil.rmtree(copy_of(honest, tmp_path).root / lost)
     assert same_result(honest, run(small(tmp_path)))
@@ -78,5 +80,5 @@ def test_references_that_were_lost_are_trained_again_and_nothing_else_is(tmp_pat
     (folder.root / "DONE").unlink()
     run_scenario(scenario)
     after = read_json(folder.result)
-    for key in ("hashes", "methods", "references"):
+    for key in ("hashes", "methods", "baselines"):
         assert after[key] == before[key]

@@ -18,11 +18,11 @@ from tests.system.small import run, small
 def test_a_run_with_codes_gives_nearly_the_student_of_a_run_without(
     encoding: str, names: tuple[str, ...] | None, loss: str, honest, tmp_path: Path
 ) -> None:
-    folder = run(small(tmp_path, release={"encoding": encoding, "top": 3}))
+    folder = run(small(tmp_path, release={"encoding": encoding, "top_k": 3}))
     for client in read_json(folder.result)["clients"]:
         stored = np.load(folder.transfer_predictions / client / "probs.npy", mmap_mode="r").dtype
         assert stored.names == names and (names or stored == np.uint8)
-    released = [entry["made"] for entry in folder.records("ledger") if entry["rows"]]
+    released = [entry["processing"] for entry in folder.records("ledger") if entry["row_range"]]
     assert released and all(loss in made for made in released)
     whole, fewer = read_json(honest.result), read_json(folder.result)
     for client, counts in fewer["bytes"].items():

@@ -31,7 +31,7 @@ class Faulty(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         reply = app(message, context)
         bad = context.node_config["partition-id"] == BAD_NODE
-        if bad and message.metadata.message_type == "query.answer":
+        if bad and message.metadata.message_type == "query.predict":
             request = message.content.config_records["request"]
             self.told.append(str(request.get("rejected", "")))
             if self._attempts is None or int(str(request["attempt"])) < self._attempts:
@@ -62,7 +62,7 @@ def test_quorum_goes_on_without_the_bad_client(honest, tmp_path):
     for client_ in good:
         answers = (honest.intake / client_ / "probs.npy").read_bytes()
         assert (folder.transfer_predictions / client_ / "probs.npy").read_bytes() == answers
-    references = read_json(folder.result)["references"]
+    references = read_json(folder.result)["baselines"]
     teachers = {name for name in references if name.startswith("teacher/")}
     assert teachers == {f"teacher/{client_}" for client_ in good}
 

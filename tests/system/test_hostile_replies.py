@@ -21,8 +21,8 @@ from tests.system.hostile import ANSWERS, CLASSIFICATION, SECURE_AGGREGATION, TO
 from tests.system.small import run, same_result, small
 from tests.topics.small_run import small_topics
 
-BOW = {"model": "bow", "hidden": 16, "epochs": 3}
-RUN = {"chunk_size": 64, "backoff": 0.0, "retries": 40}
+BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
+RUN = {"chunk_size": 64, "backoff": 0.0, "max_retries": 40}
 
 
 def classifiers(out: Path, **changes: Any) -> Scenario:
@@ -31,16 +31,16 @@ def classifiers(out: Path, **changes: Any) -> Scenario:
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         teacher=BOW,
         student=BOW,
-        method=[{"name": "cross-entropy"}, {"name": "lelp", "subclasses": 3}],
+        method=[{"name": "cross-entropy"}, {"name": "lelp", "num_subclasses": 3}],
         release={"encoding": "float32"},
-        run=RUN | {"out": str(out)},
+        run=RUN | {"output_dir": str(out)},
         **changes,
     )
 
 
 def topic_models(out: Path, **changes: Any) -> Scenario:
     clients = {"count": 4, "partition": {"by": "dirichlet", "alpha": 0.5}, "quorum": 3}
-    return small_topics(out, clients=clients, run=RUN | {"out": str(out)}, **changes)
+    return small_topics(out, clients=clients, run=RUN | {"output_dir": str(out)}, **changes)
 
 
 def secure_sums(out: Path, **changes: Any) -> Scenario:
@@ -49,7 +49,7 @@ def secure_sums(out: Path, **changes: Any) -> Scenario:
         clients={"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}, "quorum": 4},
         privacy={"secure_aggregation": True},
         method=[{"name": "cross-entropy"}],
-        run=RUN | {"out": str(out)},
+        run=RUN | {"output_dir": str(out)},
         **changes,
     )
 
@@ -78,9 +78,9 @@ def test_no_hostile_answer_keeps_the_others_from_being_stored(tmp_path):
         return content if changed is None else changed
 
     asker = dispatcher(tmp_path, reply, retries=len(hostile) - 1)
-    store = PredictionStore(tmp_path / "intake", public, "l", 4)
+    store = PredictionStore(tmp_path / "teacher_predictions", public, "l", 4)
     requests = [
-        Request(client, "query.answer", client, max_reply_bytes=100_000) for client in CLIENTS
+        Request(client, "query.predict", client, max_reply_bytes=100_000) for client in CLIENTS
     ]
     asker.request_chunk(store, (0, rows), requests, "answers")
     assert [client for client in CLIENTS if store.received_chunks(client)] == ["a", "c"]
@@ -91,7 +91,7 @@ def test_no_hostile_answer_keeps_the_others_from_being_stored(tmp_path):
 @pytest.mark.parametrize(
     ("scenario", "table", "silent"),
     [
-        (classifiers, CLASSIFICATION, "answer"),
+        (classifiers, CLASSIFICATION, "predict"),
         (topic_models, TOPICS, "vocabulary"),
         (secure_sums, SECURE_AGGREGATION, "keys"),
     ],
@@ -112,5 +112,5 @@ def test_hostile_replies_are_recorded_and_cost_their_client_alone(
         assert reason.startswith(("rejected: Expected", "refused: BudgetError")), (name, reason)
         assert reason.isprintable() and len(reason) < 1100, name
     second = list(read_json(attacked.root / "federation.json")["clients"])[1]
-    faults = {"rate": 1.0, "kinds": ["drop"], "stages": ["answer"], "clients": [second]}
+    faults = {"rate": 1.0, "kinds": ["drop"], "stages": ["predict"], "clients": [second]}
     assert same_result(attacked, run(scenario(tmp_path / "silenced", faults=faults)))

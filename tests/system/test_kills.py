@@ -17,7 +17,7 @@ from tests.system.small import PowerCutError, power_cut, run, same_result, small
 
 def answers_asked(folder: RunDirectory) -> int:
     """Return how many requests for answers this run has sent or got a reply to."""
-    return sum(record.get("kind") == "query.answer" for record in folder.records("wire"))
+    return sum(record.get("kind") == "query.predict" for record in folder.records("wire"))
 
 
 # While the clients describe themselves, train, answer, and measure.
@@ -88,12 +88,12 @@ def test_full_disk_is_told_and_nothing_is_lost(honest, tmp_path, monkeypatch):
 def test_delivered_transfer_set_gives_the_same_student(honest, tmp_path):
     data = {
         "source": "generated:moods",
-        "domain": "domain",
-        "transfer": {"from": "train", "rows": 150, "delivery": "server"},
-        "rows": 800,
+        "domain_column": "domain",
+        "transfer": {"from": "train", "max_samples": 150, "delivery": "server"},
+        "max_samples": 800,
     }
     folder = run(small(tmp_path, data=data))
     assert same_result(honest, folder)
     assert (folder.client(2) / "public" / "transfer.jsonl").is_file()
-    sent = [r for r in folder.records("wire") if r.get("kind") == "query.receive"]
+    sent = [r for r in folder.records("wire") if r.get("kind") == "query.send_public_data"]
     assert sent

@@ -16,24 +16,24 @@ from fedkd.errors import ReleaseError
 from fedkd.experiment.results import predict_texts
 from fedkd.experiment.runner import run_scenario
 from fedkd.models import classifier
-from fedkd.models.embeddings import embed, head_weights
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.protocol.messages import parse_release, parse_request
 from fedkd.scenario.load import load_scenario
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import query_name
 from fedkd.task import make_plan
-from fedkd.training import trainer as training
+from fedkd.training import trainer
+from fedkd.training.embeddings import embed, head_weights
 from tests.system.small import Recorder, run, small
 
 pytestmark = pytest.mark.slow  # each compares several runs
 
-BOW = {"model": "bow", "hidden": 16, "epochs": 3}
+BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 METHODS = [
     {"name": "kd", "temperature": 4},
-    {"name": "lelp", "subclasses": 3},
-    {"name": "lelp", "subclasses": 3, "objective": "joint"},
-    {"name": "lelp", "subclasses": 3, "split_at": "server"},
+    {"name": "lelp", "num_subclasses": 3},
+    {"name": "lelp", "num_subclasses": 3, "objective": "joint"},
+    {"name": "lelp", "num_subclasses": 3, "split_at": "server"},
 ]
 FURTHER_FIELDS = {
     "request_id",
@@ -72,28 +72,28 @@ def test_each_variant_trains_a_student(traffic):
     expected = {"kd/4", "lelp/client/decoupled", "lelp/client/joint", "lelp/server/decoupled"}
     assert set(result["methods"]) == expected
     for key in expected:
-        probs = training.predict_proba(
+        probs = trainer.predict_proba(
             classifier.load_classifier(folder.student(key)), ["the day was long"]
         )
-        assert probs.shape == (1, len(result["labels"]))
+        assert probs.shape == (1, len(result["class_names"]))
         np.testing.assert_allclose(probs.sum(), 1)
         (line,) = predict_texts(folder.root, ["the day was long"], key)
-        assert line.split()[0] in result["labels"]
+        assert line.split()[0] in result["class_names"]
 
 
 def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
     folder, messages = traffic
     kinds = set()
     for direction, kind, _, data in messages:
-        if kind not in ("query.further", "query.agree"):
+        if kind not in ("query.follow_up", "query.send_consensus"):
             continue
         content = decode_content(data)
         if direction == "down":
             assert set(parse_request(content)) <= FURTHER_FIELDS
-        elif kind == "query.agree":
+        elif kind == "query.send_consensus":
             assert set(content) == {"metrics"}
         else:
-            identifier = str(content.config_records["release.facts"]["request_id"])
+            identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
             kinds.add((release.kind, tuple(sorted(release.arrays))))
     assert kinds == {
@@ -132,12 +132,12 @@ def test_ledgers_agree_and_the_wire_is_counted(traffic):
         "describe",
         "train",
         "probabilities",
-        "agree",
+        "send_consensus",
         "subclasses",
         "embeddings",
         "evaluate",
     }
-    told = {entry["made"] for entry in own if entry["kind"] == "subclasses"}
+    told = {entry["processing"] for entry in own if entry["kind"] == "subclasses"}
     assert told == {"3 subclasses, null projection on, fitted on 150 public rows"}
     total = sum(sum(way.values()) for way in read_json(folder.result)["bytes"].values())
     assert total == sum(len(data) for *_, data in messages)
@@ -196,7 +196,7 @@ def test_two_runs_give_the_same_bits_and_a_resumed_one_too(traffic, tmp_path):
 
     run_scenario(lelp(tmp_path), on_message=tap)
     assert read_json(again.result)["hashes"] == first
-    assert "query.further" not in asked and "query.agree" not in asked
+    assert "query.follow_up" not in asked and "query.send_consensus" not in asked
 
 
 def test_a_client_that_fails_the_question_leaves_the_others_going(tmp_path):
@@ -204,7 +204,7 @@ def test_a_client_that_fails_the_question_leaves_the_others_going(tmp_path):
         tmp_path,
         method=[{"name": "lelp"}],
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
-        teacher={**BOW, "override": [{"clients": [2], "hidden": 0}]},
+        teacher={**BOW, "override": [{"clients": [2], "hidden_size": 0}]},
     )
     result = read_json(run(scenario).result)
     assert "150 rows lack the subclasses of a teacher" in "\n".join(result["warnings"])
@@ -227,7 +227,7 @@ def test_the_plan_tells_the_bytes_of_the_answers(traffic, tmp_path):
         sent = sum(
             len(data)
             for way, kind, client, data in messages
-            if way == "up" and client == node and kind in ("query.answer", "query.further")
+            if way == "up" and client == node and kind in ("query.predict", "query.follow_up")
         )
         assert abs(sent - planned.sent_bytes) <= 0.05 * sent
 
@@ -237,31 +237,36 @@ def test_the_plan_tells_the_bytes_of_the_answers(traffic, tmp_path):
 )
 def test_shipped_scenarios_run(name, tmp_path):
     file = Path(__file__).parents[2] / "scenarios" / f"{name}.toml"
-    changes = [f"run.output_dir={tmp_path}", "seeds=[0]", "student.steps=20", "teacher.steps=40"]
+    changes = [
+        f"run.output_dir={tmp_path}",
+        "seeds=[0]",
+        "student.max_steps=20",
+        "teacher.max_steps=40",
+    ]
     result = read_json(run(load_scenario(file, changes)).result)
-    assert result["transfer_rows"] == {"lelp-digits": 150}.get(name, 300)
+    assert result["num_transfer"] == {"lelp-digits": 150}.get(name, 300)
     assert all(figures["accuracy"] > 0.4 for figures in result["methods"].values())
 
 
 def test_teachers_may_learn_their_subclasses_with_their_labels(tmp_path):
-    method = {"name": "lelp", "splitter": "learned", "subclasses": 3, "objective": "joint"}
-    scenario = lelp(tmp_path, teacher=BOW | {"subclasses": 3}, method=[method])
+    method = {"name": "lelp", "splitter": "learned", "num_subclasses": 3, "objective": "joint"}
+    scenario = lelp(tmp_path, teacher=BOW | {"num_subclasses": 3}, method=[method])
     folder = run(scenario)
     client = load_client(folder.client(0))
     teacher = classifier.load_classifier(client.folder / "teacher")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    fine = training.predict_proba(teacher.inner, texts).reshape(len(texts), -1, 3)
-    np.testing.assert_allclose(fine.sum(axis=2), training.predict_proba(teacher, texts), atol=1e-6)
+    fine = trainer.predict_proba(teacher.inner, texts).reshape(len(texts), -1, 3)
+    np.testing.assert_allclose(fine.sum(axis=2), trainer.predict_proba(teacher, texts), atol=1e-6)
     (file,) = (folder.transfer_predictions / client.config.name).glob("subclasses-*.npy")
     inside = (fine ** (1 / 0.25)) / (fine ** (1 / 0.25)).sum(axis=2, keepdims=True)
     np.testing.assert_allclose(np.load(file), inside, atol=2e-3)
-    told = {e.get("made") for e in read_jsonl(client.folder / "ledger.jsonl")}
+    told = {e.get("processing") for e in read_jsonl(client.folder / "ledger.jsonl")}
     assert "3 subclasses that the teacher learned with its labels" in told
 
 
 def test_what_is_learned_beside_a_student_is_not_kept(tmp_path):
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
-    scenario = lelp(tmp_path, method=[{"name": n, "label": n} for n in ["kd", *names]])
+    scenario = lelp(tmp_path, method=[{"name": n, "display_name": n} for n in ["kd", *names]])
     folder = run(scenario)
     assert set(read_json(folder.result)["methods"]) == {"kd", *names}
     asked = {e["request"] for e in folder.records("ledger") if e["kind"] == "embeddings"}

@@ -59,10 +59,10 @@ def test_five_kinds_of_teacher_give_the_same_bits_on_every_engine(
     (inline,) = finished.seeds
     result = read_json(inline.result)
     kinds = [client["teacher"] for client in result["clients"].values()]
-    assert kinds == ["frozen", "frozen", "answers", "prompt", "bow"]
+    assert kinds == ["frozen", "frozen", "predictions", "prompt", "bow"]
     check_ledger(inline)
 
-    audit = CliRunner().invoke(app, ["audit", str(inline.root), "--suspects", "20"])
+    audit = CliRunner().invoke(app, ["audit", str(inline.root), "--max-members", "20"])
     assert audit.exit_code == 0, audit.output
     found = read_json(inline.root / "audit.json")
     assert set(found["label_inference"]) == set(result["clients"])
@@ -89,7 +89,7 @@ def test_an_endpoint_that_goes_down_costs_its_client_and_not_the_run(tmp_path: P
         endpoint = {"model": "endpoint", "url": server.url, "name": "m", "backoff": 0.001}
         scenario = small(
             tmp_path,
-            teacher={"epochs": 1, "override": [{"clients": [1], "retries": 1} | endpoint]},
+            teacher={"epochs": 1, "override": [{"clients": [1], "max_retries": 1} | endpoint]},
             clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
             method=[{"name": "cross-entropy"}],
         )

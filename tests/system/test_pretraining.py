@@ -16,7 +16,7 @@ from fedkd.scenario.config import Scenario
 from fedkd.task import make_plan
 from tests.system.small import PowerCutError, own_rows, run, same_result, small
 
-SERVER: dict[str, Any] = {"teacher": False, "start": "scratch", "pretrain_teachers": True}
+SERVER: dict[str, Any] = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
 
 
 def pretrained(out: Path, **changes: Any) -> Scenario:
@@ -34,7 +34,7 @@ def taught(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 
 def accuracies(folder: RunDirectory) -> dict[str, float]:
     """Return what each teacher reaches on the test rows of all clients."""
-    references = read_json(folder.result)["references"]
+    references = read_json(folder.result)["baselines"]
     return {name: r["accuracy"] for name, r in references.items() if name.startswith("teacher/")}
 
 
@@ -60,7 +60,7 @@ def test_a_server_that_was_stopped_sends_the_rest(taught, tmp_path):
 
 
 def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_path):
-    folder = run(pretrained(tmp_path / "runs", rounds={"count": 2, "rows": 70}))
+    folder = run(pretrained(tmp_path / "runs", rounds={"count": 2, "samples_per_round": 70}))
     intake = folder.at_round(1).transfer_predictions
     assert all(len(np.load(client / "probs.npy")) == 70 for client in intake.iterdir())
 
@@ -68,10 +68,10 @@ def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_pat
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"server": SERVER | {"path": "student"}}, "its rows only judge"),
+        ({"server": SERVER | {"model_path": "student"}}, "its rows only judge"),
         (
-            {"teacher": {"hidden": 8, "override": [{"clients": [1], "subclasses": 2}]}},
-            r"teacher\.override\.0\.subclasses=2 to be absent where teachers learn more",
+            {"teacher": {"hidden_size": 8, "override": [{"clients": [1], "num_subclasses": 2}]}},
+            r"teacher\.override\.0\.num_subclasses=2 to be absent where teachers learn more",
         ),
         (
             {
@@ -82,7 +82,10 @@ def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_pat
             },
             r"privacy\.mechanism='pate' to train one teacher",
         ),
-        ({"server": {"rows": 99}, "rounds": {"count": 2, "rows": 70}}, "teacher or judge"),
+        (
+            {"server": {"max_samples": 99}, "rounds": {"count": 2, "samples_per_round": 70}},
+            "teacher or judge",
+        ),
     ],
 )
 def test_what_cannot_learn_the_servers_rows_is_refused(changes, reason, tmp_path):

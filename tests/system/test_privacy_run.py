@@ -41,7 +41,7 @@ def capped(out: Path) -> Scenario:
         student=QUICK,
         method=ONE_METHOD,
         privacy={
-            "mechanism": {"name": "gaussian", "noise": noise},
+            "mechanism": {"name": "gaussian", "noise_scale": noise},
             "override": [{"clients": [0], "epsilon": CAP}],
         },
     )
@@ -63,22 +63,22 @@ def whole(tmp_path_factory) -> RunDirectory:
 
 def test_a_capped_client_stops_at_the_right_request_and_the_others_go_on(whole):
     client = name_of(whole, 0)
-    own = [e["request"] for e in read_ledger(whole.client(0) / "ledger.jsonl") if e["rows"]]
-    assert own == [f"answer/transfer/{client}/0-64"]
+    own = [e["request"] for e in read_ledger(whole.client(0) / "ledger.jsonl") if e["row_range"]]
+    assert own == [f"predict/transfer/{client}/0-64"]
     assert 0 < spent(whole) < CAP
     (event,) = [e for e in whole.records("events") if e["event"].startswith("client asked for no")]
     assert event["client"] == client
-    assert event["request"] == f"answer/transfer/{client}/64-128"
+    assert event["request"] == f"predict/transfer/{client}/64-128"
     asked = [
         record["request"]
         for record in whole.records("wire")
         if record["client"] == client and record.get("direction") == "down"
     ]
-    assert asked.count(f"answer/transfer/{client}/64-128") == 1, "no retry of a final refusal"
-    assert f"answer/transfer/{client}/128-150" not in asked
+    assert asked.count(f"predict/transfer/{client}/64-128") == 1, "no retry of a final refusal"
+    assert f"predict/transfer/{client}/128-150" not in asked
     for index in (1, 2, 3):
         last = read_ledger(whole.client(index) / "ledger.jsonl")[-1]
-        assert last["rows"] == [128, 150]
+        assert last["row_range"] == [128, 150]
         assert spent(whole, index) > CAP
     assert any(client in warning for warning in read_json(whole.result)["warnings"])
     check_ledgers_match(compare_ledgers(whole.root))
@@ -100,15 +100,15 @@ def test_killed_and_resumed_it_stays_below_the_cap(message, whole, tmp_path):
 
 MIXTURES = (
     (
-        {"name": "dp-sgd", "noise": 2, "steps": 4},
-        {"name": "pate", "noise": 3, "teachers": 3},
+        {"name": "dp-sgd", "noise_multiplier": 2, "steps": 4},
+        {"name": "pate", "noise_scale": 3, "num_teachers": 3},
         {"name": "randomized-response", "epsilon_per_query": 1},
-        {"name": "laplace", "noise": 0.5},
+        {"name": "laplace", "noise_scale": 0.5},
     ),
     (
-        {"name": "gaussian", "noise": 0.5, "clip": 0.4},
+        {"name": "gaussian", "noise_scale": 0.5, "clip_norm": 0.4},
         {"name": "temperature", "temperature": 3},
-        {"name": "top-k", "keep": 2},
+        {"name": "top-k", "k": 2},
         {"name": "rounding", "decimals": 1},
     ),
     ({"name": "argmax"}, {"name": "none"}, {"name": "none"}, {"name": "none"}),
@@ -132,8 +132,8 @@ def test_under_every_mechanism_only_releases_and_figures_cross(mechanisms, tmp_p
     up = [(kind, decode_content(data)) for way, kind, data in messages if way == "up"]
     used = set()
     for kind, content in up:
-        if kind == "query.answer" and "refusal" not in content:
-            identifier = str(content.config_records["release.facts"]["request_id"])
+        if kind == "query.predict" and "refusal" not in content:
+            identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
             assert set(release.arrays) == {"probs"}
             used.add(release.mechanism)

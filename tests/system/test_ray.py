@@ -26,14 +26,19 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from tests.system.small import COMMAND, UNLIKE_TEACHERS, small, write_scenario
 
-SERVER = {"rows": 100, "choose": True}
+SERVER = {"max_samples": 100, "select_on_validation": True}
 RAY = ("raylet", "gcs_server", "ray::")
 
 
 def on_ray(out: Path, *, actors: int = 2, **changes: object) -> Scenario:
     cores = detect_resources().cores
     cpus = cores / actors if cores < actors else cores // actors
-    run = {"out": str(out), "chunk_size": 64, "backend": "ray", "resources": {"cpus": cpus}}
+    run = {
+        "output_dir": str(out),
+        "chunk_size": 64,
+        "backend": "ray",
+        "resources": {"num_cpus": cpus},
+    }
     return small(out, teacher=UNLIKE_TEACHERS, server=SERVER, run=run, **changes)
 
 
@@ -78,7 +83,7 @@ def same(one: RunDirectory, two: RunDirectory) -> None:
     assert one.root.name == two.root.name
     assert one.root.parent.name == two.root.parent.name, "the engine changed the configuration"
     first, second = read_json(one.result), read_json(two.result)
-    for key in ("hashes", "methods", "references"):
+    for key in ("hashes", "methods", "baselines"):
         assert first[key] == second[key]
     sent = [{p: count["up"] for p, count in r["bytes"].items()} for r in (first, second)]
     assert sent[0] == sent[1]
@@ -134,7 +139,11 @@ def test_dead_actor_ends_the_run_at_once(tmp_path, nothing_left):
 
 @pytest.mark.slow
 def test_nothing_outlives_an_interrupted_run(tmp_path):
-    data = {"source": "generated:moods", "domain": "domain", "transfer": {"rows": 1000}}
+    data = {
+        "source": "generated:moods",
+        "domain_column": "domain",
+        "transfer": {"max_samples": 1000},
+    }
     scenario = on_ray(tmp_path / "runs", data=data)
     file = tmp_path / "scenario.toml"
     write_scenario(file, scenario)
@@ -176,4 +185,6 @@ def test_address_that_does_not_answer(tmp_path, monkeypatch, nothing_left):
 
 
 def at(out: Path, address: str) -> Scenario:
-    return small(out, run={"out": str(out), "backend": "ray", "resources": {"address": address}})
+    return small(
+        out, run={"output_dir": str(out), "backend": "ray", "resources": {"address": address}}
+    )

@@ -49,7 +49,7 @@ assert command_line.registered_groups, "fedkd deploy is a part of the command"
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     base = tmp_path_factory.mktemp("remote")
-    run = {"out": str(base / "runs"), "chunk_size": 4096}
+    run = {"output_dir": str(base / "runs"), "chunk_size": 4096}
     server = {"source": str(own_rows(base / "own.csv"))}
     scenario = small(base / "runs", teacher=UNLIKE_TEACHERS, server=server, run=run)
     with deployed(base, scenario) as here:

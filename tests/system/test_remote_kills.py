@@ -32,7 +32,7 @@ from tests.system.small import small
 pytestmark = pytest.mark.slow
 LOST, SLOW = "work", "travel"
 BLOCKS = ((0, 500), (500, 600))
-REQUESTS = [f"answer/transfer/{{}}/{start}-{stop}" for start, stop in BLOCKS]
+REQUESTS = [f"predict/transfer/{{}}/{start}-{stop}" for start, stop in BLOCKS]
 TEST_BLOCKS = ((0, 500), (500, 1000))
 DELAY = 110.0  # longer than it takes to notice a dead node and let it in again
 PATIENCE = 240.0
@@ -53,13 +53,13 @@ def slow_first_block(folder: RunDirectory, scenario: Scenario) -> int:
     configs = {
         name: read_client_config(folder.client(CLIENTS.index(name))) for name in (LOST, SLOW)
     }
-    tests = [f"answer/test/{{}}/{start}-{stop}" for start, stop in TEST_BLOCKS]
+    tests = [f"predict/test/{{}}/{start}-{stop}" for start, stop in TEST_BLOCKS]
 
     def hits(seed: int, name: str, request: str) -> bool:
         faults = FaultsConfig(seed=seed, **scenario.faults.model_dump(exclude={"seed"}))
         config = type(configs[name])(**(vars(configs[name]) | {"faults": faults}))
         fields = {"request_id": request.format(name), "attempt": 0}
-        return sample_fault(config, ("answer",), fields) is not None
+        return sample_fault(config, ("predict",), fields) is not None
 
     for seed in range(10_000):
         if all(
@@ -99,21 +99,21 @@ def test_node_and_server_die_and_nothing_is_lost(tmp_path: Path) -> None:
         tmp_path / "runs",
         data={
             "source": "generated:moods",
-            "domain": "domain",
-            "rows": 1600,
-            "transfer": {"from": "train", "rows": BLOCKS[-1][1]},
+            "domain_column": "domain",
+            "max_samples": 1600,
+            "transfer": {"from": "train", "max_samples": BLOCKS[-1][1]},
         },
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         run={
-            "out": str(tmp_path / "runs"),
+            "output_dir": str(tmp_path / "runs"),
             "chunk_size": BLOCKS[0][1],
-            "retries": 0,
-            "deadline": PATIENCE,
+            "max_retries": 0,
+            "timeout": PATIENCE,
         },
         faults={
             "rate": 0.5,
             "kinds": ["delay"],
-            "stages": ["answer"],
+            "stages": ["predict"],
             "clients": [LOST, SLOW],
             "delay": DELAY,
         },
@@ -166,7 +166,7 @@ def check_against(folder: RunDirectory, expected: RunDirectory, lost: Path) -> N
     one, two = read_json(folder.result), read_json(expected.result)
     assert one["hashes"] == two["hashes"]
     delivered = [
-        e["rows"] for e in read_jsonl(folder.transfer_predictions / LOST / "received.jsonl")
+        e["row_range"] for e in read_jsonl(folder.transfer_predictions / LOST / "received.jsonl")
     ]
     assert delivered == [list(BLOCKS[1])], "it came back for the next block"
     ledger = lost / "state" / "ledger.jsonl"

@@ -22,18 +22,18 @@ from tests.topics.small_run import small_topics
 pytestmark = pytest.mark.slow
 NAMES = ("client-0", "client-1", "client-2")
 UNLIKE = {
-    "topics": 5,
-    "hidden": [12],
+    "num_topics": 5,
+    "hidden_sizes": [12],
     "epochs": 2,
-    "override": [{"clients": [1], "topics": 4, "inputs": "bag"}],
+    "override": [{"clients": [1], "num_topics": 4, "inputs": "bow"}],
 }
 
 
 def scenario_at(out: Path, actors: int | None = None) -> Scenario:
     """Return three clients, unlike in their models, in two rounds, on Ray with so many actors."""
-    run = {"out": str(out), "chunk_size": 4096, "backoff": 0.0}
+    run = {"output_dir": str(out), "chunk_size": 4096, "backoff": 0.0}
     if actors is not None:
-        run |= {"backend": "ray", "resources": {"cpus": detect_resources().cores / actors}}
+        run |= {"backend": "ray", "resources": {"num_cpus": detect_resources().cores / actors}}
     return small_topics(out, topics={"teacher": UNLIKE}, rounds={"count": 2}, run=run)
 
 

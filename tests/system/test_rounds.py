@@ -27,7 +27,7 @@ METHODS = [{"name": "cross-entropy"}]
 
 
 def in_rounds(out, rounds: dict[str, Any], **changes: Any):
-    run_ = {"out": str(out), "chunk_size": 150}
+    run_ = {"output_dir": str(out), "chunk_size": 150}
     return small(out, method=METHODS, rounds=rounds, run=run_, **changes)
 
 
@@ -70,9 +70,9 @@ def test_a_client_keeps_the_model_that_suits_its_own_rows(three):
     for index, figures in enumerate(result["clients"].values()):
         personal = (three.client(index) / "personal").resolve()
         assert classifier.load_classifier(personal).num_classes == 7
-        assert figures["own_test"]["personal_accuracy"] > figures["alone"]["accuracy"]
+        assert figures["local_test"]["personal_accuracy"] > figures["local_only"]["accuracy"]
         newest = personal == three.client(index) / "rounds/2/teacher"
-        assert newest == (figures["own_test"]["personal_nll"] == figures["own_test"]["nll"])
+        assert newest == (figures["local_test"]["personal_nll"] == figures["local_test"]["nll"])
 
 
 def test_report_tells_what_the_clients_got_out_of_it(three):
@@ -82,9 +82,9 @@ def test_report_tells_what_the_clients_got_out_of_it(three):
 
 def test_only_releases_come_up(three):
     kinds = {entry["kind"] for entry in three.records("ledger")}
-    assert kinds == {"describe", "train", "digest", "probabilities", "evaluate"}
-    digests = [entry for entry in three.records("ledger") if entry["kind"] == "digest"]
-    assert len(digests) == 8 and all(entry["figures"] == ["rows"] for entry in digests)
+    assert kinds == {"describe", "train", "codistill", "probabilities", "evaluate"}
+    digests = [entry for entry in three.records("ledger") if entry["kind"] == "codistill"]
+    assert len(digests) == 8 and all(entry["metric_names"] == ["num_samples"] for entry in digests)
 
 
 # In the first round; while clients learn; answer in the second; learn and answer in the third.
@@ -99,12 +99,20 @@ def test_killed_in_any_round_it_goes_on_to_the_same_end(message, three, tmp_path
 
 def test_each_round_asks_about_other_rows(tmp_path):
     folder = run(
-        in_rounds(tmp_path, {"count": 2, "rows": 70, "participate": 3, "digest": "learned"})
+        in_rounds(
+            tmp_path,
+            {
+                "count": 2,
+                "samples_per_round": 70,
+                "clients_per_round": 3,
+                "consensus": "personalized",
+            },
+        )
     )
     rows = {
-        (entry["request"].endswith("/round-1"), *entry["rows"])
+        (entry["request"].endswith("/round-1"), *entry["row_range"])
         for entry in folder.records("ledger")
-        if entry["request"].startswith("answer/transfer")
+        if entry["request"].startswith("predict/transfer")
     }
     assert rows == {(False, 0, 70), (True, 70, 140)}
     answered = [
@@ -116,7 +124,7 @@ def test_each_round_asks_about_other_rows(tmp_path):
 
 def test_absent_clients_count_with_their_last_answers(tmp_path):
     def few(name: str, **rounds: Any):
-        return in_rounds(tmp_path / name, {"count": 3, "participate": 2} | rounds)
+        return in_rounds(tmp_path / name, {"count": 3, "clients_per_round": 2} | rounds)
 
     kept, cut = few("kept", reuse_stale_predictions=True), few("cut", reuse_stale_predictions=True)
     folder, left_out = run(kept), run(few("left-out"))
@@ -139,7 +147,7 @@ def test_absent_clients_count_with_their_last_answers(tmp_path):
 
 
 def test_rounds_are_those_of_fedmd(tmp_path):
-    settings = {"model": "mlp", "widths": [8], "epochs": 3}
+    settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
     scenario = small(
         tmp_path,
         data={"source": "generated:digits", "transfer": {"from": "transfer"}},
@@ -148,7 +156,7 @@ def test_rounds_are_those_of_fedmd(tmp_path):
         teacher=settings,
         student=settings,
         method=[{"name": "cross-entropy", "weights": "uniform"}],
-        targets={"prior": "none"},
+        aggregation={"prior_correction": "none"},
         release={"encoding": "float32"},
         rounds={"count": 3, "digest_epochs": 2, "revisit_epochs": 2},
     )
@@ -171,8 +179,8 @@ def test_rounds_are_those_of_fedmd(tmp_path):
             torch.testing.assert_close(ours[name], tensor, rtol=0, atol=1e-5)
 
 
-PRIVATE = {"name": "dp-sgd", "noise": 1.0, "steps": 5, "sample_rate": 0.1}
-SMALL = {"model": "bow", "features": 512}  # DP-SGD reads every column
+PRIVATE = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 5, "sample_rate": 0.1}
+SMALL = {"model": "bow", "num_features": 512}  # DP-SGD reads every column
 
 
 def spent(folder: RunDirectory) -> dict[str, float]:
@@ -191,12 +199,12 @@ def test_private_training_is_paid_for_each_time_or_once(tmp_path):
         privacy = {"mechanism": PRIVATE}
         costs[name] = spent(run(in_rounds(tmp_path / name, rounds, privacy=privacy, teacher=SMALL)))
     assert costs["first-round"] == costs["one"]
-    event = PrivacyEvent("sampled-gaussian", PRIVATE["noise"], 3 * PRIVATE["steps"], 0.1)
+    event = PrivacyEvent("sampled-gaussian", PRIVATE["noise_multiplier"], 3 * PRIVATE["steps"], 0.1)
     assert set(costs["every-round"].values()) == {epsilon_rdp([event], 1e-5)}
 
 
 def test_noise_on_answers_is_paid_for_in_every_round(tmp_path):
-    privacy = {"mechanism": {"name": "gaussian", "noise": 2.0}}
+    privacy = {"mechanism": {"name": "gaussian", "noise_scale": 2.0}}
     override = [{"clients": ["work"], "allow_codistillation": False}]
     scenario = in_rounds(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
     folder = run(scenario)
@@ -241,8 +249,8 @@ def test_a_client_that_is_late_joins_the_next_round(tmp_path):
 
 
 def test_rounds_end_once_they_gain_nothing(tmp_path):
-    until = {"measure": "agreement", "patience": 1}
-    folder = run(in_rounds(tmp_path, {"count": 9, "until": until}))
+    until = {"metric": "agreement", "patience": 1}
+    folder = run(in_rounds(tmp_path, {"count": 9, "early_stopping": until}))
     rounds = read_json(folder.result)["rounds"]
     assert 1 < len(rounds) < 9
     assert any(f"{len(rounds)} of 9 rounds" in warning for warning in folder.warnings())
@@ -251,19 +259,22 @@ def test_rounds_end_once_they_gain_nothing(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"rounds": {"rows": 60}}, "rows=60 to be at most 50: 3 rounds share 150"),
         (
-            {"rounds": {"participate": 0.5}, "clients": {"count": 4, "quorum": 3}},
+            {"rounds": {"samples_per_round": 60}},
+            "samples_per_round=60 to be at most 50: 3 rounds share 150",
+        ),
+        (
+            {"rounds": {"client_fraction": 0.5}, "clients": {"count": 4, "quorum": 3}},
             "be at most the 2 clients that are drawn",
         ),
         (
-            {"rounds": {"rows": 50, "reuse_stale_predictions": True}},
+            {"rounds": {"samples_per_round": 50, "reuse_stale_predictions": True}},
             "where every round asks about other rows",
         ),
         ({"rounds": {}, "method": [{"name": "lelp"}]}, "learn from probabilities alone"),
         ({"rounds": {}, "privacy": {"secure_aggregation": True}}, "secure_aggregation"),
-        ({"rounds": {"until": {"measure": "server"}}}, "whose labeled rows it needs"),
-        ({"rounds": {"until": {"measure": "coherence"}}}, "be another without .topics."),
+        ({"rounds": {"early_stopping": {"metric": "server"}}}, "whose labeled rows it needs"),
+        ({"rounds": {"early_stopping": {"metric": "coherence"}}}, "be another without .topics."),
     ],
 )
 def test_what_cannot_go_in_rounds_is_told_before_any_work(changes, reason, tmp_path):

@@ -26,11 +26,16 @@ def three_rounds(out: Path, **where: object) -> Scenario:
     return small(
         out,
         method=[{"name": "cross-entropy"}],
-        rounds={"count": 3, "digest": "learned"},
+        rounds={"count": 3, "consensus": "personalized"},
         clients={"count": 4, "partition": {"by": "domain"}, "evaluate_student": True},
-        server={"rows": 100, "teacher": False, "start": "scratch", "pretrain_teachers": True},
+        server={
+            "max_samples": 100,
+            "use_as_teacher": False,
+            "warm_start": False,
+            "pretrain_teachers": True,
+        },
         privacy={"override": [{"clients": ["work"], "allow_codistillation": False}]},
-        run={"out": str(out), "chunk_size": 100} | where,
+        run={"output_dir": str(out), "chunk_size": 100} | where,
     )
 
 
@@ -55,7 +60,7 @@ def student_figures(folder: RunDirectory) -> dict[str, dict[str, float]]:
 def test_who_refuses_stays_as_it_was_and_the_rounds_go_on(inline: RunDirectory) -> None:
     figures = [round_["clients"] for round_ in read_json(inline.result)["rounds"]]
     assert figures[0]["work"] == figures[2]["work"] and figures[0]["food"] != figures[2]["food"]
-    refused = [e["client"] for e in inline.records("ledger") if "refused" in e["figures"]]
+    refused = [e["client"] for e in inline.records("ledger") if "refused" in e["metric_names"]]
     assert refused == ["work", "work"]
     assert any("work learns from no digest" in warning for warning in inline.warnings())
 
@@ -64,7 +69,7 @@ def test_who_refuses_stays_as_it_was_and_the_rounds_go_on(inline: RunDirectory) 
 def test_ray_gives_the_same_bits(actors: int, inline: RunDirectory, tmp_path: Path) -> None:
     cpus = max(detect_resources().cores / actors, 0.5)
     cpus = cpus if cpus < 1 else int(cpus)
-    check_same(inline, run(three_rounds(tmp_path, backend="ray", resources={"cpus": cpus})))
+    check_same(inline, run(three_rounds(tmp_path, backend="ray", resources={"num_cpus": cpus})))
 
 
 def test_real_machines_give_the_same_bits(tmp_path: Path) -> None:
@@ -79,4 +84,4 @@ def test_real_machines_give_the_same_bits(tmp_path: Path) -> None:
             own += map(comparable_fields, read_jsonl(here.client(name) / "state/ledger.jsonl"))
         server = list(map(comparable_fields, remote.records("ledger")))
         assert sorted(server, key=str) == sorted(own, key=str)
-        assert sum("refused" in entry["figures"] for entry in own) == 2
+        assert sum("refused" in entry["metric_names"] for entry in own) == 2

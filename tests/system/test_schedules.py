@@ -35,7 +35,7 @@ def scenario(out: Path) -> Scenario:
         out,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 1},
         method=[{"name": "knot", "weights": "bias"}],
-        run={"out": str(out), "chunk_size": 64, "backoff": 0.0},
+        run={"output_dir": str(out), "chunk_size": 64, "backoff": 0.0},
         release={"num_bias_inputs": 50},
     )
 
@@ -59,7 +59,7 @@ def with_faults(honest: RunDirectory, out: Path, number: int) -> RunDirectory:
     """Copy the clients without what the server and the ledgers hold, and give them faults."""
     folder = RunDirectory(out)
     records = ("ledger.jsonl", "events.jsonl", "wire.jsonl")
-    ignored = shutil.ignore_patterns("intake", "evaluation", *records)
+    ignored = shutil.ignore_patterns("teacher_predictions", "test_predictions", *records)
     shutil.copytree(honest.root, folder.root, ignore=ignored)
     mixed = number % 3 == 0
     faults = {
@@ -128,7 +128,7 @@ def check_records(folder: RunDirectory) -> None:
     requests = [entry["request"] for entry in server]
     assert len(requests) == len(set(requests)), "a release was used twice"
     received = [
-        f"answer/{name}/{home.name}/{entry['rows'][0]}-{entry['rows'][1]}"
+        f"predict/{name}/{home.name}/{entry['row_range'][0]}-{entry['row_range'][1]}"
         for name, place in (
             ("transfer", folder.transfer_predictions),
             ("test", folder.test_predictions),
@@ -136,7 +136,7 @@ def check_records(folder: RunDirectory) -> None:
         for home in place.glob("*")
         for entry in read_jsonl(home / "received.jsonl")
     ]
-    assert sorted(r for r in requests if r.startswith("answer/")) == sorted(received)
+    assert sorted(r for r in requests if r.startswith("predict/")) == sorted(received)
     sent = {
         entry["request"]: entry["sha256"]
         for index in range(4)

@@ -22,7 +22,7 @@ from fedkd.errors import QuorumError, ReleaseError, ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.methods import parse_methods
 from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
-from fedkd.privacy.ledger import comparable_fields as entry_facts
+from fedkd.privacy.ledger import comparable_fields
 from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.protocol.messages import parse_request
 from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions
@@ -55,15 +55,17 @@ class Silent:
 
 
 def ten(out: Path, **changes):
-    transfer = {"from": "train", "rows": 150}
+    transfer = {"from": "train", "max_samples": 150}
     values = {
-        "data": {"source": "generated:moods", "transfer": transfer, "rows": 550},
+        "data": {"source": "generated:moods", "transfer": transfer, "max_samples": 550},
         "clients": {"count": 10, "partition": {"by": "dirichlet", "alpha": 0.3}, "quorum": 6},
         "teacher": {"model": "bow", "epochs": 2},
         "student": {"model": "bow", "epochs": 1},
         "method": METHODS,
-        "targets": {"prior": "none"},  # a tuned one is tuned on the sum, so that sums differ
-        "run": {"out": str(out), "chunk_size": 64, "retries": 0},
+        "aggregation": {
+            "prior_correction": "none"
+        },  # a tuned one is tuned on the sum, so that sums differ
+        "run": {"output_dir": str(out), "chunk_size": 64, "max_retries": 0},
     }
     return small(out, **values | changes)
 
@@ -120,14 +122,14 @@ def test_sum_equals_the_plain_run(plain, secure):
     for key, scores in ours["methods"].items():
         assert scores["nll"] == pytest.approx(theirs["methods"][key]["nll"], abs=1e-3)
         assert scores["accuracy"] == pytest.approx(theirs["methods"][key]["accuracy"], abs=0.01)
-    assert ours["references"]["teachers-mean"]["nll"] == pytest.approx(
-        theirs["references"]["teachers-mean"]["nll"], abs=1e-6
+    assert ours["baselines"]["teachers-mean"]["nll"] == pytest.approx(
+        theirs["baselines"]["teachers-mean"]["nll"], abs=1e-6
     )
 
 
 def test_clients_take_their_priors_out_before_the_sum(plain, tmp_path):
-    targets = {"prior": "mean-answer", "prior_strength": 0.5}
-    folder = run(ten(tmp_path, privacy=SECURE, targets=targets))
+    targets = {"prior_correction": "mean-prediction", "prior_strength": 0.5}
+    folder = run(ten(tmp_path, privacy=SECURE, aggregation=targets))
     names = tuple(sorted(read_json(plain.result)["clients"]))
     store = {"folder": plain.intake, "clients": names, "sizes": np.ones(10)}
     intake = apply_aggregation_config(
@@ -141,11 +143,11 @@ def test_clients_take_their_priors_out_before_the_sum(plain, tmp_path):
 @pytest.mark.parametrize(
     ("silent", "gone"),
     [
-        ({(2, "query.masked"): 0}, 1),  # dies with its mask in everybody's shares
+        ({(2, "query.secagg_masked"): 0}, 1),  # dies with its mask in everybody's shares
         # They die between blocks, once they are in the sum, and before they are in it.
-        ({(2, "query.masked"): 1, (5, "query.masked"): 2}, 2),
-        ({(2, "query.unmask"): 0, (5, "query.unmask"): 0}, 0),
-        ({(4, "query.shares"): 0}, 1),
+        ({(2, "query.secagg_masked"): 1, (5, "query.secagg_masked"): 2}, 2),
+        ({(2, "query.secagg_unmask"): 0, (5, "query.secagg_unmask"): 0}, 0),
+        ({(4, "query.secagg_shares"): 0}, 1),
     ],
 )
 def test_sum_is_right_though_clients_fall_silent(plain, tmp_path, silent, gone):
@@ -153,11 +155,11 @@ def test_sum_is_right_though_clients_fall_silent(plain, tmp_path, silent, gone):
     folder = run(ten(tmp_path, privacy=SECURE), client_app=app)
     there = facts(folder)["clients"]
     assert len(there) == 10 - gone
-    lost = {index for (index, kind) in silent if kind != "query.unmask"}
+    lost = {index for (index, kind) in silent if kind != "query.secagg_unmask"}
     assert not any(f"client-{index}" in there for index in lost)
     wanted = mixture_of(plain, there)
     assert np.abs(summed(folder) - wanted).max() <= facts(folder)["max_quantization_error"] + 1e-7
-    shared = not any(kind in ("query.shares", "query.unmask") for _, kind in silent)
+    shared = not any(kind in ("query.secagg_shares", "query.secagg_unmask") for _, kind in silent)
     assert shared == any("is without" in w for w in read_json(folder.result)["warnings"])
 
 
@@ -169,27 +171,27 @@ def test_no_answer_of_one_client_crosses(secure, plain):
     assert kinds == {
         "query.describe",
         "train.teacher",
-        "query.keys",
-        "query.shares",
-        "query.masked",
-        "query.unmask",
+        "query.secagg_keys",
+        "query.secagg_shares",
+        "query.secagg_masked",
+        "query.secagg_unmask",
     }
     stream = b"\0".join(data for _, _, data in messages)
     for index in range(10):
-        for file in (folder.client(index) / "answers").glob("*.npy"):
+        for file in (folder.client(index) / "predictions").glob("*.npy"):
             assert np.load(file)[:4].tobytes() not in stream
         secrets = folder.client(index) / "secure" / _session(folder) / "secrets.json"
         assert secrets.stat().st_mode & 0o077 == 0
         for secret in read_json(secrets).values():
             assert secret.encode() not in stream and bytes.fromhex(secret) not in stream
-    ours = {e["request"]: entry_facts(e) for e in folder.records("ledger")}
+    ours = {e["request"]: comparable_fields(e) for e in folder.records("ledger")}
     own = {
-        e["request"]: entry_facts(e)
+        e["request"]: comparable_fields(e)
         for i in range(10)
         for e in read_jsonl(folder.client(i) / "ledger.jsonl")
     }
     assert ours == own
-    kinds = {"describe", "train", "keys", "shares", "masked", "unmask"}
+    kinds = {"describe", "train", "secagg_keys", "secagg_shares", "masked", "secagg_unmask"}
     assert {e["kind"] for e in own.values()} == kinds
     check_ledgers_match(compare_ledgers(folder.root))
 
@@ -207,17 +209,19 @@ def test_a_session_is_kept_to_by_the_client(secure):
             asked = parse_request(decode_content(data))
             if str(asked.get("session", "")).startswith("transfer"):
                 fields.setdefault(node.message_type, asked)
-    shares, answer, opening = (fields[f"query.{kind}"] for kind in ("shares", "masked", "unmask"))
+    shares, answer, opening = (
+        fields[f"query.secagg_{kind}"] for kind in ("shares", "masked", "unmask")
+    )
     client = SecureAggregationClient.from_request(load_client(folder.client(0)), answer)
     one, two = client.predict_masked(answer), client.predict_masked(answer)
     assert (one.arrays["masked"] == two.arrays["masked"]).all()
     assert client.share_secrets(shares) == client.share_secrets(shares)
-    names = json.loads(answer["sharers"])
-    for change in ({"weights": "uniform"}, {"sharers": json.dumps(names[:-1])}):
+    names = json.loads(answer["participants"])
+    for change in ({"weights": "uniform"}, {"participants": json.dumps(names[:-1])}):
         with pytest.raises(ReleaseError, match="stay what it was"):
             client.predict_masked(answer | change)
     with pytest.raises(ReleaseError, match="7 clients or more"):
-        client.predict_masked(answer | {"sharers": json.dumps(names[:2])})
+        client.predict_masked(answer | {"participants": json.dumps(names[:2])})
     with pytest.raises(ReleaseError, match="stay what it was"):
         client.reveal_shares(opening | {"alive": json.dumps(names[:-1])})
     sealed = json.loads(opening["sealed"])
@@ -232,7 +236,7 @@ def test_a_session_is_kept_to_by_the_client(secure):
 def test_too_few_to_open_the_sum_then_resumed(plain, tmp_path):
     """A run that lacks shares stops with the reason, and goes on once the clients are back."""
     scenario = ten(tmp_path, privacy=SECURE)
-    silent = {(index, "query.unmask"): 0 for index in range(5)}
+    silent = {(index, "query.secagg_unmask"): 0 for index in range(5)}
     with pytest.raises(QuorumError, match="shares of the mask"):
         run_scenario(scenario, client_app=Silent(silent))
     folder = run(scenario)
@@ -243,15 +247,15 @@ def test_too_few_to_open_the_sum_then_resumed(plain, tmp_path):
     # Fresh keys, another history, the same bytes in the intake and the same students.
     assert read_json(fresh.result)["hashes"] == read_json(folder.result)["hashes"]
     with pytest.raises(QuorumError, match="masked answers"):
-        silent = {(index, "query.masked"): 1 for index in range(5)}
+        silent = {(index, "query.secagg_masked"): 1 for index in range(5)}
         run_scenario(ten(tmp_path / "few", privacy=SECURE), client_app=Silent(silent))
 
 
 def test_faults_change_nothing(secure, tmp_path):
     folder, *_ = secure
-    faults = {"rate": 0.3, "seed": 3, "stages": ["answer"], "delay": 0.0}
+    faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    patient = {"out": str(tmp_path), "chunk_size": 64, "retries": 6, "backoff": 0}
+    patient = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6, "backoff": 0}
     hit = run(ten(tmp_path, privacy=SECURE, faults=faults, run=patient))
     events = list(read_jsonl(hit.root / "events.jsonl"))
     assert sum(e["event"] == "unusable reply" for e in events) > 20
@@ -311,14 +315,17 @@ def test_possible_combinations(tmp_path):
     scenario = ten(tmp_path, privacy=SECURE, method=possible)
     assert plan_secure_aggregation(
         parse_methods(scenario.method),
-        scenario.targets,
+        scenario.aggregation,
         scenario.privacy,
         scenario.clients.count,
     ) == SecureAggregationPlan("size")
     without = ten(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
         plan_secure_aggregation(
-            parse_methods(without.method), without.targets, without.privacy, without.clients.count
+            parse_methods(without.method),
+            without.aggregation,
+            without.privacy,
+            without.clients.count,
         )
         is None
     )
@@ -331,6 +338,6 @@ def test_plan_foretells_the_masked_bytes(secure):
     sent = sum(
         len(data)
         for way, node, data in messages
-        if way == "up" and node.message_type == "query.masked" and node.src_node_id == 10
+        if way == "up" and node.message_type == "query.secagg_masked" and node.src_node_id == 10
     )
     assert abs(sent - plan.clients[0].sent_bytes) <= 0.05 * sent

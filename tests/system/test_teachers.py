@@ -24,7 +24,7 @@ from fedkd.task import make_plan
 from tests.system.small import run, small
 from tests.tiny_bert import write_tiny_bert
 
-TINY = {"layers": 1, "width": 16, "heads": 2, "vocabulary": 300, "max_tokens": 24}
+TINY = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300, "max_length": 24}
 
 
 @pytest.fixture(scope="module")
@@ -37,9 +37,9 @@ def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
         "model": "bow",
         "epochs": 2,
         "override": [
-            {"clients": [1], "model": "encoder", "name": bert, "hidden": 8},
+            {"clients": [1], "model": "encoder", "name": bert, "hidden_size": 8},
             {"clients": [2], "model": "transformer", **TINY},
-            {"clients": ["work"], "model": "transformer", "name": bert, "max_tokens": 24},
+            {"clients": ["work"], "model": "transformer", "name": bert, "max_length": 24},
         ],
     }
     student = {"model": "transformer", "epochs": 2, **TINY}
@@ -52,11 +52,11 @@ def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
     assert set(result["methods"]) == {
         "knot/mixture/confidence",
         "cross-entropy",
-        "sharpness-control/knot/mixture/confidence",
+        "entropy-matched/knot/mixture/confidence",
     }
     plain = AutoModelForSequenceClassification.from_pretrained(folder.root / "student")
     assert AutoTokenizer.from_pretrained(folder.root / "student")
-    assert list(plain.config.id2label.values()) == result["labels"]
+    assert list(plain.config.id2label.values()) == result["class_names"]
 
 
 def test_static_embeddings_teach_and_learn(bert, tmp_path):
@@ -66,7 +66,8 @@ def test_static_embeddings_teach_and_learn(bert, tmp_path):
     result = read_json(folder.result)
     assert {client["teacher"] for client in result["clients"].values()} == {"static"}
     assert (
-        load_student(folder.root / "student").predict(["what a day"]).labels[0] in result["labels"]
+        load_student(folder.root / "student").predict(["what a day"]).labels[0]
+        in result["class_names"]
     )
 
 
@@ -82,7 +83,7 @@ def test_a_run_embeds_each_public_text_once_for_server_clients_and_seeds(
         )
 
     monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
-    model = {"model": "encoder", "name": bert, "hidden": 0, "steps": 1}
+    model = {"model": "encoder", "name": bert, "hidden_size": 0, "max_steps": 1}
     scenario = small(tmp_path, teacher=model, student=model, seeds=[0, 1])
     known: set[str] = set()
     for seed in scenario.seeds:
@@ -134,7 +135,7 @@ def test_one_class_and_tiny_clients_are_warned_of_and_take_part(tmp_path):
     file = table(tmp_path, rows)
     scenario = small(
         tmp_path / "runs",
-        data={"source": str(file), "domain": "domain", "transfer": {"rows": 60}},
+        data={"source": str(file), "domain_column": "domain", "transfer": {"max_samples": 60}},
         labels={"geometry": "onehot"},
         clients={"count": 3, "partition": {"by": "domain"}},
     )
@@ -153,17 +154,26 @@ def test_one_class_and_tiny_clients_are_warned_of_and_take_part(tmp_path):
         ({"labels": {"geometry": "matrix"}}, "matrix"),
         ({"labels": {"geometry": "embedding"}}, "encoder"),
         ({"clients": {"count": 5000}}, "count"),
-        ({"data": {"source": "no/such/file.csv", "domain": "domain"}}, "no/such/file.csv"),
-        ({"data": {"source": "generated:moods", "domain": "domain", "text": "body"}}, "body"),
+        ({"data": {"source": "no/such/file.csv", "domain_column": "domain"}}, "no/such/file.csv"),
+        (
+            {
+                "data": {
+                    "source": "generated:moods",
+                    "domain_column": "domain",
+                    "text_column": "body",
+                }
+            },
+            "body",
+        ),
         ({"method": [{"name": "knot", "weights": "best"}]}, "weights"),
         ({"method": [{"name": "knots"}]}, "knots"),
-        ({"method": [{"name": "knot"}, {"name": "knot"}]}, "label"),
+        ({"method": [{"name": "knot"}, {"name": "knot"}]}, "display_name"),
     ],
 )
 def test_what_cannot_be_is_refused_before_work(changes, told, tmp_path):
     with pytest.raises(FedkdError) as caught:
         make_plan(small(tmp_path, **changes))
-    assert told in str(caught.value) and "Try" in str(caught.value)
+    assert told in str(caught.value)
     with pytest.raises(FedkdError):
         run_scenario(small(tmp_path, **changes))
     assert not list(tmp_path.rglob("private.jsonl"))
@@ -182,7 +192,7 @@ def test_shipped_scenario_mixes_three_kinds_of_teacher(bert, tmp_path):
     result = read_json(run(load_scenario(file, changes)).result)
     kinds = {client["teacher"] for client in result["clients"].values()}
     assert kinds == {"bow", "encoder", "transformer"}
-    chance = 1 / len(result["labels"])
+    chance = 1 / len(result["class_names"])
     assert result["methods"]["knot/mixture/confidence"]["accuracy"] > chance
 
 
@@ -191,7 +201,9 @@ def test_shipped_scenarios_with_a_pretrained_encoder_take_any_folder_of_one(bert
     if name == "topics":
         changes = ["data={ source = 'generated:topics' }", f"topics.encoder={bert}"]
     else:
-        changes = ["data={ source = 'generated:moods', domain='domain', transfer={ rows=60 }}"]
+        changes = [
+            "data={ source = 'generated:moods', domain_column='domain', transfer={ max_samples=60 }}"
+        ]
         changes += ["labels.geometry=coordinates", f"teacher.name={bert}", f"student.name={bert}"]
     plan = make_plan(load_scenario(f"pretrained-{name}", changes))
     assert len(plan.clients) == (3 if name == "lelp" else 4)

@@ -16,7 +16,11 @@ def test_any_number_of_workers_gives_the_same_bits(tmp_path):
             small(
                 tmp_path / str(workers),
                 teacher=UNLIKE_TEACHERS,
-                run={"out": str(tmp_path / str(workers)), "chunk_size": 64, "workers": workers},
+                run={
+                    "output_dir": str(tmp_path / str(workers)),
+                    "chunk_size": 64,
+                    "num_workers": workers,
+                },
             )
         ).seeds[0]
         for workers in (1, 2, 4)
@@ -24,4 +28,4 @@ def test_any_number_of_workers_gives_the_same_bits(tmp_path):
     assert all(same_result(folders[0], other) for other in folders[1:])
     ledgers = {(folder.root / "ledger.jsonl").read_bytes() for folder in folders}
     assert len(ledgers) == 1
-    assert read_json(folders[0].result)["references"].keys() >= {"teachers-mean", "student-pooled"}
+    assert read_json(folders[0].result)["baselines"].keys() >= {"teachers-mean", "centralized"}

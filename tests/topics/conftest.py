@@ -35,18 +35,18 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> FinishedRun:
     def tap(direction: str, message: Message, data: bytes) -> None:
         messages.append((direction, message.metadata.message_type, data))
 
-    latent = {"name": "topics", "latent": 0.1}
+    latent = {"name": "topics", "latent_weight": 0.1}
     methods = [
         {"name": "topics"},
         {"name": "topics", "alpha": 0.0},
         latent | {"align": "soft"},
-        latent | {"align": "unbalanced", "proportions": 0.1},
+        latent | {"align": "unbalanced", "proportions_weight": 0.1},
         latent
-        | {"label": "options", "latent_loss": "squared-error", "distill_epochs": 1}
-        | {"proportions": 0.1},
+        | {"display_name": "options", "latent_loss": "squared-error", "distill_epochs": 1}
+        | {"proportions_weight": 0.1},
         {"name": "topics", "control": "uniform"},
         {"name": "topics", "control": "shuffled"},
     ]
-    topics = {"companions": ["prodlda", "neural-lda", "etm", "student-pooled"]}
+    topics = {"baselines": ["prodlda", "neural-lda", "etm", "centralized"]}
     scenario = small_topics(tmp_path_factory.mktemp("runs"), method=methods, topics=topics)
     return FinishedRun(run_scenario(scenario, on_message=tap), messages)

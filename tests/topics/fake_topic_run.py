@@ -32,10 +32,10 @@ def write_topic_run(
                 student: model(0.06, parameters={"built": 57500}),
                 "alone": model(0.01),
             },
-            "references": {f"teacher/{name}": model(-0.05) for name in names},
+            "baselines": {f"teacher/{name}": model(-0.05) for name in names},
             "bytes": {name: {"up": 1000, "down": 10} for name in names},
-            "transfer_rows": 120,
-            "words": 9,
+            "num_transfer": 120,
+            "vocab_size": 9,
             "warnings": [HOSTILE],
         }
         topics = {
@@ -43,7 +43,7 @@ def write_topic_run(
             | {f"teacher/{name}": WORDS["client"] for name in names},
             "npmi": {student: [-0.1, 0.3]}
             | {f"teacher/{name}": [0.2, 0.1, None] for name in names},
-            "matches": {student: {name: {"likeness": LIKENESS} for name in names}},
+            "matches": {student: {name: {"similarity": LIKENESS} for name in names}},
         }
         write_json(folder / str(seed) / "result.json", result)
         write_json(folder / str(seed) / "topics.json", topics)

@@ -13,17 +13,17 @@ def small_topics(out: Path, **changes: Any) -> Scenario:
     """Return three light clients on the generated corpus; ``changes`` replace whole tables."""
     topics = {
         "encoder": "lsa:16",
-        "teacher": {"topics": 5, "hidden": [12], "epochs": 2},
-        "student": {"topics": 6, "hidden": [12], "epochs": 2},
-        "upload": {"keep": 16, "samples": 2},
+        "teacher": {"num_topics": 5, "hidden_sizes": [12], "epochs": 2},
+        "student": {"num_topics": 6, "hidden_sizes": [12], "epochs": 2},
+        "upload": {"top_k": 16, "num_posterior_samples": 2},
     }
     values: dict[str, Any] = {
         "name": "small-topics",
         "seeds": [0],
-        "data": {"source": "generated:topics", "transfer": {"rows": 200}},
+        "data": {"source": "generated:topics", "transfer": {"max_samples": 200}},
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "topics": topics | changes.pop("topics", {}),
         "method": [{"name": "topics"}],
-        "run": {"out": str(out), "chunk_size": 150, "backoff": 0.0},
+        "run": {"output_dir": str(out), "chunk_size": 150, "backoff": 0.0},
     }
     return parse_scenario(values | changes)

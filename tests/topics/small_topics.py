@@ -24,7 +24,13 @@ def documents(count: int = 90, seed: int = 0, dtype: str = "float32") -> Documen
 
 
 def shape(inputs: str = "zero-shot", **changes: object) -> TopicArchitecture:
-    values = {"inputs": inputs, "words": WORDS, "topics": TOPICS, "vectors": WIDTH, "hidden": (8,)}
+    values = {
+        "inputs": inputs,
+        "vocab_size": WORDS,
+        "num_topics": TOPICS,
+        "embedding_dim": WIDTH,
+        "hidden_sizes": (8,),
+    }
     return TopicArchitecture(**values | changes)  # type: ignore[arg-type]
 
 

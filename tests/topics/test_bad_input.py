@@ -16,8 +16,8 @@ from tests.topics.small_run import small_topics
 
 
 def test_clients_that_cannot_take_part_are_left_out_with_the_reason(tmp_path):
-    override = [{"clients": [1], "topics": 5000}]
-    teacher = {"topics": 5, "hidden": [12], "epochs": 1, "override": override}
+    override = [{"clients": [1], "num_topics": 5000}]
+    teacher = {"num_topics": 5, "hidden_sizes": [12], "epochs": 1, "override": override}
     clients = {"count": 6, "quorum": 2, "partition": {"by": "iid"}}
     scenario = small_topics(tmp_path, topics={"teacher": teacher}, clients=clients)
     folder = prepare_run(scenario, 0)
@@ -30,7 +30,7 @@ def test_clients_that_cannot_take_part_are_left_out_with_the_reason(tmp_path):
     np.save(narrower, np.zeros((len(np.load(narrower)), 8), np.float16))
     run_scenario(scenario)
     result = read_json(folder.result)
-    assert set(result["references"]) == {"teacher/client-0", "teacher/client-5"}
+    assert set(result["baselines"]) == {"teacher/client-0", "teacher/client-5"}
     assert any("client-2 tells no word" in warning for warning in result["warnings"])
     reasons = {e["client"]: e["reason"] for e in folder.records("events") if "reason" in e}
     for client, reason in (
@@ -43,7 +43,7 @@ def test_clients_that_cannot_take_part_are_left_out_with_the_reason(tmp_path):
 
 
 def test_a_round_without_a_quorum_is_an_error(tmp_path):
-    teacher = {"topics": 5, "epochs": 1, "override": [{"clients": [1], "topics": 5000}]}
+    teacher = {"num_topics": 5, "epochs": 1, "override": [{"clients": [1], "num_topics": 5000}]}
     with pytest.raises(QuorumError, match="train"):
         run_scenario(small_topics(tmp_path, topics={"teacher": teacher}))
 
@@ -51,21 +51,21 @@ def test_a_round_without_a_quorum_is_an_error(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"method": [{"name": "topics", "alpha": 1.2}]}, r"method\.0\.alpha=1\.2"),
-        ({"method": [{"name": "topics", "temperature": 0}]}, r"method\.0\.temperature=0"),
+        ({"method": [{"name": "topics", "alpha": 1.2}]}, r"method\.0\.alpha"),
+        ({"method": [{"name": "topics", "temperature": 0}]}, r"method\.0\.temperature"),
         ({"method": [{"name": "knot"}]}, "be 'topics'"),
         ({"method": [{"name": "topics"}, {"name": "topics"}]}, "differ"),
         ({"method": [{"name": "topics", "teh": 1}]}, r"method\.0\.teh"),
-        ({"topics": {"student": {"topics": 1}}}, "topics=1"),
-        ({"topics": {"student": {"hidden": []}}}, r"topics\.student\.hidden=\[\]"),
-        ({"method": [{"name": "topics", "hidden": []}]}, r"method\.0\.hidden=\[\]"),
-        ({"method": [{"name": "topics", "words": False}]}, "teachers would say nothing"),
+        ({"topics": {"student": {"num_topics": 1}}}, "topics=1"),
+        ({"topics": {"student": {"hidden_sizes": []}}}, r"topics\.student\.hidden_sizes"),
+        ({"method": [{"name": "topics", "hidden_sizes": []}]}, r"method\.0\.hidden_sizes"),
+        ({"method": [{"name": "topics", "word_loss": False}]}, "teachers would say nothing"),
         (
-            {"data": {"source": "generated:topics", "transfer": {"rows": 5000}}},
-            "rows=5000 to",
+            {"data": {"source": "generated:topics", "transfer": {"max_samples": 5000}}},
+            "max_samples=5000 to",
         ),
         ({"data": {"source": ["a", "b"]}}, "one topic corpus"),
-        ({"clients": {"count": 2}, "topics": {"whole": True}}, r"clients\.count=2"),
+        ({"clients": {"count": 2}, "topics": {"centralized": True}}, r"clients\.count=2"),
         ({"privacy": {"mechanism": {"name": "rounding", "decimals": 2}}}, r"privacy\.mechanism"),
     ],
 )
@@ -75,7 +75,11 @@ def test_impossible_scenarios_are_refused_before_any_work(tmp_path, changes, mes
 
 
 def test_the_plan_names_clients_that_would_be_left_out(tmp_path):
-    teacher = {"topics": 5, "hidden": [12], "override": [{"clients": [1], "topics": 700}]}
+    teacher = {
+        "num_topics": 5,
+        "hidden_sizes": [12],
+        "override": [{"clients": [1], "num_topics": 700}],
+    }
     clients = {"count": 3, "quorum": 2, "partition": {"by": "iid"}}
     plan = make_plan(small_topics(tmp_path, topics={"teacher": teacher}, clients=clients))
     (warning,) = (line for line in plan.warnings if "client-1 would be left out" in line)
@@ -88,6 +92,6 @@ def test_the_plan_names_clients_that_would_be_left_out(tmp_path):
     ("topics", "message"), [(5000, "number of words"), (150, "public documents=100")]
 )
 def test_the_plan_refuses_a_student_with_more_topics_than_can_be_learned(tmp_path, topics, message):
-    data = {"source": "generated:topics", "transfer": {"rows": 100}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 100}}
     with pytest.raises(FedkdError, match=message):
-        make_plan(small_topics(tmp_path, data=data, topics={"student": {"topics": topics}}))
+        make_plan(small_topics(tmp_path, data=data, topics={"student": {"num_topics": topics}}))

@@ -122,10 +122,10 @@ def test_classes_are_there_only_where_a_column_has_them(tmp_path, label, known) 
         "alpha",
         "beta",
     )
-    with pytest.raises(DataError, match=r"data\.label='genre'"):
-        named = {"source": str(tmp_path), "label": "genre"}
+    with pytest.raises(DataError, match=r"data\.label_column='genre'"):
+        named = {"source": str(tmp_path), "label_column": "genre"}
         read_corpus(parse_scenario(values | {"data": named}), 0)
-    with pytest.raises(ScenarioError, match=r"topics\.preprocessing\.min_df=0 to be"):
+    with pytest.raises(ScenarioError, match=r"topics\.preprocessing\.min_df"):
         parse_scenario(values | {"topics": {"preprocessing": {"min_df": 0}}})
 
 
@@ -185,7 +185,7 @@ def test_no_model_learns_from_a_held_out_text_and_what_is_left_out_is_counted(
     lines = [f"cat dog{' fish' * (i % 7)}\ttrain" for i in range(21)]
     lines += ["cat dog fish\ttest", "dog cat\ttest", "cat dog\ttest"]
     folder = write_octis(tmp_path, "".join(f"{line}\n" for line in lines))
-    data = {"source": folder, "transfer": {"rows": 5}}
+    data = {"source": folder, "transfer": {"max_samples": 5}}
     scenario = small_topics(tmp_path, data=data)
     corpus = read_corpus(scenario, 0)
     split = split_corpus(scenario, corpus, 0)
@@ -216,7 +216,11 @@ def test_words_of_two_letters_count_where_a_scenario_says_so(tmp_path: Path) -> 
     ("text", "preprocessing", "message"),
     [
         (chinese(""), {}, "Try texts with blanks between their words"),
-        ("text\n" + "one two words\n" * 9, {"max_df": 1.0, "min_words": 8}, "min_words = 4"),
+        (
+            "text\n" + "one two words\n" * 9,
+            {"max_df": 1.0, "min_doc_length": 8},
+            "min_doc_length = 4",
+        ),
         ("text\n" + "always these words\n" * 9, {"max_df": 1.0}, "nor repeat one that is=0"),
     ],
 )

@@ -40,7 +40,7 @@ def paper_options(student, output, dense, teacher, *, alpha, temperature):
     elbo = paper_loss(student, output, dense, teacher[:3], alpha=0.0, temperature=1.0)
     mean, log_variance, _, draw = teacher
     soft = torch.softmax(draw / temperature, dim=1)
-    theta = torch.softmax(output.draw / temperature, dim=1)
+    theta = torch.softmax(output.z / temperature, dim=1)
     cross_entropy = temperature**2 * -(soft * torch.log(theta)).sum(dim=1)
     topic_vectors = alpha * temperature**2 * cross_entropy.sum() + (1 - alpha) * elbo
     squared_error = torch.nn.MSELoss()
@@ -116,7 +116,7 @@ def test_options_are_those_of_the_papers_code():
     mean, log_variance, z = (
         torch.from_numpy(draw.standard_normal((len(data), TOPICS))) for _ in range(3)
     )
-    words, rows = uniform(output.draw, WORDS), torch.arange(len(data))
+    words, rows = uniform(output.z, WORDS), torch.arange(len(data))
     alpha, temperature = 0.6, 2.0
     teacher = mean, log_variance, words, z
     published = paper_options(

@@ -18,7 +18,7 @@ from tests.topics.small_topics import TOPICS, documents, shape
 @pytest.mark.parametrize("kind", [NeuralLDA, ETM])
 def test_words_are_a_mixture_of_the_topics(kind):
     data = documents()
-    network = build_network(shape("bag"), 0, kind)
+    network = build_network(shape("bow"), 0, kind)
     history = train_network(network, data, TrainingSettings(20, 32), seed=0).epochs
     topics = np.exp(topic_word_scores(network))
     topics /= topics.sum(axis=1, keepdims=True)
@@ -32,7 +32,7 @@ def test_words_are_a_mixture_of_the_topics(kind):
 
 def test_etm_is_the_papers():
     data = documents(dtype="float64")
-    network = build_network(shape("bag"), 3, ETM).double().train()
+    network = build_network(shape("bow"), 3, ETM).double().train()
     state = network.state_dict()
     _, bags, _ = next(data.batches(len(data), torch.float64))
     with fork_rng(7):
@@ -54,7 +54,7 @@ def test_etm_is_the_papers():
 
 
 def test_neural_lda_normalizes_each_word_over_the_topics():
-    network = build_network(shape("bag"), 3, NeuralLDA).double().train()
+    network = build_network(shape("bow"), 3, NeuralLDA).double().train()
     beta, theta = network.beta.detach(), torch.full((1, TOPICS), 1 / TOPICS, dtype=torch.float64)
     normal = (beta - beta.mean(0)) / (beta.var(0, unbiased=False) + 1e-5).sqrt()
     with torch.no_grad():

@@ -53,7 +53,7 @@ NARROW = [85, 139, 230, 68, 87, 144, 239]
 def test_parameters_are_those_of_the_published_code(cell):
     words, topics, layers, teacher, student = PUBLISHED[cell]
     counts = parameter_counts(
-        TopicArchitecture("combined", words, topics, 768, (100,) * layers, adapt=True)
+        TopicArchitecture("combined", words, topics, 768, (100,) * layers, project_embeddings=True)
     )
     assert counts["published"] == teacher
     assert round(counts["collapsed"] / 1000) == COLLAPSED[cell]
@@ -65,10 +65,10 @@ def test_parameters_are_those_of_the_published_code(cell):
 
 @pytest.mark.parametrize(
     ("inputs", "adapt"),
-    [("bag", False), ("combined", False), ("combined", True), ("zero-shot", False)],
+    [("bow", False), ("combined", False), ("combined", True), ("zero-shot", False)],
 )
 def test_the_count_is_what_the_network_holds(inputs, adapt):
-    layout = shape(inputs, adapt=adapt, hidden=(8, 7))
+    layout = shape(inputs, project_embeddings=adapt, hidden_sizes=(8, 7))
     parameters = sum(p.numel() for p in build_network(layout, 0).parameters())
     assert parameters == parameter_counts(layout)["built"]
 
@@ -91,7 +91,7 @@ def test_sparse_layer_and_likelihood_equal_dense_ones():
 
 def test_the_published_extra_layer_computes_what_one_layer_can():
     data = documents(dtype="float64")
-    adapted = build_network(shape("combined", adapt=True), 0).double().eval()
+    adapted = build_network(shape("combined", project_embeddings=True), 0).double().eval()
     collapsed = build_network(shape("combined"), 1).double().eval()
     state = collapsed.state_dict()
     state.update({k: v for k, v in adapted.state_dict().items() if k in state})
@@ -102,10 +102,10 @@ def test_the_published_extra_layer_computes_what_one_layer_can():
         np.testing.assert_allclose(a, b, rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.parametrize("inputs", ["bag", "combined", "zero-shot"])
+@pytest.mark.parametrize("inputs", ["bow", "combined", "zero-shot"])
 def test_a_forward_pass_is_the_papers_with_one_look_at_each_batch_norm(inputs):
     data = documents(dtype="float64")
-    network = build_network(shape(inputs, hidden=(8, 7)), 3).double().train()
+    network = build_network(shape(inputs, hidden_sizes=(8, 7)), 3).double().train()
     state = {k: v.clone() for k, v in network.state_dict().items()}
     _, bags, vectors = next(data.batches(len(data), torch.float64))
     with fork_rng(7):
@@ -247,7 +247,7 @@ def test_words_rank_as_in_a_document_of_one_topic_alone():
     data = documents()
     network = build_network(shape("combined"), 0)
     train_network(network, data, TrainingSettings(5), seed=0)
-    topics = network.shape.topics
+    topics = network.shape.num_topics
     alone = 1e3 * np.eye(topics, dtype=np.float32)
     words = word_distributions(network, alone, np.full_like(alone, -50), samples=1, seed=0)
     np.testing.assert_allclose(softmax(topic_word_scores(network)), words, rtol=1e-4)
@@ -255,7 +255,7 @@ def test_words_rank_as_in_a_document_of_one_topic_alone():
 
 def test_a_saved_model_answers_as_before(tmp_path):
     data, words = documents(), tuple(f"w{i}" for i in range(WORDS))
-    network = build_network(shape("combined", adapt=True), 0)
+    network = build_network(shape("combined", project_embeddings=True), 0)
     network.restrict_vocabulary(torch.arange(WORDS) != 2)
     train_network(network, data, TrainingSettings(2), seed=0)
     save_topic_model(network, tmp_path, words, "lsa:6")
@@ -269,12 +269,12 @@ def test_a_saved_model_answers_as_before(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"topics": 1}, "topics=1"),
-        ({"topics": WORDS + 1}, f"words={WORDS}"),
-        ({"vectors": 0}, "vectors=0"),
+        ({"num_topics": 1}, "topics=1"),
+        ({"num_topics": WORDS + 1}, f"vocab_size={WORDS}"),
+        ({"embedding_dim": 0}, "embedding_dim=0"),
         ({"dropout": 1.0}, "dropout"),
-        ({"hidden": ()}, "hidden"),
-        ({"adapt": True}, "adapt"),
+        ({"hidden_sizes": ()}, "hidden_sizes"),
+        ({"project_embeddings": True}, "project_embeddings"),
     ],
 )
 def test_impossible_shapes_are_refused(changes, message):
@@ -288,7 +288,7 @@ def test_documents_of_another_shape_are_refused():
         wider = np.zeros((len(data), WIDTH + 1), np.float32)
         infer_posterior(build_network(shape(), 0), DocumentInputs(data.bags, wider))
     with pytest.raises(ModelError, match="words"):
-        infer_posterior(build_network(shape(words=WORDS + 1), 0), data)
+        infer_posterior(build_network(shape(vocab_size=WORDS + 1), 0), data)
     with pytest.raises(DataError, match="vectors=1"):
         DocumentInputs(data.bags, np.zeros((1, WIDTH)))
     with pytest.raises(DataError, match="at least 2"):

@@ -16,13 +16,13 @@ from tests.topics.small_run import small_topics
     ("changes", "message"),
     [
         ({"topics": {"encoder": "lsa:900"}}, "topics.encoder='lsa:900'"),
-        ({"topics": {"vocabulary": {"least": 9000}}}, "agreed words=0 to be at least"),
+        ({"topics": {"vocabulary": {"min_df": 9000}}}, "agreed words=0 to be at least"),
         (
-            {"topics": {"vocabulary": {"how": "public", "least": 195}}},
-            "be at least .* Try .*a larger topics.public",
+            {"topics": {"vocabulary": {"strategy": "public", "min_df": 195}}},
+            "be at least .* Try .*a larger topics.public_fraction",
         ),
         (
-            {"topics": {"vocabulary": {"how": "public", "epsilon": 1, "least": 9000}}},
+            {"topics": {"vocabulary": {"strategy": "public", "epsilon": 1, "min_df": 9000}}},
             "words=0 to be",
         ),
         (
@@ -30,8 +30,13 @@ from tests.topics.small_run import small_topics
             r"topics\.vocabulary\.delta=0\.5",
         ),
         (
-            {"topics": {"vocabulary": {"size": 10}, "teacher": {"topics": 12, "epochs": 1}}},
-            r"words of its own=(9|10) to be at least topics=12",
+            {
+                "topics": {
+                    "vocabulary": {"max_size": 10},
+                    "teacher": {"num_topics": 12, "epochs": 1},
+                }
+            },
+            r"words of its own=(9|10) to be at least num_topics=12",
         ),
         (
             {"privacy": {"vocabulary_epsilon": 1}},
@@ -43,14 +48,17 @@ from tests.topics.small_run import small_topics
             {"privacy": {"epsilon": 3}},
             r"privacy\.epsilon=3.0 to be absent .* Try vocabulary_epsilon",
         ),
-        ({"data": {"source": "generated:topics", "rows": 90}}, r"data\.rows=90 to be absent"),
+        (
+            {"data": {"source": "generated:topics", "max_samples": 90}},
+            r"data\.max_samples=90 to be absent",
+        ),
         (
             {"data": {"source": "generated:topics", "transfer": {"from": "validation"}}},
             r"data\.transfer\.from='validation' to be absent",
         ),
         (
             {
-                "data": {"source": "generated:topics", "domain": "domain"},
+                "data": {"source": "generated:topics", "domain_column": "domain"},
                 "clients": {"count": 2, "partition": {"by": "domain"}},
             },
             "documents have no domain",
@@ -99,9 +107,12 @@ def test_held_out_documents_need_words_that_are_agreed_on(tmp_path):
 @pytest.mark.parametrize(
     ("vocabulary", "message"),
     [
-        ({"anonymous": 9000}, "client-0, client-1, client-2 would tell no word .* none is in 9000"),
+        (
+            {"min_client_df": 9000},
+            "client-0, client-1, client-2 would tell no word .* none is in 9000",
+        ),
         ({"epsilon": 0.01}, "client-0, client-1, client-2 would tell no word .* larger epsilon"),
-        ({"epsilon": 500, "least": 9000}, "may end where the clients agree on words: .* words=0"),
+        ({"epsilon": 500, "min_df": 9000}, "may end where the clients agree on words: .* words=0"),
     ],
 )
 def test_the_plan_tells_whose_words_nobody_will_agree_on(tmp_path, vocabulary, message):
@@ -113,14 +124,17 @@ def test_the_plan_tells_whose_words_nobody_will_agree_on(tmp_path, vocabulary, m
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"topics": {"vocabulary": {"size": 10}, "student": {"topics": 11}}}, "at least topics=11"),
-        ({"privacy": {"requests": ["describe", "train"]}}, "to hold 'answer'"),
+        (
+            {"topics": {"vocabulary": {"max_size": 10}, "student": {"num_topics": 11}}},
+            "at least num_topics=11",
+        ),
+        ({"privacy": {"allowed_requests": ["describe", "train"]}}, "to hold 'predict_transfer'"),
         (
             {
-                "privacy": {"requests": ["describe", "train", "answer"]},
+                "privacy": {"allowed_requests": ["describe", "train", "predict_transfer"]},
                 "data": {"source": "generated:topics", "transfer": {"delivery": "server"}},
             },
-            "to hold 'receive'",
+            "to hold 'send_public_data'",
         ),
         ({"privacy": {"max_bytes": 9000}}, "max_bytes=9000 to be at least 14000"),
         (

@@ -149,7 +149,7 @@ def test_an_incomplete_folder_says_what_to_do(student, tmp_path):
 def test_another_sentence_encoder_is_refused(tmp_path):
     bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
     vocabulary, student = tuple(f"word{i}" for i in range(WORDS)), tmp_path / "student"
-    network = build_network(shape(vectors=32), 0).eval()
+    network = build_network(shape(embedding_dim=32), 0).eval()
     save_topic_model(network, student, vocabulary, fit_text_encoder(str(bert), []))
     text = ["Word3 word7 unseen"]
     prediction = predict_topics(student, text)

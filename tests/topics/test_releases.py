@@ -87,7 +87,7 @@ def test_answers_to_another_request_are_rejected(honest):
     for name, value in (
         ("label_id", "0" * 64),
         ("transfer_id", "0" * 64),
-        ("rows", (0, 5)),
+        ("row_range", (0, 5)),
         ("kind", "statistic"),
     ):
         with pytest.raises(ReleaseError, match=name):
@@ -120,17 +120,23 @@ def test_word_counts_of_another_form_are_rejected(counts):
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"topics": 1.0},
-        {"topics": 41.0},
-        {"topics": 2.5},
-        {"topics": 1e9},
-        {"rows": float("inf")},
-        {"words": -1.0},
-        {"empty": float("nan")},
+        {"num_topics": 1.0},
+        {"num_topics": 41.0},
+        {"num_topics": 2.5},
+        {"num_topics": 1e9},
+        {"num_samples": float("inf")},
+        {"vocab_size": -1.0},
+        {"num_empty_docs": float("nan")},
     ],
 )
 def test_figures_of_training_are_whole_and_finite(wrong):
-    figures = {"rows": 9.0, "topics": 4.0, "words": 40.0, "empty": 0.0, "kl": 1.5}
+    figures = {
+        "num_samples": 9.0,
+        "num_topics": 4.0,
+        "vocab_size": 40.0,
+        "num_empty_docs": 0.0,
+        "kl": 1.5,
+    }
     check_training_metrics(figures, 40)
     with pytest.raises(ReleaseError, match=next(iter(wrong))):
         check_training_metrics(figures | wrong, 40)
@@ -139,15 +145,15 @@ def test_figures_of_training_are_whole_and_finite(wrong):
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"log_likelihood": float("-inf"), "words": 3.0},
-        {"log_likelihood": -1e9, "words": 3.0},
-        {"log_likelihood": 0.5, "words": 3.0},
-        {"own_words": 3.0},
+        {"log_likelihood": float("-inf"), "num_tokens": 3.0},
+        {"log_likelihood": -1e9, "num_tokens": 3.0},
+        {"log_likelihood": 0.5, "num_tokens": 3.0},
+        {"local_num_tokens": 3.0},
         {"upload_kl": float("nan")},
     ],
 )
 def test_figures_of_evaluation_are_those_of_a_model(wrong):
-    check_evaluation_metrics({"log_likelihood": -20.0, "words": 3.0, "upload_kl": 0.1})
+    check_evaluation_metrics({"log_likelihood": -20.0, "num_tokens": 3.0, "upload_kl": 0.1})
     check_evaluation_metrics({})
     with pytest.raises(ReleaseError):
         check_evaluation_metrics(wrong)
@@ -159,9 +165,9 @@ HOSTILE = {  # which client spoils which of its answers, how, and what the serve
         lambda r: changed(r, frequencies=lambda a: a * 0),
         "count=0",
     ),
-    "client-3": ("train", lambda figures: figures | {"topics": 10**9}, "topics=1000000000"),
-    "client-4": ("summary", lambda r: changed(r, background=lambda a: -a), "simplex"),
-    "client-5": ("answer", lambda r: changed(r, mean=lambda a: a[:, :-1]), "float16"),
+    "client-3": ("train", lambda figures: figures | {"num_topics": 10**9}, "topics=1000000000"),
+    "client-4": ("release_summary", lambda r: changed(r, background=lambda a: -a), "simplex"),
+    "client-5": ("release_predictions", lambda r: changed(r, mean=lambda a: a[:, :-1]), "float16"),
     "client-1": ("evaluate", lambda figures: figures | {"log_likelihood": 1.0}, "log_likelihood"),
 }
 
@@ -182,13 +188,13 @@ def test_hostile_clients_are_left_out_and_the_round_goes_on(tmp_path, monkeypatc
     scenario = small_topics(
         tmp_path,
         clients={"count": 6, "quorum": 2, "partition": {"by": "iid"}},
-        run={"out": str(tmp_path), "chunk_size": 200, "retries": 0},
+        run={"output_dir": str(tmp_path), "chunk_size": 200, "max_retries": 0},
     )
     folder = run_scenario(scenario).seeds[0]
     reasons = {e["client"]: e["reason"] for e in folder.records("events") if "reason" in e}
     for client, (_, _, reason) in HOSTILE.items():
         assert reason in reasons[client], (client, reasons[client])
-    references = read_json(folder.result)["references"]
+    references = read_json(folder.result)["baselines"]
     assert set(references) == {"teacher/client-0", "teacher/client-1"}
     assert "perplexity" not in references["teacher/client-1"]
 
@@ -196,7 +202,7 @@ def test_hostile_clients_are_left_out_and_the_round_goes_on(tmp_path, monkeypatc
 @pytest.mark.slow
 def test_a_client_cannot_push_out_a_word_by_boasting(tmp_path, monkeypatch):
     """A count beyond its documents would put everybody's word over ``vocabulary.max_df``."""
-    topics = {"vocabulary": {"most": 0.9}}
+    topics = {"vocabulary": {"max_df": 0.9}}
     vocabulary = []
     for out in ("plain", "loud"):
         folder = run_scenario(small_topics(tmp_path / out, topics=dict(topics))).seeds[0]

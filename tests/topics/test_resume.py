@@ -39,7 +39,7 @@ def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
     with pytest.raises(Killed):
         run_seed(InlineGrid(app, 3, config, kill), scenario, 0, folder)
     assert folder.topics_checkpoint(0).is_file() == (rounds == 2)
-    trained = list(folder.clients.rglob("figures.json"))
+    trained = list(folder.clients.rglob("metrics.json"))
     times = [file.stat().st_mtime_ns for file in trained]
     assert len(trained) == 3 * rounds
     results = [read_json(run_scenario(s).seeds[0].result) for s in (whole, scenario)]
@@ -52,10 +52,15 @@ def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
 def test_spoilt_answers_are_rejected_and_asked_for_again(tmp_path):
     honest = run_scenario(small_topics(tmp_path / "honest")).seeds[0]
     faults = {"rate": 0.4, "seed": 3, "kinds": ["nan", "corrupt", "replay", "drop", "oversize"]}
-    run = {"out": str(tmp_path / "faulty"), "chunk_size": 150, "backoff": 0.0, "retries": 8}
+    run = {
+        "output_dir": str(tmp_path / "faulty"),
+        "chunk_size": 150,
+        "backoff": 0.0,
+        "max_retries": 8,
+    }
     faulty = run_scenario(small_topics(tmp_path, faults=faults, run=run)).seeds[0]
     assert any(e["event"] == "unusable reply" for e in faulty.records("events"))
-    intakes = [read_json(f.result)["hashes"]["intake"] for f in (honest, faulty)]
+    intakes = [read_json(f.result)["hashes"]["teacher_predictions"] for f in (honest, faulty)]
     assert intakes[0] == intakes[1]
 
 
@@ -95,7 +100,7 @@ def test_ray_gives_the_same_students(tmp_path):
     pytest.importorskip("ray")
     hashes = []
     for backend in ("inline", "ray"):
-        run = {"out": str(tmp_path / backend), "chunk_size": 150, "backend": backend}
+        run = {"output_dir": str(tmp_path / backend), "chunk_size": 150, "backend": backend}
         folder = run_scenario(small_topics(tmp_path, run=run)).seeds[0]
         hashes.append(read_json(folder.result)["hashes"])
     assert hashes[0] == hashes[1]

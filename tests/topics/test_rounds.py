@@ -49,7 +49,7 @@ def outcome(folder: RunDirectory) -> list[Any]:
     """Return all that a run came to, but for its bytes: requests that are repeated count twice."""
     result = read_json(folder.result)
     rounds = [{**figures, "bytes": 0} for figures in result["rounds"]]
-    return [result["hashes"], result["methods"], result["references"], rounds]
+    return [result["hashes"], result["methods"], result["baselines"], rounds]
 
 
 @pytest.fixture(scope="module")
@@ -86,9 +86,11 @@ def test_killed_in_the_second_round_it_goes_on_to_the_same_end(
 
 @pytest.mark.parametrize("keep", [False, True])
 def test_clients_are_drawn_by_seed(keep: bool, tmp_path: Path) -> None:
-    rounds = {"count": 3, "participate": 2, "reuse_stale_predictions": keep}
+    rounds = {"count": 3, "clients_per_round": 2, "reuse_stale_predictions": keep}
     folder = run(tmp_path, rounds)
-    drawn = [RoundsConfig(participate=2).sample_clients(NAMES, 0, number) for number in range(3)]
+    drawn = [
+        RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, number) for number in range(3)
+    ]
     assert len(set(drawn)) > 1, "or the seed tests nothing"
     course = read_json(folder.result)["rounds"]
     for number, figures in enumerate(course):
@@ -103,7 +105,7 @@ def digest_of(folder: RunDirectory) -> Fields:
     found: list[Fields] = []
 
     def tap(direction: str, message: Message, data: bytes) -> None:
-        if direction == "down" and message.metadata.message_type == "train.digest":
+        if direction == "down" and message.metadata.message_type == "train.codistill":
             found.append(dict(decode_content(data).config_records["request"]))  # type: ignore[arg-type]
 
     run(folder.root.parents[2] / "again", {"count": 2}, tap=tap)
@@ -141,7 +143,9 @@ def test_who_refuses_digests_answers_from_its_own_topics(tmp_path: Path) -> None
     first, last = read_json(folder.result)["rounds"]
     same = [name for name in NAMES if first["clients"][name] == last["clients"][name]]
     assert same == ["client-1"]
-    digests = {e["client"]: e["figures"] for e in folder.records("ledger") if e["kind"] == "digest"}
+    digests = {
+        e["client"]: e["metric_names"] for e in folder.records("ledger") if e["kind"] == "codistill"
+    }
     assert "refused" in digests.pop("client-1") and len(digests) == 2
     assert not list(folder.transfer_predictions.glob("client-1/round-1-*")), (
         "it was not asked the same again"
@@ -156,14 +160,14 @@ def test_a_client_that_is_late_joins_the_next_round(tmp_path: Path) -> None:
             raise RuntimeError("still asleep")
         return app(message, context)
 
-    data = {"source": "generated:topics", "transfer": {"rows": 200, "delivery": "server"}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 200, "delivery": "server"}}
     clients = {"count": 3, "quorum": 2}
     scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients, data=data)
     folder = run_scenario(scenario, client_app=late).seeds[0]  # type: ignore[arg-type]
     first, last = read_json(folder.result)["rounds"]
     assert set(last["clients"]) - set(first["clients"]) == {"client-2"}
     kinds = [e["kind"] for e in folder.records("ledger") if e["client"] == "client-2"]
-    assert list(dict.fromkeys(kinds))[:3] == ["describe", "receive", "digest"]
+    assert list(dict.fromkeys(kinds))[:3] == ["describe", "send_public_data", "codistill"]
     assert "train" not in kinds, "it begins with the student's topics"
 
 
@@ -179,10 +183,10 @@ def test_a_client_that_tells_of_other_topics_in_a_later_round_costs_its_own_answ
         match message.metadata.message_type, "round_number" in fields:
             case "query.topics", False if fields.get("start"):
                 content = refusal_content(Failure("DataError: not now", "DataError"))
-            case "train.digest", True:
+            case "train.codistill", True:
                 content = description_content({REFUSED: "no"})
             case "train.topics", True:
-                content = metrics_content(parse_metrics(reply.content) | {"topics": 3})
+                content = metrics_content(parse_metrics(reply.content) | {"num_topics": 3})
             case "query.topics", True:
                 release = parse_release(reply.content, str(fields["request_id"]))
                 narrow = {
@@ -227,7 +231,7 @@ def test_who_has_no_budget_for_words_is_out_of_all_rounds(tmp_path: Path) -> Non
 
 
 def test_rounds_end_once_coherence_gains_nothing(tmp_path: Path) -> None:
-    folder = run(tmp_path, {"count": 9, "until": {"measure": "coherence"}})
+    folder = run(tmp_path, {"count": 9, "early_stopping": {"metric": "coherence"}})
     rounds = read_json(folder.result)["rounds"]
     assert 1 < len(rounds) < 9
     assert any(f"{len(rounds)} of 9 rounds" in warning for warning in folder.warnings())
@@ -236,11 +240,13 @@ def test_rounds_end_once_coherence_gains_nothing(tmp_path: Path) -> None:
 
 
 def test_check_tells_rounds_clients_and_price(tmp_path: Path) -> None:
-    plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "participate": 2}))
+    plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "clients_per_round": 2}))
     (text,) = (sentence for subject, sentence in plan.releases if subject == "rounds")
     assert "in each of 3 rounds, with 2 of 3 clients" in text and "as a digest" in text
     one = make_plan(small_topics(tmp_path)).clients
-    drawn = [RoundsConfig(participate=2).sample_clients(NAMES, 0, number) for number in range(3)]
+    drawn = [
+        RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, number) for number in range(3)
+    ]
     for client, alone in zip(plan.clients, one, strict=True):
         assert client.sent_bytes == alone.sent_bytes * sum(client.name in names for names in drawn)
 
@@ -248,17 +254,26 @@ def test_check_tells_rounds_clients_and_price(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"rounds": {"digest": "learned"}}, r"rounds\.digest='learned' to be absent beside"),
-        ({"rounds": {"rows": 9}}, r"rounds\.rows=9 to be absent beside"),
+        (
+            {"rounds": {"consensus": "personalized"}},
+            r"rounds\.consensus='personalized' to be absent beside",
+        ),
+        ({"rounds": {"samples_per_round": 9}}, r"rounds\.samples_per_round=9 to be absent beside"),
         ({"rounds": {"private_training": "first-round"}}, r"rounds\.private_training="),
-        ({"rounds": {"until": {}}}, r"until\.measure='agreement' to be 'coherence'"),
-        ({"rounds": {"participate": 1}, "clients": {"count": 3, "quorum": 2}}, "the 1 clients"),
+        (
+            {"rounds": {"early_stopping": {}}},
+            r"early_stopping\.metric='agreement' to be 'coherence'",
+        ),
+        (
+            {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
+            "the 1 clients",
+        ),
         (
             {"rounds": {"count": 2}, "privacy": {"max_queries": 799}},
             "max_queries=799 to be at least 8",
         ),
         (
-            {"rounds": {"count": 2}, "privacy": {"requests": ["describe"]}},
+            {"rounds": {"count": 2}, "privacy": {"allowed_requests": ["describe"]}},
             "privacy.allowed_requests",
         ),
     ],

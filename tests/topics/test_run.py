@@ -16,9 +16,9 @@ from tests.topics.small_run import small_topics
 
 REPLIES = {
     "query.describe": {"description"},
-    "query.vocabulary": {"release.arrays", "release.facts"},
+    "query.vocabulary": {"release.arrays", "release.metadata"},
     "train.topics": {"metrics"},
-    "query.topics": {"release.arrays", "release.facts"},
+    "query.topics": {"release.arrays", "release.metadata"},
     "evaluate.topics": {"metrics"},
 }
 ARRAYS = {
@@ -44,7 +44,7 @@ def test_only_releases_and_figures_leave_a_client(finished, folder):
         assert not any(text.encode() in data for text in texts)
         if "release.arrays" in content:
             names = frozenset(content.array_records["release.arrays"])
-            arrays.add((content.config_records["release.facts"]["kind"], names))
+            arrays.add((content.config_records["release.metadata"]["kind"], names))
     assert arrays == ARRAYS
 
 
@@ -81,10 +81,10 @@ def test_the_result_measures_every_model(folder):
         "topics/size/uniform",
         "topics/size/shuffled",
     }
-    assert {"prodlda", "neural-lda", "etm", "student-pooled", "teacher/client-0"} <= set(
-        result["references"]
+    assert {"prodlda", "neural-lda", "etm", "centralized", "teacher/client-0"} <= set(
+        result["baselines"]
     )
-    for name, model in (result["methods"] | result["references"]).items():
+    for name, model in (result["methods"] | result["baselines"]).items():
         assert -1 <= model["npmi"] <= 1 and model["perplexity"] > 1, name
         assert len(model["topics"]) == len(model["npmi_by_topic"])
     assert all(0 < p["upload_error"]["upload_kl"] < 1 for p in result["clients"].values())
@@ -105,7 +105,7 @@ def test_parameters_are_counted_with_the_text_encoder(finished, folder):
     # LSA of width 16 has a weight and 16 numbers for each word of the public documents.
     encoder = 17 * len({word for text in public for word in text.split()})
     assert counts["with_encoder"] == counts["built"] + encoder
-    prodlda = result["references"]["prodlda"]["parameters"]
+    prodlda = result["baselines"]["prodlda"]["parameters"]
     assert prodlda["with_encoder"] == prodlda["built"]
     assert f"{counts['with_encoder']:,} with its encoder" in finished.run.report.read_text("utf-8")
 
@@ -114,7 +114,7 @@ def test_table_and_summary_name_every_model(finished, folder, capsys):
     result = read_json(folder.result)
     print_topic_table(finished.run.folder)
     printed = capsys.readouterr().out
-    assert all(f"\n{name}  " in printed for name in result["methods"] | result["references"])
+    assert all(f"\n{name}  " in printed for name in result["methods"] | result["baselines"])
     assert read_json(finished.run.folder / "summary.json")["paired"]["baseline"] == "topics/size"
 
 
@@ -129,20 +129,27 @@ def test_one_client_with_every_document_is_the_paper(tmp_path):
         tmp_path,
         data={"source": "generated:topics"},
         clients={"count": 1},
-        topics={"whole": True, "vocabulary": {"how": "union", "anonymous": 1}},
-        method=[{"name": "topics", "latent": 1.0, "standardize": False, "hidden": "vocabulary"}],
+        topics={"centralized": True, "vocabulary": {"strategy": "union", "min_client_df": 1}},
+        method=[
+            {
+                "name": "topics",
+                "latent_weight": 1.0,
+                "standardize": False,
+                "hidden_sizes": "vocabulary",
+            }
+        ],
     )
     folder = run_scenario(scenario).seeds[0]
     result = read_json(folder.result)
-    assert result["transfer_rows"] == result["clients"]["client-0"]["rows"] == 2000
+    assert result["num_transfer"] == result["clients"]["client-0"]["num_samples"] == 2000
     network, words = load_topic_model(folder.root / "student")
-    assert network.shape.hidden == (len(words),)
+    assert network.shape.hidden_sizes == (len(words),)
 
 
 def test_students_of_documents_alone_ask_for_nothing_more(tmp_path):
     methods = [{"name": "topics", "temperature": 1.0}, {"name": "topics", "alpha": 0.0}]
-    data = {"source": "generated:topics", "transfer": {"rows": 200, "delivery": "server"}}
-    upload = {"upload": {"form": "dense", "samples": 1}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 200, "delivery": "server"}}
+    upload = {"upload": {"encoding": "dense", "num_posterior_samples": 1}}
     folder = run_scenario(small_topics(tmp_path, method=methods, data=data, topics=upload)).seeds[0]
     names = {
         file.name.rsplit("-", 1)[0] for file in folder.transfer_predictions.glob("*/round-*.npz")
@@ -152,4 +159,4 @@ def test_students_of_documents_alone_ask_for_nothing_more(tmp_path):
     assert set(arrays) == {"mean", "log_variance", "words"}
     matches = read_json(folder.root / "topics.json")["matches"]
     assert set(matches) == {"topics/size", "student-alone"}
-    assert np.shape(matches["student-alone"]["client-0"]["likeness"]) == (6, 5)
+    assert np.shape(matches["student-alone"]["client-0"]["similarity"]) == (6, 5)

@@ -52,10 +52,10 @@ def test_no_way_to_agree_keeps_more_words_than_size():
 @pytest.mark.parametrize(
     ("rule", "remedy"),
     [
-        ({}, "least, or a smaller topics.vocabulary.anonymous"),
-        ({"how": "union"}, "Try a smaller topics.vocabulary.anonymous"),
-        ({"how": "union", "epsilon": 1}, "Try a larger topics.vocabulary.epsilon"),
-        ({"how": "public"}, "or a larger topics.public"),
+        ({}, "min_df, or a smaller topics.vocabulary.min_client_df"),
+        ({"strategy": "union"}, "Try a smaller topics.vocabulary.min_client_df"),
+        ({"strategy": "union", "epsilon": 1}, "Try a larger topics.vocabulary.epsilon"),
+        ({"strategy": "public"}, "or a larger topics.public_fraction"),
     ],
 )
 def test_too_few_words_come_with_what_would_make_them_more(rule, remedy):
@@ -154,7 +154,7 @@ def test_whatever_the_codes_say_words_off_the_support_stay_at_zero():
 
 
 def test_too_wide_a_vocabulary_says_what_to_do():
-    with pytest.raises(ScenarioError, match=r"topics\.upload\.form = 'dense'"):
+    with pytest.raises(ScenarioError, match=r"topics\.upload\.encoding = 'dense'"):
         encode_top_k(np.zeros((1, 70_000)), np.zeros(70_000, np.float32), 4)
 
 

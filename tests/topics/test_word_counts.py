@@ -35,7 +35,7 @@ from fedkd.topics.protocol.vocabulary import (
 )
 from tests.topics.small_run import small_topics
 
-VOCABULARY = {"epsilon": 40.0, "delta": 1e-6, "cap": 20}
+VOCABULARY = {"epsilon": 40.0, "delta": 1e-6, "max_words_per_doc": 20}
 
 
 def stream(seed: int):
@@ -53,7 +53,7 @@ def released_counts(folder: Path, **config: object) -> dict[str, int]:
     """Return the word counts of a simulated client, or of one with another configuration."""
     client = load_client(folder)
     client = Client(folder, replace(client.config, **config))
-    fields = {"transfer_id": fingerprint(client.texts("transfer"))}
+    fields = {"transfer_id": fingerprint(client.public_texts("transfer"))}
     arrays = load_topic_client(client).release_word_counts(fields).arrays
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 
@@ -152,17 +152,17 @@ def test_both_ledgers_say_what_the_words_cost_and_that_the_rest_is_not_covered(f
         for entry in words:
             assert (entry["mechanism"], entry["unit"]) == ("laplace-threshold", "document")
             assert (entry["epsilon_rdp"], entry["delta"]) == (40.0, 1e-6)
-            assert entry["epsilon_spent"] == 40.0 and entry["parameters"]["cap"] == 20
+            assert entry["epsilon_spent"] == 40.0 and entry["parameters"]["max_words_per_doc"] == 20
             assert entry["event"] == {
                 "name": "laplace-threshold",
                 "noise": 1 / 40,
                 "count": 1,
                 "delta": 1e-6,
             }
-            assert "the words told alone" in entry["plain"]
+            assert "the words told alone" in entry["description"]
         rest = [e for e in entries if e["arrays"] and "frequencies" not in e["arrays"]]
         assert rest and all(e["epsilon_rdp"] is None and e["event"] is None for e in rest)
-        assert all("no guarantee" in e["plain"] for e in rest)
+        assert all("no guarantee" in e["description"] for e in rest)
     assert {promise.unit for promise in guarantees_by_client(server).values()} == {None}
     comparison = compare_ledgers(finished.root)
     check_ledgers_match(comparison)
@@ -179,7 +179,7 @@ def test_the_server_stores_the_noisy_counts_above_the_threshold(finished):
         assert min(counts.values()) >= round(threshold) > 5
         assert 0 < sum(counts[name] == exact[name] for name in counts) < len(counts)
         name = read_json(folder / "client.json")["name"]
-        stored = read_arrays(finished.intake / name / "words.npz")
+        stored = read_arrays(finished.transfer_predictions / name / "words.npz")
         assert stored["frequencies"].tolist() == list(counts.values())
 
 
@@ -204,7 +204,7 @@ def test_clients_whose_caps_are_below_are_left_out_and_the_round_goes_on(tmp_pat
         assert any(error in text and reason in text for text in reasons), reasons
         ledger = folder.client(client) / "ledger.jsonl"
         assert not ledger.is_file() or not [e for e in read_ledger(ledger) if e["arrays"]]
-    assert set(read_json(folder.result)["references"]) == {"teacher/client-0", "teacher/client-4"}
+    assert set(read_json(folder.result)["baselines"]) == {"teacher/client-0", "teacher/client-4"}
 
 
 def test_a_cap_on_words_needs_noise_and_a_small_delta(tmp_path):
@@ -219,7 +219,7 @@ def test_a_cap_on_words_needs_noise_and_a_small_delta(tmp_path):
 
 
 def test_clients_tell_no_words_where_those_of_public_documents_count(tmp_path):
-    vocabulary = {"how": "public", "epsilon": 50, "size": 40}
+    vocabulary = {"strategy": "public", "epsilon": 50, "max_size": 40}
     scenario = small_topics(
         tmp_path, topics={"vocabulary": vocabulary}, privacy={"vocabulary_epsilon": 1}
     )
@@ -227,7 +227,7 @@ def test_clients_tell_no_words_where_those_of_public_documents_count(tmp_path):
     folder = run_scenario(scenario).folder / "0"
     told = [read_arrays(file) for file in folder.glob("**/words.npz")]
     assert len(told) == 3 and not any(arrays["frequencies"].size for arrays in told)
-    assert len(read_json(folder / "sealed-0.json")["vocabulary"]) == 40
+    assert len(read_json(folder / "round-0.json")["vocabulary"]) == 40
     assert not read_json(folder / "result.json")["warnings"]
 
 

@@ -49,7 +49,7 @@ def reidentify_clients(
         rates.append(_share_matched(cost, shuffle))
     figures: dict[str, float | str] = {
         "clients": len(clients),
-        "rows": rows,
+        "num_samples": rows,
         "chance": 1 / len(clients),
     }
     if rates:

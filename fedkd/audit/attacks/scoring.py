@@ -66,7 +66,7 @@ class AttackResult:
             values[f"tpr_at_{name}_low"] = None if level is None else level.low
             values[f"tpr_at_{name}_high"] = None if level is None else level.high
         if self.tpr_at_min_fpr is not None:
-            values["tpr_at_floor"] = vars(self.tpr_at_min_fpr)
+            values["tpr_at_min_fpr"] = vars(self.tpr_at_min_fpr)
         values |= {"n": min(self.num_members, self.num_nonmembers), "members": self.num_members}
         values |= {"nonmembers": self.num_nonmembers, "delta": self.delta}
         values |= {"epsilon_lower": self.epsilon_lower}

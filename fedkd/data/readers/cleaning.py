@@ -201,7 +201,7 @@ def _column(
         return [read(value) for value in values]
     except TypeError as error:
         message = f"Expected $legacy_key of {origin} to hold one text a row, not {error}."
-        raise DataError(message, key=f"data.{key}", hint="Try another column.") from error
+        raise DataError(message, key=f"data.{key}_column", hint="Try another column.") from error
 
 
 def _labels(raw: RawTable, origin: str) -> list[str]:

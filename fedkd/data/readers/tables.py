@@ -53,15 +53,17 @@ class ColumnNames:
         self.check_no_context(origin)
         for key, column in self._wanted():
             if column != key:
-                remedy = f"data.{key} = {key!r}"
-                raise DataError(expected(f"data.{key}", column, f"be a column of {origin}", remedy))
+                remedy = f"data.{key}_column = {key!r}"
+                raise DataError(
+                    expected(f"data.{key}_column", column, f"be a column of {origin}", remedy)
+                )
 
     def check_no_context(self, origin: str) -> None:
         """Raise :class:`DataError` where a source that holds no dialogues is read for them."""
         if self.context:
             relation = f"be 0 for {origin}, which holds no dialogues"
             raise DataError(
-                expected("data.context_turns", self.context, relation, "removing context")
+                expected("data.context_turns", self.context, relation, "removing context_turns")
             )
 
     def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
@@ -81,10 +83,12 @@ class ColumnNames:
             elif key != "label" or self.label_required:
                 relation = f"be a column of {origin}"
                 remedy = one_of(column, [name for name in names if name])
-                raise DataError(expected(f"data.{key}", column, relation, remedy))
+                raise DataError(expected(f"data.{key}_column", column, relation, remedy))
             if names.count(column) > 1:
                 relation = f"be one column of {origin}, not {names.count(column)}"
-                raise DataError(expected(f"data.{key}", column, relation, "renaming the others"))
+                raise DataError(
+                    expected(f"data.{key}_column", column, relation, "renaming the others")
+                )
         return positions
 
     @property

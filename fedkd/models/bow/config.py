@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from fedkd.models.base import Epochs, LearningRate, Patience, TrainableModel
-from fedkd.models.bow import network as networks
+from fedkd.models.bow import network
 from fedkd.scenario.base import Fraction, PositiveInt
 
 
@@ -43,7 +43,7 @@ class BagOfWords(TrainableModel):
     @model_validator(mode="before")
     @classmethod
     def _smaller_steps_with_a_hidden_layer(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        return {"learning_rate": 0.0025} | settings if settings.get("hidden") else settings
+        return {"learning_rate": 0.0025} | settings if settings.get("hidden_size") else settings
 
     @property
     def feature_dim(self) -> int | None:
@@ -58,9 +58,9 @@ class BagOfWords(TrainableModel):
         public_texts: Sequence[str],
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
-    ) -> networks.BowClassifier:
+    ) -> network.BowClassifier:
         """Return an untrained bag of words whose idf is that of ``fit_texts``."""
-        return networks.build_bow(
+        return network.build_bow(
             num_classes,
             fit_texts,
             seed=seed,
@@ -69,6 +69,6 @@ class BagOfWords(TrainableModel):
         )
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> networks.BowClassifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> network.BowClassifier:
         """Return the bag of words that :meth:`BowClassifier.save` wrote."""
-        return networks.load_bow(folder)
+        return network.load_bow(folder)

@@ -57,9 +57,9 @@ def load_bow(folder: Path) -> BowClassifier:
     labels = len(metadata.class_names)
     try:
         buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
-        features = TfIdf.from_saved(folder, metadata.get_int("features"), buckets, idf)
+        features = TfIdf.from_saved(folder, metadata.get_int("num_features"), buckets, idf)
         with fork_rng(0):
-            module = BowNetwork(len(features.buckets), metadata.get_int("hidden"), labels)
+            module = BowNetwork(len(features.buckets), metadata.get_int("hidden_size"), labels)
         module.load_state_dict(tensors)
     except (KeyError, TypeError, RuntimeError) as error:
         relation = f"match {METADATA_FILE} ({' '.join(str(error).split())})"
@@ -179,7 +179,9 @@ inputs = {"text": np.array([text.lower() for text in texts], object)}""",
         hidden = 0 if self.module.out is None else self.module.out.in_features
         write_metadata(
             folder,
-            ModelMetadata("bow", names, {"features": self.features.num_features, "hidden": hidden}),
+            ModelMetadata(
+                "bow", names, {"num_features": self.features.num_features, "hidden_size": hidden}
+            ),
         )
         tables = {
             "features.buckets": to_tensor(self.features.buckets),

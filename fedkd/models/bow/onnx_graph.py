@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Int32Array
-from fedkd.teachers.base import import_optional
+from fedkd._utils.imports import import_optional
 
 # Texts without any known word are rows of zeros. The last column takes whatever is unknown, and
 # padding; its idf is 0.

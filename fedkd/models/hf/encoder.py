@@ -9,8 +9,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from fedkd.models.base import Precision, TrainableModel
-from fedkd.models.hf import encoder_network as networks
-from fedkd.models.hf import sentence_encoder
+from fedkd.models.hf import encoder_network, sentence_encoder
 from fedkd.scenario.base import PositiveInt
 
 
@@ -50,9 +49,9 @@ class EncoderModel(TrainableModel):
         public_texts: Sequence[str],
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
-    ) -> networks.EncoderClassifier:
+    ) -> encoder_network.EncoderClassifier:
         """Return an untrained head on the encoder, whose embeddings are kept in ``cache_dir``."""
-        return networks.build_encoder_classifier(
+        return encoder_network.build_encoder_classifier(
             num_classes,
             self.name,
             seed=seed,
@@ -63,10 +62,10 @@ class EncoderModel(TrainableModel):
         )
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> networks.EncoderClassifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> encoder_network.EncoderClassifier:
         """Return a saved head with its encoder: that in ``folder/encoder``, else by its name.
 
         Raises:
             ModelError: the encoder is missing or is another one than in training.
         """
-        return networks.load_encoder_classifier(folder, cache_dir)
+        return encoder_network.load_encoder_classifier(folder, cache_dir)

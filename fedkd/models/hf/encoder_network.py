@@ -62,15 +62,15 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
     """
     metadata, beside = read_metadata(folder), folder / "encoder"
     name = str(beside) if beside.is_dir() else str(metadata.values.get("encoder"))
-    precision = metadata.values.get("precision")
-    encoder = load_sentence_encoder(name, metadata.get_int("max_tokens")).with_precision(precision)
-    if encoder.fingerprint != metadata.values.get("encoder_identity"):
+    precision = metadata.values.get("dtype")
+    encoder = load_sentence_encoder(name, metadata.get_int("max_length")).with_precision(precision)
+    if encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
         relation = "be the one that the head was trained on"
         remedy = f"a copy of that encoder in {beside}"
         raise ModelError(expected("encoder", name, relation, remedy))
     with fork_rng(0):
         module = EncoderHead(
-            encoder.embedding_dim, metadata.get_int("hidden"), len(metadata.class_names)
+            encoder.embedding_dim, metadata.get_int("hidden_size"), len(metadata.class_names)
         )
     module.load_state_dict(read_weights(folder))
     module.eval()
@@ -151,12 +151,12 @@ class EncoderClassifier:
         names = check_class_names(class_names, self.num_classes)
         values = {
             "encoder": self.encoder.name,
-            "encoder_identity": self.encoder.fingerprint,
-            "max_tokens": self.encoder.max_tokens,
-            "hidden": self.module.hidden_size,
+            "encoder_fingerprint": self.encoder.fingerprint,
+            "max_length": self.encoder.max_tokens,
+            "hidden_size": self.module.hidden_size,
         }
         if self.encoder.precision is not None:
-            values["precision"] = self.encoder.precision
+            values["dtype"] = self.encoder.precision
         write_metadata(folder, ModelMetadata("encoder", names, values))
         write_weights(folder, self.module.state_dict())
 

@@ -13,8 +13,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from fedkd.models.base import Epochs, LearningRate, Patience, TrainableModel
-from fedkd.models.hf import sentence_encoder
-from fedkd.models.hf import static_network as networks
+from fedkd.models.hf import sentence_encoder, static_network
 from fedkd.scenario.base import PositiveInt
 
 
@@ -59,9 +58,9 @@ class StaticEmbeddingModel(TrainableModel):
         public_texts: Sequence[str],
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
-    ) -> networks.StaticClassifier:
+    ) -> static_network.StaticClassifier:
         """Return an untrained head on token vectors as they come."""
-        return networks.build_static(
+        return static_network.build_static(
             self.name,
             num_classes,
             seed=seed,
@@ -71,6 +70,6 @@ class StaticEmbeddingModel(TrainableModel):
         )
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> networks.StaticClassifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> static_network.StaticClassifier:
         """Return the classifier that :meth:`StaticClassifier.save` wrote."""
-        return networks.load_static(folder)
+        return static_network.load_static(folder)

@@ -80,12 +80,14 @@ def load_static(folder: Path) -> StaticClassifier:
     tensors["table.weight"] = tensors.pop(EMBEDDINGS_KEY)
     tokens, width = tensors["table.weight"].shape
     with fork_rng(0):
-        module = StaticNetwork(tokens, width, metadata.get_int("hidden"), len(metadata.class_names))
+        module = StaticNetwork(
+            tokens, width, metadata.get_int("hidden_size"), len(metadata.class_names)
+        )
     module.load_state_dict(tensors)
     module.eval()
     tokenizer = load_static_tokenizer(folder, str(folder))
     return StaticClassifier(
-        len(metadata.class_names), tokenizer, module, metadata.get_int("max_tokens")
+        len(metadata.class_names), tokenizer, module, metadata.get_int("max_length")
     )
 
 
@@ -180,7 +182,7 @@ class StaticClassifier:
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Write the head and a README beside static embeddings that model2vec reads too."""
         names = check_class_names(class_names, self.num_classes)
-        values = {"hidden": self.module.head.hidden_size, "max_tokens": self.max_tokens}
+        values = {"hidden_size": self.module.head.hidden_size, "max_length": self.max_tokens}
         write_metadata(folder, ModelMetadata("static", names, values))
         tensors = self.module.state_dict()
         tensors[EMBEDDINGS_KEY] = tensors.pop("table.weight")

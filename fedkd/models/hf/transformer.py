@@ -19,7 +19,7 @@ from fedkd.models.base import (
     StepConfig,
     TrainableModel,
 )
-from fedkd.models.hf import transformer_network as networks
+from fedkd.models.hf import transformer_network
 from fedkd.models.hf.loading import resolve_model_dir
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 
@@ -70,8 +70,10 @@ class Transformer(TrainableModel):
     def _heads_share_the_width(self) -> Self:
         if self.name is None and self.hidden_size % self.num_heads:
             multiple = self.num_heads * max(1, round(self.hidden_size / self.num_heads))
-            relation = f"be a multiple of heads={self.num_heads}"
-            raise ValueError(expected("width", self.hidden_size, relation, f"width = {multiple}"))
+            relation = f"be a multiple of num_heads={self.num_heads}"
+            raise ValueError(
+                expected("hidden_size", self.hidden_size, relation, f"hidden_size = {multiple}")
+            )
         return self
 
     @property
@@ -97,7 +99,7 @@ class Transformer(TrainableModel):
         public_texts: Sequence[str],
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
-    ) -> networks.TransformerClassifier:
+    ) -> transformer_network.TransformerClassifier:
         """Return an untrained classifier: a named model with a new head, or a BERT drawn by seed.
 
         The tokenizer of a model without a name is trained on ``public_texts``, never on private
@@ -105,11 +107,11 @@ class Transformer(TrainableModel):
         """
         seed = derive_seed(seed, "", 0, "initial weights")
         if self.name is not None:
-            new = networks.load_pretrained(
+            new = transformer_network.load_pretrained(
                 self.name, num_classes, seed=seed, max_tokens=self.max_length
             )
         else:
-            new = networks.build_bert(
+            new = transformer_network.build_bert(
                 public_texts,
                 num_classes,
                 seed=seed,
@@ -123,6 +125,8 @@ class Transformer(TrainableModel):
         return new.prepare_for_training(self.dtype, self.lora_rank, seed)
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> networks.TransformerClassifier:
+    def load(
+        cls, folder: Path, cache_dir: Path | None = None
+    ) -> transformer_network.TransformerClassifier:
         """Return the classifier that :meth:`TransformerClassifier.save` wrote."""
-        return networks.load_transformer(folder)
+        return transformer_network.load_transformer(folder)

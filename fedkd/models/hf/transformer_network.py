@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.imports import import_optional
 from fedkd.models.base import ExportSpec, Precision
 from fedkd.models.determinism import default_device, fork_rng
 from fedkd.models.hf.loading import (
@@ -31,7 +32,6 @@ from fedkd.models.serialization import (
     read_metadata,
     write_metadata,
 )
-from fedkd.teachers.base import import_optional
 
 AUTO_CLASS = "AutoModelForSequenceClassification"
 _TASK = {"problem_type": "single_label_classification"}
@@ -111,8 +111,8 @@ def load_transformer(folder: Path) -> TransformerClassifier:
         len(metadata.class_names),
         load_tokenizer(folder, name),
         module.to(default_device()),
-        metadata.get_int("max_tokens"),
-        metadata.values.get("precision"),
+        metadata.get_int("max_length"),
+        metadata.values.get("dtype"),
     )
 
 
@@ -205,9 +205,9 @@ class TransformerClassifier:
         with quiet_transformers():
             module.save_pretrained(folder)
             self.tokenizer.save_pretrained(folder)
-        values: dict[str, Any] = {"max_tokens": self.max_tokens}
+        values: dict[str, Any] = {"max_length": self.max_tokens}
         if self.precision is not None:
-            values["precision"] = self.precision
+            values["dtype"] = self.precision
         metadata = ModelMetadata("transformer", names, values)
         write_metadata(folder, metadata, _CODE, library="transformers")
 

@@ -9,7 +9,7 @@ from typing import Literal
 from pydantic import Field
 
 from fedkd.models.base import Epochs, LearningRate, Patience, TrainableModel
-from fedkd.models.mlp import network as networks
+from fedkd.models.mlp import network
 from fedkd.scenario.base import PositiveInt
 
 
@@ -40,11 +40,11 @@ class MLP(TrainableModel):
         public_texts: Sequence[str],
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
-    ) -> networks.MLPClassifier:
+    ) -> network.MLPClassifier:
         """Return an untrained network; ``fit_texts`` sets the columns' means and common spread."""
-        return networks.build_mlp(num_classes, fit_texts, seed=seed, hidden_sizes=self.hidden_sizes)
+        return network.build_mlp(num_classes, fit_texts, seed=seed, hidden_sizes=self.hidden_sizes)
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> networks.MLPClassifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> network.MLPClassifier:
         """Return the network that :meth:`MLPClassifier.save` wrote."""
-        return networks.load_mlp(folder)
+        return network.load_mlp(folder)

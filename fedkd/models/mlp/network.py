@@ -60,7 +60,7 @@ def load_mlp(folder: Path) -> MLPClassifier:
     """Return the network that :meth:`MLPClassifier.save` wrote."""
     metadata, tensors = read_metadata(folder), read_weights(folder)
     try:
-        widths = [int(width) for width in metadata.values["widths"]]
+        widths = [int(width) for width in metadata.values["hidden_sizes"]]
     except (KeyError, TypeError, ValueError) as error:
         relation = f"describe a network ({error!r})"
         raise ModelError(
@@ -177,6 +177,9 @@ class MLPClassifier:
         """Write weights, label names and a README into ``folder``."""
         names = check_class_names(class_names, self.num_classes)
         linear = [m for m in self.module.hidden if isinstance(m, nn.Linear)]
-        values = {"columns": len(self.module.mean), "widths": [m.out_features for m in linear]}
+        values = {
+            "columns": len(self.module.mean),
+            "hidden_sizes": [m.out_features for m in linear],
+        }
         write_metadata(folder, ModelMetadata("mlp", names, values))
         write_weights(folder, self.module.state_dict())

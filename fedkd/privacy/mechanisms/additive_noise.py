@@ -26,8 +26,8 @@ class AdditiveNoise(OutputPerturbation):
     """
 
     unit = "client"
-    protection = "noisy answers"
-    stricter_if_smaller = ("clip",)
+    protection = "noisy-probabilities"
+    stricter_if_smaller = ("clip_norm",)
     norm_order: ClassVar[Literal[1, 2]]
     diameter: ClassVar[float]
 

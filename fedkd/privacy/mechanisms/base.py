@@ -6,20 +6,20 @@ A mechanism is one class. This one can be pasted as it stands into a file, ``noi
 
     import numpy as np
 
-    from fedkd.privacy.accountant import Event
-    from fedkd.privacy.mechanisms.base import NoisyAnswers
+    from fedkd.privacy.accountant import PrivacyEvent
+    from fedkd.privacy.mechanisms.base import OutputPerturbation
 
 
-    class NoisyLabel(NoisyAnswers):
+    class NoisyLabel(OutputPerturbation):
         name: Literal["noisy-label"] = "noisy-label"
 
         unit = "client"
-        protection = "noisy labels"
+        protection = "noisy-labels"
         description = "as noisy labels"
-        proof = "Gaussian noise on every answer, of which the largest entry alone is released"
+        rationale = "Gaussian noise on every answer, of which the largest entry alone is released"
 
-        def event(self, rows, labels):
-            return Event("gaussian", self.scale / 2**0.5, rows)  # answers lie at most √2 apart
+        def event(self, num_samples, num_classes):
+            return PrivacyEvent("gaussian", self.scale / 2**0.5, num_samples)  # answers lie at most √2 apart
 
         def apply(self, probs, stream):
             noisy = probs + self.scale * stream.normal(probs.shape)
@@ -53,7 +53,7 @@ from fedkd.requests import Protection
 from fedkd.scenario.base import BaseConfig, PositiveFloat
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import MechanismSpec, PrivacyUnit
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ class Mechanism(BaseConfig):
     Attributes:
         unit: whom the guarantee protects, one training record or the whole client; None where there
             is no guarantee.
-        protection: how it protects: "noisy answers", "noisy labels", "private teacher" or
+        protection: how it protects: "noisy-probabilities", "noisy-labels", "dp-training" or
             "heuristic". :data:`fedkd.requests.REQUESTS` says which requests each does not cover.
             None where nothing is done.
         description: how the ledger goes on after "label probabilities for public rows".
@@ -142,12 +142,12 @@ class Mechanism(BaseConfig):
     @property
     def spends_per_release(self) -> bool:
         """Whether every answer costs; else training is paid for once, or nothing is guaranteed."""
-        return self.protection in ("noisy answers", "noisy labels")
+        return self.protection in ("noisy-probabilities", "noisy-labels")
 
     @property
     def perturbs_predictions(self) -> bool:
         """Whether :meth:`apply` does anything; a private teacher answers as any other."""
-        return self.protection not in (None, "private teacher")
+        return self.protection not in (None, "dp-training")
 
     @property
     def trains_teacher(self) -> bool:
@@ -209,7 +209,7 @@ class Mechanism(BaseConfig):
 
     def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
         """Return the private rows that only decided when training stopped, by number."""
-        return training.validation_indices(
+        return trainer.validation_indices(
             len(texts), parse_model(setup.model, "teacher"), setup.seed
         )
 
@@ -221,7 +221,7 @@ class Mechanism(BaseConfig):
 class OutputPerturbation(Mechanism):
     """A mechanism that adds noise to every answer, as much as the budget asks for."""
 
-    stricter_if_larger = ("noise",)
+    stricter_if_larger = ("noise_scale",)
 
     noise_scale: PositiveFloat | None = Field(
         None, description="calibrated to the budget when absent"
@@ -235,16 +235,18 @@ class OutputPerturbation(Mechanism):
     @property
     def scale(self) -> float:
         """The noise as a number; raises :class:`PolicyError` before it is calibrated."""
-        return require_calibrated(self.noise_scale, "noise")
+        return require_calibrated(self.noise_scale, "noise_scale")
 
     def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
         """Return the mechanism with the least noise that keeps a budget."""
         noise = calibrate_noise(
-            lambda noise: self.model_copy(update={"noise": noise}).event(num_samples, num_classes),
+            lambda noise: self.model_copy(update={"noise_scale": noise}).event(
+                num_samples, num_classes
+            ),
             epsilon,
             delta,
         )
-        return self.model_copy(update={"noise": noise})
+        return self.model_copy(update={"noise_scale": noise})
 
     @abstractmethod
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:

@@ -45,10 +45,10 @@ class DPSGD(Mechanism):
     learning_rate: PositiveFloat | None = Field(None, description="step size; depends on the model")
 
     unit = "record"
-    protection = "private teacher"
+    protection = "dp-training"
     description = "from a privately trained teacher, which was paid for once"
     rationale = "clipped and noised gradients; every answer after that is post-processing"
-    stricter_if_larger = ("noise",)
+    stricter_if_larger = ("noise_multiplier",)
     stricter_if_smaller = ("sample_rate", "steps")
     needs_linear_layers = True
 

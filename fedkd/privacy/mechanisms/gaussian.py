@@ -18,7 +18,7 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Gaussian(AdditiveNoise):
-    """Negative baseline: Gaussian noise of standard deviation ``noise`` on every probability."""
+    """Negative baseline: Gaussian noise of standard deviation ``noise_scale`` on every probability."""
 
     name: Literal["gaussian"] = "gaussian"
 

@@ -43,10 +43,10 @@ class TopK(Mechanism):
 
     protection = "heuristic"
     description = "cut to the largest, which guarantees nothing"
-    stricter_if_smaller = ("keep",)
+    stricter_if_smaller = ("k",)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return probabilities (rows, labels) of which at most ``keep`` a row are above 0."""
+        """Return probabilities (rows, labels) of which at most ``k`` a row are above 0."""
         if self.k >= probs.shape[1]:
             return probs
         order = np.argsort(-probs, axis=1, kind="stable")[:, : self.k]

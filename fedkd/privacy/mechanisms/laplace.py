@@ -17,7 +17,7 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Laplace(AdditiveNoise):
-    """Negative baseline: Laplace noise of scale ``noise`` on every probability."""
+    """Negative baseline: Laplace noise of scale ``noise_scale`` on every probability."""
 
     name: Literal["laplace"] = "laplace"
 

@@ -33,7 +33,7 @@ from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.mechanisms.base import OutputPerturbation, TeacherSetup
 from fedkd.scenario.base import PositiveFloat
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 DATA_DEPENDENT_FILE = "not-publishable.json"
 
@@ -50,7 +50,7 @@ class PATE(OutputPerturbation):
     )
 
     unit = "record"
-    protection = "noisy labels"
+    protection = "noisy-labels"
     description = "as noisy winners of sub-teachers' votes"
     rationale = "noisy votes of sub-teachers that share no record; every answer costs"
     disclaimer = "The data-dependent epsilon of the votes is not publishable and never leaves."
@@ -88,8 +88,8 @@ class PATE(OutputPerturbation):
                     cache_dir=setup.cache_dir,
                 )
                 if len(rows):
-                    loss = training.hard_label_loss(label[rows])
-                    training.fit(voter, shard, loss, model, seed=setup.seed)
+                    loss = trainer.hard_label_loss(label[rows])
+                    trainer.fit(voter, shard, loss, model, seed=setup.seed)
             voter.save(setup.folder / "teacher" / f"{number:04d}", setup.class_names)
         return True
 
@@ -101,7 +101,7 @@ class PATE(OutputPerturbation):
         )
         rows = [np.flatnonzero(owner == number) for number in range(self.num_teachers)]
         return np.concatenate(
-            [own[training.validation_indices(len(own), model, setup.seed)] for own in rows]
+            [own[trainer.validation_indices(len(own), model, setup.seed)] for own in rows]
         )
 
     def predict_ensemble(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array:
@@ -123,7 +123,7 @@ class PATE(OutputPerturbation):
         votes = np.zeros((len(texts), len(setup.class_names)))
         for folder in folders:
             voter = classifier.load_classifier(folder, cache_dir=setup.cache_dir)
-            probs = training.predict_proba(voter, texts)
+            probs = trainer.predict_proba(voter, texts)
             decided = np.flatnonzero(np.ptp(probs, axis=1))  # no vote without a preference
             votes[decided, probs[decided].argmax(axis=1)] += 1
         self._note_dependent_epsilon(setup, votes)

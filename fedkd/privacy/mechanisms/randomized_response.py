@@ -30,7 +30,7 @@ class RandomizedResponse(Mechanism):
     )
 
     unit = "client"
-    protection = "noisy labels"
+    protection = "noisy-labels"
     description = "as randomized labels"
     negative_baseline = True
     rationale = "every released label is a randomized one; every label costs"

@@ -13,7 +13,7 @@ this or that and never both.
 >>> total = np.zeros((1, 1), np.uint32)
 >>> for name in "uvw":
 ...     others = {v: public_key(keys[v]) for v in "uvw" if v != name}
-...     shared = {v: agree(keys[name], public, "example") for v, public in others.items()}
+...     shared = {v: derive_shared_key(keys[name], public, "example") for v, public in others.items()}
 ...     total += mask(np.array([[5]], np.uint32), 0, name, seeds[name], shared)
 >>> int(unmask(total, 0, seeds.values(), dropped=[])[0, 0])
 15
@@ -83,20 +83,20 @@ class SecureAggregationSettings:
     """What all clients in a sum must have been told alike.
 
     Attributes:
-        sharers: who is in it.
+        participants: who is in it.
         weights: how each client weighs its answers.
-        total: private rows of all of them.
+        total_samples: private rows of all of them.
         prior_strength: how much of its teacher's prior each client takes out, from 0 to 1.
     """
 
-    sharers: tuple[str, ...]
+    participants: tuple[str, ...]
     weights: WeightingScheme
-    total: int
+    total_samples: int
     prior_strength: float
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as plain values."""
-        return asdict(self) | {"sharers": list(self.sharers)}
+        return asdict(self) | {"participants": list(self.participants)}
 
     def key_context(self, session: str) -> str:
         """Return what masks are agreed on for: clients that were told otherwise share none.

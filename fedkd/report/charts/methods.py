@@ -33,7 +33,7 @@ def compare_methods(summary: Summary) -> StripChart:
         if many
         else "One seed, so there are no intervals"
     )
-    legend = [LegendEntry("blue", "method"), LegendEntry("grey", "reference")]
+    legend = [LegendEntry("blue", "method"), LegendEntry("grey", "baseline")]
     if any(row.is_control for row in rows):
         legend.insert(1, LegendEntry("orange hollow", "sharpness control, no method"))
     return StripChart(

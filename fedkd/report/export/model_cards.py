@@ -50,7 +50,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
 
 def data_section(scenario: Mapping[str, Any], result: SeedResult) -> str:
     """Say where the data are from and how many rows there were; never what they hold."""
-    rows = [client.get("rows") for client in result.clients.values()]
+    rows = [client.get("num_samples") for client in result.clients.values()]
     private = f"{sum(filter(None, rows)):,} private rows" if any(rows) else "private rows"
     return (
         f"- source: {', '.join(f'`{source}`' for source in source_names(scenario))}\n"

@@ -39,7 +39,7 @@ def write_csv(metrics: Summary, file: Path) -> None:
 
 def write_parquet(metrics: Summary, file: Path) -> None:
     """Write the same columns as :func:`write_csv`, with their types."""
-    texts = ("model", "kind", "client", "measure")
+    texts = ("model", "kind", "client", "metric")
     columns = {
         name: pa.array(values, pa.string() if name in texts else pa.float64())
         for name, values in metric_columns(metrics).items()
@@ -51,7 +51,7 @@ def write_parquet(metrics: Summary, file: Path) -> None:
 def metric_columns(metrics: Summary) -> dict[str, list[Cell]]:
     """Return the figures as columns of one length.
 
-    ``model``, ``kind`` (method or reference), ``client`` ("" for the test rows of all), ``measure``;
+    ``model``, ``kind`` (method or reference), ``client`` ("" for the test rows of all), ``metric``;
     ``mean`` with the ends ``low`` and ``high`` of its 95 % interval; ``difference`` from the
     baseline, paired by seed, with its own ends; and a column for the value of each seed.
     """
@@ -62,14 +62,14 @@ def metric_columns(metrics: Summary) -> dict[str, list[Cell]]:
 
 def _lines(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
     """Yield a line for each measure, first of all test rows, then of those of each client."""
-    kind = "method" if model.is_method else "reference"
+    kind = "method" if model.is_method else "baseline"
     for client, measures in {"": model.metrics, **model.clients}.items():
         for name, measured in measures.items():
             if measured.interval is None:
                 continue
             difference = None if client else model.paired.get(name)
             yield {
-                **{"model": model.name, "kind": kind, "client": client, "measure": name},
+                **{"model": model.name, "kind": kind, "client": client, "metric": name},
                 **_spread(measured, difference),
                 **{
                     f"seed {seed}": value

@@ -14,15 +14,15 @@ _FIGURES = ("accuracy", "macro_f1", "nll")
 
 def client_evaluation_section(results: Sequence[SeedResult]) -> str:
     """Return the part as HTML; nothing of runs whose clients were not asked."""
-    results = [result for result in results if result.student_at_clients]
+    results = [result for result in results if result.client_evaluation]
     if not results:
         return ""
     silent = {
         why: sorted(
-            {client for result in results for client in result.student_at_clients.get(key, ())}
+            {client for result in results for client in result.client_evaluation.get(key, ())}
         )
         for why, key in (
-            ("measured it and kept the figures", "kept"),
+            ("measured it and kept the figures", "withheld"),
             ("took no student", "absent"),
         )
     }
@@ -33,7 +33,7 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
     ]
     return render_template(
         "sections/client_evaluation.html",
-        method=results[0].student_at_clients["method"],
+        method=results[0].client_evaluation["method"],
         rows=list(_rows(results)),
         silent=sentences,
     )
@@ -43,13 +43,15 @@ def _rows(results: Sequence[SeedResult]) -> Iterator[tuple[str, ...]]:
     """Yield a line a client that told its figures: means over the seeds in which it did."""
     for name in results[0].clients:
         clients = [result.clients.get(name, {}) for result in results]
-        told = [client["student"] for client in clients if client.get("student", {}).get("rows")]
+        told = [
+            client["student"] for client in clients if client.get("student", {}).get("num_samples")
+        ]
         if told:
-            own = [client.get("alone") or client.get("own_test") or {} for client in clients]
+            own = [client.get("local_only") or client.get("local_test") or {} for client in clients]
             alone = [figures["accuracy"] for figures in own if "accuracy" in figures]
             yield (
                 name,
-                f"{fmean(figures['rows'] for figures in told):,.0f}",
+                f"{fmean(figures['num_samples'] for figures in told):,.0f}",
                 *(format_number(fmean(figures[key] for figures in told)) for key in _FIGURES),
                 format_number(fmean(alone)) if alone else DASH,
             )

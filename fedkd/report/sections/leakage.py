@@ -7,7 +7,7 @@ from statistics import fmean
 from typing import Any
 
 from fedkd.privacy.guarantee import Guarantee, weakest_guarantee
-from fedkd.privacy.ledger import LEDGER_FILE as LEDGER
+from fedkd.privacy.ledger import LEDGER_FILE
 from fedkd.report.formatting import format_bytes, format_number
 from fedkd.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 
@@ -18,7 +18,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     if not sent:
         return describe_audit(results)
     guarantee = run_guarantee(results)
-    if not all((result.folder.root / LEDGER).is_file() for result in results):
+    if not all((result.folder.root / LEDGER_FILE).is_file() for result in results):
         proved = "and no ledger tells what is guaranteed for that"
     elif guarantee.unit is None:
         proved = "and nothing is guaranteed for what that tells"

@@ -96,7 +96,7 @@ def student_histories(results: Sequence[SeedResult], metric: str) -> dict[str, l
 
 def _own_accuracies(metrics: Mapping[str, Any]) -> list[float]:
     """Return the accuracy of every client's model on test rows of its own."""
-    return [_personal(own) for own in metrics["clients"].values() if own.get("rows")]
+    return [_personal(own) for own in metrics["clients"].values() if own.get("num_samples")]
 
 
 def _personal(metrics: Mapping[str, float]) -> float:
@@ -129,9 +129,10 @@ def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
     student = next(iter(results[0].methods))
     for name in results[0].clients:
         pairs = [
-            (client["alone"]["accuracy"], _personal(client["own_test"]))
+            (client["local_only"]["accuracy"], _personal(client["local_test"]))
             for client in (result.clients.get(name, {}) for result in results)
-            if client.get("alone", {}).get("rows") and client.get("own_test", {}).get("rows")
+            if client.get("local_only", {}).get("num_samples")
+            and client.get("local_test", {}).get("num_samples")
         ]
         if pairs:
             alone, after = (list(values) for values in zip(*pairs, strict=True))

@@ -42,7 +42,7 @@ def subclass_section(results: Sequence[SeedResult]) -> str:
 
 
 def _render(facts: Mapping[str, Any], seed: int) -> str:
-    labels = list(facts["labels"])
+    labels = list(facts["class_names"])
     return render_template(
         "sections/subclasses.html",
         title=f"{facts['method']}, seed {seed}",

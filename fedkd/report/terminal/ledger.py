@@ -15,9 +15,11 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
     """Print totals per client, and every entry where asked: a table on a terminal, else lines."""
     if entries:
         for entry in comparison.entries:
-            made = entry["made"] not in ("none", "exact", entry["mechanism"])
+            made = entry["processing"] not in ("none", "exact", entry["mechanism"])
             parts = [entry["client"], entry["request"], f"{entry['wire_bytes']} bytes"]
-            print_text("  ".join([*parts, entry["plain"], *([entry["made"]] if made else [])]))
+            print_text(
+                "  ".join([*parts, entry["description"], *([entry["processing"]] if made else [])])
+            )
     if is_terminal():
         print_table(_HEADER, [_row(total) for total in comparison.totals])
         _print_notes(comparison.totals)

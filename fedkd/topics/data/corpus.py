@@ -186,7 +186,7 @@ def build_corpus(
     )
 
 
-def check_topic_count(num_topics: int, corpus: TopicCorpus, name: str = "topics") -> None:
+def check_topic_count(num_topics: int, corpus: TopicCorpus, name: str = "num_topics") -> None:
     """Raise :class:`DataError` unless so many topics can be learned from the corpus.
 
     At least 2, at most as many as the vocabulary has words and as there are documents.

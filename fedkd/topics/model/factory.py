@@ -50,7 +50,7 @@ def load_embeddings(
     Raises:
         DataError: the file belongs to another number of texts.
     """
-    if settings.inputs == "bag":
+    if settings.inputs == "bow":
         return None
     file = folder / embeddings_filename(name, settings.encoder)
     if not file.is_file():
@@ -70,7 +70,7 @@ def count_parameters(
     counts = parameter_counts(shape)
     try:
         encoder = (
-            0 if settings.inputs == "bag" else count_encoder_parameters(settings.encoder, public)
+            0 if settings.inputs == "bow" else count_encoder_parameters(settings.encoder, public)
         )
     except ModelError:
         return counts
@@ -115,11 +115,13 @@ def train_model(
     for name, value in (("documents with words", len(with_words)), ("words of its own", words)):
         if value < settings.num_topics:
             raise DataError(
-                expected(name, value, f"be at least topics={settings.num_topics}", "fewer topics")
+                expected(
+                    name, value, f"be at least num_topics={settings.num_topics}", "fewer topics"
+                )
             )
     if objective is negative_elbo:
         bags, vectors = bags[with_words], None if vectors is None else vectors[with_words]
-    width = 0 if vectors is None or settings.inputs == "bag" else int(vectors.shape[1])
+    width = 0 if vectors is None or settings.inputs == "bow" else int(vectors.shape[1])
     network = build_network(settings.architecture(int(bags.shape[1]), width), seed, network_class)
     if support is not None:
         network.restrict_vocabulary(torch.from_numpy(support))
@@ -129,7 +131,7 @@ def train_model(
             network.beta[:count] = torch.from_numpy(np.asarray(beta[:count], np.float32))
     history = train_network(
         network,
-        DocumentInputs(bags, vectors if settings.inputs != "bag" else None),
+        DocumentInputs(bags, vectors if settings.inputs != "bow" else None),
         settings.training,
         seed=seed,
         objective=objective,

@@ -51,14 +51,19 @@ def save_topic_model(
     shape = network.shape
     folder.mkdir(parents=True, exist_ok=True)
     name = encoder if isinstance(encoder, str) else encoder.name
-    metadata = {VERSION_KEY: FORMAT_VERSION, "kind": KIND, "encoder": name, "shape": asdict(shape)}
+    metadata = {
+        VERSION_KEY: FORMAT_VERSION,
+        "kind": KIND,
+        "encoder": name,
+        "architecture": asdict(shape),
+    }
     fitted = ""
     if isinstance(encoder, TextEncoder):
         metadata |= encoder.save(folder)
         fitted = _FITTED * (encoder.lsa is not None)
     write_weights(folder, network.state_dict())
     write_text(folder / VOCABULARY_FILE, "".join(f"{word}\n" for word in vocabulary))
-    title = f"Topic model ({shape.topics} topics, {shape.words} words)"
+    title = f"Topic model ({shape.num_topics} topics, {shape.vocab_size} words)"
     shown = Path(name).name if Path(name).is_absolute() else name  # a card may be published
     about = _ABOUT.format(encoder=shown, fitted=fitted)
     write_readme(folder, title, about, _CODE, task="feature-extraction")
@@ -76,16 +81,21 @@ def load_topic_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
         if metadata["kind"] != KIND:
             raise ValueError(f"kind {metadata['kind']!r}")
-        shape = metadata["shape"] | {"hidden": tuple(metadata["shape"]["hidden"])}
+        shape = metadata["architecture"] | {
+            "hidden_sizes": tuple(metadata["architecture"]["hidden_sizes"])
+        }
         network = build_network(TopicArchitecture(**shape), 0)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ModelError(
             expected("folder", str(folder), f"hold a topic model ({error})", "another folder")
         ) from error
-    if len(words) != network.shape.words:
+    if len(words) != network.shape.vocab_size:
         raise ModelError(
             expected(
-                VOCABULARY_FILE, len(words), f"hold {network.shape.words} words", "saving it anew"
+                VOCABULARY_FILE,
+                len(words),
+                f"hold {network.shape.vocab_size} words",
+                "saving it anew",
             )
         )
     network.load_state_dict(read_weights(folder))

@@ -84,12 +84,12 @@ def word_distributions(
     network.eval()
     generator = torch.Generator().manual_seed(seed)
     dtype = network.beta.dtype
-    words = np.empty((len(mean), network.shape.words), np.float32)
+    words = np.empty((len(mean), network.shape.vocab_size), np.float32)
     for start in range(0, len(mean), BATCH_SIZE):
         rows = slice(start, start + BATCH_SIZE)
         mu = torch.from_numpy(np.asarray(mean[rows])).to(dtype)
         std = torch.exp(0.5 * torch.from_numpy(np.asarray(log_variance[rows])).to(dtype))
-        total = torch.zeros(len(mu), network.shape.words, dtype=dtype)
+        total = torch.zeros(len(mu), network.shape.vocab_size, dtype=dtype)
         for _ in range(samples):
             noise = torch.randn(mu.shape, generator=generator, dtype=dtype)
             theta = torch.softmax(mu + std * noise, dim=1)

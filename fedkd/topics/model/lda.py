@@ -104,7 +104,7 @@ def _tomotopy() -> Any:
 
 def _check(bags: sparse.csr_array, num_topics: int) -> None:
     if num_topics < 2:
-        raise ModelError(expected("topics", num_topics, "be at least 2", "topics = 10"))
+        raise ModelError(expected("num_topics", num_topics, "be at least 2", "num_topics = 10"))
     documents = int((np.diff(bags.indptr) > 0).sum())
     for count, unit in ((bags.shape[1], "words"), (documents, "documents with words")):
         if num_topics > count:

@@ -51,7 +51,11 @@ class LSA:
 def check_num_components(num_components: int, limit: int) -> None:
     """Raise :class:`ModelError` unless ``num_components`` is below ``limit``, the words and texts to fit."""
     if not 1 <= num_components < limit:
-        remedy = "a larger topics.public" if limit < 2 else f"encoder = 'lsa:{min(100, limit - 1)}'"
+        remedy = (
+            "a larger topics.public_fraction"
+            if limit < 2
+            else f"encoder = 'lsa:{min(100, limit - 1)}'"
+        )
         raise ModelError(
             expected(
                 "topics.encoder",

@@ -40,10 +40,10 @@ class ETM(NeuralLDA):
 
     def __init__(self, shape: TopicArchitecture) -> None:
         super().__init__(replace(shape, dropout=0.0))
-        parametrize.register_parametrization(self, "beta", _WordEmbeddings(shape.words))
+        parametrize.register_parametrization(self, "beta", _WordEmbeddings(shape.vocab_size))
         for name, value in (("prior_mean", 0.0), ("prior_variance", 1.0)):
             delattr(self, name)
-            self.register_buffer(name, torch.full((shape.topics,), value))
+            self.register_buffer(name, torch.full((shape.num_topics,), value))
 
     def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
         """Return mean and log variance of the posterior, each (documents, topics)."""
@@ -60,10 +60,10 @@ class _WordEmbeddings(nn.Module):
 
     def __init__(self, vocab_size: int) -> None:
         super().__init__()
-        self.vocab_size = nn.Parameter(_embeddings(vocab_size))
+        self.words = nn.Parameter(_embeddings(vocab_size))
 
     def forward(self, topics: Tensor) -> Tensor:
-        beta: Tensor = topics @ self.vocab_size.T
+        beta: Tensor = topics @ self.words.T
         return beta
 
     def right_inverse(self, beta: Tensor) -> Tensor:

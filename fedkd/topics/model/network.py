@@ -57,25 +57,29 @@ class TopicNetwork(nn.Module):
     def __init__(self, shape: TopicArchitecture) -> None:
         super().__init__()
         self.shape = shape
-        first, last, topics = shape.hidden[0], shape.hidden[-1], shape.topics
-        fan = shape.vectors if shape.inputs == "zero-shot" else shape.words
+        first, last, topics = shape.hidden_sizes[0], shape.hidden_sizes[-1], shape.num_topics
+        fan = shape.embedding_dim if shape.inputs == "zero-shot" else shape.vocab_size
         if shape.inputs == "combined":
-            fan += shape.words if shape.adapt else shape.vectors
-        self.word_in = _uniform(fan, shape.words, first) if shape.inputs != "zero-shot" else None
-        self.adapt = nn.Linear(shape.vectors, shape.words) if shape.adapt else None
-        wide = shape.words if shape.adapt else shape.vectors
-        self.vector_in = _uniform(fan, wide, first) if shape.inputs != "bag" else None
+            fan += shape.vocab_size if shape.project_embeddings else shape.embedding_dim
+        self.word_in = (
+            _uniform(fan, shape.vocab_size, first) if shape.inputs != "zero-shot" else None
+        )
+        self.adapt = (
+            nn.Linear(shape.embedding_dim, shape.vocab_size) if shape.project_embeddings else None
+        )
+        wide = shape.vocab_size if shape.project_embeddings else shape.embedding_dim
+        self.vector_in = _uniform(fan, wide, first) if shape.inputs != "bow" else None
         self.first_bias = _uniform(fan, first)
-        pairs = zip(shape.hidden, shape.hidden[1:], strict=False)
+        pairs = zip(shape.hidden_sizes, shape.hidden_sizes[1:], strict=False)
         self.layers = nn.ModuleList([nn.Linear(a, b) for a, b in pairs])
         self.to_mean, self.to_log_variance = nn.Linear(last, topics), nn.Linear(last, topics)
         self.prior_mean = nn.Parameter(torch.zeros(topics))
         self.prior_variance = nn.Parameter(torch.full((topics,), 1 - 1 / topics))
-        self.beta = nn.Parameter(nn.init.xavier_uniform_(torch.empty(topics, shape.words)))
-        for name, width in (("mean", topics), ("log_variance", topics), ("word", shape.words)):
+        self.beta = nn.Parameter(nn.init.xavier_uniform_(torch.empty(topics, shape.vocab_size)))
+        for name, width in (("mean", topics), ("log_variance", topics), ("word", shape.vocab_size)):
             self.register_buffer(f"{name}_center", torch.zeros(width))
             self.register_buffer(f"{name}_scale", torch.ones(width))
-        self.register_buffer("support", torch.ones(shape.words, dtype=torch.bool))
+        self.register_buffer("support", torch.ones(shape.vocab_size, dtype=torch.bool))
         self.masked = False
 
     def restrict_vocabulary(self, support: Tensor) -> None:
@@ -126,7 +130,7 @@ class TopicNetwork(nn.Module):
         """Return Σ over documents of KL(posterior ‖ prior), both diagonal Gaussians."""
         gap = mean - self.prior_mean
         ratio = (log_variance.exp() + gap * gap) / self.prior_variance
-        constant = len(mean) * (self.prior_variance.log().sum() - self.shape.topics)
+        constant = len(mean) * (self.prior_variance.log().sum() - self.shape.num_topics)
         return 0.5 * (ratio.sum() - log_variance.sum() + constant)
 
     def _batch_norm(self, name: str, values: Tensor) -> Tensor:
@@ -148,9 +152,9 @@ def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
     """Raise :class:`ModelError` unless the network was made for such documents."""
     shape = network.shape
     width = 0 if documents.embeddings is None else documents.embeddings.shape[1]
-    vector_width = shape.vectors if shape.inputs != "bag" else width
+    vector_width = shape.embedding_dim if shape.inputs != "bow" else width
     for name, value, due in (
-        ("words", int(documents.bags.shape[1]), shape.words),
+        ("words", int(documents.bags.shape[1]), shape.vocab_size),
         ("width of the text vectors", width, vector_width),
     ):
         if value != due:
@@ -175,18 +179,25 @@ def parameter_counts(shape: TopicArchitecture) -> dict[str, int]:
     ``collapsed`` counts one linear layer where two follow each other; ``published`` is that of the
     published code, whose CombinedTM has a layer that nothing reads.
     """
-    first, last, topics = shape.hidden[0], shape.hidden[-1], shape.topics
-    head = 2 * (last * topics + topics) + topics * shape.words + 2 * topics
-    between = sum(a * b + b for a, b in zip(shape.hidden, shape.hidden[1:], strict=False))
+    first, last, topics = shape.hidden_sizes[0], shape.hidden_sizes[-1], shape.num_topics
+    head = 2 * (last * topics + topics) + topics * shape.vocab_size + 2 * topics
+    between = sum(
+        a * b + b for a, b in zip(shape.hidden_sizes, shape.hidden_sizes[1:], strict=False)
+    )
     input_width = {
-        "bag": shape.words,
-        "combined": shape.words + shape.vectors,
-        "zero-shot": shape.vectors,
+        "bow": shape.vocab_size,
+        "combined": shape.vocab_size + shape.embedding_dim,
+        "zero-shot": shape.embedding_dim,
     }[shape.inputs]
     collapsed = input_width * first + first + between + head
-    detour = shape.vectors * shape.words + shape.words + 2 * shape.words * first + first
+    detour = (
+        shape.embedding_dim * shape.vocab_size
+        + shape.vocab_size
+        + 2 * shape.vocab_size * first
+        + first
+    )
     adapted = detour + between + head
-    built = adapted if shape.adapt else collapsed
+    built = adapted if shape.project_embeddings else collapsed
     dead = PUBLISHED_UNUSED_SIZE * PUBLISHED_UNUSED_SIZE + PUBLISHED_UNUSED_SIZE
     published = adapted + dead if shape.inputs == "combined" else collapsed
     return {"built": built, "collapsed": collapsed, "published": published}

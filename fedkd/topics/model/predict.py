@@ -62,7 +62,7 @@ class TopicPredictor:
         """
         tokens = filter_to_vocabulary(texts, self._readable_words())
         known = np.array([bool(row) for row in tokens], np.bool_)
-        shares = np.full((len(texts), self.network.shape.topics), np.nan)
+        shares = np.full((len(texts), self.network.shape.num_topics), np.nan)
         if known.any():
             with single_thread():
                 shares[known] = self._proportions([" ".join(row) for row in tokens if row])
@@ -74,7 +74,7 @@ class TopicPredictor:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
         inputs = DocumentInputs(Vocabulary(self.vocabulary).to_bow(documents), vectors)
         # The same draws for every text, so that its answer does not depend on its place.
-        noise = np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.shape.topics))
+        noise = np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.shape.num_topics))
         return expected_proportions(*infer_posterior(self.network, inputs), noise)
 
     def _readable_words(self) -> frozenset[str]:
@@ -91,7 +91,7 @@ def load_predictor(folder: Path) -> TopicPredictor:
     Raises :class:`~fedkd.errors.ModelError` where the folder is incomplete.
     """
     network, vocabulary = load_topic_model(folder)
-    if network.shape.inputs == "bag":
+    if network.shape.inputs == "bow":
         return TopicPredictor(network, vocabulary, None)
     encoder = load_text_encoder(folder, read_json(folder / METADATA_FILE))
     return TopicPredictor(network, vocabulary, encoder)

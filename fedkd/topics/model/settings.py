@@ -20,38 +20,60 @@ class TopicArchitecture:
     Attributes:
         inputs: what the encoder reads: the bag of words (ProdLDA), the bag and the text embedding
             (CombinedTM), or the embedding alone (ZeroShotTM).
-        words: size of the vocabulary.
-        topics: number of topics.
-        vectors: width of the text embeddings, 0 for ProdLDA.
-        hidden: widths of the encoder's layers; (words,) is the student of Adhya & Sanyal 2023.
-        adapt: a linear layer as wide as the vocabulary between embedding and first hidden layer, as
+        vocab_size: size of the vocabulary.
+        num_topics: number of topics.
+        embedding_dim: width of the text embeddings, 0 for ProdLDA.
+        hidden_sizes: widths of the encoder's layers; (words,) is the student of Adhya & Sanyal 2023.
+        project_embeddings: a linear layer as wide as the vocabulary between embedding and first hidden layer, as
             CombinedTM was published. Without it the two linear layers are one: the same functions
             with fewer parameters.
         dropout: share of hidden units and of topic proportions dropped in training.
     """
 
     inputs: TopicInputs
-    words: int
-    topics: int
-    vectors: int = 0
-    hidden: tuple[int, ...] = (100, 100)
-    adapt: bool = False
+    vocab_size: int
+    num_topics: int
+    embedding_dim: int = 0
+    hidden_sizes: tuple[int, ...] = (100, 100)
+    project_embeddings: bool = False
     dropout: float = 0.2
 
     def __post_init__(self) -> None:
         for name, value, least, remedy in (
-            ("topics", self.topics, 2, "topics = 20"),
-            ("words", self.words, self.topics, "fewer topics, or a larger vocabulary"),
-            ("layers of hidden", len(self.hidden), 1, "hidden = [100, 100]"),
-            ("smallest of hidden", min(self.hidden, default=1), 1, "hidden = [100, 100]"),
-            ("vectors", self.vectors, int(self.inputs != "bag"), "an encoder for the texts"),
+            ("num_topics", self.num_topics, 2, "num_topics = 20"),
+            (
+                "vocab_size",
+                self.vocab_size,
+                self.num_topics,
+                "fewer topics, or a larger vocabulary",
+            ),
+            ("layers of hidden_sizes", len(self.hidden_sizes), 1, "hidden_sizes = [100, 100]"),
+            (
+                "smallest of hidden_sizes",
+                min(self.hidden_sizes, default=1),
+                1,
+                "hidden_sizes = [100, 100]",
+            ),
+            (
+                "embedding_dim",
+                self.embedding_dim,
+                int(self.inputs != "bow"),
+                "an encoder for the texts",
+            ),
         ):
             if value < least:
                 raise ModelError(expected(name, value, f"be at least {least}", remedy))
         if not 0 <= self.dropout < 1:
             raise ModelError(expected("dropout", self.dropout, "be in [0, 1)", "0.2"))
-        if self.adapt and self.inputs != "combined":
-            raise ModelError(expected("adapt", True, "go with inputs='combined'", "adapt = false"))
+        if self.project_embeddings and self.inputs != "combined":
+            raise ModelError(
+                expected(
+                    "project_embeddings",
+                    True,
+                    "go with inputs='combined'",
+                    "project_embeddings = false",
+                )
+            )
 
 
 @dataclass(frozen=True)
@@ -96,11 +118,11 @@ class TopicModelSettings:
         """Return the architecture for a vocabulary of ``vocab_size`` and embeddings of that width."""
         return TopicArchitecture(
             inputs=self.inputs,
-            words=vocab_size,
-            topics=self.num_topics,
-            vectors=embedding_dim,
-            hidden=(vocab_size,) if self.hidden_sizes is None else self.hidden_sizes,
-            adapt=self.published and self.inputs == "combined",
+            vocab_size=vocab_size,
+            num_topics=self.num_topics,
+            embedding_dim=embedding_dim,
+            hidden_sizes=(vocab_size,) if self.hidden_sizes is None else self.hidden_sizes,
+            project_embeddings=self.published and self.inputs == "combined",
             dropout=self.dropout,
         )
 

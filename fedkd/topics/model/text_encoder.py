@@ -27,7 +27,7 @@ from fedkd.protocol.release import fingerprint
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
 MAX_TOKENS = 256
-FINGERPRINT_KEY = "encoder_identity"
+FINGERPRINT_KEY = "encoder_fingerprint"
 _LSA = re.compile(r"lsa:(\d+)")
 _LSA_VERSION = "lsa/1"
 

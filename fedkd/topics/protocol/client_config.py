@@ -17,7 +17,9 @@ from fedkd.scenario.topics import (
 )
 
 TOPIC_CONFIG_FILE = "topics.json"
-ALLOWED_QUERIES_FILE = "questions.json"  # the queries that the scenario makes of a real client
+ALLOWED_QUERIES_FILE = (
+    "allowed-queries.json"  # the queries that the scenario makes of a real client
+)
 
 
 class TopicClientConfig(BaseConfig):

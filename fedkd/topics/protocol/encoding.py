@@ -56,7 +56,7 @@ def encode_top_k(words: FloatArray, background: Float32Array, top_k: int) -> Top
     beyond 65,535 words.
     """
     if words.shape[1] > MAX_VOCAB_SIZE:
-        remedy = "topics.vocabulary.max_size = 20000, or topics.upload.form = 'dense'"
+        remedy = "topics.vocabulary.max_size = 20000, or topics.upload.encoding = 'dense'"
         raise ScenarioError(
             expected("words", words.shape[1], f"be at most {MAX_VOCAB_SIZE}", remedy)
         )
@@ -101,7 +101,7 @@ def compression_error(words: FloatArray, decoded: FloatArray) -> dict[str, float
     logs = np.log(np.maximum(exact, EPS)) - np.log(np.maximum(decoded, EPS))
     return {
         "total_variation": float(variation.mean()),
-        "largest_total_variation": float(variation.max()),
+        "max_total_variation": float(variation.max()),
         "kl": float((exact * logs).sum(axis=1).mean()),
     }
 

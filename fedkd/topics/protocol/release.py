@@ -20,7 +20,7 @@ MAX_CHARS = 1_000
 MAX_TOPICS = 2_000
 # What an honest client sends stays below both: they keep exp() of a hostile one finite.
 MAX_LOG_VARIANCE, MAX_RANGE = 30.0, 100.0
-TRAINING_COUNTS = ("rows", "topics", "words", "empty")
+TRAINING_COUNTS = ("num_samples", "num_topics", "vocab_size", "num_empty_docs")
 
 
 @dataclass(frozen=True)
@@ -161,9 +161,9 @@ def check_training_metrics(metrics: Mapping[str, float], vocab_size: int) -> Non
         value = metrics.get(name)
         if value is None or value != int(value) or value < 0:
             raise rejected(name, value, "be a whole number")
-    topics, most = int(metrics["topics"]), min(vocab_size, MAX_TOPICS)
+    topics, most = int(metrics["num_topics"]), min(vocab_size, MAX_TOPICS)
     if not 2 <= topics <= most:
-        raise rejected("topics", topics, f"lie in 2..{most}")
+        raise rejected("num_topics", topics, f"lie in 2..{most}")
 
 
 def check_evaluation_metrics(metrics: Mapping[str, float]) -> None:
@@ -174,13 +174,13 @@ def check_evaluation_metrics(metrics: Mapping[str, float]) -> None:
     that is a number.
     """
     _check_figures_finite(metrics)
-    for prefix in ("", "own_"):
-        total, words = metrics.get(f"{prefix}log_likelihood"), metrics.get(f"{prefix}words")
+    for prefix in ("", "local_"):
+        total, words = metrics.get(f"{prefix}log_likelihood"), metrics.get(f"{prefix}num_tokens")
         if total is None and words is None:
             continue
         if total is None or words is None or words < 0 or not -MAX_RANGE * words <= total <= 0:
             raise rejected(
-                f"{prefix}log_likelihood, {prefix}words",
+                f"{prefix}log_likelihood, {prefix}num_tokens",
                 (total, words),
                 f"be at most 0 and at least -{MAX_RANGE:g} a word",
             )
@@ -195,7 +195,7 @@ def _is_plain(word: str) -> bool:
 def _check_figures_finite(metrics: Mapping[str, float]) -> None:
     wrong = sorted(name for name, value in metrics.items() if not math.isfinite(value))
     if wrong:
-        raise rejected("figures", wrong, "be finite")
+        raise rejected("metrics", wrong, "be finite")
 
 
 def _check_size(name: str, array: GenericArray, most: float) -> None:

@@ -31,17 +31,24 @@ SINGLE_CLIENT_WORDS_WARNING = (
 class WordNoise:
     """Laplace noise and threshold that make a list of word counts (ε, δ)-private for one document.
 
-    A document counts for its first ``cap`` different words alone.
+    A document counts for its first ``max_words_per_doc`` different words alone.
     """
 
     epsilon: float
     delta: float
-    cap: int
+    max_words_per_doc: int
 
     @property
     def threshold(self) -> float:
         """The least noisy count with which a word is released."""
-        return laplace_threshold.threshold(self.epsilon, self.delta, self.cap)
+        return laplace_threshold.threshold(self.epsilon, self.delta, self.max_words_per_doc)
+
+    @property
+    def stream_id(self) -> str:
+        """Identifier of these parameters in the noise stream; changing it changes the noise."""
+        return (
+            f"WordNoise(epsilon={self.epsilon}, delta={self.delta}, cap={self.max_words_per_doc})"
+        )
 
     @property
     def event(self) -> PrivacyEvent:
@@ -76,12 +83,14 @@ def release_word_counts(
         noise: what the list may cost, and the stream that the noise is drawn from; None for exact
             counts.
     """
-    counts = document_frequencies(texts, None if noise is None else noise[0].cap)
+    counts = document_frequencies(texts, None if noise is None else noise[0].max_words_per_doc)
     names, floor = sorted(counts), float(max(min_df, 1))
     values = np.array([counts[name] for name in names], np.float64)
     if noise is not None:
         settings, stream = noise
-        values = laplace_threshold.add_noise(values, settings.epsilon, settings.cap, stream)
+        values = laplace_threshold.add_noise(
+            values, settings.epsilon, settings.max_words_per_doc, stream
+        )
         floor = max(floor, settings.threshold)
     return {name: round(v) for name, v in zip(names, values.tolist(), strict=True) if v >= floor}
 
@@ -201,7 +210,7 @@ def build_shared_vocabulary(
     least, count, more = topics.student.num_topics or 20, len(vocabulary.words), _more_words(rule)
     for wrong, relation, remedy in (
         (count < TOP_WORDS, f"be at least {TOP_WORDS}, as each topic lists", more),
-        (count < least, f"be at least topics={least}", f"fewer topics, or {more}"),
+        (count < least, f"be at least num_topics={least}", f"fewer topics, or {more}"),
         (
             count > MAX_VOCAB_SIZE,
             f"be at most {MAX_VOCAB_SIZE:,}",
@@ -215,12 +224,12 @@ def build_shared_vocabulary(
 
 def _more_words(rule: VocabularyConfig) -> str:
     """Return what would let more words be agreed on."""
-    told = "a smaller topics.vocabulary.anonymous"
+    told = "a smaller topics.vocabulary.min_client_df"
     if rule.epsilon is not None:
         told = "a larger topics.vocabulary.epsilon"
-    least = "a smaller topics.vocabulary.least"
+    least = "a smaller topics.vocabulary.min_df"
     if rule.strategy == "public":
-        return f"{least}, or a larger topics.public"
+        return f"{least}, or a larger topics.public_fraction"
     return told if rule.strategy == "union" else f"{least}, or {told}"
 
 

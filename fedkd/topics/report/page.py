@@ -93,7 +93,7 @@ def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
             ClientTopics(
                 client,
                 words(TEACHER_PREFIX + client),
-                np.asarray(match["likeness"], np.float64),
+                np.asarray(match["similarity"], np.float64),
                 npmi(TEACHER_PREFIX + client),
             )
             for client, match in values["matches"][student].items()
@@ -135,7 +135,7 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
     groups: dict[str, list[ScoreRow]] = {
         "Students": [],
         "Clients’ own models": [],
-        "References": [],
+        "Baselines": [],
     }
     for model in summary.models:
         cells = tuple(
@@ -147,7 +147,7 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
             if model.is_method
             else "Clients’ own models"
             if model.name.startswith(TEACHER_PREFIX)
-            else "References"
+            else "Baselines"
         )
         kind = "baseline" if model.name == summary.baseline else ""
         groups[group].append(ScoreRow(model.name, cells, kind))

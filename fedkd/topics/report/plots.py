@@ -18,7 +18,7 @@ from fedkd.report.layout import SvgFigure
 
 MAX_NUMBERED, MAX_PANELS = 16, 12
 SIMILARITY_CAPTION = "1 − Hellinger distance between the words of the documents that use two topics"
-_COLORS = LinearSegmentedColormap.from_list("likeness", ["#eef2f6", "#8fb6dc", "#1f5c99"])
+_COLORS = LinearSegmentedColormap.from_list("similarity", ["#eef2f6", "#8fb6dc", "#1f5c99"])
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.errors import ModelError, expected
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import Inputs, as_indices, eval_batches
-from fedkd.models.subclass_head import MarginalisedClassifier
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.training.trainer import EVAL_BATCH_SIZE, as_inputs
 
 
@@ -23,7 +23,7 @@ def last_layer(classifier: Classifier) -> nn.Linear:
     Raises :class:`ModelError` for a model without a layer before it, such as a linear bag of
     words, whose embedding would be the text itself.
     """
-    if isinstance(classifier, MarginalisedClassifier):
+    if isinstance(classifier, MarginalizedClassifier):
         return last_layer(classifier.inner)
     # In transformers the head may stand before the body, whose layers have a name in common.
     body = f"{getattr(classifier.module, 'base_model_prefix', '')}."
@@ -31,7 +31,7 @@ def last_layer(classifier: Classifier) -> nn.Linear:
     layers = [m for name, m in named if isinstance(m, nn.Linear) and not name.startswith(body)]
     if not layers or layers[-1].out_features != classifier.num_classes:
         raise ModelError(
-            expected("model.hidden", 0, "be > 0 for embeddings to be used", "hidden = 64")
+            expected("model.hidden_size", 0, "be > 0 for embeddings to be used", "hidden_size = 64")
         )
     return layers[-1]
 

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import ModelError, expected
 from fedkd.models import classifier
@@ -28,10 +29,9 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.loading import quiet_transformers
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalisedClassifier, OutputLayout
-from fedkd.teachers.base import import_optional
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training import trainer as training
+from fedkd.training import trainer
 
 OPSET = 20
 NUM_PROBE_SAMPLES = 60
@@ -85,7 +85,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         import_optional(package, "export")
     model, names = classifier.load_classifier(student), classifier.load_class_names(student)
     inner, layout = model, DEFAULT_LAYOUT
-    if isinstance(model, MarginalisedClassifier):
+    if isinstance(model, MarginalizedClassifier):
         inner, layout = model.inner, model.layout
     if not isinstance(inner, ExportableClassifier):
         relation = "be of a kind that tells its network on tensors"
@@ -177,7 +177,7 @@ def _compare(model: Classifier, staging_dir: Path, texts: Sequence[str]) -> floa
     Raises :class:`ModelError` where that is more than rounding.
     """
     with single_thread():
-        own = training.predict_proba(model, texts)
+        own = trainer.predict_proba(model, texts)
     _, exported = FrozenTeacher(name=str(staging_dir)).predict_raw(texts)
     difference = float(np.abs(exported - own).max())
     if not difference <= TOLERANCE:
