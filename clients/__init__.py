@@ -1,1 +1,1 @@
-"""The client's side of the protocol."""
+"""The client side of federated distillation, implemented as a Flower ClientApp."""

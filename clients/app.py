@@ -1,7 +1,7 @@
-"""The Flower ClientApp: a handler for each message type; every reply passes the client's gate.
+"""The Flower ClientApp, with one handler per message type behind the client's privacy gate.
 
-A handler takes the client and the request's fields, and returns a release or figures. To add one,
-give its message type a kind in :mod:`fedkd.requests`.
+A handler takes the client and the request fields and returns a release or metrics. Register the
+message type of a new handler in :mod:`fedkd.requests`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedkd.errors import PolicyError, ReleaseError, expected
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.privacy.policy import POLICY_FILE
 from fedkd.protocol.client_config import check_agreement
 from fedkd.protocol.messages import (
@@ -40,6 +40,7 @@ from .classification.student import read_student_metrics, store_student_chunk
 from .client import Client, load_client
 from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
+from .public_sets import store_text_chunk
 from .refusals import check_refusals, refusal_message
 
 if TYPE_CHECKING:
@@ -50,19 +51,17 @@ Handler = Callable[[Client, Fields], Release | RecordDict]
 
 
 def client_folder(context: Context) -> Path:
-    """Return the folder of the client that this node stands for.
+    """Return the directory of the client that this Flower node represents.
 
-    An operator names it in the node's own configuration (``data-dir``): below it is a folder for
-    each configuration and seed that the client has agreed to. In a simulation it is the client's
-    folder under the run, which ``flwr run`` names by its scenario. Raises what
-    :func:`~fedkd.protocol.client_config.check_agreement` does.
+    In a deployment, the node's ``data-dir`` has a subdirectory for each accepted configuration and
+    seed, and other runs are refused. In a simulation, the directory is inside the run directory.
     """
     run_folder = str(context.run_config["run-folder"])
     data_dir = context.node_config.get("data-dir")
     if data_dir is None:
         index = int(str(context.node_config["partition-id"]))
         config = tuple(sorted(context.run_config.items()))
-        folder = Path(run_folder) if run_folder else _named_folder(context.run_id, config)
+        folder = Path(run_folder) if run_folder else _resolve_run_dir(context.run_id, config)
         return folder / "clients" / f"{index:04d}"
     state, run = Path(str(data_dir)), "/".join(run_folder.split("/")[-2:])
     check_agreement(state, state.parent / POLICY_FILE, run)
@@ -70,16 +69,13 @@ def client_folder(context: Context) -> Path:
 
 
 @lru_cache(maxsize=8)
-def _named_folder(run: int, config: tuple[tuple[str, object], ...]) -> Path:
-    """Return the folder of a run that is named by its scenario, which is read once for the run."""
+def _resolve_run_dir(run: int, config: tuple[tuple[str, object], ...]) -> Path:
+    """Resolve the run directory from the scenario file, cached per Flower run ID."""
     return run_dir_from_run_config(dict(config))
 
 
 def gated(handler: Handler) -> Callable[[Message, Context], Message]:
-    """Let a handler's reply out through the client's gate, and nothing else.
-
-    Any fault becomes a refusal whose reason cannot quote private text.
-    """
+    """Route a handler through the privacy gate and turn errors into refusals that leak no data."""
 
     @wraps(handler)
     def handle(message: Message, context: Context) -> Message:
@@ -90,7 +86,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
             content = _reply(handler, client, message)
         except ClientCrashError:
             raise
-        except Exception as error:  # the boundary: nothing else may cross it
+        except Exception as error:  # Flower would send the raw exception text to the server.
             content = refusal_content(refusal_message(client, error))
         return Message(content, reply_to=message)
 
@@ -98,21 +94,20 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
 
 
 def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
-    """Answer a request as far as the client's agreements, policy and drawn faults let it."""
     message_type, fields = message.metadata.message_type, parse_request(message.content)
-    rules = REQUESTS[request_kind(message_type)]
-    if client.config.secure_aggregation and rules.is_individual:
+    spec = REQUESTS[request_kind(message_type)]
+    if client.config.secure_aggregation and spec.is_individual:
         raise ReleaseError(
-            expected(
-                "query", message_type, "ask for a sum over clients", "secure_aggregation = false"
-            )
+            "This client requires secure aggregation and refuses individual $value requests.",
+            key="query",
+            value=message_type,
         )
-    fault = sample_fault(client.config, rules.fault_stages, fields)
+    fault = sample_fault(client.config, spec.fault_stages, fields)
     if fault == "crash-before":
         raise ClientCrashError(fault)
     kind = request_kind(message_type, fields.get("set"))
-    number = int(fields.get(ROUND, 0))
-    client = replace(client, round=number) if kind == "codistill" else client.at_round(number)
+    index = int(fields.get(ROUND, 0))
+    client = replace(client, round=index) if kind == "codistill" else client.at_round(index)
     with open_gate(client, fields) as gate:
         gate.authorize(kind, fields)
         content = gate.release_reply(kind, handler(client, fields), fields)
@@ -122,70 +117,69 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
 @app.query("describe")
 @gated
 def describe(client: Client, fields: Fields) -> RecordDict:
-    """Say who this is and how many private rows it holds."""
+    """Report the client's name, sample count and teacher type."""
     return description_content(client.describe())
 
 
 @app.query("send_public_data")
 @gated
 def receive_texts(client: Client, fields: Fields) -> RecordDict:
-    """Take a block of the public texts that the server sends."""
-    return metrics_content(client.receive_texts(fields))
+    """Store a chunk of public texts from the server."""
+    return metrics_content({"num_samples": store_text_chunk(client.folder, client.config, fields)})
 
 
 @app.query("labeled")
 @gated
 def receive_labeled(client: Client, fields: Fields) -> RecordDict:
-    """Take a block of the server's labeled rows, which the teacher learns before its own."""
+    """Store a chunk of the server's labeled data for pretraining the teacher."""
     return metrics_content(store_labeled_chunk(client, fields))
 
 
 @app.train("teacher")
 @gated
 def train(client: Client, fields: Fields) -> RecordDict:
-    """Train the private teacher."""
+    """Train the teacher on the client's private data."""
     return metrics_content(ClassifierClient(client).train())
 
 
 @app.train("codistill")
 @gated
 def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Let the teacher learn from what all clients answered, or say why it does not.
+    """Co-distill the teacher from consensus soft labels or from the student's topics (``beta``).
 
-    That it does not is no fault: it answers in this round too, as it did before. A digest is label
-    probabilities, or ``beta``: a student's topics.
+    Declining is not a failure: the client reports why and continues with its previous teacher.
     """
     try:
-        teacher = _with_topics(client) if "beta" in fields else ClassifierClient(client)
+        teacher = _topic_client(client) if "beta" in fields else ClassifierClient(client)
         return metrics_content(teacher.learn_from_consensus(fields))
     except (PolicyError, ReleaseError) as error:
-        facts = {REFUSED: str(error), REFUSED_KEY: error.key, REFUSED_CODE: error.code}
+        refusal = {REFUSED: str(error), REFUSED_KEY: error.key, REFUSED_CODE: error.code}
         return description_content(
-            {name: " ".join(text.split()) for name, text in facts.items() if text}
+            {name: " ".join(text.split()) for name, text in refusal.items() if text}
         )
 
 
 @app.query("predict")
 @gated
 def predict(client: Client, fields: Fields) -> Release:
-    """Release label probabilities for a block of a public set."""
-    rows = (int(fields["start"]), int(fields["stop"]))
+    """Release class probabilities for a chunk of a public set."""
+    row_range = (int(fields["start"]), int(fields["stop"]))
     return ClassifierClient(client).release_predictions(
-        str(fields["set"]), rows, str(fields["transfer_id"])
+        str(fields["set"]), row_range, str(fields["transfer_id"])
     )
 
 
 @app.query("bias")
 @gated
 def release_bias(client: Client, fields: Fields) -> Release:
-    """Release the bias vector."""
+    """Release the teacher's class bias, estimated on random inputs."""
     return ClassifierClient(client).release_bias(str(fields["transfer_id"]))
 
 
 @app.query("density_ratio")
 @gated
 def release_density_ratios(client: Client, fields: Fields) -> Release:
-    """Release how much likelier each public row is among the private rows."""
+    """Release the private-to-public density ratio of each public sample."""
     return ClassifierClient(client).release_density_ratios(
         str(fields["transfer_id"]), str(fields["test_id"])
     )
@@ -194,107 +188,102 @@ def release_density_ratios(client: Client, fields: Fields) -> Release:
 @app.query("send_consensus")
 @gated
 def receive_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Take a block of the consensus on the labels of the transfer set."""
+    """Store a chunk of consensus soft labels for a follow-up query."""
     return metrics_content(ClassifierClient(client).receive_consensus(fields))
 
 
 @app.query("follow_up")
 @gated
 def follow_up(client: Client, fields: Fields) -> Release:
-    """Release subclasses or embeddings for a block of the transfer set."""
-    rows = (int(fields["start"]), int(fields["stop"]))
-    return ClassifierClient(client).release_follow_up(fields, rows, str(fields["transfer_id"]))
+    """Release subclass probabilities or embeddings for a chunk of the transfer set."""
+    row_range = (int(fields["start"]), int(fields["stop"]))
+    return ClassifierClient(client).release_follow_up(fields, row_range, str(fields["transfer_id"]))
 
 
 @app.query("send_student")
 @gated
 def receive_student(client: Client, fields: Fields) -> RecordDict:
-    """Take a block of the finished student, and measure it once all of it is there."""
+    """Store a chunk of the student's weights, and evaluate the student after the last chunk."""
     return metrics_content(store_student_chunk(client, fields))
 
 
 @app.evaluate("student")
 @gated
 def evaluate_student(client: Client, fields: Fields) -> RecordDict:
-    """Tell the student's measures on the client's own test rows."""
+    """Report the student's metrics on the local test set."""
     return metrics_content(read_student_metrics(client))
 
 
 @app.evaluate("teacher")
 @gated
 def evaluate(client: Client, fields: Fields) -> RecordDict:
-    """Measure the teacher on the client's own test rows."""
+    """Evaluate the teacher on the local test set."""
     return metrics_content(ClassifierClient(client).evaluate())
 
 
 @app.query("secagg_keys")
 @gated
 def advertise_keys(client: Client, fields: Fields) -> RecordDict:
-    """Offer fresh public keys for a secure aggregation."""
-    return description_content(
-        SecureAggregationClient.from_request(client, fields).advertise_keys()
-    )
+    """Return this client's public keys for a secure aggregation session."""
+    session = SecureAggregationClient.from_request(client, fields)
+    return description_content(session.advertise_keys())
 
 
 @app.query("secagg_shares")
 @gated
 def share_secrets(client: Client, fields: Fields) -> RecordDict:
-    """Seal shares of this client's mask for every other one."""
-    return description_content(
-        SecureAggregationClient.from_request(client, fields).share_secrets(fields)
-    )
+    """Return encrypted shares of this client's mask secrets, one for each peer."""
+    session = SecureAggregationClient.from_request(client, fields)
+    return description_content(session.share_secrets(fields))
 
 
 @app.query("secagg_masked")
 @gated
 def predict_masked(client: Client, fields: Fields) -> Release:
-    """Release weighted label probabilities under masks that vanish in the sum."""
+    """Release weighted class probabilities, masked for secure aggregation."""
     return SecureAggregationClient.from_request(client, fields).predict_masked(fields)
 
 
 @app.query("secagg_unmask")
 @gated
 def reveal_shares(client: Client, fields: Fields) -> RecordDict:
-    """Give the shares that open the sum, once."""
-    return description_content(
-        SecureAggregationClient.from_request(client, fields).reveal_shares(fields)
-    )
+    """Reveal the secret shares that the server needs to unmask the aggregate."""
+    session = SecureAggregationClient.from_request(client, fields)
+    return description_content(session.reveal_shares(fields))
 
 
 @app.query("vocabulary")
 @gated
 def release_words(client: Client, fields: Fields) -> Release:
-    """Release the words that enough private documents hold."""
-    return _with_topics(client).release_word_counts(fields)
+    """Release the frequent words of the private documents, with their document frequencies."""
+    return _topic_client(client).release_word_counts(fields)
 
 
 @app.train("topics")
 @gated
 def train_topics(client: Client, fields: Fields) -> RecordDict:
-    """Train the private topic model on the agreed vocabulary."""
-    return metrics_content(_with_topics(client).train(fields))
+    """Train the local topic model on the shared vocabulary."""
+    return metrics_content(_topic_client(client).train(fields))
 
 
 @app.query("topics")
 @gated
 def predict_topics(client: Client, fields: Fields) -> Release:
-    """Release what the topic model says: a summary, or a block of the public documents."""
-    topics = _with_topics(client)
-    return (
-        topics.release_summary(fields)
-        if fields["part"] == "summary"
-        else topics.release_predictions(fields)
-    )
+    """Release the topic model's summary, or its predictions for a chunk of public documents."""
+    topics = _topic_client(client)
+    if fields["part"] == "summary":
+        return topics.release_summary(fields)
+    return topics.release_predictions(fields)
 
 
 @app.evaluate("topics")
 @gated
 def evaluate_topics(client: Client, fields: Fields) -> RecordDict:
-    """Measure the topic model on held-out documents."""
-    return metrics_content(_with_topics(client).evaluate(fields))
+    """Evaluate the topic model on test documents."""
+    return metrics_content(_topic_client(client).evaluate(fields))
 
 
-def _with_topics(client: Client) -> TopicClient:
+def _topic_client(client: Client) -> TopicClient:
     from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
 
     return load_topic_client(client)

@@ -1,4 +1,4 @@
-"""Faults committed on purpose, for tests and studies: which reply is hit, and how."""
+"""Fault injection: simulate client crashes, delays and corrupt replies."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ OVERSIZE_BYTES = 1_000_000
 
 
 class ClientCrashError(RuntimeError):
-    """A simulated crash of the client's process, before or after its work."""
+    """A simulated client crash before or after handling a request."""
 
 
 def sample_fault(
     config: ClientConfig, stages: Sequence[FaultStage], fields: Fields
 ) -> FaultKind | None:
-    """Return the fault that hits this reply, or None; ``stages`` are the names of its request.
+    """Sample the fault to inject into a request that belongs to ``stages``, or return None.
 
-    The draw belongs to seed, client, request and attempt alone, so it is the same on every engine
-    and a repeated attempt draws anew.
+    The result depends only on the seed, client, request and attempt. It is therefore identical
+    on all engines, and each retry is sampled independently.
     """
     faults = config.faults
-    spared = faults.clients is not None and config.name not in faults.clients
-    if not faults.rate or spared or not set(stages) & set(faults.stages):
+    exempt = faults.clients is not None and config.name not in faults.clients
+    if not faults.rate or exempt or not set(stages) & set(faults.stages):
         return None
     purpose = f"fault {faults.seed} in {fields.get('request_id')}"
     generator = make_rng(config.seed, config.name, int(fields.get("attempt", 0)), purpose)
@@ -44,11 +44,8 @@ def sample_fault(
 
 
 def inject_fault(client: Client, fault: FaultKind, content: RecordDict) -> RecordDict:
-    """Return the reply as this fault leaves it; raise :class:`ClientCrashError` where none gets out.
-
-    The client keeps its last honest reply, for replaying it.
-    """
-    honest, last = encode_content(content), client.folder / "last-reply.bin"
+    """Delay, replay or corrupt a reply, or raise :class:`ClientCrashError` to drop it."""
+    original, last = encode_content(content), client.folder / "last-reply.bin"
     match fault:
         case "drop" | "crash-after":
             raise ClientCrashError(fault)
@@ -59,7 +56,7 @@ def inject_fault(client: Client, fault: FaultKind, content: RecordDict) -> Recor
         case "replay" if METADATA in content.config_records:
             content.config_records[METADATA]["request_id"] = "an older request"
         case "replay":
-            pass  # figures bear no request
+            pass  # Metrics replies have no request ID to alter.
         case "oversize":
             content["padding"] = ArrayRecord({"zeros": Array(np.zeros(OVERSIZE_BYTES, np.uint8))})
         case "nan" if ARRAYS in content.array_records:
@@ -70,5 +67,5 @@ def inject_fault(client: Client, fault: FaultKind, content: RecordDict) -> Recor
             content[ARRAYS] = ArrayRecord(arrays)
         case _:
             content = RecordDict({"garbage": ConfigRecord({"noise": "\0"})})
-    last.write_bytes(honest)
+    last.write_bytes(original)
     return content

@@ -1,7 +1,7 @@
-"""The public texts at a client: read from its own disk, or taken from the server in blocks.
+"""Read public datasets from a client's disk, or receive them from the server in chunks.
 
-Whoever chose the texts anew for every question could ask which of them the client was trained on. So
-a client takes one set of each name for a configuration and seed, and everything is asked about that.
+A server that could choose new texts for every query could run adaptive membership inference. A
+client therefore accepts only one transfer set and one test set per configuration and seed.
 """
 
 from __future__ import annotations
@@ -15,89 +15,85 @@ import numpy as np
 
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import count_rows, read_json, read_rows, write_array, write_json, write_rows
-from fedkd.errors import PolicyError, ReleaseError, expected, rejected
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.protocol.client_config import DELIVERED_DIR, MIN_TRANSFER_SAMPLES, ClientConfig
 from fedkd.protocol.messages import Fields
 from fedkd.protocol.release import RowRange, fingerprint
 
 PUBLIC_SETS = ("transfer", "test")
-MAX_PUBLIC_SET_BYTES = 2**30  # bytes of a set that the server sends
+MAX_PUBLIC_SET_BYTES = 2**30
 
 
 def public_texts(folder: Path, config: ClientConfig, name: str) -> list[str]:
-    """Return the texts of a public set, "transfer" or "test".
-
-    Raises :class:`ReleaseError` where the client has no such set.
-    """
-    return _texts(*_stamp(folder, config, name))
+    """Return the public "transfer" or "test" texts, raising :class:`ReleaseError` if missing."""
+    return _texts(*_cache_key(folder, config, name))
 
 
 def public_fingerprint(folder: Path, config: ClientConfig, name: str) -> str:
-    """Return the fingerprint of a public set; raises as :func:`public_texts` does."""
-    return _fingerprint(*_stamp(folder, config, name))
+    """Return the fingerprint of a public set, raising :class:`ReleaseError` if it is missing."""
+    return _fingerprint(*_cache_key(folder, config, name))
 
 
-def _stamp(folder: Path, config: ClientConfig, name: str) -> tuple[Path, int]:
-    """Return the file of a public set, and when it changed."""
+def _cache_key(folder: Path, config: ClientConfig, name: str) -> tuple[Path, int]:
+    """Return the path and modification time of a public set."""
     if name not in PUBLIC_SETS:
-        raise rejected("set", name, f"be one of {PUBLIC_SETS}")
+        raise ReleaseError("$key must be 'transfer' or 'test', not $value.", key="set", value=name)
     path = (folder / config.public_dir / f"{name}.jsonl").resolve()
     if not path.is_file():
         raise ReleaseError(
-            expected("set", name, "be at this client", "data.transfer.delivery = 'server'")
+            "This client has no copy of the public $value set.",
+            key="set",
+            value=name,
+            hint="Set `data.transfer.delivery = 'server'` to send it.",
         )
     return path, path.stat().st_mtime_ns
 
 
 def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
-    """Store a block of public texts; return how many are there.
+    """Store a chunk of public texts and return the number of texts received so far.
 
-    Blocks may come again or out of order; the set counts once all are there. What was announced
-    first stays: there is no second set.
+    Chunks may repeat or arrive out of order. ``fields`` has the chunk's ``set``, ``start`` and
+    ``texts`` (JSON), and the ``num_samples`` and fingerprint (``transfer_id``) of the full set.
 
-    Args:
-        folder: the client's own.
-        config: the client's configuration.
-        fields: ``set``, ``start`` and ``texts`` (JSON) of the block; ``rows`` and ``transfer_id``
-            (the fingerprint) of the whole set.
     Raises:
-        ReleaseError: this client reads the public texts from its own disk, they would fill it, or
-            the blocks do not make up the announced set and are thrown away.
-        PolicyError: it has taken another set before, or this one is too small.
+        ReleaseError: If server delivery is disabled, the set is too large, or its fingerprint is
+            wrong, in which case all chunks are discarded.
+        PolicyError: If the set is too small or differs from the one announced first.
     """
-    name, rows = str(fields["set"]), int(fields["num_samples"])
+    name, total = str(fields["set"]), int(fields["num_samples"])
     if config.public_dir != DELIVERED_DIR or name not in PUBLIC_SETS:
         raise ReleaseError(
-            expected("set", name, "be one that the server may send", "delivery = 'server'")
+            "This client does not accept a $value set from the server.", key="set", value=name
         )
-    public, blocks = folder / DELIVERED_DIR, folder / DELIVERED_DIR / name
-    block: list[str] = json.loads(str(fields["texts"]))
-    announced = {"num_samples": rows, "transfer_id": str(fields["transfer_id"])}
-    start, first = int(fields["start"]), public / f"{name}.json"
-    least = MIN_TRANSFER_SAMPLES if config.deployed and name == "transfer" else 1
-    if not first.is_file() and rows >= least:
-        write_json(first, announced)
-    if not first.is_file() or read_json(first) != announced or not 0 <= start <= rows - len(block):
+    public, chunk_dir = folder / DELIVERED_DIR, folder / DELIVERED_DIR / name
+    chunk: list[str] = json.loads(str(fields["texts"]))
+    announced = {"num_samples": total, "transfer_id": str(fields["transfer_id"])}
+    start, manifest = int(fields["start"]), public / f"{name}.json"
+    minimum = MIN_TRANSFER_SAMPLES if config.deployed and name == "transfer" else 1
+    if not manifest.is_file() and total >= minimum:
+        write_json(manifest, announced)
+    if (
+        not manifest.is_file()
+        or read_json(manifest) != announced
+        or not 0 <= start <= total - len(chunk)
+    ):
         raise PolicyError(
-            expected(
-                f"{name} set",
-                "another",
-                f"be always the same, and a transfer set of {MIN_TRANSFER_SAMPLES} rows at least",
-                "another seed or configuration",
-            )
+            f"The {name} set must match its first announcement and have {minimum} or more samples.",
+            code="public_set_refused",
+            hint="Use a new seed or configuration to send a different set.",
         )
-    file = blocks / f"{start:012d}.jsonl"
-    others = sum(other.stat().st_size for other in blocks.glob("*.jsonl") if other != file)
-    if others + len(str(fields["texts"])) > MAX_PUBLIC_SET_BYTES:
-        raise rejected("bytes of all texts", "more", f"be at most {MAX_PUBLIC_SET_BYTES}")
-    write_rows(file, {"text": block})
-    files = sorted(blocks.glob("*.jsonl"))
+    file = chunk_dir / f"{start:012d}.jsonl"
+    stored_bytes = sum(other.stat().st_size for other in chunk_dir.glob("*.jsonl") if other != file)
+    if stored_bytes + len(str(fields["texts"])) > MAX_PUBLIC_SET_BYTES:
+        raise ReleaseError(f"The texts exceed {MAX_PUBLIC_SET_BYTES} bytes.", code="set_too_large")
+    write_rows(file, {"text": chunk})
+    files = sorted(chunk_dir.glob("*.jsonl"))
     stored = sum(map(count_rows, files))
-    if stored >= rows:
+    if stored >= total:
         texts = [text for file in files for text in read_rows(file)["text"]]
         if fingerprint(texts) != fields["transfer_id"]:
-            shutil.rmtree(blocks)
-            raise rejected("texts", name, "have the announced fingerprint")
+            shutil.rmtree(chunk_dir)
+            raise ReleaseError("$key do not match the announced fingerprint.", key="texts")
         write_rows(public / f"{name}.jsonl", {"text": texts})
     return stored
 
@@ -105,37 +101,35 @@ def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
 def store_array_chunk(
     folder: Path, values: GenericArray, start: int, row_range: RowRange
 ) -> dict[int, GenericArray]:
-    """Store a block of what the server says of public rows; return all blocks by their first row.
+    """Store a chunk of per-sample values from the server, and return all chunks by start index.
 
-    Args:
-        folder: of the blocks, which may come again.
-        values: those of the block, one for each row.
-        start: number of its first row.
-        row_range: those that all blocks together are about.
     Raises:
-        ReleaseError: the block is about others, or shares rows with another block: parts of the
-            same rows without end would fill the disk.
+        ReleaseError: If the chunk is outside ``row_range`` or partially overlaps a stored chunk.
+            Overlapping chunks would let the server fill the disk.
     """
     stop, (first, last) = start + len(values), row_range
     if not first <= start < stop <= last:
-        raise rejected("start", start, f"lie in rows {first}–{last}")
+        raise ReleaseError(
+            f"The chunk at $value is outside samples {first}–{last}.", key="start", value=start
+        )
     stored = {int(file.stem): np.load(file, mmap_mode="r") for file in folder.glob("*.npy")}
     for begin, other in stored.items():
         same = (begin, len(other)) == (start, len(values))
         if begin < stop and start < begin + len(other) and not same:
-            raise rejected("rows", (start, stop), "be new, or a block that came before")
+            raise ReleaseError(
+                "Samples $value overlap with an earlier chunk.",
+                key="row_range",
+                value=(start, stop),
+            )
     write_array(folder / f"{start:012d}.npy", values)
     return dict(sorted((stored | {start: values}).items()))
 
 
 @lru_cache(maxsize=8)
-def _fingerprint(path: Path, modified: int) -> str:
-    """Return the fingerprint of public texts, which every request names."""
-    return fingerprint(_texts(path, modified))
+def _fingerprint(path: Path, mtime: int) -> str:
+    return fingerprint(_texts(path, mtime))
 
 
 @lru_cache(maxsize=8)
-def _texts(path: Path, modified: int) -> list[str]:
-    """Read public texts once a process, as long as the file stays what it was."""
-    texts: list[str] = read_rows(path)["text"]
-    return texts
+def _texts(path: Path, mtime: int) -> list[str]:
+    return read_rows(path)["text"]

@@ -1,6 +1,6 @@
-"""fedkd: one student distilled from many teachers that may not be shared.
+"""Federated knowledge distillation: train a student from the predictions of private teachers.
 
-Importing it is cheap; what a name needs is imported when the name is first used.
+Public names are imported lazily, so ``import fedkd`` is fast.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``python -m fedkd``: the command line."""
+"""Entry point for ``python -m fedkd``."""
 
 from fedkd.cli.app import main
 

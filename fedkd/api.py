@@ -1,11 +1,11 @@
-"""The functions that ``import fedkd`` offers: what the command line does, for Python."""
+"""Python API for planning and running scenarios and loading trained students."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.experiment import runner
 from fedkd.experiment.results import find_student_dir
 from fedkd.experiment.runner import RunResults
@@ -17,48 +17,52 @@ from fedkd.task import make_plan, task_from_student
 
 
 def plan(scenario: Scenario) -> Plan:
-    """Say what a scenario would do, without running it.
+    """Validate a scenario and describe the run without training anything.
 
-    ``print(fedkd.plan(scenario))`` shows every client's rows, what it will send and what is
-    guaranteed to it, as ``fedkd check`` does.
+    ``print(fedkd.plan(scenario))`` shows each client's dataset size, uploads and privacy
+    guarantee, like ``fedkd check``.
 
     Raises:
-        FedkdError: data, models or settings with which no run could succeed.
+        FedkdError: If the data, models or settings are invalid.
     """
     return make_plan(scenario)
 
 
 def run(scenario: Scenario, *, fresh: bool = False) -> RunResults:
-    """Run a scenario on this machine, or go on where an earlier run was stopped.
+    """Simulate a scenario on this machine, resuming an interrupted run if there is one.
 
     Args:
-        scenario: what to run, with all its seeds.
-        fresh: discard earlier results of the same configuration first.
+        scenario: Scenario to run, once per seed.
+        fresh: Whether to first delete earlier results of the same configuration.
 
     Returns:
-        The folder of the results, of each seed, and the report's page.
+        Paths of the results directory, each seed's run directory and the HTML report.
 
     Raises:
-        FedkdError: what can be mended; the same call then goes on from what is complete.
+        FedkdError: If the run fails. Fix the cause and call again to resume.
     """
     if scenario.run.backend == "remote":
-        remedy = "`fedkd run FILE --server HOST:PORT --ca ca.crt` for real machines"
-        raise ScenarioError(expected("run.backend", "remote", "be 'inline' or 'ray'", remedy))
+        raise ScenarioError(
+            "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
+            key="run.backend",
+            value="remote",
+            hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
+        )
     return runner.run_scenario(scenario, fresh=fresh)
 
 
 def load_student(
     folder: str | Path, method: str | None = None, *, plugins: Iterable[str | Path] = ()
 ) -> Student:
-    """Load a distilled student.
+    """Load a trained student.
 
     Args:
-        folder: the student's own, or that of a run, whose first seed is taken.
-        method: which method's student of a run; the scenario's first when absent.
-        plugins: files that a kind of model of your own comes from.
+        folder: Directory of a saved student, or of a run, in which case its first seed is used.
+        method: Method whose student to load from a run. Defaults to the scenario's first method.
+        plugins: Python files that define custom model types.
 
     Raises:
-        ModelError: there is no such student, or its folder is incomplete.
+        ModelError: If the student does not exist or its directory is incomplete.
     """
     load_plugins(plugins)
     student = find_student_dir(Path(folder), method)

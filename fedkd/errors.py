@@ -18,15 +18,15 @@ _MAX_VALUE_LENGTH = 600
 
 
 class StructuredError(Exception):
-    """An exception whose fields are for programs and whose ``str()`` is for people.
+    """An exception with machine-readable fields and a human-readable ``str()``.
 
     Attributes:
         message: A full sentence. ``$key`` and ``$value`` are filled in when it is displayed, so a
             caller that knows the full key path only has to change ``key``.
-        key: The scenario key, argument, command-line option or message field at fault.
+        key: The offending scenario key, argument, command-line option or message field.
         value: The offending value. It must be picklable, since errors cross processes.
         hint: A full sentence that says how to fix the problem.
-        code: A stable identifier, for failures that ``key`` alone does not tell apart.
+        code: A stable identifier, for failures that ``key`` does not distinguish.
         suggestion: The probably intended key or value, displayed as "Did you mean ...?".
         file: The file that contains the problem, if known.
         line: The line number in that file, starting at 1, if known.
@@ -121,7 +121,7 @@ class ScenarioError(FedkdError, ValueError):
 
 
 class DataError(FedkdError):
-    """A source, a column, a label or a partition is not as the scenario says."""
+    """A dataset or results directory is missing, malformed or inconsistent with the scenario."""
 
 
 class ModelError(FedkdError):
@@ -129,11 +129,11 @@ class ModelError(FedkdError):
 
 
 class ReleaseError(FedkdError):
-    """A message from the other side breaks the protocol, and is rejected with this reason."""
+    """A message from a client or the server violates the protocol."""
 
 
 class PolicyError(FedkdError):
-    """A client's own policy forbids what was asked; asking again changes nothing."""
+    """A client's privacy policy forbids the request. Retrying does not help."""
 
 
 class BudgetError(PolicyError):
@@ -141,23 +141,23 @@ class BudgetError(PolicyError):
 
 
 class LedgerError(FedkdError):
-    """A ledger was tampered with, or the two sides' ledgers differ."""
+    """A privacy ledger was tampered with, or the client and server ledgers disagree."""
 
 
 class QuorumError(FedkdError):
-    """Too few clients gave a usable reply for the round to go on."""
+    """Too few clients sent a valid reply to complete the round."""
 
 
 class EngineError(FedkdError):
-    """What distributes the work cannot be started or reached, or fell over."""
+    """The execution backend failed to start, is unreachable or crashed."""
 
 
 class DeployError(FedkdError):
-    """A machine, a key, a certificate or a process of a deployment is not as it should be."""
+    """A deployment's configuration, key or certificate is invalid, or a process failed."""
 
 
 class AuditError(FedkdError):
-    """An attack on a finished run shows more than an accountant promised."""
+    """A privacy audit measured more leakage than the differential privacy guarantee allows."""
 
 
 class Notice(str):
@@ -178,8 +178,8 @@ class Notice(str):
 
 
 @contextmanager
-def key_called(short: str, whole: str) -> Iterator[None]:
-    """Replace the key prefix ``short`` with ``whole`` in errors raised inside the block.
+def rescope_error_key(old: str, new: str) -> Iterator[None]:
+    """Replace the key prefix ``old`` with ``new`` in errors raised inside the block.
 
     For example, a model reports ``model.name``, and only its caller knows it as ``student.name``.
     """
@@ -187,13 +187,13 @@ def key_called(short: str, whole: str) -> Iterator[None]:
         yield
     except FedkdError as error:
         for leaf in error.flatten():
-            if leaf.key and f"{leaf.key}.".startswith(f"{short}."):
-                leaf.key = whole + leaf.key.removeprefix(short)
+            if leaf.key and f"{leaf.key}.".startswith(f"{old}."):
+                leaf.key = new + leaf.key.removeprefix(old)
         raise
 
 
 @contextmanager
-def told_with_seed(seed: int) -> Iterator[None]:
+def add_seed_to_errors(seed: int) -> Iterator[None]:
     """Name the seed in errors raised inside the block, since other seeds may succeed."""
     try:
         yield
@@ -203,11 +203,11 @@ def told_with_seed(seed: int) -> Iterator[None]:
 
 
 def closest(name: str, names: Iterable[str]) -> str | None:
-    """Return the name most like another one, or that it begins; None where none is alike."""
-    alike = {other.lower(): other for other in names}
-    close = get_close_matches(name.lower(), alike, n=1, cutoff=0.65)
-    close += [other for other in alike if name and other.startswith(name.lower())]
-    return alike[close[0]] if close else None
+    """Return the best fuzzy or prefix match for ``name``, or None if nothing is similar."""
+    by_lowercase = {other.lower(): other for other in names}
+    matches = get_close_matches(name.lower(), by_lowercase, n=1, cutoff=0.65)
+    matches += [other for other in by_lowercase if name and other.startswith(name.lower())]
+    return by_lowercase[matches[0]] if matches else None
 
 
 # Temporary support for call sites that still use the "Expected ... Try ..." template. Once they
@@ -236,9 +236,9 @@ def rejected(name: str, value: object, relation: str) -> ReleaseError:
 def one_of(name: str, names: Iterable[str]) -> str:
     """Return the remedy for an unknown name: the closest valid name, then all of them."""
     names = tuple(names)
-    close = closest(name, names)
+    matches = closest(name, names)
     listed = ", ".join(names) or "none"
-    return f"{close!r}, or one of {listed}" if close else f"one of {listed}"
+    return f"{matches!r}, or one of {listed}" if matches else f"one of {listed}"
 
 
 def upgrade_legacy_error(error: object) -> object:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedkd._utils.files import read_json_or_none, write_json
-from fedkd.errors import FedkdError, expected
+from fedkd.errors import FedkdError
 
 FORMAT_VERSION = 2
 VERSION_KEY = "format_version"
@@ -28,14 +28,12 @@ def read_marker(folder: Path) -> object:
 
 
 def check_version(version: object, source: Path | str, error: type[FedkdError], hint: str) -> None:
-    """Refuse a file or directory that has another format version, or none.
-
-    Args:
-        version: The version found, or None.
-        source: The file or directory to name in the error.
-        error: The exception class to raise.
-        hint: The remedy to suggest.
-    """
+    """Raise ``error`` unless ``version``, read from ``source``, is the current format version."""
     if version != FORMAT_VERSION:
-        relation = f"be {FORMAT_VERSION}: {source} was written by an incompatible version of fedkd"
-        raise error(expected(VERSION_KEY, version, relation, hint))
+        raise error(
+            f"{source} was written by an incompatible version of fedkd: its $key is $value, "
+            f"but {FORMAT_VERSION} is required.",
+            key=VERSION_KEY,
+            value=version,
+            hint=hint,
+        )

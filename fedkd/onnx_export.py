@@ -1,4 +1,4 @@
-"""A saved student as an ONNX file, which other programs ask for label probabilities."""
+"""Export of a saved student to ONNX."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import make_rng
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models import classifier
 from fedkd.models.base import (
     CLASS_NAMES_KEY,
@@ -41,46 +41,46 @@ SAMPLE_TEXTS = (
     "a",
     "",
 )
-TOLERANCE = 1e-4  # how far a probability may be from the student's own
+TOLERANCE = 1e-4  # maximum absolute error of an exported probability
 
 
 @dataclass(frozen=True)
 class ExportResult:
-    """An exported student.
+    """Summary of a verified ONNX export.
 
     Attributes:
-        file: path of the ONNX graph.
-        num_samples: on how many rows it was compared with the student.
-        max_abs_error: the largest between two probabilities there.
-        class_names: in the order of the graph's outputs.
-        reads: description of the graph's inputs.
-        snippet: example code that builds the inputs.
+        num_samples: Number of samples on which the export was compared with the student.
+        max_abs_error: Largest absolute difference between their probabilities.
+        class_names: Class names in output order.
+        input_description: Human-readable description of the inputs.
+        snippet: Example code that builds the inputs.
     """
 
     file: Path
     num_samples: int
     max_abs_error: float
     class_names: tuple[str, ...]
-    reads: str
+    input_description: str
     snippet: str
 
 
 def export_onnx(student: Path, file: Path) -> ExportResult:
-    """Write a saved classifier as an ONNX graph that gives label probabilities.
+    """Export a saved classifier as an ONNX model that outputs class probabilities.
 
-    It is there once it has answered as the student does, asked like any finished teacher.
+    The file is only written after its predictions have been verified against the student's.
 
     Args:
-        student: its folder.
-        file: output path. The model's tokenizer, if any, is saved in the same directory.
+        student: Directory of the saved student.
+        file: Output path. The model's tokenizer, if any, is saved in the same directory.
 
     Raises:
-        ModelError: the kind of model cannot be exported, a package is missing, answers differ, or
-            another model's tokenizer lies there.
+        ModelError: If the model cannot be exported, a package is missing, the predictions differ,
+            or another model's tokenizer would be overwritten.
     """
     if file.suffix != ".onnx":
         name = file.with_suffix(".onnx").name
-        raise ModelError(expected("file", str(file), "be called .onnx at its end", name))
+        message = "The output file $value must have the extension .onnx."
+        raise ModelError(message, key="file", value=str(file), suggestion=name)
     for package in ("onnxruntime", "onnx", "onnxscript"):
         import_optional(package, "export")
     model, names = classifier.load_classifier(student), classifier.load_class_names(student)
@@ -88,116 +88,107 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     if isinstance(model, MarginalizedClassifier):
         inner, layout = model.inner, model.layout
     if not isinstance(inner, ExportableClassifier):
-        relation = "be of a kind that tells its network on tensors"
-        remedy = "a student of model = 'bow', 'mlp', 'static', 'encoder' or 'transformer'"
-        raise ModelError(expected("student", str(student), relation, remedy))
-    network = inner.export_spec()
-    with TemporaryDirectory(prefix="fedkd-export-") as folder:
-        draft = Path(folder) / file.name
-        if network.tokenizer is not None:
-            network.tokenizer.save_pretrained(folder)
-            _check_place(draft.parent, file)
-        draft.write_bytes(
-            _graph(network, layout, {CLASS_NAMES_KEY: json.dumps(names), **network.metadata})
+        raise ModelError(
+            "The model type of the student $value does not support ONNX export.",
+            key="student",
+            value=str(student),
+            hint="Use a 'bow', 'mlp', 'static', 'encoder' or 'transformer' student.",
         )
-        texts = network.probe_texts or probe_texts()
-        difference = _compare(model, draft, texts)
-        _copy(Path(folder), file)
-    return ExportResult(
-        file, len(texts), difference, names, network.input_description, network.snippet
-    )
+    spec = inner.export_spec()
+    with TemporaryDirectory(prefix="fedkd-export-") as folder:
+        staged = Path(folder) / file.name
+        if spec.tokenizer is not None:
+            spec.tokenizer.save_pretrained(folder)
+            _check_no_overwrite(staged.parent, file)
+        staged.write_bytes(
+            _graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
+        )
+        texts = spec.probe_texts or probe_texts()
+        difference = _compare(model, staged, texts)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        for source in Path(folder).iterdir():
+            shutil.copyfile(source, file.with_name(source.name))
+    return ExportResult(file, len(texts), difference, names, spec.input_description, spec.snippet)
 
 
 class ProbabilityWrapper(nn.Module):
-    """A network of logits that answers for labels, whatever outputs it has."""
+    """Wrapper that converts a network's class or subclass logits to class probabilities."""
 
     def __init__(self, network: nn.Module, layout: OutputLayout) -> None:
         super().__init__()
         self.network, self.layout = network, layout
 
     def forward(self, *inputs: Tensor) -> Tensor:
-        """Return probabilities (rows, labels)."""
+        """Return probabilities, shape (batch_size, num_classes)."""
         outputs = self.network(*inputs)
         logits = outputs if self.layout == DEFAULT_LAYOUT else self.layout.class_logits(outputs)
         return torch.softmax(logits, dim=1)
 
 
-def _graph(network: ExportSpec, layout: OutputLayout, facts: dict[str, str]) -> bytes:
-    """Return the graph of a network, and before it what makes its inputs of texts, if that is one.
-
-    Args:
-        network: from tensors to logits.
-        layout: which outputs belong to which label.
-        facts: what the file tells about itself.
-    """
-    axes = ("rows", "tokens")[: network.num_dynamic_axes]
-    logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # it misses torchvision
-    free = {number: torch.export.Dim(axis) for number, axis in enumerate(axes)}
+def _graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]) -> bytes:
+    """Serialize the network, its optional preprocessor and the metadata as one ONNX model."""
+    axes = ("rows", "tokens")[: spec.num_dynamic_axes]
+    logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # warns if torchvision is missing
+    dims = {index: torch.export.Dim(axis) for index, axis in enumerate(axes)}
     try:
         with warnings.catch_warnings(), quiet_transformers():
             warnings.simplefilter("ignore")
             program: Any = torch.onnx.export(
-                ProbabilityWrapper(network.module.cpu().eval(), layout),
-                tuple(network.example_inputs.values()),
-                input_names=list(network.example_inputs),
+                ProbabilityWrapper(spec.module.cpu().eval(), layout),
+                tuple(spec.example_inputs.values()),
+                input_names=list(spec.example_inputs),
                 output_names=[OUTPUT_NAME],
-                dynamic_shapes=(tuple(free for _ in network.example_inputs),),
+                dynamic_shapes=(tuple(dims for _ in spec.example_inputs),),
                 opset_version=OPSET,
                 dynamo=True,
                 verbose=False,
             )
             graph = program.model_proto
-    except Exception as error:  # torch has many, for whatever a graph cannot hold
+    except Exception as error:  # unsupported operations raise many exception types
         reason = " ".join(str(error).split())[:160]
-        relation = f"be a network that torch exports ({reason})"
-        remedy = "a student of another architecture"
-        kind = type(network.module).__name__
-        raise ModelError(expected("student", kind, relation, remedy)) from error
+        message = f"PyTorch cannot export the student ({reason}). Try another architecture."
+        raise ModelError(message, key="student", value=type(spec.module).__name__) from error
     onnx = import_optional("onnx", "export")
-    if network.preprocessor is not None:
-        names = [(name, name) for name in network.example_inputs]
-        graph = onnx.compose.merge_models(network.preprocessor(), graph, names)
-    onnx.helper.set_model_props(graph, facts)
+    if spec.preprocessor is not None:
+        names = [(name, name) for name in spec.example_inputs]
+        graph = onnx.compose.merge_models(spec.preprocessor(), graph, names)
+    onnx.helper.set_model_props(graph, metadata)
     content: bytes = graph.SerializeToString()
     return content
 
 
 def probe_texts() -> list[str]:
-    """Return texts in which every kind of model finds something: prose, and made-up words."""
+    """Return texts for verifying an export: prose, Unicode edge cases and random words."""
     letters = np.array(list("aeiourstlnmdkp"))
-    draw = make_rng(0, "", 0, "probe")
-    sizes = draw.integers(1, 9, (NUM_PROBE_SAMPLES, 40))
-    made_up = [" ".join("".join(draw.choice(letters, size)) for size in row) for row in sizes]
-    return [*SAMPLE_TEXTS, *made_up]
+    rng = make_rng(0, "", 0, "probe")
+    sizes = rng.integers(1, 9, (NUM_PROBE_SAMPLES, 40))
+    synthetic = [" ".join("".join(rng.choice(letters, size)) for size in row) for row in sizes]
+    return [*SAMPLE_TEXTS, *synthetic]
 
 
-def _compare(model: Classifier, staging_dir: Path, texts: Sequence[str]) -> float:
-    """Return the largest difference between two probabilities of student and graph.
-
-    Raises :class:`ModelError` where that is more than rounding.
-    """
+def _compare(model: Classifier, file: Path, texts: Sequence[str]) -> float:
+    """Return the export's maximum absolute error, or raise if it exceeds the tolerance."""
     with single_thread():
-        own = trainer.predict_proba(model, texts)
-    _, exported = FrozenTeacher(name=str(staging_dir)).predict_raw(texts)
-    difference = float(np.abs(exported - own).max())
+        original = trainer.predict_proba(model, texts)
+    _, exported = FrozenTeacher(name=str(file)).predict_raw(texts)
+    difference = float(np.abs(exported - original).max())
     if not difference <= TOLERANCE:
-        relation = f"be at most {TOLERANCE:g} away from the student's own"
-        remedy = "the releases of torch, onnxscript and onnxruntime that fedkd names"
-        raise ModelError(expected("probabilities of the graph", difference, relation, remedy))
+        raise ModelError(
+            f"The ONNX probabilities differ from the student's by $value (limit {TOLERANCE:g}).",
+            value=difference,
+            code="export_mismatch",
+            hint="Install the versions of torch, onnxscript and onnxruntime that fedkd requires.",
+        )
     return difference
 
 
-def _check_place(staging_dir: Path, file: Path) -> None:
-    """Raise :class:`ModelError` where the tokenizer of another model lies in the file's folder."""
+def _check_no_overwrite(staging_dir: Path, file: Path) -> None:
     for source in staging_dir.iterdir():
         target = file.with_name(source.name)
         if target.is_file() and target.read_bytes() != source.read_bytes():
-            relation = f"lie apart from the {target.name} of another model"
-            raise ModelError(expected("file", str(file), relation, "a folder of its own"))
-
-
-def _copy(staging_dir: Path, file: Path) -> None:
-    """Put graph, page and tokenizer where they belong."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    for source in staging_dir.iterdir():
-        shutil.copyfile(source, file.with_name(source.name))
+            raise ModelError(
+                f"Exporting to $value would overwrite another model's {target.name}.",
+                key="file",
+                value=str(file),
+                hint="Export to a separate directory.",
+            )

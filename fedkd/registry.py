@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -22,7 +22,7 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.validation import suggest, translate_errors
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
@@ -30,7 +30,7 @@ ConfigT = TypeVar("ConfigT", bound=BaseModel)
 
 @dataclass(frozen=True)
 class Plugin:
-    """A file of a user's own that was imported, and the sha256 of what it held then."""
+    """An imported plugin file and the SHA-256 hash of its contents at import time."""
 
     module: ModuleType
     sha256: str
@@ -41,13 +41,13 @@ _plugins: dict[Path, Plugin] = {}
 
 @dataclass(frozen=True)
 class Registry(Generic[ConfigT]):
-    """The classes of one base by the names that a scenario calls them.
+    """A mapping from the names used in scenarios to subclasses of one base class.
 
     Attributes:
         package: Entry point group for third-party classes, such as ``"fedkd.methods"``.
-        base: class that all of them extend.
+        base: Base class of all registered classes.
         builtin_paths: The ``"module:Class"`` path of each built-in class, by name.
-        key: field that holds the name, as ``name: Literal["majority"] = "majority"``.
+        key: Field that declares the name, as in ``name: Literal["majority"] = "majority"``.
     """
 
     package: str
@@ -56,44 +56,31 @@ class Registry(Generic[ConfigT]):
     key: str = "name"
 
     def find(self, name: str) -> type[ConfigT] | None:
-        """Return the class of a name, or None where nobody has it.
+        """Return the class registered under ``name``, or None if there is none.
 
         Raises:
-            ScenarioError: the installed package that announces this name cannot be imported.
+            ScenarioError: If the entry point with this name cannot be loaded.
         """
         if name in self.builtin_paths:
             builtin: type[ConfigT] = resolve_name(self.builtin_paths[name])
             return builtin
-        return self._plugged_in().get(name) or self._installed(name)
+        return self._plugin_classes().get(name) or self._load_entry_point(name)
 
     def parse(self, table: Mapping[str, Any], path: str) -> ConfigT:
-        """Return what a table of a scenario describes: an instance of the class that it names.
-
-        Args:
-            table: keys and values as written, the name among them.
-            path: where the table stands, such as ``"method.0"``; errors begin with it.
-
-        Raises:
-            ScenarioError: an unknown name, key or value, or values that do not fit together, each
-                with its whole path and a remedy.
-        """
-        return parse_config(self._named(table, path), table, path)
+        """Instantiate the class named in a scenario table. See :func:`parse_config`."""
+        return parse_config(self._class_for(table, path), table, path)
 
     def check(self, table: Mapping[str, Any], path: str) -> None:
-        """Check a table that others complete: only what is there can be wrong.
-
-        Raises:
-            ScenarioError: an unknown name, key or value, as :meth:`parse` has it.
-        """
-        kind = self._named(table, path)
+        """Validate a partial table, ignoring missing keys and constraints between keys."""
+        kind = self._class_for(table, path)
         try:
             kind(**table)
         except ValidationError as error:
-            faults = [f for f in error.errors() if f["loc"] and f["type"] != "missing"]
-            if faults:
-                raise translate_errors(faults, kind, path) from error
+            details = [f for f in error.errors() if f["loc"] and f["type"] != "missing"]
+            if details:
+                raise translate_errors(details, kind, path) from error
 
-    def _named(self, table: Mapping[str, Any], path: str) -> type[ConfigT]:
+    def _class_for(self, table: Mapping[str, Any], path: str) -> type[ConfigT]:
         name = str(table[self.key])
         kind = self.find(name)
         if kind is None:
@@ -109,24 +96,24 @@ class Registry(Generic[ConfigT]):
         return kind
 
     def names(self) -> tuple[str, ...]:
-        """Return every name that :meth:`find` may be asked for, sorted."""
-        installed = (point.name for point in self._entry_points())
-        return tuple(sorted({*self.builtin_paths, *self._plugged_in(), *installed}))
+        """Return all registered names, sorted."""
+        installed = metadata.entry_points(group=self.package).names
+        return tuple(sorted({*self.builtin_paths, *self._plugin_classes(), *installed}))
 
     def classes(self) -> dict[str, type[ConfigT]]:
-        """Return every class by name, but for those of installed packages that are broken."""
-        classes = self._plugged_in() | self.built_in()
-        for point in self._entry_points():
+        """Return all registered classes by name, skipping entry points that fail to load."""
+        classes = self._plugin_classes() | self.built_in()
+        for point in metadata.entry_points(group=self.package):
             with suppress(ScenarioError):
-                installed = self._installed(point.name)
-                classes |= {} if installed is None else {point.name: installed}
+                if installed := self._load_entry_point(point.name):
+                    classes[point.name] = installed
         return classes
 
     def built_in(self) -> dict[str, type[ConfigT]]:
-        """Return the classes that come with fedkd, by name, in order."""
+        """Return the built-in classes, sorted by name."""
         return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
 
-    def _plugged_in(self) -> dict[str, type[ConfigT]]:
+    def _plugin_classes(self) -> dict[str, type[ConfigT]]:
         return {
             str(name): value
             for plugin in _plugins.values()
@@ -135,48 +122,38 @@ class Registry(Generic[ConfigT]):
             for name in get_args(value.model_fields[self.key].annotation)
         }
 
-    def _installed(self, name: str) -> type[ConfigT] | None:
-        for point in self._entry_points():
-            if point.name == name:
-                where = f"{point.value!r} of {point.dist.name if point.dist else 'a package'}"
-                try:
-                    value: Any = point.load()
-                except Exception as error:
-                    raise ScenarioError(
-                        expected(name, where, f"be importable ({error!r})", "mending that package")
-                    ) from error
+    def _load_entry_point(self, name: str) -> type[ConfigT] | None:
+        for point in metadata.entry_points(group=self.package, name=name):
+            try:
+                value: Any = point.load()
                 if not (isinstance(value, type) and issubclass(value, self.base)):
-                    kind = f"be a {self.base.__name__}"
-                    raise ScenarioError(expected(name, where, kind, "mending that package"))
-                return value
+                    raise TypeError(f"not a subclass of {self.base.__name__}")
+            except Exception as error:
+                raise ScenarioError(
+                    f"Cannot load the entry point $key from $value: {error!r}.",
+                    key=name,
+                    value=point.value,
+                    hint=f"Fix or reinstall {point.dist.name if point.dist else 'its package'}.",
+                ) from error
+            return value
         return None
-
-    def _entry_points(self) -> Iterator[metadata.EntryPoint]:
-        yield from metadata.entry_points(group=self.package)
 
 
 @cache
 def get_registry(package: str) -> Registry[Any]:
-    """Return the registry that a package such as ``"fedkd.privacy.mechanisms"`` holds.
+    """Return the registry defined in a package such as ``"fedkd.privacy.mechanisms"``.
 
-    With it the tables of :mod:`fedkd.scenario`, which lie below all such packages, are validated by
-    the classes that they name.
+    The lookup by name lets :mod:`fedkd.scenario` use the registries without an import cycle.
     """
     values = vars(import_module(package)).values()
     return next(value for value in values if isinstance(value, Registry))
 
 
 def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
-    """Return what a table of a scenario describes, as an instance of one class.
-
-    Args:
-        kind: the class; its fields are the keys of the table.
-        table: keys and values as written.
-        path: where the table stands, such as ``"method.0"``; errors begin with it.
+    """Validate a scenario table as an instance of ``kind``.
 
     Raises:
-        ScenarioError: an unknown key or value, or values that do not fit together, each with its
-            whole path and a remedy.
+        ScenarioError: If the table is invalid. Keys are prefixed with ``path``, e.g. "method.0".
     """
     try:
         return kind(**table)
@@ -185,13 +162,10 @@ def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> Co
 
 
 def load_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
-    """Import the files of a user's own methods, mechanisms and model kinds, once a process.
-
-    Returns:
-        Their whole paths, which another process or directory can use.
+    """Import each plugin file once per process and return the absolute paths.
 
     Raises:
-        ScenarioError: a file is missing or cannot be imported; it is named, and the others serve.
+        ScenarioError: If a file is missing or cannot be imported.
     """
     paths = tuple(Path(file).resolve() for file in files)
     for path in paths:
@@ -201,19 +175,21 @@ def load_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
 
 
 def plugin_hash(file: str | Path) -> str | None:
-    """Return the sha256 of a plugin as this process imported it, None where it did not."""
+    """Return the SHA-256 hash of a plugin at import time, or None if it was not imported."""
     plugin = _plugins.get(Path(file).resolve())
     return None if plugin is None else plugin.sha256
 
 
 def _import_file(path: Path) -> Plugin:
-    """Import a file under a name of its own, so that it can shadow nobody's module."""
+    """Import a file under a unique module name, so that it cannot shadow another module."""
     name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
-        remedy = f"a path relative to {Path.cwd()}"
-        raise ScenarioError(expected("plugins", str(path), "be a Python file", remedy))
-    digest = hashlib.sha256(path.read_bytes()).hexdigest()
+        hint = f"Relative paths are resolved against {Path.cwd()}."
+        raise ScenarioError(
+            "The plugin $value is not a Python file.", key="plugins", value=str(path), hint=hint
+        )
+    sha256 = hashlib.sha256(path.read_bytes()).hexdigest()
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module
     try:
@@ -221,6 +197,6 @@ def _import_file(path: Path) -> Plugin:
     except Exception as error:
         del sys.modules[name]
         raise ScenarioError(
-            expected("plugins", str(path), f"be importable ({error!r})", "mending that file")
+            f"Cannot import the plugin $value: {error!r}.", key="plugins", value=str(path)
         ) from error
-    return Plugin(module, digest)
+    return Plugin(module, sha256)

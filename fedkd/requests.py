@@ -1,8 +1,8 @@
-"""Every kind of request that a server may make of a client, and what follows from its kind.
+"""The kinds of request that the server can send to a client, and their properties.
 
-Policies, ledgers, fault studies, secure aggregation and the server's own bookkeeping all read this table.
-To add a kind: name it in :data:`RequestKind`, describe it in :data:`REQUESTS`, and write its two
-handlers, in ``clients/app.py`` and in ``server/``.
+Policies, ledgers, fault injection, secure aggregation and the server all use this table. To add a
+kind, extend :data:`RequestKind` and :data:`REQUESTS`, then implement the client handler in
+``clients/app.py`` and the sender in ``server/``.
 """
 
 from __future__ import annotations
@@ -37,19 +37,17 @@ Protection = Literal["dp-training", "noisy-probabilities", "noisy-labels", "heur
 
 @dataclass(frozen=True)
 class RequestSpec:
-    """What holds for one kind of request.
+    """The properties of one kind of server request.
 
     Attributes:
-        message_types: the Flower messages that ask for it; each family of tasks may have its own.
-        reply_description: what a reply of figures tells, in the ledger's plain words. A release is described by
-            its own kind instead.
-        public_set: the public set that the teacher is asked about. None where it answers nothing.
-        is_individual: whether the reply is one client's alone, so that a client which agreed only to
-            secure aggregation refuses.
-        follow_up: whether it comes after the label probabilities are in, for some methods alone.
-        fault_stages: what ``faults.stages`` may call it. Without any no fault is ever drawn.
-        not_covered_by: protections whose guarantee or effect does not reach this reply; a policy that
-            names one of them refuses the request.
+        message_types: Flower message types that carry the request.
+        reply_description: Ledger description of the reply. Empty for releases of arrays.
+        public_set: Public set on which the teacher is queried, if any.
+        is_individual: Whether the reply exposes a single client's output. Clients that require
+            secure aggregation refuse such requests.
+        follow_up: Whether some methods send this request after collecting class probabilities.
+        fault_stages: Values of ``faults.stages`` that inject faults into this request.
+        not_covered_by: Protection types that do not cover the reply. Clients using them refuse.
     """
 
     message_types: tuple[str, ...]
@@ -62,28 +60,28 @@ class RequestSpec:
 
     @property
     def spends_budget(self) -> bool:
-        """Whether each new reply may cost privacy and counts towards the rows a client gives out."""
+        """Whether new replies can consume privacy budget and count toward ``max_queries``."""
         return self.public_set is not None
 
 
 REQUESTS: Mapping[RequestKind, RequestSpec] = {
     "describe": RequestSpec(
         ("query.describe",),
-        reply_description="the client's name, its number of private rows and its kind of teacher",
+        reply_description="client name, number of private samples and teacher type",
         fault_stages=("describe",),
     ),
     "send_public_data": RequestSpec(
         ("query.send_public_data", "query.labeled"),
-        reply_description="how many public rows have arrived",
+        reply_description="number of public samples received",
     ),
     "train": RequestSpec(
         ("train.teacher", "train.topics"),
-        reply_description="figures of the training of the teacher",
+        reply_description="teacher training metrics",
         fault_stages=("train",),
     ),
     "codistill": RequestSpec(
         ("train.codistill",),
-        reply_description="figures of what the teacher has learned from the answers of all",
+        reply_description="co-distillation metrics",
         is_individual=True,
         fault_stages=("train",),
     ),
@@ -93,7 +91,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         is_individual=True,
         fault_stages=("predict",),
     ),
-    # References alone use these answers: noise on them would be paid for without a use.
+    # Only baselines use test predictions, so adding noise to them would waste privacy budget.
     "predict_test": RequestSpec(
         ("query.predict", "query.secagg_masked"),
         public_set="test",
@@ -101,7 +99,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         fault_stages=("predict",),
         not_covered_by=("noisy-probabilities", "noisy-labels"),
     ),
-    # A vector of shares is no label that could be randomized or voted on.
+    # Randomized response and voting apply to labels, not to a class distribution.
     "bias": RequestSpec(
         ("query.bias",),
         public_set="transfer",
@@ -117,10 +115,10 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         fault_stages=("bias",),
         not_covered_by=("noisy-probabilities", "noisy-labels"),
     ),
-    # Follow-up questions read the teacher's last weights, which only a private teacher affords.
+    # Follow-up queries use the teacher's output layer weights, which only DP training protects.
     "send_consensus": RequestSpec(
         ("query.send_consensus",),
-        reply_description="how many consensus rows have arrived",
+        reply_description="number of consensus soft labels received",
         is_individual=True,
         follow_up=True,
         fault_stages=("send_consensus",),
@@ -134,28 +132,27 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         fault_stages=("follow_up",),
         not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
     ),
-    # The reply is the same whatever the student says of private rows, so every guarantee holds.
+    # The reply does not depend on private data, so every guarantee still holds.
     "send_student": RequestSpec(
-        ("query.send_student",),
-        reply_description="how many bytes of the finished student have arrived",
+        ("query.send_student",), reply_description="number of bytes of student weights received"
     ),
-    # Exact averages over private rows: nothing covers them.
+    # No mechanism covers exact metrics on private test data.
     "evaluate": RequestSpec(
         ("evaluate.teacher", "evaluate.topics", "evaluate.student"),
-        reply_description="averages over the client's own test rows",
+        reply_description="metrics on the client's local test set",
         is_individual=True,
         fault_stages=("evaluate",),
         not_covered_by=("dp-training", "noisy-probabilities", "noisy-labels"),
     ),
-    # The four steps of a secure aggregation.
+    # The four steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(
         ("query.secagg_keys",),
-        reply_description="public keys of a secure aggregation",
+        reply_description="public keys for secure aggregation",
         fault_stages=("predict",),
     ),
     "secagg_shares": RequestSpec(
         ("query.secagg_shares",),
-        reply_description="sealed shares of a mask's seed and key, which no private row touches",
+        reply_description="encrypted shares of the mask seed and key, independent of private data",
         fault_stages=("predict",),
     ),
     "secagg_masked": RequestSpec(
@@ -163,20 +160,17 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
     ),
     "secagg_unmask": RequestSpec(
         ("query.secagg_unmask",),
-        reply_description="shares that open a secure aggregation",
+        reply_description="secret shares for unmasking the aggregate",
         fault_stages=("predict",),
     ),
 }
 _KINDS: dict[tuple[str, bool], RequestKind] = {
-    (message_type, rules.public_set == "test"): kind
-    for kind, rules in REQUESTS.items()
-    for message_type in rules.message_types
+    (message_type, spec.public_set == "test"): kind
+    for kind, spec in REQUESTS.items()
+    for message_type in spec.message_types
 }
 
 
 def request_kind(message_type: str, set_name: object = None) -> RequestKind:
-    """Return the kind of a message; ``set_name`` is the public set that it names, if any.
-
-    Raises KeyError for a message type that is not in :data:`REQUESTS`.
-    """
+    """Return the request kind for a message type and public set. Raises KeyError if unknown."""
     return _KINDS.get((message_type, set_name == "test")) or _KINDS[message_type, False]

@@ -1,4 +1,4 @@
-"""The run folder: where one scenario with one seed keeps its results, and how to find it again."""
+"""Layout, locking and discovery of run directories (one per scenario configuration and seed)."""
 
 from __future__ import annotations
 
@@ -21,53 +21,50 @@ from fedkd._utils.files import (
     suggest_path,
 )
 from fedkd._utils.progress import log_stage
-from fedkd.errors import DataError, EngineError, Notice, ScenarioError, expected
+from fedkd.errors import DataError, EngineError, Notice, ScenarioError
 from fedkd.format_version import check_version, read_marker
 
 logger = logging.getLogger(__name__)
 
 _DONE = "DONE"
 ROUNDS_DIR = "rounds"
-_REFERENCES = re.compile(
-    # their rows in results
+_BASELINE_NAMES = re.compile(
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble|server-model"
 )
 
 
 def run_name(folder: Path) -> str:
-    """Return what both sides call a run: its configuration and seed."""
+    """Return the run identifier shared by server and clients, ``<configuration>/<seed>``."""
     return "/".join(folder.resolve().parts[-2:])
 
 
 def lock_file(folder: Path) -> Path:
-    """Return what a process locks while it works in a folder of results."""
+    """Return the path of the lock file for a results directory."""
     return folder.with_name(f".{folder.name}.lock")
 
 
 @contextmanager
 def lock_run_directory(folder: Path, *, timeout: float = 0.0) -> Iterator[None]:
-    """Keep every other process out of a folder of results while the block runs.
-
-    Args:
-        folder: of the results.
-        timeout: seconds that another process has to end.
+    """Hold an exclusive inter-process lock on a results directory.
 
     Raises:
-        EngineError: another process works there; its name is told.
+        EngineError: If another process still holds the lock after ``timeout`` seconds.
     """
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     with ExitStack() as lock:
         while True:
             try:
                 lock.enter_context(file_lock(lock_file(folder), wait=False))
                 break
             except BlockingIOError as error:
-                if time.monotonic() < end:
-                    time.sleep(0.1)
-                    continue
-                relation = f"be used by one process at a time; there is {error.strerror}"
-                remedy = "again once that has ended"
-                raise EngineError(expected("run folder", str(folder), relation, remedy)) from error
+                if time.monotonic() >= deadline:
+                    raise EngineError(
+                        f"The run directory $value is in use by {error.strerror}.",
+                        value=str(folder),
+                        code="run_locked",
+                        hint="Try again after that process has finished.",
+                    ) from error
+                time.sleep(0.1)
         yield
 
 
@@ -96,12 +93,11 @@ class Manifest:
 
 @dataclass(frozen=True)
 class RunDirectory:
-    """Names of everything in a run folder.
+    """Paths and logs of a run directory.
 
     Attributes:
-        root: the folder.
-        round: number of the round that ``transfer_predictions``, ``test_predictions``, ``checkpoint`` and ``students``
-            belong to, from 0. None: there is only one, or the last is meant.
+        root: Path of the directory.
+        round: Zero-based round for per-round paths. None selects the only or last round.
     """
 
     root: Path
@@ -109,77 +105,77 @@ class RunDirectory:
 
     @property
     def round_dir(self) -> Path:
-        """Where the files of a round lie."""
+        """Directory of the selected round."""
         return self.root if self.round is None else self.root / ROUNDS_DIR / str(self.round)
 
     @property
     def scenario(self) -> Path:
-        """The effective scenario, overrides laid over."""
+        """The scenario file with all overrides applied."""
         return self.root / "scenario.toml"
 
     @property
     def manifest(self) -> Path:
-        """The :class:`Manifest` file. It is written last and marks the folder as prepared."""
+        """The :class:`Manifest` file. It is written last and marks the run as prepared."""
         return self.root / "federation.json"
 
     @property
     def public(self) -> Path:
-        """Texts that every client may read: the transfer set and the test set."""
+        """Directory of the transfer and test texts, which all clients may read."""
         return self.root / "public"
 
     @property
     def test_labels(self) -> Path:
-        """Labels of the test set, known to the server alone."""
+        """File of test set labels, which only the server reads."""
         return self.root / "ground_truth.npz"
 
     @property
     def server(self) -> Path:
-        """Labeled rows of the server's own, and what it has trained on them."""
+        """Directory of the server's labeled data and the model trained on it."""
         return self.root / "server"
 
     @property
     def clients(self) -> Path:
-        """One folder a client; only that client reads it (simulation)."""
+        """Directory with one private subdirectory per simulated client."""
         return self.root / "clients"
 
     @property
     def deployment(self) -> Path:
-        """Who takes part on real machines; a simulation has no such file."""
+        """File that lists the clients of a deployment. It does not exist in a simulation."""
         return self.root / "deployment.json"
 
     @property
     def transfer_predictions(self) -> Path:
-        """Accepted answers for the transfer set."""
+        """Directory of validated teacher predictions on the transfer set."""
         return self.round_dir / "teacher_predictions"
 
     @property
     def test_predictions(self) -> Path:
-        """Accepted answers for the test set."""
+        """Directory of validated teacher predictions on the test set."""
         return self.round_dir / "test_predictions"
 
     @property
     def checkpoint(self) -> Path:
-        """Who answered, and the digests of the answers; written once all clients were asked."""
+        """File of responding clients and prediction hashes, written once all were queried."""
         return self.round_dir / "round.json"
 
     @property
     def students(self) -> Path:
-        """One folder a method."""
+        """Directory with one saved student per method."""
         return self.round_dir / "students"
 
     @property
     def baselines(self) -> Path:
-        """Predictions of the reference students."""
+        """Directory of the baseline models' predictions."""
         return self.root / "baselines"
 
     @property
     def predictions_file(self) -> Path:
-        """What every student and reference says of the test set."""
+        """File with the test set predictions of all students and baselines."""
         return self.root / "predictions.npz"
 
     @property
     def result(self) -> Path:
-        """The figures of this seed."""
+        """File with the metrics of this seed."""
         return self.root / "result.json"
 
     @property
@@ -198,37 +194,37 @@ class RunDirectory:
     def check_format(self) -> None:
         """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""
         if self.scenario.is_file():
-            hint = "moving it away and running the scenario again, or the fedkd that wrote it"
+            hint = "Move it elsewhere and rerun the scenario, or use the version that wrote it."
             check_version(read_marker(self.root), self.root, DataError, hint)
 
     def client(self, index: int) -> Path:
-        """Return the folder of one simulated client."""
+        """Return the directory of a simulated client."""
         return self.clients / f"{index:04d}"
 
     def client_key(self, name: str) -> Path:
-        """Return the file with the public key of a client on a machine of its own."""
+        """Return the path of a deployed client's public key."""
         return self.root / "nodes" / f"{name}.pub"
 
     def topics_checkpoint(self, round_index: int) -> Path:
-        """Return the file with the agreed words and the clients' figures of a finished round."""
+        """Return the file with the shared vocabulary and client metrics of a topic model round."""
         return self.root / f"round-{round_index}.json"
 
     def at_round(self, number: int) -> RunDirectory:
-        """Return the same run folder with the files of one of several rounds."""
+        """Return a copy whose per-round paths refer to round ``number``."""
         return replace(self, round=number)
 
     def link_round(self) -> None:
-        """Let the files of this round, the last one, be found where a single round has them."""
+        """Symlink this round's files into the run root, as in a single-round run."""
         if self.round is None:
             return
         paths = (self.transfer_predictions, self.test_predictions, self.checkpoint, self.students)
-        for path in filter(Path.exists, paths):  # topic models have one intake for all rounds
+        for path in filter(Path.exists, paths):  # topic models share one store across rounds
             link = self.root / path.name
             link.unlink(missing_ok=True)
             link.symlink_to(path.relative_to(self.root), target_is_directory=path.is_dir())
 
     def student(self, key: str) -> Path:
-        """Return the folder of one method's student."""
+        """Return the directory of a method's student."""
         return self.students / slugify(key)
 
     def log(self, name: str, record: Mapping[str, Any]) -> None:
@@ -237,44 +233,45 @@ class RunDirectory:
 
     @contextmanager
     def stage(self, name: str) -> Iterator[None]:
-        """Time what is done inside the block as one stage of the run, and tell the user."""
+        """Time the enclosed block and log it as a stage of the run."""
         logger.debug("Starting stage %r in %s", name, self.root)
         start = time.perf_counter()
         yield
         self.end_stage(name, time.perf_counter() - start)
 
     def end_stage(self, name: str, seconds: float) -> None:
-        """Record how long a stage of the run took, and tell the user."""
+        """Write a stage's duration to the event log and the progress output."""
         self.log("events", {"event": "stage", "stage": name, "seconds": seconds})
         log_stage(name, seconds)
 
     def warn(self, text: str) -> None:
-        """Record something that the user should know; it is shown in the result."""
+        """Write a warning to the event log, to be shown with the results."""
         fields = {"code": text.code, **text.details} if isinstance(text, Notice) else {}
         self.log("events", {**fields, "event": "warning", "warning": text})
 
     def warnings(self) -> list[str]:
-        """Return every warning once, in order."""
+        """Return the logged warnings in order, without duplicates."""
         events = (record for record in self.records("events") if record["event"] == "warning")
         return list(dict.fromkeys(Notice(e["warning"], e.get("code", "")) for e in events))
 
     def records(self, name: str) -> Iterator[dict[str, Any]]:
-        """Yield the records of ``<name>.jsonl``; none where there is no such file."""
+        """Yield the records of ``<name>.jsonl``, or nothing if the file does not exist."""
         yield from read_jsonl(self.root / f"{name}.jsonl")
 
 
 def check_student_names(keys: Sequence[str]) -> None:
-    """Raise :class:`ScenarioError` for a student whose name another row of the results has.
-
-    Names also differ as folders, on file systems that do not tell capitals apart too.
-    """
+    """Reject student names that collide with a baseline or, as directory names, with each other."""
     folders: set[str] = set()
-    for number, key in enumerate(keys):
-        folder, is_reference = slugify(key).lower(), _REFERENCES.fullmatch(key)
-        if folder in folders or is_reference:
-            relation = f"differ from {'baselines' if is_reference else 'the methods before it'}"
-            remedy = f"display_name = 'my-{key}', or other weights"
-            raise ScenarioError(expected(f"method.{number}", key, relation, remedy))
+    for index, key in enumerate(keys):
+        folder = slugify(key).lower()  # some file systems are case-insensitive
+        if folder in folders or _BASELINE_NAMES.fullmatch(key):
+            owner = "an earlier method" if folder in folders else "a baseline"
+            raise ScenarioError(
+                f"The result name $value of $key is already used by {owner}.",
+                key=f"method.{index}",
+                value=key,
+                hint=f"Set a unique name, such as `display_name = 'my-{key}'`.",
+            )
         folders.add(folder)
 
 
@@ -288,22 +285,25 @@ def started_seeds(folder: Path) -> list[RunDirectory]:
 
 
 def completed_seeds(run: Path) -> tuple[RunDirectory, ...]:
-    """Return the run folders of finished seeds, in order of seeds.
+    """Return the run directories of completed seeds, sorted by seed.
 
     Args:
-        run: a seed's folder itself, a configuration's (every seed in it), or a scenario's (every
-            seed of its newest configuration).
+        run: Directory of a seed, a configuration or a scenario (uses its newest configuration).
 
     Raises:
-        DataError: no seed has finished there, or the run has an incompatible format.
+        DataError: If no seed has completed or the run has an incompatible format.
     """
     seeds = _newest_finished_seeds(run)
     for seed in seeds or started_seeds(run):
         seed.check_format()
     if not seeds:
-        similar = None if run.exists() else suggest_path(run)
-        remedy = repr(similar) if similar else "runs/NAME, after `fedkd run`"
-        raise DataError(expected("run folder", str(run), "hold a finished seed", remedy))
+        raise DataError(
+            "No completed run was found in $value.",
+            value=str(run),
+            code="no_completed_run",
+            suggestion=None if run.exists() else suggest_path(run),
+            hint="Pass a directory written by `fedkd run`, such as runs/NAME.",
+        )
     return seeds
 
 

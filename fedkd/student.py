@@ -9,18 +9,17 @@ from typing import Protocol
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 
 
 @dataclass(frozen=True)
 class Prediction:
-    """What a student says of texts, row i of text i.
+    """A student's predictions for a list of texts.
 
     Attributes:
-        classes: what each column stands for: a label, or a topic by its first words.
-        probabilities: how probable the label is, or how much of the text the topic makes up,
-            (texts, classes) float64. Rows sum to one; they are NaN where a topic model knows no
-            word of the text.
+        classes: Column names: class names, or the top words of each topic.
+        probabilities: Class probabilities or topic proportions, shape (num_texts, num_classes).
+            Rows sum to 1, or are NaN if no word of the text is in a topic model's vocabulary.
     """
 
     classes: tuple[str, ...]
@@ -28,30 +27,31 @@ class Prediction:
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """The most probable class of each text; "" where there is none."""
+        """The most probable class of each text, or "" if its probabilities are NaN."""
         return tuple(
             "" if np.isnan(row).any() else self.classes[row.argmax()] for row in self.probabilities
         )
 
 
 def check_texts(texts: Sequence[str]) -> list[str]:
-    """Return the texts as a list; raise :class:`ModelError` for one string, or what is no text."""
+    """Return ``texts`` as a list, raising :class:`ModelError` unless it is a list of strings."""
     if isinstance(texts, str):
-        raise ModelError(expected("texts", texts, "be a list of texts", "predict([text])"))
-    rows = list(texts)  # a generator can be read but once
-    for place, text in enumerate(rows):
+        hint = "Wrap it in a list: `predict([text])`."
+        raise ModelError("$key must be a list, not a string.", key="texts", value=texts, hint=hint)
+    items = list(texts)  # a generator can only be consumed once
+    for index, text in enumerate(items):
         if not isinstance(text, str):
             raise ModelError(
-                expected(f"texts[{place}]", text, "be a text", "str(…), or no such row")
+                "$key must be a string, got $value.", key=f"texts[{index}]", value=text
             )
-    return rows
+    return items
 
 
 class Student(Protocol):
-    """A distilled model, loaded from its folder."""
+    """A trained student model loaded from disk."""
 
     def predict(self, texts: Sequence[str]) -> Prediction:
-        """Return the probabilities of labels, or the shares of topics, for each text.
+        """Predict class probabilities or topic proportions for each text.
 
-        Raises :class:`~fedkd.errors.ModelError` for anything but a list of strings.
+        Raises :class:`~fedkd.errors.ModelError` if ``texts`` is not a list of strings.
         """

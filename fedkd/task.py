@@ -1,7 +1,6 @@
-"""The seam between the two families of tasks: classifiers and topic models.
+"""The interface shared by the two task types, classification and topic modeling.
 
-:func:`get_task` is the only place that asks which family a scenario belongs to. Everything above it
-(command line, experiments, deployments, the server's app) asks the family through :class:`Task`.
+Only this module dispatches on the task type. Other code uses the :class:`Task` protocol.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pydantic import BaseModel
 from fedkd._utils.files import can_write, read_json
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset
-from fedkd.errors import DataError, ScenarioError, expected
+from fedkd.errors import DataError, ScenarioError
 from fedkd.protocol.client_config import check_transfer_size
 from fedkd.report.metrics import Metric
 from fedkd.report.summary import Summary
@@ -29,24 +28,24 @@ from fedkd.student import Student
 
 
 class Deployment(Protocol):
-    """One seed on real machines: what server and clients each lay out for themselves."""
+    """Task-specific setup of the server and the clients for one seed of a deployment."""
 
     @property
     def public(self) -> PublicSets:
-        """What both sides know, each from the sources that the scenario names."""
+        """The public datasets, which the server and the clients load independently."""
 
     def can_read(self, file: Path) -> bool:
-        """Whether private rows can be read from this file."""
+        """Return whether this task supports the file as a private dataset."""
 
     def read_private(
         self, file: PrivateFile, settings: ClientSettings
     ) -> tuple[TextDataset, Sequence[str]]:
-        """Return a client's rows and what its operator should know; raises :class:`DataError`."""
+        """Load a client's private dataset and data quality warnings, or raise ``DataError``."""
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Return a client's policy that allows what will be asked alone, with its noise calibrated.
+        """Restrict a client's policy to the scenario's requests and calibrate its noise.
 
-        Raises :class:`~fedkd.errors.PolicyError` for a mechanism that does not fit.
+        Raises :class:`~fedkd.errors.PolicyError` if the privacy mechanism is incompatible.
         """
 
     def write_client(
@@ -57,117 +56,103 @@ class Deployment(Protocol):
         private: TextDataset,
         test: TextDataset,
     ) -> Sequence[str]:
-        """Check the client's model and make its rows ready; called from where its node will run.
+        """Validate a client's model, write its data and return notices for its operator.
 
         Args:
-            staging_dir: folder for the files that must not change once a teacher is trained.
-            home: the client's folder of this seed, for what is only computed ahead.
-            settings: its ``client.toml``.
-            private: rows that the teacher is trained on.
-            test: rows that only measure it.
-
-        Returns:
-            Notes for its operator.
+            staging_dir: Directory for files that must not change once the teacher is trained.
+            home: The client's directory for this seed, used for precomputed caches.
+            settings: Contents of ``client.toml``. Paths are relative to the working directory.
+            private: The teacher's training set.
+            test: The client's local test set.
         """
 
     def prepare_server(self, folder: RunDirectory) -> Sequence[str]:
-        """Check the student and compute ahead what the server needs; return warnings."""
+        """Validate the student, precompute the server's inputs and return any warnings."""
 
 
 class Task(Protocol):
-    """A family of tasks; ``fedkd.<name>.task`` has its class."""
+    """Task-specific steps of a run, implemented in ``fedkd.<name>.task``."""
 
     @property
     def name(self) -> str:
-        """Its package in ``fedkd``, ``clients`` and ``server``: classification or topics."""
+        """Name of the task's subpackage in ``fedkd``, ``clients`` and ``server``."""
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
-        """Refuse methods and settings that cannot be, before any data is read.
+        """Validate the scenario's methods and settings without reading any data.
 
         Raises:
-            ScenarioError: for what no run can do.
-            DeployError: for what only a simulation can do, where the clients are ``deployed``.
+            ScenarioError: If the settings are invalid for this task.
+            DeployError: If ``deployed`` is true and a setting only works in a simulation.
         """
 
     def plan(self, scenario: Scenario) -> Plan:
-        """Load the first seed's data and say what would happen; ask :func:`make_plan` instead."""
+        """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
 
     def input_hashes(self, scenario: Scenario) -> dict[str, str]:
-        """Return a digest of everything that a seed reads, by what messages call it.
-
-        That is the sha256 of each file, and the commit of a data set from the hub.
-        """
+        """Return the SHA-256 hash of each input file, or a Hub dataset's commit, by name."""
 
     def prepare(self, scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
-        """Deal a seed's rows to simulated clients and write what this family adds to the folder.
+        """Partition the data across simulated clients and write the task-specific run files.
 
-        Raises a :class:`~fedkd.errors.FedkdError` for data, models or policies that do not fit.
+        Raises :class:`~fedkd.errors.FedkdError` if the data, models or policies are invalid.
         """
 
     def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
-        """Whether the result of a seed holds every reference model."""
+        """Return whether a seed's result already contains all baselines."""
 
     def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-        """Train what students are compared with, outside the protocol, and add it to the result."""
+        """Train the baselines outside the federated protocol and add them to the result."""
 
     def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
-        """Return by what settings can be chosen after a run, by name, the best to choose by first.
+        """Return the metrics for hyperparameter selection by name, the preferred one first.
 
-        ``test/…`` are measures on test rows; no other reads any.
+        Only the metrics named ``test/...`` use the test set.
         """
 
     def evaluate(
         self, scenario: Scenario, seed: int, names: Collection[str]
     ) -> Mapping[str, Mapping[str, float]]:
-        """Return some of :meth:`measures` of a finished seed, by student, in order of methods."""
+        """Compute the named :meth:`selection_metrics` of a completed seed for each student."""
 
     @property
     def client_config_key(self) -> str:
         """The table of ``client.toml`` that describes a client's model."""
 
     def client_model(self, scenario: Scenario, index: int, name: str) -> BaseModel:
-        """Return the model that the scenario gives to one client."""
+        """Return the model configuration that the scenario assigns to a client."""
 
     def open_deployment(self, scenario: Scenario, seed: int) -> Deployment:
-        """Read the public sets of a seed, relative to the current directory."""
+        """Load a seed's public datasets, resolving paths against the working directory."""
 
     def write_report(self, folder: Path) -> Path:
-        """Write summary and page over a configuration's finished seeds; return the page."""
+        """Write the summary and HTML report of the completed seeds and return the report path."""
 
     def print_table(self, folder: Path) -> None:
-        """Print the measures of a configuration's finished seeds."""
+        """Print the metrics of a configuration's completed seeds."""
 
     def load_metrics(self, folder: Path) -> Summary:
-        """Return what the finished seeds of a configuration come to.
-
-        Raises:
-            DataError: no seed has finished.
-        """
+        """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""
 
     def headline(self, summary: Summary) -> Sequence[str]:
         """Return the main findings as sentences."""
 
     def load_student(self, folder: Path) -> Student:
-        """Load a saved student, to ask it for predictions."""
+        """Load a saved student for inference."""
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
-        """Return in lines for the terminal what a saved student predicts for texts."""
+        """Format a saved student's predictions for ``texts`` as lines of terminal output."""
 
     def export_student(self, student: Path, file: Path) -> str:
-        """Write a saved student as an ONNX graph; return a line that says how near it is to it."""
+        """Export a saved student to ONNX and return a line that reports the numerical error."""
 
 
 def get_task(scenario: Scenario) -> Task:
-    """Return the family that a scenario belongs to; nothing of the other one is imported."""
-    return _family("classification" if scenario.topics is None else "topics")
+    """Return the scenario's task, importing only that task's modules."""
+    return _load_task("classification" if scenario.topics is None else "topics")
 
 
 def make_plan(scenario: Scenario) -> Plan:
-    """Return what a scenario would do, without doing it.
-
-    Raises a :class:`~fedkd.errors.FedkdError` for whatever a run would refuse before its first
-    message.
-    """
+    """Run the checks that precede a run and return its plan, without training anything."""
     task = get_task(scenario)
     task.check(scenario, deployed=scenario.run.backend == "remote")
     check_output_dir(scenario.run.output_dir)
@@ -181,15 +166,15 @@ def make_plan(scenario: Scenario) -> Plan:
 def check_output_dir(out: str) -> None:
     """Raise :class:`ScenarioError` unless ``run.output_dir`` can be written to."""
     if not can_write(Path(out), is_dir=True):
-        relation = "be a folder that may be written to"
-        raise ScenarioError(expected("run.output_dir", out, relation, "output_dir = 'results'"))
+        raise ScenarioError(
+            "$key must be a writable directory, but it is $value.", key="run.output_dir", value=out
+        )
 
 
 def check_resumable(scenario: Scenario) -> None:
-    """Check that results which are there already go on from the same files.
+    """Raise :class:`DataError` if the input files have changed since existing results were made.
 
-    Otherwise a seed would be called complete, or averaged with others, whose data were different.
-    Raises :class:`DataError` naming the files that have changed since.
+    Otherwise a resumed run could skip or average seeds that used different data.
     """
     for file in scenario.folder().glob("*/scenario.toml"):
         RunDirectory(file.parent).check_format()
@@ -203,33 +188,33 @@ def check_resumable(scenario: Scenario) -> None:
             return  # the data are gone, so nothing new can be added to the results
         changed = sorted(n for n in before.keys() | now.keys() if before.get(n) != now.get(n))
         if changed:
-            relation = f"be as they were for the results in {file.parent}"
-            remedy = "`fedkd run` with --fresh, which discards those results and runs anew"
-            raise DataError(expected("files", changed, relation, remedy))
+            raise DataError(
+                f"The inputs $value have changed since the run in {file.parent} was started.",
+                value=changed,
+                code="inputs_changed",
+                hint="Use `fedkd run --fresh` to discard those results and start over.",
+            )
 
 
 def task_from_results(folder: Path) -> Task:
-    """Return the family whose results lie in the folder of a configuration.
-
-    The scenario is not loaded: its plugins may be gone. Raises :class:`DataError` where no seed was
-    ever started.
-    """
+    """Detect the task of a results directory without loading plugins, which may no longer exist."""
     for file in folder.glob("*/scenario.toml"):
         scenario = tomllib.loads(file.read_text(encoding="utf-8"))
-        return _family("topics" if "topics" in scenario else "classification")
-    raise DataError(expected("folder", str(folder), "hold a run", "runs/NAME, after fedkd run"))
+        return _load_task("topics" if "topics" in scenario else "classification")
+    hint = "Pass a directory written by `fedkd run`, such as runs/NAME."
+    raise DataError("No run was found in $value.", key="folder", value=str(folder), hint=hint)
 
 
 def task_from_student(folder: Path) -> Task:
-    """Return the family of a saved student; an incomplete one is left to its loader."""
+    """Detect the task of a saved student. The task's loader reports any missing files."""
     try:
         kind = read_json(folder / "fedkd.json")["kind"]
     except (OSError, ValueError, KeyError, TypeError):
         kind = None
-    return _family("topics" if kind == "topics" else "classification")
+    return _load_task("topics" if kind == "topics" else "classification")
 
 
-def _family(name: str) -> Task:
+def _load_task(name: str) -> Task:
     if name == "topics":
         from fedkd.topics.task import TopicTask  # noqa: PLC0415
 

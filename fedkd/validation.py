@@ -69,8 +69,13 @@ def translate_errors(
 
 def suggest(word: str, choices: Collection[str]) -> str | None:
     """Return the choice that ``word`` probably means: a known synonym, else a similar spelling."""
-    synonyms = (name for name in _synonyms().get(word.lower(), ()) if name in choices)
-    return next(synonyms, None) or closest(word, choices)
+    synonyms = {
+        synonym: valid[0]
+        for synonym, names in _synonyms().items()
+        if (valid := [name for name in names if name in choices])
+    }
+    misspelled = closest(word, synonyms) or ""
+    return synonyms.get(word.lower()) or closest(word, choices) or synonyms.get(misspelled)
 
 
 @cache

@@ -1,1 +1,1 @@
-"""The server's side of the protocol."""
+"""The Flower server: collects the clients' predictions and distills the students."""

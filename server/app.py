@@ -1,4 +1,4 @@
-"""The Flower ServerApp: one seed of one scenario, from the first question to the result."""
+"""The Flower ServerApp, which runs one seed of a scenario."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run the scenario named in the run configuration with its seed.
+    """Run the scenario and seed given in the Flower run config.
 
-    ``run-folder`` names a folder that is laid out already; without it, as ``flwr run`` starts this,
-    the scenario is read and the folder made.
+    ``run-folder`` points to a prepared run directory. If it is unset, as with a plain ``flwr run``,
+    the directory is prepared here.
     """
     config = context.run_config
     seed, root = int(str(config["seed"])), str(config.get("run-folder", ""))
@@ -36,14 +36,14 @@ def main(grid: Grid, context: Context) -> None:
     else:
         scenario = scenario_from_run_config(config)
         folder = prepare_run(scenario, seed)
-    # A run that was just stopped notices it with its next message.
+    # A run that was just stopped only releases the lock when it sends its next message.
     with lock_run_directory(folder.root, timeout=STOP_TIMEOUT):
         if folder.done:
             return
-        before = sum(1 for _ in folder.records("events"))
+        num_old_events = sum(1 for _ in folder.records("events"))
         try:
             run_seed(grid, scenario, seed, folder)
         except QuorumError as error:
-            for reason in failure_reasons(folder, before):
+            for reason in failure_reasons(folder, num_old_events):
                 error.add_hint(reason)
             raise

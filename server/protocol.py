@@ -10,7 +10,7 @@ from typing import TypeVar
 from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json_or_none
-from fedkd.errors import Notice, rejected
+from fedkd.errors import Notice, ReleaseError
 from fedkd.protocol.messages import (
     REFUSED,
     REFUSED_CODE,
@@ -21,78 +21,78 @@ from fedkd.protocol.messages import (
     parse_description,
     parse_metrics,
 )
+from fedkd.protocol.release import check_field
 from fedkd.run_directory import RunDirectory
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
 from .store import PublicSet, ReleaseStore
 
 MAX_SAMPLES = 10**12
-_LONGEST_REASON = 300
+_MAX_REASON_LENGTH = 300
 Parsed = TypeVar("Parsed")
 
 
 def discover_clients(
     dispatcher: RequestDispatcher, names: Collection[str], quorum: int, label_id: str
 ) -> dict[str, int]:
-    """Learn which node is which client; return the rows that every client's teacher learned from.
+    """Map Flower nodes to client names and return each client's training set size.
 
-    A teacher that existed before may not know: it counts as the median of the others.
+    A pretrained teacher whose training set size is unknown gets the median of the others.
 
-    Args:
-        dispatcher: learns the clients' names.
-        names: of the clients that take part.
-        quorum: clients that are enough.
-        label_id: fingerprint of the label list that all must share.
     Raises:
-        QuorumError: fewer than ``quorum`` nodes come, or describe themselves well.
+        QuorumError: If fewer than ``quorum`` clients connect and send a valid description.
     """
-    rows: dict[str, int] = {}
+    sizes: dict[str, int] = {}
     nodes = {f"node-{n}": n for n in wait_for_nodes(dispatcher.grid, len(names), quorum)}
     dispatcher.nodes.update(nodes)
 
     def accept(request: Request, content: RecordDict) -> None:
-        facts = parse_description(content)
-        _check_description(facts, label_id)
-        name = str(facts["client"])
-        if name not in names or name in rows:
-            raise rejected("client", name, f"be one of {sorted(set(names) - set(rows))}")
-        rows[name] = int(facts["num_samples"])
+        fields = parse_description(content)
+        _check_description(fields, label_id)
+        name = str(fields["client"])
+        if name not in names or name in sizes:
+            message = (
+                f"The client name must be one of {sorted(set(names) - set(sizes))}, got $value."
+            )
+            raise ReleaseError(message, key="client", value=name)
+        sizes[name] = int(fields["num_samples"])
         dispatcher.nodes[name] = nodes[request.client]
         dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 
-    # Numbered, not named by Flower's random node, so that a request is the same on every engine.
+    # Flower's node IDs are random, so an index keeps request IDs identical across backends.
     requests = [
-        Request(node, "query.describe", f"describe/{number}") for number, node in enumerate(nodes)
+        Request(node, "query.describe", f"describe/{index}") for index, node in enumerate(nodes)
     ]
     dispatcher.send(requests, accept)
-    require_quorum("describe", len(rows), quorum)
-    known = [count for count in rows.values() if count]
-    median = round(statistics.median(known)) if known else 1
-    filled = {name: count or median for name, count in sorted(rows.items())}
+    require_quorum("describe", len(sizes), quorum)
+    reported = [count for count in sizes.values() if count]
+    median = round(statistics.median(reported)) if reported else 1
+    filled = {name: count or median for name, count in sorted(sizes.items())}
     return cap_sample_counts(dispatcher.folder, filled)
 
 
 def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) -> dict[str, int]:
-    """Return the private rows that clients claim, and no more than a deployment has agreed on.
+    """Cap self-reported dataset sizes at the sizes agreed for the deployment.
 
-    Answers weigh by them, and nobody can count them but their owner.
+    The server cannot verify them, so a client could otherwise inflate its aggregation weight.
     """
     agreed = (read_json_or_none(folder.deployment) or {}).get("clients", {})
-    limited = {}
+    capped = {}
     for client, claimed in sample_counts.items():
-        limited[client] = min(claimed, agreed.get(client, {}).get("num_samples", claimed))
-        if limited[client] < claimed:
-            folder.warn(
-                f"{client} claims {claimed:,} private rows and counts for the {limited[client]:,} "
-                "that were agreed on"
+        capped[client] = min(claimed, agreed.get(client, {}).get("num_samples", claimed))
+        if capped[client] < claimed:
+            message = (
+                f"{client} reported {claimed:,} training samples; "
+                f"the agreed {capped[client]:,} are used for weighting instead."
             )
-    return limited
+            folder.warn(Notice(message, code="sample_count_capped", client=client))
+    return capped
 
 
 def send_public_texts(
     dispatcher: RequestDispatcher, public: PublicSet, clients: Sequence[str]
 ) -> list[str]:
-    """Send the public texts in blocks; return the clients that took all of them."""
+    """Send the public texts in chunks; return the clients that received all of them."""
     active = list(clients)
     for start, stop in public.chunks:
         fields: dict[str, Scalar] = {
@@ -111,12 +111,12 @@ def send_public_texts(
             )
             for client in active
         ]
-        title = f"sending {public.name} rows {start}–{stop}"
+        title = f"sending {public.name} samples {start}–{stop}"
         active = dispatcher.send(requests, accept_metrics, title)
     return active
 
 
-def collect_blocks(
+def collect_chunks(
     dispatcher: RequestDispatcher,
     store: ReleaseStore,
     queries: Sequence[Request],
@@ -135,22 +135,22 @@ def collect_blocks(
         quorum: Minimum number of clients per chunk; fewer raise ``QuorumError``.
         skip: Clients that are not asked. Their stored chunks still count toward the quorum.
     """
-    for block in store.chunks:
-        start, stop = block
+    for chunk in store.chunks:
+        start, stop = chunk
         requests = [
             Request(
                 query.client,
                 query.message_type,
                 f"{query.request_id}/{start}-{stop}",
                 query.fields | {"start": start, "stop": stop, "transfer_id": store.public.id},
-                store.max_reply_bytes(query.client, block),
+                store.max_reply_bytes(query.client, chunk),
             )
             for query in queries
-            if query.client not in skip and block not in store.received_chunks(query.client)
+            if query.client not in skip and chunk not in store.received_chunks(query.client)
         ]
         stage = f"{title} {start}–{stop}"
-        dispatcher.request_chunk(store, block, requests, stage)
-        delivered = sum(block in store.received_chunks(query.client) for query in queries)
+        dispatcher.request_chunk(store, chunk, requests, stage)
+        delivered = sum(chunk in store.received_chunks(query.client) for query in queries)
         require_quorum(stage, delivered, quorum)
 
 
@@ -169,7 +169,7 @@ def collect_replies(
     return {client: replies[client] for client in dispatcher.send(requests, accept, title)}
 
 
-def offer_digest(
+def offer_consensus(
     dispatcher: RequestDispatcher,
     requests: Sequence[Request],
     parse: Callable[[RecordDict], Metrics],
@@ -178,15 +178,17 @@ def offer_digest(
     """Ask clients to train on a consensus; return their metrics and the clients that declined."""
 
     def metrics_or_reason(content: RecordDict) -> Metrics | Failure:
-        facts = {name: str(v)[:_LONGEST_REASON] for name, v in parse_description(content).items()}
-        if REFUSED not in facts:
+        fields = {
+            name: str(v)[:_MAX_REASON_LENGTH] for name, v in parse_description(content).items()
+        }
+        if REFUSED not in fields:
             return parse(content)
-        return Failure(facts[REFUSED], key=facts.get(REFUSED_KEY), code=facts.get(REFUSED_CODE))
+        return Failure(fields[REFUSED], key=fields.get(REFUSED_KEY), code=fields.get(REFUSED_CODE))
 
     metrics, declined = {}, []
     for client, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
         if isinstance(reply, Failure):
-            text = f"{client} learns from no digest: {reply.reason}"
+            text = f"{client} declined to train on the consensus: {reply.reason}"
             dispatcher.folder.warn(
                 Notice(text, code="consensus_refused", key=reply.key, refusal_code=reply.code)
             )
@@ -197,15 +199,16 @@ def offer_digest(
 
 
 def accept_metrics(request: Request, content: RecordDict) -> None:
-    """Take a reply that holds figures and nothing else."""
+    """Accept a reply if it contains only metrics, and discard their values."""
     parse_metrics(content)
 
 
-def _check_description(facts: dict[str, Scalar], label_id: str) -> None:
-    if not {"client", "num_samples", "label_id", "teacher"} <= set(facts):
-        raise rejected("description", sorted(facts), "hold client, rows, label_id and teacher")
-    rows = facts["num_samples"]
-    if not isinstance(rows, int) or not 0 <= rows <= MAX_SAMPLES:
-        raise rejected("num_samples", rows, f"be a whole number up to {MAX_SAMPLES:,}")
-    if facts["label_id"] != label_id:
-        raise rejected("label_id", facts["label_id"], f"equal {label_id!r}")
+def _check_description(fields: dict[str, Scalar], label_id: str) -> None:
+    if not {"client", "num_samples", "label_id", "teacher"} <= set(fields):
+        message = "$key must contain client, num_samples, label_id and teacher, got $value."
+        raise ReleaseError(message, key="description", value=sorted(fields))
+    size = fields["num_samples"]
+    if not isinstance(size, int) or not 0 <= size <= MAX_SAMPLES:
+        message = f"$key must be an integer between 0 and {MAX_SAMPLES:,}, got $value."
+        raise ReleaseError(message, key="num_samples", value=size)
+    check_field("label_id", fields["label_id"], label_id)

@@ -1,4 +1,4 @@
-"""Requests to the clients: sent, checked, repeated where a reply is no use, and written down."""
+"""Send requests to clients, with validation, retries and logging."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ from fedkd.errors import (
     PolicyError,
     QuorumError,
     ReleaseError,
-    expected,
-    rejected,
 )
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.ledger import (
@@ -49,12 +47,10 @@ from fedkd.protocol.messages import (
 )
 from fedkd.protocol.receipts import (
     ClientRegistry,
-    EntrySigner,
-    Receipt,
     detach_receipt,
     read_client_registry,
 )
-from fedkd.protocol.release import RowRange
+from fedkd.protocol.release import RowRange, malformed
 from fedkd.report.formatting import join_words
 from fedkd.requests import REQUESTS, request_kind
 from fedkd.run_directory import RunDirectory, run_name
@@ -64,22 +60,22 @@ from .store import ReleaseStore
 logger = logging.getLogger(__name__)
 
 NODE_WAIT_SECONDS = 120.0
-_MAX_REASONS, _LONGEST_REASON = 3, 1000
-_TIMEOUT = Failure("no reply within the deadline", code="timeout")
+_MAX_REASONS, _MAX_REASON_LENGTH = 3, 1000
+_TIMEOUT = Failure("no reply before the timeout", code="timeout")
 ReplyHandler = Callable[["Request", RecordDict], Callable[[], None] | None]
-"""Checks a reply and may return what stores it, once the reply stands in the ledger."""
+"""Validates a reply and may return a callback that stores it after it is added to the ledger."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """One question to one client.
+    """A request to one client.
 
     Attributes:
-        client: the client's name, or its node's until the client has described itself.
-        message_type: one that :data:`fedkd.requests.REQUESTS` knows.
-        request_id: names the request across repetitions and restarts.
-        fields: what the client needs to know to answer.
-        max_reply_bytes: the most bytes that the reply may have.
+        client: Client name, or a node alias until the client has identified itself.
+        message_type: Flower message type; see :data:`fedkd.requests.REQUESTS`.
+        request_id: Identifier that is stable across retries and restarts.
+        fields: Request parameters.
+        max_reply_bytes: Size limit of the reply.
     """
 
     client: str
@@ -88,29 +84,29 @@ class Request:
     fields: dict[str, Scalar] = field(default_factory=dict)
     max_reply_bytes: int = 65_536
 
-    def at_round(self, number: int) -> Request:
-        """Return the request as one of several rounds makes it; the first round's says nothing."""
-        if not number:
+    def at_round(self, index: int) -> Request:
+        """Tag the request with a zero-based round index. Requests of round 0 are unchanged."""
+        if not index:
             return self
-        identifier = f"{self.request_id}/round-{number}"
-        return replace(self, request_id=identifier, fields={**self.fields, ROUND: number})
+        identifier = f"{self.request_id}/round-{index}"
+        return replace(self, request_id=identifier, fields={**self.fields, ROUND: index})
 
 
 @dataclass
 class RequestDispatcher:
-    """Sends the requests of one run and keeps the server's records of them.
+    """Send a run's requests and record their outcomes.
 
-    Every content that goes out or comes in is counted in the run folder's ``wire.jsonl``, every
-    accepted reply stands in ``ledger.jsonl`` and every other one in ``events.jsonl``.
+    Message sizes are logged to ``wire.jsonl``, accepted replies to ``ledger.jsonl`` and failures to
+    ``events.jsonl``.
 
     Attributes:
-        grid: Flower's way to the clients.
-        folder: the run folder.
-        retries: attempts after the first.
-        timeout: seconds that the clients have for one attempt.
-        backoff: seconds before the second attempt, twice as many before each further one.
-        nodes: the Flower node of each client.
-        registry: the clients of a deployment, which sign their replies. None in a simulation.
+        grid: Flower connection to the clients.
+        folder: Run directory.
+        retries: Maximum number of retries per request.
+        timeout: Time limit of each attempt in seconds.
+        backoff: Delay before the first retry in seconds; it doubles with each retry.
+        nodes: Flower node IDs by client name.
+        registry: Public keys for verifying replies in a deployment, or None in a simulation.
     """
 
     grid: Grid
@@ -123,24 +119,22 @@ class RequestDispatcher:
     _out_of_budget: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        """Read who takes part on real machines."""
         self.registry = read_client_registry(self.folder)
 
     def send(
         self, requests: Sequence[Request], accept: ReplyHandler, title: str | None = None
     ) -> list[str]:
-        """Send requests, hand each usable reply to ``accept``, and return who gave one, by name.
+        """Send requests, pass valid replies to ``accept``, and return the successful clients.
 
-        A reply is unusable where Flower reports an error, the client refuses, it is not what
-        :func:`~fedkd.protocol.messages.check_reply` wants, nobody known has signed it, or
-        ``accept`` raises anything. The reason is told to the client with the next attempt.
-        What a client's policy forbids is not asked again, and a client whose budget is spent is asked
-        for nothing more that would cost any. ``title`` names the progress; None shows none.
+        A request fails on a timeout, Flower error, refusal, malformed reply, invalid signature or
+        exception in ``accept``. It is retried with the reason attached, unless the client's policy
+        forbids it. A client whose privacy budget is exhausted gets no more requests that spend it.
+        ``title`` labels the progress bar; None hides it.
         """
-        answered: list[str] = []
+        succeeded: list[str] = []
         requests = [request.at_round(self.folder.round or 0) for request in requests]
         waiting = [request for request in requests if not self._would_overspend(request)]
-        reasons: dict[str, Failure] = {}
+        failures: dict[str, Failure] = {}
         with Progress(title, len(requests)) as progress:
 
             def accept_one(request: Request, content: RecordDict) -> Callable[[], None] | None:
@@ -153,23 +147,16 @@ class RequestDispatcher:
                     break
                 if attempt:
                     time.sleep(self.backoff * 2 ** (attempt - 1))
-                reasons = self._attempt(waiting, reasons, attempt, accept_one)
-                answered += [r.client for r in waiting if r.request_id not in reasons]
-                failed = [r for r in waiting if r.request_id in reasons]
-                waiting = [r for r in failed if not self._is_final(r, reasons[r.request_id])]
-        return sorted(answered)
+                failures = self._attempt(waiting, failures, attempt, accept_one)
+                succeeded += [r.client for r in waiting if r.request_id not in failures]
+                failed = [r for r in waiting if r.request_id in failures]
+                waiting = [r for r in failed if not self._is_final(r, failures[r.request_id])]
+        return sorted(succeeded)
 
     def request_chunk(
         self, store: ReleaseStore, row_range: RowRange, requests: Sequence[Request], title: str
     ) -> None:
-        """Ask for releases about one block of rows, and store those that pass the store's check.
-
-        Args:
-            store: checks and keeps them.
-            row_range: the block.
-            requests: one for each client that is asked.
-            title: names the progress.
-        """
+        """Request one chunk from each client, and store the releases that pass validation."""
 
         def accept(request: Request, content: RecordDict) -> Callable[[], None]:
             release = parse_release(content, request.request_id)
@@ -180,11 +167,11 @@ class RequestDispatcher:
 
     @property
     def out_of_budget(self) -> frozenset[str]:
-        """Clients that have answered as much as their budgets allow."""
+        """Clients that have exhausted their privacy budget."""
         return frozenset(self._out_of_budget)
 
     def mark_out_of_budget(self, clients: Iterable[str]) -> None:
-        """Count clients as out of budget that were so before the run stopped."""
+        """Mark clients as having exhausted their privacy budget, when resuming a run."""
         self._out_of_budget.update(clients)
 
     def _would_overspend(self, request: Request) -> bool:
@@ -192,13 +179,13 @@ class RequestDispatcher:
         return rules.spends_budget and request.client in self._out_of_budget
 
     def _is_final(self, request: Request, failure: Failure) -> bool:
-        """Whether asking again is no use; a client that ran out of budget is remembered."""
+        """Return whether a failure rules out retries, and record exhausted privacy budgets."""
         if failure.error == BudgetError.__name__ and request.client not in self._out_of_budget:
             self._out_of_budget.add(request.client)
             self.folder.log(
                 "events",
                 {
-                    "event": "client asked for no more releases",
+                    "event": "budget exhausted",
                     "client": request.client,
                     "request": request.request_id,
                     **asdict(failure),
@@ -214,32 +201,34 @@ class RequestDispatcher:
         attempt: int,
         accept: ReplyHandler,
     ) -> dict[str, Failure]:
-        """Send every request once; return why replies are missing or no use, by identifier."""
+        """Send each request once and return the failures by request ID."""
         messages = [self._message(r, attempt, last.get(r.request_id)) for r in requests]
-        reasons = {request.request_id: _TIMEOUT for request in requests}
+        failures = {request.request_id: _TIMEOUT for request in requests}
         replies = self.grid.send_and_receive(messages, timeout=self.timeout)
-        # An error made by the SuperLink bears no node: only the message tells whose it is.
+        # SuperLink errors have no node ID, so replies are matched by message ID.
         pairs = zip(messages, requests, strict=True)
         pending = {message.metadata.message_id: request for message, request in pairs}
         for reply in replies:
             request = pending.pop(reply.metadata.reply_to_message_id, None)
             if request is None:
-                self.folder.log("events", {"event": "stray or repeated reply dropped"})
+                self.folder.log("events", {"event": "unexpected or duplicate reply dropped"})
                 continue
-            reason = self._take(request, reply, accept)
-            if reason is None:
-                del reasons[request.request_id]
+            failure = self._handle_reply(request, reply, accept)
+            if failure is None:
+                del failures[request.request_id]
             else:
-                reasons[request.request_id] = _sanitize(reason)
+                failures[request.request_id] = _sanitize(failure)
         for request in requests:
-            if request.request_id in reasons:
-                self._log_failure(request, attempt, reasons[request.request_id])
-        return reasons
+            if request.request_id in failures:
+                self._log_failure(request, attempt, failures[request.request_id])
+        return failures
 
-    def _take(self, request: Request, reply: Message, accept: ReplyHandler) -> Failure | None:
-        """Check, record and store a reply; return the reason where it is no use.
+    def _handle_reply(
+        self, request: Request, reply: Message, accept: ReplyHandler
+    ) -> Failure | None:
+        """Process a reply and return its failure, if any.
 
-        Whatever a reply breaks costs this reply alone; only the server's own files end the run.
+        A bad reply never aborts the run; only errors in the server's own files do.
         """
         if reply.has_error():
             reason = f"Flower error {reply.error.code}: {reply.error.reason}"
@@ -258,11 +247,12 @@ class RequestDispatcher:
     def _accept(
         self, request: Request, content: RecordDict, accept: ReplyHandler
     ) -> Failure | None:
-        """Take a reply as :meth:`_take` does, but raise where it breaks the protocol."""
+        """Validate, record and store a reply. Return a refusal; raise on a protocol violation."""
         size = content_bytes(content)
-        self._count(request, "up", size)
+        self._log_traffic(request, "up", size)
         if size > request.max_reply_bytes:
-            raise rejected("bytes", size, f"be at most {request.max_reply_bytes}")
+            message = f"The reply has $value bytes, but the limit is {request.max_reply_bytes}."
+            raise ReleaseError(message, key="bytes", value=size)
         refusal = read_refusal(content)
         if refusal is not None:
             return replace(refusal, reason=f"refused: {refusal.reason}")
@@ -274,8 +264,9 @@ class RequestDispatcher:
             self.registry.verify(entry["client"], comparable_fields(entry), receipt, run)
             self.registry.save_receipt(entry["client"], receipt)
         store = accept(request, content)
-        # First the ledger, so that nothing is stored that it lacks.
-        open_ledger((self.folder.root / LEDGER_FILE).resolve()).append(entry, _repeat(receipt))
+        # Write the ledger first, so that every stored release has an entry.
+        signer = None if receipt is None else lambda *_: receipt.model_dump()
+        open_ledger((self.folder.root / LEDGER_FILE).resolve()).append(entry, signer)
         if store is not None:
             store()
         return None
@@ -292,10 +283,10 @@ class RequestDispatcher:
         if last is not None:
             fields["ledger_number"], fields["ledger_hash"] = last
         content = request_content(fields | request.fields)
-        self._count(request, "down", content_bytes(content))
+        self._log_traffic(request, "down", content_bytes(content))
         return Message(content, self.nodes[request.client], request.message_type)
 
-    def _count(self, request: Request, direction: str, count: int) -> None:
+    def _log_traffic(self, request: Request, direction: str, count: int) -> None:
         logger.debug("Request %s: %d bytes %s", request.request_id, count, direction)
         self.folder.log(
             "wire",
@@ -323,13 +314,13 @@ class RequestDispatcher:
 
 
 def parse_round_index(request_id: str) -> int:
-    """Return the round that a request belongs to, from 0."""
+    """Extract the zero-based round index from a request ID."""
     found = re.search(r"/round-(\d+)$", request_id)
     return int(found[1]) if found else 0
 
 
 def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
-    """Return what the client has written into its own ledger about a reply."""
+    """Build the ledger entry for a reply, matching the one in the client's ledger."""
     if METADATA in content.config_records:
         release = parse_release(content, request.request_id)
         try:
@@ -339,60 +330,58 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
                 request.client, request.request_id, release, content_bytes(content)
             )
         except (KeyError, TypeError, ValueError) as error:
-            raise rejected("privacy_cost", type(error).__name__, "be readable") from error
+            raise malformed("privacy_cost", error) from error
     client, kind = request.client, request_kind(request.message_type)
-    if kind == "describe":  # who describes itself is not known by name before
+    if kind == "describe":  # the request was addressed to a node alias
         client = str(parse_description(content).get("client"))
     data = encode_content(content)
     return metrics_entry(client, request.request_id, kind, get_metric_names(content), data)
 
 
-def _repeat(receipt: Receipt | None) -> EntrySigner | None:
-    """Return what puts a client's receipt into the server's ledger as it came."""
-    return None if receipt is None else lambda *_: receipt.model_dump()
-
-
 def _sanitize(failure: Failure) -> Failure:
     """Make every field safe to log, since an untrusted client may have chosen it."""
-    return Failure(**{name: text and _plain(text) for name, text in asdict(failure).items()})
+    return Failure(**{name: text and _printable(text) for name, text in asdict(failure).items()})
 
 
-def _plain(reason: str) -> str:
-    """Return a reason that may come from a peer as one line of bounded length."""
-    return "".join(c if c.isprintable() else " " for c in reason[:_LONGEST_REASON])
+def _printable(reason: str) -> str:
+    """Truncate untrusted text and replace its non-printable characters with spaces."""
+    return "".join(c if c.isprintable() else " " for c in reason[:_MAX_REASON_LENGTH])
 
 
 def wait_for_nodes(grid: Grid, count: int, quorum: int) -> list[int]:
-    """Return the node ids once ``count`` nodes are there; in a simulation they come late.
+    """Wait up to two minutes for ``count`` nodes to connect and return their IDs.
 
-    After two minutes it goes on with ``quorum`` of them, or raises :class:`QuorumError`.
+    Raises:
+        QuorumError: If fewer than ``quorum`` nodes connect.
     """
     end = time.monotonic() + NODE_WAIT_SECONDS
     while len(nodes := sorted(grid.get_node_ids())) < count and time.monotonic() < end:
         time.sleep(0.2)
     if len(nodes) < quorum:
-        remedy = f"starting the others, or flwr run --federation-config num-supernodes={count}"
-        raise QuorumError(expected("nodes", len(nodes), f"be at least {quorum}", remedy))
+        raise QuorumError(
+            f"Only $value of the required {quorum} nodes connected. Start the missing clients, "
+            f"or use `flwr run --federation-config num-supernodes={count}`.",
+            key="nodes",
+            value=len(nodes),
+        )
     return nodes
 
 
 def require_quorum(stage: str, present: int, quorum: int) -> None:
-    """Raise :class:`QuorumError` where too few clients are left."""
+    """Raise :class:`QuorumError` if fewer than ``quorum`` clients completed a stage."""
     if present < quorum:
         raise QuorumError(
-            expected(
-                f"clients that completed {stage!r}",
-                present,
-                f"be at least quorum={quorum}",
-                "reading events.jsonl, or a smaller clients.quorum",
-            )
+            f"Only $value of the required {quorum} clients completed the step {stage!r}.",
+            key="clients.quorum",
+            value=present,
+            hint="See events.jsonl for the failures, or lower `clients.quorum`.",
         )
 
 
 def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
-    """Return why the clients failed on the last kind of request that any failed on.
+    """Summarize the clients' failures for the most recent kind of request that failed.
 
-    The first ``since`` events are of earlier runs, whose reasons may be mended.
+    The first ``since`` events are skipped, because they predate resuming the run.
     """
     events = islice(folder.records("events"), since, None)
     failures = [event for event in events if event["event"] == "unusable reply"]
@@ -401,7 +390,7 @@ def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
     for event, kind in zip(failures, kinds, strict=True):
         if kind == kinds[-1]:
             reason = " ".join(str(event["reason"]).split())
-            clients.setdefault(reason[:_LONGEST_REASON], []).append(event["client"])
+            clients.setdefault(reason[:_MAX_REASON_LENGTH], []).append(event["client"])
     return [
         f"{join_words(dict.fromkeys(names))}: {reason}"
         for reason, names in list(clients.items())[:_MAX_REASONS]

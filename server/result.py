@@ -1,4 +1,4 @@
-"""The parts of a result that both families of tasks share: bytes, seconds, and students' files."""
+"""Task-independent parts of a result: communication, timings and student hashes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
         clients={
-            p: {**known, **result.clients.get(p, {})} for p, known in manifest.clients.items()
+            name: {**info, **result.clients.get(name, {})}
+            for name, info in manifest.clients.items()
         },
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
         bytes=traffic_totals(folder),
@@ -35,20 +36,20 @@ def write_result(result: SeedResult, context: RunContext) -> None:
 
 
 def bytes_by_round(folder: RunDirectory, num_rounds: int) -> list[int]:
-    """Return the bytes of all messages of each round."""
+    """Return the total message size in bytes for each round."""
     counts = [0] * num_rounds
     for record in folder.records("wire"):
-        number = parse_round_index(record.get("request", ""))
-        if number < num_rounds:
-            counts[number] += record.get("bytes", 0)
+        index = parse_round_index(record.get("request", ""))
+        if index < num_rounds:
+            counts[index] += record.get("bytes", 0)
     return counts
 
 
 def traffic_totals(folder: RunDirectory) -> dict[str, dict[str, int]]:
-    """Return the bytes of message contents per client, ``up`` and ``down``, as counted."""
+    """Return each client's uploaded (``up``) and downloaded (``down``) message bytes."""
     totals: dict[str, dict[str, int]] = {}
     for record in folder.records("wire"):
-        if "alias" in record:  # the name of a client that was counted as a node until now
+        if "alias" in record:  # reassign traffic logged before the node identified itself
             counts = totals.pop(record["alias"], {})
         else:
             counts = {record["direction"]: record["bytes"]}
@@ -59,7 +60,7 @@ def traffic_totals(folder: RunDirectory) -> dict[str, dict[str, int]]:
 
 
 def stage_seconds(folder: RunDirectory) -> dict[str, float]:
-    """Return the seconds of each stage, added up over resumed attempts."""
+    """Return the duration of each stage in seconds, summed over resumed attempts."""
     seconds: dict[str, float] = {}
     for record in folder.records("events"):
         if record.get("event") == "stage":
@@ -68,7 +69,7 @@ def stage_seconds(folder: RunDirectory) -> dict[str, float]:
 
 
 def epoch_seconds(folder: RunDirectory) -> dict[str, dict[str, float]]:
-    """Return by method what an epoch of its student took: forward, loss, backward and step."""
+    """Return each student's per-epoch seconds for the forward, loss, backward and step phases."""
     return {
         record["student"]: record["seconds"]
         for record in folder.records("events")
@@ -77,18 +78,18 @@ def epoch_seconds(folder: RunDirectory) -> dict[str, dict[str, float]]:
 
 
 def student_hash(folder: RunDirectory, key: str) -> str:
-    """Return the sha256 over the files that make up a method's student, in name order."""
-    home = folder.student(key)
-    digest = hashlib.sha256()
-    for file in sorted(home.rglob("*")):
+    """Return the SHA-256 hash of a student's model files, in sorted order."""
+    directory = folder.student(key)
+    hasher = hashlib.sha256()
+    for file in sorted(directory.rglob("*")):
         if file.is_file() and file.suffix in {".safetensors", ".json", ".txt"}:
-            digest.update(f"{file.relative_to(home).as_posix()}\0".encode())
-            digest.update(hashlib.sha256(file.read_bytes()).digest())
-    return digest.hexdigest()
+            hasher.update(f"{file.relative_to(directory).as_posix()}\0".encode())
+            hasher.update(hashlib.sha256(file.read_bytes()).digest())
+    return hasher.hexdigest()
 
 
 def link_main_student(folder: RunDirectory, key: str) -> None:
-    """Let ``student`` in the run folder lead to this method's student."""
+    """Create the run directory's ``student`` symlink to the given method's student."""
     link = folder.root / "student"
     if not link.is_symlink():
         link.symlink_to(Path("students") / slugify(key), target_is_directory=True)

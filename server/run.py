@@ -8,7 +8,7 @@ import numpy as np
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
-from fedkd.errors import QuorumError
+from fedkd.errors import Notice, QuorumError
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.task import get_task
@@ -18,7 +18,7 @@ from .task import ClientSample, OutcomeT, RunContext, ServerTask
 
 
 def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-    """Run one seed in a prepared run folder, resuming if it was interrupted.
+    """Run one seed in a prepared run directory, resuming if it was interrupted.
 
     Raises:
         QuorumError: If too few clients reply.
@@ -47,25 +47,27 @@ def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[Outcome
     """Run all rounds, unless early stopping or exhausted privacy budgets end the run first."""
     rounds, dispatcher = context.rounds, context.dispatcher
     history, scores = list[OutcomeT](), list[float]()
-    for number in range(rounds.count):
-        clients = rounds.sample_clients(context.clients, context.seed, number)
+    for index in range(rounds.count):
+        clients = rounds.sample_clients(context.clients, context.seed, index)
         quorum = min(context.quorum, len(clients))
-        folder = context.folder.at_round(number) if rounds.count > 1 else context.folder
+        folder = context.folder.at_round(index) if rounds.count > 1 else context.folder
         dispatcher.folder = folder
         try:
-            history.append(task.run_round(ClientSample(number, clients, quorum, folder), history))
+            history.append(task.run_round(ClientSample(index, clients, quorum, folder), history))
         except QuorumError as error:
             if not history or len(clients - dispatcher.out_of_budget) >= quorum:
                 raise
-            folder.warn(f"round {number + 1} and those after it were not paid for: {error}")
+            message = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
+            folder.warn(Notice(message, code="rounds_out_of_budget", num_rounds=index))
             break
         if rounds.early_stopping is None:
             continue
         scores.append(task.score(history[-1]))
-        if number - int(np.argmax(scores)) >= rounds.early_stopping.patience:
-            folder.warn(
-                f"{len(history)} of {rounds.count} rounds: the last {rounds.early_stopping.patience} had "
-                f"gained nothing ({rounds.early_stopping.metric})"
+        if index - int(np.argmax(scores)) >= rounds.early_stopping.patience:
+            message = (
+                f"Stopped early after {len(history)} of {rounds.count} rounds, because the "
+                f"{rounds.early_stopping.metric!r} metric stopped improving."
             )
+            folder.warn(Notice(message, code="early_stopping", num_rounds=len(history)))
             break
     return history

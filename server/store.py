@@ -1,4 +1,4 @@
-"""What stores of releases have in common: public sets in blocks, and who has delivered which."""
+"""Chunked public datasets and the base class for storing the clients' releases."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from functools import cached_property
 from pathlib import Path
 
 from fedkd._utils.files import append_jsonl, read_jsonl
-from fedkd.errors import rejected
+from fedkd.errors import ReleaseError
 from fedkd.privacy.ledger import hash_release
 from fedkd.protocol.release import Release, RowRange, fingerprint
 
 RECEIVED_FILE = "received.jsonl"
-FRAMING_BYTES = 4096  # bytes of a message beside its arrays, at most
+FRAMING_BYTES = 4096  # maximum size of a message excluding its arrays
 
 
 @dataclass(frozen=True)
 class PublicSet:
-    """Public texts that the clients are asked about, in blocks of at most ``chunk_size`` rows.
+    """A public dataset on which clients are queried in chunks.
 
     Attributes:
-        name: "transfer" or "test".
-        texts: all of the set.
-        chunk_size: most rows of a block.
-        query_range: the slice that a round asks about. None: everything.
+        name: Either "transfer" or "test".
+        texts: All texts of the dataset.
+        chunk_size: Maximum number of samples per chunk.
+        query_range: Index range queried in this round, or None for the whole dataset.
     """
 
     name: str
@@ -39,22 +39,22 @@ class PublicSet:
 
     @property
     def row_range(self) -> RowRange:
-        """The rows that are asked about."""
+        """Half-open index range of the queried samples."""
         return self.query_range or (0, len(self.texts))
 
     def relative_slice(self, row_range: RowRange) -> slice:
-        """Return where rows of the set stand among those that are asked about."""
+        """Convert a range of dataset indices to a slice relative to the queried range."""
         first, _ = self.row_range
         return slice(row_range[0] - first, row_range[1] - first)
 
     @cached_property
     def id(self) -> str:
-        """Fingerprint of the texts in their order."""
+        """Order-dependent fingerprint of the texts."""
         return fingerprint(self.texts)
 
     @cached_property
     def chunks(self) -> tuple[RowRange, ...]:
-        """The slices that are asked for, in order."""
+        """Index ranges of the chunks to request, in order."""
         first, last = self.row_range
         starts = range(first, last, self.chunk_size)
         return tuple((start, min(start + self.chunk_size, last)) for start in starts)
@@ -62,10 +62,10 @@ class PublicSet:
 
 @dataclass(frozen=True)
 class ReleaseStore(ABC):
-    """Keeps what clients release about a public set, block by block, each in a folder of its own.
+    """Base class that stores releases chunk by chunk, in one directory per client.
 
-    A block counts as delivered once it stands in the client's log, so that a server that was killed
-    asks again for what it may have lost. Subclasses say what they accept and how they keep it.
+    A chunk only counts as received once it is logged, so partial writes are requested again after
+    a crash. Subclasses define the validation and the file format.
     """
 
     folder: Path
@@ -75,7 +75,7 @@ class ReleaseStore(ABC):
 
     @property
     def log_name(self) -> str:
-        """Name of the file in a client's folder that lists its blocks."""
+        """Name of the per-client log of received chunks."""
         return RECEIVED_FILE
 
     @property
@@ -84,25 +84,26 @@ class ReleaseStore(ABC):
         return self.public.chunks
 
     def received_chunks(self, client: str) -> set[RowRange]:
-        """Return the blocks that this client has delivered, in this run or before it stopped."""
+        """Return the chunks received from a client, including those from before a restart."""
         if client not in self._delivered:
             entries = read_jsonl(self.folder / client / self.log_name)
             self._delivered[client] = {(e["row_range"][0], e["row_range"][1]) for e in entries}
         return self._delivered[client]
 
     def missing_chunks(self, client: str) -> tuple[RowRange, ...]:
-        """Return the blocks that this client has not delivered yet, in order."""
+        """Return the chunks not yet received from a client, in order."""
         delivered = self.received_chunks(client)
-        return tuple(block for block in self.chunks if block not in delivered)
+        return tuple(chunk for chunk in self.chunks if chunk not in delivered)
 
     def check(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` unless these rows are missing and as asked."""
+        """Raise ``ReleaseError`` unless the release is valid and its chunk is still missing."""
         if row_range not in self.missing_chunks(client):
-            raise rejected("rows", row_range, "be a block that is still missing")
+            message = "Chunk $value was not requested or has already been received."
+            raise ReleaseError(message, key="row_range", value=row_range)
         self.check_content(client, release, row_range)
 
     def add(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Store a block that was checked, and write down that it is there."""
+        """Store a validated chunk and log it as received."""
         self.write(client, release, row_range)
         entry = {"row_range": list(row_range), "sha256": hash_release(release)}
         append_jsonl(self.folder / client / self.log_name, entry)
@@ -114,8 +115,8 @@ class ReleaseStore(ABC):
 
     @abstractmethod
     def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` unless the release is what was asked for."""
+        """Raise ``ReleaseError`` unless the release matches the request."""
 
     @abstractmethod
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the release's arrays to the client's folder."""
+        """Write the release's arrays to the client's directory."""

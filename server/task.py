@@ -39,7 +39,7 @@ class RunContext:
 
 @dataclass(frozen=True)
 class ClientSample:
-    """The clients sampled for one round, with its zero-based number, quorum and folder."""
+    """The clients sampled for one round, with the round's index, quorum and directory."""
 
     round_index: int
     clients: frozenset[str]
@@ -48,9 +48,9 @@ class ClientSample:
 
 
 class ServerTask(Protocol[OutcomeT]):
-    """The task-specific steps of a run. ``Outcome`` is the task's record of one round."""
+    """The task-specific steps of a run. ``OutcomeT`` is the task's record of one round."""
 
-    def run_round(self, draw: ClientSample, history: Sequence[OutcomeT]) -> OutcomeT:
+    def run_round(self, sample: ClientSample, history: Sequence[OutcomeT], /) -> OutcomeT:
         """Collect predictions and distill one student per method, reusing any work on disk.
 
         Raises:

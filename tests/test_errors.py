@@ -7,7 +7,7 @@ import pickle
 import pytest
 from pydantic import BaseModel, model_validator
 
-from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, key_called
+from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, rescope_error_key
 from fedkd.registry import parse_config
 from fedkd.scenario.load import parse_scenario
 from fedkd.validation import suggest
@@ -29,7 +29,7 @@ def test_message_rendering_snapshot():
     [("model", "student"), ("model.name", "student.name"), ("models", "models")],
 )
 def test_rescoping_replaces_whole_key_segments(key, rescoped):
-    with raises(DataError, key=rescoped, mentions=rescoped), key_called("model", "student"):
+    with raises(DataError, key=rescoped, mentions=rescoped), rescope_error_key("model", "student"):
         raise DataError("$key is wrong.", key=key)
 
 

@@ -51,9 +51,9 @@ def test_batched_transport_loss_rejects_inconsistent_inputs(name, value):
         total_cost_compiled(**inputs, gibbs=gibbs_kernel(COST, 0.1), iterations=5, tolerance=1e-3)
 
 
-@pytest.mark.parametrize("name", ["columns", "begins"])
+@pytest.mark.parametrize("name", ["columns", "offsets"])
 def test_sparse_update_rejects_indices_modified_after_the_forward_pass(name):
-    inputs = {"columns": torch.tensor([0, 4]), "begins": torch.tensor([0, 1])}
+    inputs = {"columns": torch.tensor([0, 4]), "offsets": torch.tensor([0, 1])}
     table = SparseEmbeddingBag(5, 3)
     table.sum_bags(**inputs, values=torch.ones(2)).sum().backward()
     inputs[name][-1] = 5

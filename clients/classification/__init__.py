@@ -1,1 +1,1 @@
-"""A client with a classifier."""
+"""Client request handlers for text classification."""

@@ -1,4 +1,4 @@
-"""A client whose teacher is a classifier: what it does when it is asked."""
+"""Train, query and evaluate a client's classification teacher."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedkd._utils.files import read_json, read_json_or_none, write_array, write_
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.transfer import random_inputs
-from fedkd.errors import ReleaseError, expected, rejected
+from fedkd.errors import ReleaseError
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.determinism import single_thread
@@ -62,90 +62,77 @@ from .pretraining import FINE_TUNE_LR_SCALE, load_with_extended_vocab, pretrain
 
 @dataclass(frozen=True)
 class ClassifierClient:
-    """A client with the teacher that it trains, once, on its private rows.
+    """Request handlers for a client whose teacher is a text classifier.
 
-    The teacher reads each public set once; blocks, and requests that come again, are slices of the
-    same stored bytes.
+    Predictions are computed once per public set and cached, so retries return identical bytes.
     """
 
     client: Client
 
     def train(self) -> Metrics:
-        """Train the teacher unless the client has it already; return figures about the training."""
-        file = self.client.round_dir / "teacher.json"
+        """Train the teacher if it is not already saved, and return the training metrics."""
+        client, file = self.client, self.client.round_dir / "teacher.json"
         if not file.is_file():
-            self._forget_last()
-            figures = self._fit_teacher()
-            (self.client.round_dir / "teacher" / README_FILE).unlink(
-                missing_ok=True
-            )  # nobody publishes it
-            write_json(file, figures)
-        known: Metrics = read_json(file)
-        return known
+            # Discard models derived from a previous teacher, which may not have been private.
+            (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
+            if (client.folder / ROUNDS_DIR).exists():
+                shutil.rmtree(client.folder / ROUNDS_DIR)
+            metrics = self._fit_teacher()
+            # Teachers are never published, so they need no model card.
+            (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
+            write_json(file, metrics)
+        return dict(read_json(file))
 
     def teacher(self) -> Classifier:
-        """Return the trained teacher; raises :class:`ReleaseError` for one that existed before."""
+        """Load the locally trained teacher, raising :class:`ReleaseError` for a pretrained one."""
         self.train()
         if get_pretrained_teacher(self.client) is not None:
-            kind, relation = self.client.config.teacher.model, "be trained here, to read its layers"
-            raise ReleaseError(expected("teacher.model", kind, relation, "methods on answers"))
-        return classifier.load_classifier(
-            self.client.round_dir / "teacher", cache_dir=self.client.cache_dir
-        )
+            raise ReleaseError(
+                "$key is $value, a pretrained teacher whose layers are not accessible.",
+                key="teacher.model",
+                value=self.client.config.teacher.model,
+                hint="Use a distillation method that only needs predictions.",
+            )
+        return classifier.load_classifier(self.client.round_dir / "teacher", self.client.cache_dir)
 
     def predict(self, texts: Sequence[str]) -> Float64Array:
-        """Return the teacher's label probabilities (texts, labels), or its sub-teachers' votes.
+        """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).
 
-        A row of zeros has no answer.
+        An all-zero row marks a missing prediction.
         """
-        finished = get_pretrained_teacher(self.client)
-        if finished is not None:
-            return predict_pretrained(self.client, finished, texts)
+        pretrained = get_pretrained_teacher(self.client)
+        if pretrained is not None:
+            return predict_pretrained(self.client, pretrained, texts)
         self.train()
         with single_thread():
-            votes = get_mechanism(self.client.policy).predict_ensemble(
-                self.client.teacher_setup, texts
-            )
+            mechanism = get_mechanism(self.client.policy)
+            votes = mechanism.predict_ensemble(self.client.teacher_setup, texts)
             return trainer.predict_proba(self.teacher(), texts) if votes is None else votes
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
-        """Make the teacher of a round out of the last one and a digest, once all of that is here.
+        """Store a chunk of consensus soft labels, and co-distill the teacher after the last chunk.
 
-        Returns the rows of the digest that were learned.
-
-        Args:
-            fields: a block of the digest, see :func:`~clients.classification.codistillation.store_consensus_chunk`.
-        Raises:
-            PolicyError: the client takes no digest.
-            ReleaseError: the digest is not one that it has agreed to.
+        The reply reports the number of soft labels trained on, or 0 while chunks are missing.
         """
         client, file = self.client, self.client.round_dir / "teacher.json"
-        texts = check_consensus_request(
-            client, fields
-        )  # first: round 0 has a file with other figures
+        # Validate first, or a request for round 0 would return the private training metrics.
+        texts = check_consensus_request(client, fields)
         if not file.is_file():
-            digest = store_consensus_chunk(client.round_dir, len(client.config.class_names), fields)
-            if digest is None:
+            targets = store_consensus_chunk(
+                client.round_dir, len(client.config.class_names), fields
+            )
+            if targets is None:
                 return {"num_samples": 0}
             with single_thread():
-                teacher = train_on_consensus(client, texts, digest)
+                teacher = train_on_consensus(client, texts, targets)
             if teacher is not None:
                 teacher.save(client.round_dir / "teacher", client.config.class_names)
             select_personalized_model(client)
-            write_json(file, {"num_samples": len(digest)})
-        figures: Metrics = read_json(file)
-        return figures
+            write_json(file, {"num_samples": len(targets)})
+        return dict(read_json(file))
 
     def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
-        """Return the teacher's label probabilities for a slice of a public set.
-
-        Args:
-            set_name: "transfer" or "test".
-            row_range: the slice.
-            public_id: the server's fingerprint of the set.
-        Raises:
-            ReleaseError: set or slice are not what this client knows.
-        """
+        """Release the teacher's class probabilities for a range of the transfer or test set."""
         texts = self.client.check_public_set(set_name, public_id, row_range)
         probs = self._probabilities(f"{set_name}-{public_id[:16]}", texts)
         return Release(
@@ -154,53 +141,58 @@ class ClassifierClient:
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=row_range,
-            mechanism=self._price(texts[slice(*row_range)]) or "none",
+            mechanism=self._describe_usage(texts[slice(*row_range)]) or "none",
         )
 
     def release_bias(self, public_id: str) -> Release:
-        """Return the bias vector b_k: the teacher's answer to text without content."""
+        """Release the teacher's class bias b_k, estimated from predictions on random texts."""
         config = self.client.config
         texts = self.client.check_public_set("transfer", public_id)
         inputs = random_inputs(texts, config.num_bias_inputs, config.seed)
         probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
         probs = probs[prediction_mask(probs)]
-        probs /= probs.sum(axis=1, keepdims=True)  # kept in float16, they sum to one but roughly
+        probs /= probs.sum(axis=1, keepdims=True)  # Undo float16 rounding of the sums.
         if not len(probs):
-            raise rejected("answers to random texts", 0, "be there for a bias vector")
-        price = self._price(inputs)
+            raise ReleaseError(
+                "The teacher made no predictions to estimate its bias from.", code="no_predictions"
+            )
+        usage, processing = (
+            self._describe_usage(inputs),
+            f"{config.bias_estimator} over {len(inputs)}",
+        )
         return Release(
             "statistic",
             {"bias": bias_vector(probs, config.bias_estimator).astype(np.float32)},
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=(0, len(inputs)),
-            mechanism=f"{config.bias_estimator} over {len(inputs)} random inputs{price and f', {price}'}",
+            mechanism=f"{processing} random inputs{usage and f', {usage}'}",
         )
 
     def prior_correction_factors(self, strength: float) -> Float64Array:
-        """Return the factors, (labels,), that take the teacher's own prior out of its answers.
+        """Return the factors that remove the teacher's class prior, shape (num_classes,).
 
-        The prior is its mean answer on the transfer set, whatever set is asked about.
+        The prior is always estimated as the mean prediction on the transfer set.
         """
         texts = self.client.public_texts("transfer")
         probs = self._probabilities(f"transfer-{fingerprint(texts)[:16]}", texts)
-        floored = smooth_probs(probs[prediction_mask(probs)])
-        return prior_correction_factors(floored.mean(axis=0), strength, len(floored))
+        smoothed = smooth_probs(probs[prediction_mask(probs)])
+        return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
 
     def release_density_ratios(self, public_id: str, test_id: str) -> Release:
-        """Return how much likelier each transfer row, then each test row, is among its own rows."""
+        """Release private-to-public density ratios for the transfer set, then the test set."""
         public = self.client.check_public_set("transfer", public_id)
         test = self.client.check_public_set("test", test_id)
-        client = replace(self.client, round=0)  # private rows stay the same in all rounds
-        if not client.config.density_ratios:  # no privacy budget was reserved for them
-            raise rejected("request", "density_ratio", "be one that the agreed scenario asks")
+        client = replace(self.client, round=0)  # The private data is the same in every round.
+        if not client.config.density_ratios:  # No privacy budget was reserved for them.
+            raise ReleaseError("The accepted scenario does not use density ratios.", key="request")
         noise = statistics.statistic_noise(client.policy)
-        account = PrivacyCost()
+        cost = PrivacyCost()
         if noise is not None:
             event = PrivacyEvent("gaussian", noise).to_dict()
-            account = PrivacyCost(statistics.NAME, {"noise": noise}, event=event)
-        name, rows = f"domain-{public_id[:16]}-{noise}", client.data_hash
-        stream = client.noise_key.bind(rows.encode()).stream(name, statistics.NAME)
+            cost = PrivacyCost(statistics.NAME, {"noise": noise}, event=event)
+        name, data_hash = f"domain-{public_id[:16]}-{noise}", client.data_hash
+        stream = client.noise_key.bind(data_hash.encode()).stream(name, statistics.NAME)
 
         def compute() -> GenericArray:
             private = client.load_private_data("private")["text"]
@@ -208,49 +200,44 @@ class ClassifierClient:
                 ratios = statistics.density_ratios(private, public, test, noise, stream)
             return ratios.astype(np.float32)
 
-        values = np.array(self._once(name, rows + test_id, compute))
+        values = np.array(self._cached(name, data_hash + test_id, compute))
         return Release(
             "domain",
             {"ratios": values},
             transfer_id=public_id,
             label_id=client.label_id,
             row_range=(0, len(values)),
-            privacy_cost=account,
+            privacy_cost=cost,
             origin="" if noise is None else client.get_noise_origin(stream),
         )
 
     def receive_consensus(self, fields: Fields) -> Metrics:
-        """Store a block of the consensus; return its rows."""
+        """Store a chunk of consensus soft labels for a follow-up query, and report its size."""
         return {"num_samples": store_consensus(self.client, fields)}
 
     def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
-        """Return subclasses or embeddings for a slice of the transfer set.
+        """Release subclass probabilities or embeddings for a range of the transfer set.
 
-        The teacher's last weights are read here and stay here. Everything is fitted on public rows,
-        so it is post-processing of the teacher.
-
-        Args:
-            fields: the question: ``kind``, ``name``, and the fields of a ``Split``.
-            row_range: the slice.
-            public_id: the server's fingerprint of the transfer set.
-        Raises:
-            ReleaseError: also where the consensus that the question names has not come whole.
+        ``fields`` has the query's ``kind``, ``name`` and :class:`SubclassConfig` settings. The
+        teacher's output layer weights are used but never sent. All fitting uses public samples, so
+        the result is post-processing of the teacher.
         """
         texts = self.client.check_public_set("transfer", public_id, row_range)
-        kind, name, split = (
-            str(fields["kind"]),
-            str(fields["name"]),
-            SubclassConfig.from_fields(dict(fields)),
-        )
+        kind, name = str(fields["kind"]), str(fields["name"])
+        split = SubclassConfig.from_fields(dict(fields))
         if kind not in FOLLOW_UP_KINDS:
-            raise rejected("kind", kind, f"be one of {FOLLOW_UP_KINDS}")
+            raise ReleaseError("Unknown follow-up query kind $value.", key="kind", value=kind)
         if self.client.config.deployed:
-            agreed = read_json_or_none(self.client.folder / ALLOWED_QUERIES_FILE) or []
-            if {"kind": kind, **split.to_fields()} not in agreed:
-                raise rejected("question", kind, "be one that the agreed scenario asks")
+            allowed = read_json_or_none(self.client.folder / ALLOWED_QUERIES_FILE) or []
+            if {"kind": kind, **split.to_fields()} not in allowed:
+                raise ReleaseError(f"The accepted scenario has no such {kind} query.", key="query")
         membership = read_consensus(self.client.folder, name)
         if len(membership) != len(texts) or query_name(kind, split, membership) != name:
-            raise rejected("consensus", len(membership), f"be whole ({len(texts)} rows)")
+            raise ReleaseError(
+                f"The consensus is incomplete or corrupt (got $value of {len(texts)} samples).",
+                key="consensus",
+                value=len(membership),
+            )
         values = self._follow_up_values(FollowUpQuery(kind, split, membership), texts)
         arrays: dict[str, GenericArray] = {kind: np.ascontiguousarray(values[slice(*row_range)])}
         if kind == "embeddings":
@@ -266,94 +253,85 @@ class ClassifierClient:
         )
 
     def evaluate(self) -> Metrics:
-        """Return the teacher's measures on the client's own test rows, as one figure each.
-
-        In later rounds those of the client's personal model stand beside them.
-        """
-        figures = self.evaluate_round_teacher()
-        if self.client.round and figures["num_samples"]:
+        """Evaluate the teacher and, after round 0, the personalized model on local test data."""
+        metrics = self.evaluate_round_teacher()
+        if self.client.round and metrics["num_samples"]:
             personal = replace(self.client, round=get_personalized_round(self.client))
-            own = (
-                figures
-                if personal == self.client
-                else replace(self, client=personal).evaluate_round_teacher()
-            )
-            figures |= {f"personal_{name}": own[name] for name in own if name != "num_samples"}
-        return figures
+            scores = metrics
+            if personal != self.client:
+                scores = ClassifierClient(personal).evaluate_round_teacher()
+            metrics |= {f"personal_{key}": scores[key] for key in scores if key != "num_samples"}
+        return metrics
 
     def evaluate_round_teacher(self) -> Metrics:
-        """Return the measures of this round's teacher on the client's own test rows."""
-        test, finished = self.client.load_private_data("test"), get_pretrained_teacher(self.client)
-        if not test.get("text") or (finished is not None and finished.sends_texts):
+        """Evaluate this round's teacher on the local test set."""
+        test, pretrained = (
+            self.client.load_private_data("test"),
+            get_pretrained_teacher(self.client),
+        )
+        if not test.get("text") or (pretrained is not None and pretrained.sends_texts):
             return {"num_samples": 0}
-        if finished is not None:
-            probs = predict_pretrained(self.client, finished, test["text"])
+        if pretrained is not None:
+            probs = predict_pretrained(self.client, pretrained, test["text"])
         else:
             with single_thread():
                 probs = trainer.predict_proba(self.teacher(), test["text"])
         return score_predictions(probs, test["label"])
 
-    def _forget_last(self) -> None:
-        """Remove what an earlier first teacher left behind, which may have had no protection."""
-        folder = self.client.folder
-        (folder / PERSONALIZED_LINK).unlink(missing_ok=True)
-        if (folder / ROUNDS_DIR).exists():
-            shutil.rmtree(folder / ROUNDS_DIR)
-
     def _fit_teacher(self) -> Metrics:
-        """Train the teacher as the policy's mechanism prescribes, or else as usual, and save it."""
-        finished = get_pretrained_teacher(self.client)
-        if finished is not None:
-            return prepare_pretrained(self.client, finished)
+        """Train and save the teacher, through the privacy mechanism if it handles training."""
+        pretrained = get_pretrained_teacher(self.client)
+        if pretrained is not None:
+            return prepare_pretrained(self.client, pretrained)
         client, config = self.client, self.client.config
-        rows, public = client.load_private_data("private"), client.public_texts("transfer")
-        label = np.asarray(rows["label"], np.int64)
-        setup, start = client.teacher_setup, pretrain(client)
-        if start is not None:
-            setup = replace(setup, init_from=start, lr_scale=FINE_TUNE_LR_SCALE)
-        if get_mechanism(client.policy).fit_teacher(setup, rows["text"], label, public):
+        data, public = client.load_private_data("private"), client.public_texts("transfer")
+        label = np.asarray(data["label"], np.int64)
+        setup, checkpoint = client.teacher_setup, pretrain(client)
+        if checkpoint is not None:
+            setup = replace(setup, init_from=checkpoint, lr_scale=FINE_TUNE_LR_SCALE)
+        if get_mechanism(client.policy).fit_teacher(setup, data["text"], label, public):
             return {"num_samples": len(label)}
-        model, labels = parse_model(config.teacher, "teacher"), len(config.class_names)
+        model, num_classes = parse_model(config.teacher, "teacher"), len(config.class_names)
         layout = OutputLayout(1, model.num_subclasses or 1)
-        plain = layout == DEFAULT_LAYOUT
+        no_subclasses = layout == DEFAULT_LAYOUT
         with single_thread():
             teacher = (
                 model.build(
-                    layout.num_outputs(labels),
+                    layout.num_outputs(num_classes),
                     seed=setup.seed,
                     public_texts=public,
-                    fit_texts=rows["text"],
+                    fit_texts=data["text"],
                     cache_dir=client.cache_dir,
                 )
                 if setup.init_from is None
-                else load_with_extended_vocab(setup.init_from, rows["text"], client.cache_dir)
+                else load_with_extended_vocab(setup.init_from, data["text"], client.cache_dir)
             )
             history = trainer.fit(
                 teacher,
-                rows["text"],
+                data["text"],
                 supervised_loss(label, model, np.array(config.ground_cost))
-                if plain
+                if no_subclasses
                 else subclass_training_loss(label, layout),
                 model,
                 seed=setup.seed,
                 progress=f"teacher {config.name}",
             )
-        label_classifier = teacher if plain else MarginalizedClassifier(labels, teacher, layout)
-        label_classifier.save(client.round_dir / "teacher", config.class_names)
+        final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
+        final.save(client.round_dir / "teacher", config.class_names)
         return {"epochs": len(history.val_loss) - 1, "num_samples": len(label)}
 
     def _probabilities(self, name: str, texts: Sequence[str]) -> GenericArray:
-        """Return the client's answers (texts, labels), computed once for a name."""
+        """Return predictions of shape (num_samples, num_classes), cached under ``name``."""
         config = self.client.config
         dtype = probability_dtype(config.encoding)
 
         def compute() -> GenericArray:
             return poison_probabilities(self.predict(texts), config, name).astype(dtype)
 
-        return self._once(f"{name}-{dtype}", self._source(), compute)
+        return self._cached(f"{name}-{dtype}", self._cache_key(), compute)
 
     def _follow_up_values(self, query: FollowUpQuery, texts: Sequence[str]) -> GenericArray:
-        """Return the answer to a question for all transfer rows, computed once."""
+        """Return the cached result of a follow-up query on the entire transfer set."""
         dtype = value_dtype(self.client.config.encoding)
 
         def compute() -> GenericArray:
@@ -364,37 +342,36 @@ class ClassifierClient:
                 encoded = values.astype(dtype)
             if not np.isfinite(encoded).all():
                 raise ReleaseError(
-                    expected(
-                        f"{query.kind}: largest value",
-                        "a larger one",
-                        f"fit {dtype}",
-                        "release.encoding = 'float32'",
-                    )
+                    f"The {query.kind} overflow {dtype}. Set $key to 'float32'.",
+                    key="release.encoding",
                 )
             return encoded
 
-        return self._once(f"{query.name}-{dtype}", self._source(), compute)
+        return self._cached(f"{query.name}-{dtype}", self._cache_key(), compute)
 
-    def _price(self, texts: Sequence[str]) -> str:
-        """Return in words what the teacher's answers to some texts have cost; "" for nothing."""
-        finished = get_pretrained_teacher(self.client)
-        if finished is None:
+    def _describe_usage(self, texts: Sequence[str]) -> str:
+        """Describe a pretrained teacher's API usage for these texts, or return "" if none."""
+        pretrained = get_pretrained_teacher(self.client)
+        if pretrained is None:
             return ""
-        return finished.describe_usage(texts, teacher_context(self.client, finished))
+        return pretrained.describe_usage(texts, teacher_context(self.client, pretrained))
 
-    def _source(self) -> str:
-        """Return what tells who answers: the trained teacher, as the mechanism asks it."""
+    def _cache_key(self) -> str:
+        """Return a cache key that identifies the teacher and the privacy mechanism."""
         self.train()
-        mechanism, finished = get_mechanism(self.client.policy), get_pretrained_teacher(self.client)
-        digest = self.client.teacher_hash
-        if finished is not None:
-            digest = finished.content_hash(teacher_context(self.client, finished))
-        return repr((digest, mechanism.name, mechanism.parameters))
+        mechanism, pretrained = (
+            get_mechanism(self.client.policy),
+            get_pretrained_teacher(self.client),
+        )
+        teacher_hash = self.client.teacher_hash
+        if pretrained is not None:
+            teacher_hash = pretrained.content_hash(teacher_context(self.client, pretrained))
+        return repr((teacher_hash, mechanism.name, mechanism.parameters))
 
-    def _once(self, name: str, source: str, compute: Callable[[], GenericArray]) -> GenericArray:
-        """Return what ``compute`` gave the first time for this source, memory-mapped ever after."""
-        digest = hashlib.sha256(source.encode()).hexdigest()[:16]
-        path = self.client.folder / "predictions" / f"{name}-{digest}.npy"
+    def _cached(self, name: str, source: str, compute: Callable[[], GenericArray]) -> GenericArray:
+        """Compute an array once per name and source, and return it memory-mapped from disk."""
+        source_hash = hashlib.sha256(source.encode()).hexdigest()[:16]
+        path = self.client.folder / "predictions" / f"{name}-{source_hash}.npy"
         if not path.is_file():
             write_array(path, compute())
         array: GenericArray = np.load(path, mmap_mode="r", allow_pickle=False)
@@ -402,14 +379,14 @@ class ClassifierClient:
 
 
 def score_predictions(probs: Float64Array, label: Sequence[int]) -> Metrics:
-    """Return how many rows are answered, and measures of the answers (rows, labels) to these."""
-    answered, truth = prediction_mask(probs), np.asarray(label, np.int64)
-    if not answered.any():
+    """Compute classification metrics, skipping samples without a prediction (all-zero rows)."""
+    valid, y_true = prediction_mask(probs), np.asarray(label, np.int64)
+    if not valid.any():
         return {"num_samples": 0}
     cost = 1.0 - np.eye(probs.shape[1])
-    scores = compute_scores(probs[answered], truth[answered], cost, None)
+    scores = compute_scores(probs[valid], y_true[valid], cost, None)
     return {
-        "num_samples": int(answered.sum()),
+        "num_samples": int(valid.sum()),
         "accuracy": scores.accuracy,
         "macro_f1": scores.macro_f1,
         "nll": scores.nll,

@@ -1,4 +1,4 @@
-"""A client whose teacher exists already: it is asked, and nothing is trained."""
+"""Query a client's pretrained teacher, which needs no local training."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from ..client import Client
 
 
 def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
-    """Return the client's teacher where it exists already, None for one that is trained here.
+    """Return the client's pretrained teacher, or None if the teacher is trained locally.
 
-    Raises :class:`~fedkd.errors.PolicyError` where the client's mechanism would have to train it.
+    Raises :class:`~fedkd.errors.PolicyError` if the privacy mechanism would have to train it.
     """
     teacher = parse_teacher(client.config.teacher, "teacher")
     if not isinstance(teacher, PretrainedTeacher):
@@ -34,33 +34,28 @@ def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
 def predict_pretrained(
     client: Client, teacher: PretrainedTeacher, texts: Sequence[str]
 ) -> Float64Array:
-    """Return its answers (texts, labels), a row of zeros where there is none.
+    """Return probabilities (num_samples, num_classes), with zero rows for missing predictions.
 
-    How many rows had none, and what share of the probability went to labels that are none of ours,
-    is written down in the client's folder for its operator.
+    Logs the number of predictions and the mean probability mass on unmapped classes locally.
     """
     with single_thread():
-        probs, kept = query_teacher(teacher, texts, teacher_context(client, teacher))
-    answered = kept > 0
-    dropped = float(1 - kept[answered].mean()) if answered.any() else 0.0
-    counts = {
-        "num_samples": len(texts),
-        "answered": int(answered.sum()),
-        "dropped": round(dropped, 6),
-    }
-    append_jsonl(client.folder / "asked.jsonl", counts)
+        probs, mapped_mass = query_teacher(teacher, texts, teacher_context(client, teacher))
+    valid = mapped_mass > 0
+    dropped = float(1 - mapped_mass[valid].mean()) if valid.any() else 0.0
+    stats = {"num_samples": len(texts), "num_predicted": int(valid.sum())}
+    append_jsonl(client.folder / "queries.jsonl", {**stats, "dropped": round(dropped, 6)})
     return probs
 
 
 def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
-    """Make sure that it answers public texts, in place of a training; return its rows."""
+    """Check that a pretrained teacher works on public texts, and report its training set size."""
     with single_thread():
         teacher.check(client.public_texts("transfer"), teacher_context(client, teacher))
     return {"num_samples": client.num_teacher_samples or 0}
 
 
 def teacher_context(client: Client, teacher: PretrainedTeacher) -> TeacherContext:
-    """Return what the client's teacher may use: of the private rows only those that it is shown."""
+    """Build a pretrained teacher's context. Its only private data are the few-shot examples."""
     examples = tuple((text, label) for _, text, label in few_shot_examples(client, teacher))
     return TeacherContext(client.config.class_names, examples, client.cache_dir)
 
@@ -68,23 +63,20 @@ def teacher_context(client: Client, teacher: PretrainedTeacher) -> TeacherContex
 def few_shot_examples(
     client: Client, teacher: PretrainedTeacher
 ) -> tuple[tuple[int, str, int], ...]:
-    """Return number, text and label of the private rows that a teacher is shown, in its order."""
+    """Return the index, text and label of each private few-shot example, in prompt order."""
     if not teacher.num_shots:
         return ()
     file, seed = client.folder / "private.jsonl", client.teacher_setup.seed
-    changed = file.stat().st_mtime_ns
-    return _draw_rows(file, changed, teacher.num_shots, len(client.config.class_names), seed)
+    mtime = file.stat().st_mtime_ns
+    return _sample_examples(file, mtime, teacher.num_shots, len(client.config.class_names), seed)
 
 
 @lru_cache(maxsize=64)
-def _draw_rows(
-    file: Path, changed: int, shown: int, num_classes: int, seed: int
+def _sample_examples(
+    file: Path, mtime: int, num_shots: int, num_classes: int, seed: int
 ) -> tuple[tuple[int, str, int], ...]:
-    """Draw them once a process; ``changed`` is the file's time, so that other rows are read anew.
-
-    The other arguments are those of :func:`~fedkd.teachers.base.sample_few_shot`.
-    """
-    rows = read_rows(file)
-    label = np.asarray(rows.get("label", []), np.int64)
-    drawn = sample_few_shot(shown, label, num_classes, seed)
-    return tuple((row, str(rows["text"][row]), int(label[row])) for row in drawn)
+    """Sample few-shot examples. ``mtime`` invalidates the cache when the file changes."""
+    columns = read_rows(file)
+    label = np.asarray(columns.get("label", []), np.int64)
+    indices = sample_few_shot(num_shots, label, num_classes, seed)
+    return tuple((index, str(columns["text"][index]), int(label[index])) for index in indices)

@@ -1,7 +1,4 @@
-"""What a client would release if it were asked: for the audit of a simulation alone.
-
-Nothing here answers a message, is cached with the client's answers or enters its ledger.
-"""
+"""Query a simulated client directly for privacy audits, bypassing its release cache and ledger."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ from .pretrained import few_shot_examples, get_pretrained_teacher
 
 
 def probe(folder: Path, texts: Sequence[str]) -> GenericArray:
-    """Return the probabilities (n, labels) that the client in ``folder`` would release for texts."""
+    """Return the probabilities that a client would release, shape (num_samples, num_classes)."""
     client = load_latest_client(folder)
     mechanism = get_mechanism(client.policy)
     dtype = value_dtype(client.config.encoding)
@@ -36,25 +33,25 @@ def probe(folder: Path, texts: Sequence[str]) -> GenericArray:
 
 
 def validation_indices(folder: Path) -> Int64Array:
-    """Return the private rows that only decided when the teacher's training stopped, by number."""
+    """Return the indices of a client's private samples that were used only for early stopping."""
     client = load_latest_client(folder)
     texts = client.load_private_data("private")["text"]
     return get_mechanism(client.policy).validation_indices(client.teacher_setup, texts)
 
 
 def few_shot_indices(folder: Path) -> Int64Array:
-    """Return the private rows that a finished teacher reads with each text, by number."""
+    """Return the indices of the private samples in a pretrained teacher's few-shot prompt."""
     client = load_latest_client(folder)
     try:
         teacher = get_pretrained_teacher(client)
-    except PolicyError:  # so it took no part
+    except PolicyError:  # The policy prevented this client from participating.
         teacher = None
-    rows = () if teacher is None else few_shot_examples(client, teacher)
-    return np.array([row for row, _, _ in rows], np.int64)
+    examples = () if teacher is None else few_shot_examples(client, teacher)
+    return np.array([index for index, _, _ in examples], np.int64)
 
 
 def probe_embeddings(folder: Path, texts: Sequence[str], split: SubclassConfig) -> Float64Array:
-    """Return texts (n, D) in the space in which the client releases embeddings."""
+    """Return the embeddings that a client would release, shape (num_samples, embedding_dim)."""
     with single_thread():
         teacher = ClassifierClient(load_latest_client(folder)).teacher()
         return project_embeddings(embed(teacher, texts), head_weights(teacher), split)

@@ -1,7 +1,7 @@
-"""The finished student at a client: it comes as numbers alone, and is measured on rows of its own.
+"""Federated evaluation: receive the trained student and evaluate it on a client's test set.
 
-Whoever runs the server chooses what comes. So a client takes one student a configuration and seed,
-builds it by the agreed scenario, and tells of it no more than averages of three digits.
+The server is untrusted, so a client accepts one student per configuration and seed, loads only
+weights into an architecture that it builds itself, and rounds reported metrics to three decimals.
 """
 
 from __future__ import annotations
@@ -9,14 +9,13 @@ from __future__ import annotations
 import base64
 import hashlib
 import shutil
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.files import read_json_or_none, write_json
-from fedkd.errors import FedkdError, PolicyError, ReleaseError, expected, rejected
+from fedkd.errors import FedkdError, PolicyError, ReleaseError
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
@@ -29,147 +28,131 @@ from ..refusals import ERROR_LOG_FILE, log_error
 from .client import ClassifierClient, score_predictions
 
 STUDENT_DIR = "student"
-STUDENT_METRICS_FILE = (
-    "student.json"  # they stay when the teacher goes, or a second student could come
-)
-MAX_STUDENT_BYTES = 2**29  # bytes of its weights
+# This file must survive teacher retraining, or the server could submit a second student.
+STUDENT_METRICS_FILE = "student.json"
+MAX_STUDENT_BYTES = 2**29
 _DECIMALS = 3
 
 
 def store_student_chunk(client: Client, fields: Fields) -> Metrics:
-    """Take a block of the finished student's weights, and measure it once all are there.
+    """Store a chunk of the student's weights, and evaluate the student after the last chunk.
 
-    The student then lies in ``student``, and ``student.json`` holds its figures beside those of the
-    client's first teacher. The reply is the same whatever they are.
-
-    Args:
-        client: which has agreed to it.
-        fields: ``block``, some bytes of the weights in base64, which follow those that came before;
-            the place ``start`` of its first; ``size`` and ``sha256`` of all; ``structure`` of the
-            student.
-
-    Returns:
-        How many bytes are there, up to the end of this block.
+    ``fields`` has the base64 chunk (``block``), its byte offset (``start``), the ``size`` and
+    ``sha256`` of all weights, and the architecture hash (``structure``). Metrics are saved locally
+    in ``student.json``. The reply reports only the number of bytes received.
 
     Raises:
-        PolicyError: the client takes no student, or has taken another.
-        ReleaseError: what came are no weights of the agreed student.
+        PolicyError: If the policy forbids evaluation or another student was already received.
+        ReleaseError: If the data are not valid weights for the student in the accepted scenario.
     """
-    model, digest, size = _agreed_student(client), str(fields["sha256"]), int(fields["size"])
+    model, sha256, size = _student_config(client), str(fields["sha256"]), int(fields["size"])
     try:
-        block = base64.b64decode(str(fields["block"]), validate=True)
+        chunk = base64.b64decode(str(fields["block"]), validate=True)
     except ValueError as error:
-        raise rejected("block", type(error).__name__, "be base64") from error
-    stop = int(fields["start"]) + len(block)
-    taken = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
-    if taken is None:
+        raise ReleaseError("The student weights are not valid base64.", key="block") from error
+    stop = int(fields["start"]) + len(chunk)
+    metrics_file = client.folder / STUDENT_METRICS_FILE
+    existing = read_json_or_none(metrics_file)
+    if existing is None:
         file = client.folder / f"{STUDENT_DIR}.part"
-        _store_block(file, block, stop - len(block), size)
+        _write_chunk(file, chunk, stop - len(chunk), size)
         if stop == size:
             try:
                 _build_student(client, model, file.read_bytes(), fields)
-                write_json(
-                    client.folder / STUDENT_METRICS_FILE, {"sha256": digest} | _measure(client)
-                )
-            finally:  # not before: a client that is killed meanwhile gets the last block alone again
+                write_json(metrics_file, {"sha256": sha256} | _evaluate(client))
+            finally:  # Delete last, because only the final chunk is resent after a crash.
                 file.unlink()
-    elif taken["sha256"] != digest:
-        relation = "be the one that this client has taken"
-        raise PolicyError(expected("student", "another", relation, "another seed or configuration"))
+    elif existing["sha256"] != sha256:
+        raise PolicyError(
+            "This client accepts only one student per seed and configuration.", key="student"
+        )
     return {"bytes": stop}
 
 
 def read_student_metrics(client: Client) -> Metrics:
-    """Return the student's measures on the client's own test rows.
-
-    Raises :class:`PolicyError` where the client takes no student any more, and
-    :class:`ReleaseError` where none has come.
-    """
-    _agreed_student(client)
-    figures = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
-    if figures is None:
-        raise rejected("student", None, "have come before it is measured")
-    return {name: round(value, _DECIMALS) for name, value in figures["student"].items()}
+    """Return the student's rounded local test metrics, if the policy still allows it."""
+    _student_config(client)
+    metrics = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
+    if metrics is None:
+        raise ReleaseError("The student must be sent before it can be evaluated.", key="student")
+    return {name: round(value, _DECIMALS) for name, value in metrics["student"].items()}
 
 
-def _agreed_student(client: Client) -> TrainableModel:
-    """Return kind and settings of the student that the client has agreed to take."""
+def _student_config(client: Client) -> TrainableModel:
+    """Check that student evaluation is allowed, and return the student's model configuration."""
     if client.config.student is None:
-        raise rejected("request", "send_student", "be one that the agreed scenario makes")
+        raise ReleaseError("The accepted scenario does not send a student.", key="request")
     check_accepts(client.policy, "allow_student_evaluation", deployed=client.config.deployed)
     return parse_model(client.config.student, "student")
 
 
-def _store_block(file: Path, chunk: bytes, start: int, size: int) -> None:
-    """Write a block behind those before it, of ``size`` bytes in all."""
+def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:
     if not 0 < size <= MAX_STUDENT_BYTES:
-        raise rejected("size", size, f"be at most {MAX_STUDENT_BYTES}")
-    there = file.stat().st_size if file.is_file() else 0
-    if not 0 <= start <= min(there, size - len(chunk)):
-        raise rejected("start", start, f"follow the {there} bytes that are there, of {size}")
-    with file.open("r+b" if there else "wb") as part:
+        raise ReleaseError(
+            f"The student's $key must be 1 to {MAX_STUDENT_BYTES} bytes.", key="size", value=size
+        )
+    received = file.stat().st_size if file.is_file() else 0
+    if not 0 <= start <= min(received, size - len(chunk)):
+        raise ReleaseError(
+            f"The chunk at byte $value does not fit ({received} of {size} bytes received).",
+            key="start",
+            value=start,
+        )
+    with file.open("r+b" if received else "wb") as part:
         part.seek(start)
         part.truncate()
         part.write(chunk)
 
 
 def _build_student(client: Client, model: TrainableModel, data: bytes, fields: Fields) -> None:
-    """Put the student together in the client's folder, by its own settings and public texts."""
+    """Build the student from the local configuration, load the received weights and save it."""
     if hashlib.sha256(data).hexdigest() != fields["sha256"]:
-        raise rejected("student", "other bytes", "have the announced digest")
-    labels, texts = client.config.class_names, client.public_texts("transfer")
-    draft = client.folder / f".{STUDENT_DIR}.new"
+        raise ReleaseError("The student weights do not match the announced hash.", key="sha256")
+    staging = client.folder / f".{STUDENT_DIR}.new"
     try:
         with single_thread():
-            untrained = _build(client, model, labels, texts)
-            untrained.save(draft, labels)
-            if architecture_hash(draft) != fields["structure"]:
-                relation = "be that which this client builds by the agreed scenario"
-                raise rejected("student's structure", "another", relation)
-            load_untrusted_weights(draft, data, model.vocab_weight_names)
+            _build_untrained(client, model).save(staging, client.config.class_names)
+            if architecture_hash(staging) != fields["structure"]:
+                raise ReleaseError(
+                    "The student's architecture differs from the accepted one.", key="structure"
+                )
+            load_untrusted_weights(staging, data, model.vocab_weight_names)
         shutil.rmtree(client.folder / STUDENT_DIR, ignore_errors=True)
-        draft.rename(client.folder / STUDENT_DIR)
+        staging.rename(client.folder / STUDENT_DIR)
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
 
 
-def _build(
-    client: Client, model: TrainableModel, class_names: Sequence[str], texts: Sequence[str]
-) -> Classifier:
-    """Return the student before its training; why that cannot be may name files of this machine."""
+def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
+    num_classes, texts = len(client.config.class_names), client.public_texts("transfer")
     try:
         return model.build(
-            len(class_names),
-            seed=0,
-            public_texts=texts,
-            fit_texts=texts,
-            cache_dir=client.cache_dir,
+            num_classes, seed=0, public_texts=texts, fit_texts=texts, cache_dir=client.cache_dir
         )
-    except FedkdError as error:
+    except FedkdError as error:  # The message can contain local paths, so it is not sent.
         log_error(client, error)
         raise ReleaseError(
-            f"this client cannot build the student: see its {ERROR_LOG_FILE}"
+            f"The client cannot build the student. See its {ERROR_LOG_FILE}.", code="build_failed"
         ) from error
 
 
-def _measure(client: Client) -> dict[str, Metrics]:
-    """Return measures on the client's own test rows: of the student, and of its first teacher.
+def _evaluate(client: Client) -> dict[str, Metrics]:
+    """Evaluate the student and the round 0 teacher on the local test set.
 
-    What goes wrong between the student and these rows is written down here and told to nobody.
-    Where it gives no number, all labels are equally probable: missing figures would tell of a row.
+    Errors are only logged locally, and non-finite predictions are replaced by uniform ones, because
+    a visible failure could reveal the presence of a specific sample.
     """
-    figures: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
+    metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
-        rows = client.load_private_data("test")
-        if rows.get("text"):
+        test = client.load_private_data("test")
+        if test.get("text"):
             with single_thread():
                 student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
-                probs = trainer.predict_proba(student, rows["text"])
+                probs = trainer.predict_proba(student, test["text"])
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
-            figures["student"] = score_predictions(probs, rows["label"])
-            figures["local_only"] = ClassifierClient(
-                replace(client, round=0)
-            ).evaluate_round_teacher()
+            metrics["student"] = score_predictions(probs, test["label"])
+            local_only = ClassifierClient(replace(client, round=0))
+            metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:
         log_error(client, error)
-    return figures
+    return metrics

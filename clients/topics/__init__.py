@@ -1,1 +1,1 @@
-"""A client with a topic model."""
+"""Client request handlers for topic modeling."""

@@ -1,4 +1,4 @@
-"""A client with a topic model: what it does when it is asked."""
+"""Train, query and evaluate a client's topic model."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from pydantic import ValidationError
 
 from fedkd._utils.files import hash_directory, read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import PolicyError, expected, rejected
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.laplace_threshold import NAME, UNIT
-from fedkd.privacy.policy import check_accepts
 from fedkd.protocol.messages import Fields, Metrics
 from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange, fingerprint
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -35,51 +34,52 @@ from fedkd.topics.protocol.vocabulary import WordNoise, pack_words, release_word
 
 from ..client import Client
 
-MAX_VOCABULARIES = 3  # of a configuration and seed, at a real client
+MAX_VOCABULARIES = 3  # Per configuration and seed in a deployment.
 
 
 @dataclass(frozen=True)
 class TopicClient:
-    """A client whose private texts are words with blanks between them.
+    """Request handlers for a client with a topic model over whitespace-tokenized documents.
 
-    Models and answers are kept under ``topics/`` in the client's folder, so that a request that
-    comes again gets the same bytes.
+    Models and predictions are cached under ``topics/``, so retries return identical bytes.
     """
 
     client: Client
     config: TopicClientConfig
 
     def release_word_counts(self, fields: Fields) -> Release:
-        """Release the words that enough of the private documents hold, with their counts.
+        """Release the frequent words of the private documents, with their document frequencies.
 
-        There are none where the public documents alone decide about words.
-
-        Raises :class:`PolicyError` where the policy wants a guarantee that the configuration does
-        not give.
+        The release is empty if the vocabulary is built from public documents only. Raises
+        :class:`PolicyError` if the policy requires DP but the configuration does not provide it.
         """
         public_id = str(fields["transfer_id"])
         self.client.check_public_set("transfer", public_id)
-        texts, least = self.client.texts("private"), self.config.vocabulary.min_client_df
-        mechanism, noise, cost = f"words in at least {least} private documents", None, PrivacyCost()
+        texts, min_df = self.client.texts("private"), self.config.vocabulary.min_client_df
+        mechanism, noise, cost = (
+            f"words in at least {min_df} private documents",
+            None,
+            PrivacyCost(),
+        )
         origin = ""
         settings: WordNoise | None = None
         if self.config.vocabulary.strategy == "public":
-            texts, mechanism = [], "no words, as only those of public documents count"
+            texts, mechanism = [], "no words (public vocabulary only)"
         else:
             settings = self._word_noise(len(texts))
         if settings is not None:
-            # Other documents or another threshold must never meet the same noise.
-            purpose = f"({settings.stream_id}, {least}, {fingerprint(texts)!r})"
+            # Never reuse noise across different documents or thresholds.
+            purpose = f"({settings.stream_id}, {min_df}, {fingerprint(texts)!r})"
             stream = self.client.noise_key.stream("vocabulary", purpose)
             noise, origin = (settings, stream), self.client.get_noise_origin(stream)
-            threshold = max(least, settings.threshold)
+            threshold = max(min_df, settings.threshold)
             parameters = asdict(settings) | {"threshold": threshold}
             cost = PrivacyCost(NAME, parameters, UNIT, event=settings.event.to_dict())
             mechanism = (
                 f"words with a noisy count of at least {threshold:.4g} private documents, Laplace "
                 f"noise of scale {settings.max_words_per_doc / settings.epsilon:g}"
             )
-        counts = release_word_counts(texts, min_df=least, noise=noise)
+        counts = release_word_counts(texts, min_df=min_df, noise=noise)
         return Release(
             "statistic",
             {
@@ -95,65 +95,57 @@ class TopicClient:
         )
 
     def train(self, fields: Fields) -> Metrics:
-        """Train the client's own topic model on the agreed vocabulary, unless that was done before.
+        """Train the round 0 topic model on the shared vocabulary, unless it is already saved.
 
-        Raises :class:`~fedkd.errors.ReleaseError` for a vocabulary that is not the one announced,
-        and :class:`~fedkd.errors.DataError` where too few private documents or words are left on
-        it.
+        Raises:
+            ReleaseError: If the vocabulary does not match its announced hash.
+            DataError: If too few private documents or words remain with this vocabulary.
         """
         if int(fields["round"]) or "beta" in fields:
-            raise rejected("round", fields["round"], "be 0 for a model that begins without others")
+            raise ReleaseError("Initial training requires $key 0 and no `beta`.", key="round")
         return self._train(fields)
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
-        """Train the model of a later round, which begins with the first student's topics.
+        """Train a later round's topic model, initialized from the first student's topics.
 
-        Nothing of the client's earlier models enters it, so whoever missed a round begins the next
-        one as all do. Raises what :meth:`train` does, and :class:`PolicyError` where the client
-        takes no digest.
+        Earlier local models are not used, so a client that missed a round can rejoin.
         """
-        config, number = self.client.config, int(fields["round"])
-        if config.rounds is None or not 0 < number < config.rounds.count:
-            raise rejected("round", number, "be one that this client has agreed to")
-        check_accepts(self.client.policy, "allow_codistillation", deployed=config.deployed)
+        self.client.check_codistillation(int(fields["round"]))
         return self._train(fields)
 
     def release_summary(self, fields: Fields) -> Release:
-        """Release the mean word distribution, the topics' first words and their shares."""
+        """Release the mean word distribution and each topic's top words and proportion."""
         public = self.client.check_public_set("transfer", str(fields["transfer_id"]))
-        summary, _ = self._answers(fields, public)
-        rows = (0, len(public))
-        return _release("statistic", summary, fields, rows, "means over public documents")
+        summary, _ = self._predict(fields, public)
+        row_range = (0, len(public))
+        return _release("statistic", summary, fields, row_range, "means over public documents")
 
     def release_predictions(self, fields: Fields) -> Release:
-        """Release posteriors and word distributions of a block of the public documents."""
+        """Release topic posteriors and word distributions for a chunk of public documents."""
         start, stop = int(fields["start"]), int(fields["stop"])
         public = self.client.check_public_set("transfer", str(fields["transfer_id"]), (start, stop))
-        _, answers = self._answers(fields, public)
-        block = {name: np.ascontiguousarray(array[start:stop]) for name, array in answers.items()}
+        _, arrays = self._predict(fields, public)
+        chunk = {name: np.ascontiguousarray(array[start:stop]) for name, array in arrays.items()}
         upload = self.config.upload
-        form = "whole" if upload.encoding == "dense" else f"{upload.top_k} words and a common rest"
+        form = "dense" if upload.encoding == "dense" else f"top {upload.top_k} words and remainder"
         mechanism = f"word distributions ({form}) at temperature {fields['temperature']}"
-        return _release("topics", block, fields, (start, stop), mechanism)
+        return _release("topics", chunk, fields, (start, stop), mechanism)
 
     def evaluate(self, fields: Fields) -> Metrics:
-        """Return how well the model predicts held-out documents, and what encoding its answer cost.
-
-        The held-out documents are everybody's, and the client's own (``own_``).
-        """
+        """Report the encoding error and the log-likelihood of the public and local test sets."""
         folder = self._round_folder(fields)
         network, words = _load_model(folder)
         error = folder / "upload-error.json"
-        figures: Metrics = read_json(error) if error.is_file() else {}
+        metrics: Metrics = read_json(error) if error.is_file() else {}
         for name, prefix in (("test", ""), ("own-test", "local_")):
             texts = self.client.texts(name)
             if texts:
                 with single_thread():
                     documents = self._documents(name, texts, Vocabulary(words))
                     likelihood = evaluate_likelihood(network, documents)
-                figures[f"{prefix}log_likelihood"] = float(likelihood.log_likelihood.sum())
-                figures[f"{prefix}num_tokens"] = float(likelihood.num_tokens.sum())
-        return figures
+                metrics[f"{prefix}log_likelihood"] = float(likelihood.log_likelihood.sum())
+                metrics[f"{prefix}num_tokens"] = float(likelihood.num_tokens.sum())
+        return metrics
 
     @property
     def _settings(self) -> TopicModelSettings:
@@ -162,66 +154,53 @@ class TopicClient:
     def _train(self, fields: Fields) -> Metrics:
         vocabulary = Vocabulary(tuple(str(fields["vocabulary"]).split("\n")))
         if vocabulary.id != fields["vocabulary_id"]:
-            raise rejected("vocabulary_id", fields["vocabulary_id"], f"equal {vocabulary.id!r}")
-        if len(vocabulary.words) > MAX_VOCAB_SIZE:  # the model has hundreds of weights for each
-            raise rejected(
-                "vocabulary", len(vocabulary.words), f"be at most {MAX_VOCAB_SIZE} words"
-            )
+            raise ReleaseError("$key does not match the vocabulary's hash.", key="vocabulary_id")
+        if len(vocabulary.words) > MAX_VOCAB_SIZE:  # Each word adds hundreds of parameters.
+            raise ReleaseError(f"$key has more than {MAX_VOCAB_SIZE} words.", key="vocabulary")
         folder = self._round_folder(fields)
         if not (folder / "metrics.json").is_file():
             self._check_vocabularies(folder)
             with single_thread():
                 write_json(folder / "metrics.json", self._fit(vocabulary, folder, fields))
-        figures: Metrics = read_json(folder / "metrics.json")
-        return figures
+        return dict(read_json(folder / "metrics.json"))
 
     def _check_vocabularies(self, folder: Path) -> None:
-        """Raise where a real client is to train on yet another list of words.
+        """Limit the number of distinct vocabularies that a deployed client trains on.
 
-        Each training tells how many documents hold any word of a list, so that whoever may try all
-        lists can write the documents down. A run that lost clients may begin anew with others.
+        Training reveals how many documents contain any vocabulary word, so unlimited attempts would
+        let the server reconstruct documents. A few are allowed for restarts after client dropouts.
         """
         if not self.client.config.deployed:
             return
-        lists = {file.name.partition("-")[0] for file in folder.parent.glob("*-*")}
-        if len(lists | {folder.name.partition("-")[0]}) > MAX_VOCABULARIES:
+        seen = {file.name.partition("-")[0] for file in folder.parent.glob("*-*")}
+        if len(seen | {folder.name.partition("-")[0]}) > MAX_VOCABULARIES:
             raise PolicyError(
-                expected(
-                    "vocabulary",
-                    "another",
-                    f"be one of the first {MAX_VOCABULARIES}",
-                    "another seed or configuration",
-                )
+                f"This client trains on at most {MAX_VOCABULARIES} different vocabularies per run.",
+                key="vocabulary",
+                hint="Use a new seed or configuration.",
             )
         folder.mkdir(parents=True, exist_ok=True)
 
     def _word_noise(self, num_documents: int) -> WordNoise | None:
-        """Return the noise that the configuration asks for; raise where the policy needs more."""
-        settings, cap = self.config.vocabulary, self.client.policy.vocabulary_epsilon
+        """Return the vocabulary's DP settings, if any, after checking them against the policy."""
+        settings, limit = self.config.vocabulary, self.client.policy.vocabulary_epsilon
         if settings.epsilon is None:
-            if cap is not None:
+            if limit is not None:
                 raise PolicyError(
-                    expected(
-                        "topics.vocabulary.epsilon",
-                        None,
-                        f"be given under the client's vocabulary_epsilon={cap:g}",
-                        f"epsilon = {cap:g}",
-                    )
+                    f"The client's `vocabulary_epsilon` requires $key to be at most {limit:g}.",
+                    key="topics.vocabulary.epsilon",
                 )
             return None
         if settings.delta * num_documents >= 1:
             raise PolicyError(
-                expected(
-                    "topics.vocabulary.delta",
-                    settings.delta,
-                    "be below 1 / documents of the client",
-                    "delta = 1e-6",
-                )
+                "$key is $value, but it must be below 1 / (number of private documents).",
+                key="topics.vocabulary.delta",
+                value=settings.delta,
             )
         return WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
 
     def _fit(self, vocabulary: Vocabulary, folder: Path, fields: Fields) -> Metrics:
-        """Train and save the model; return what the server learns of it."""
+        """Train and save the topic model, and return the metrics to send to the server."""
         texts, config = self.client.texts("private"), self.client.config
         documents = self._documents("private", texts, vocabulary)
         beta = None
@@ -242,23 +221,23 @@ class TopicClient:
             "num_empty_docs": int((np.diff(documents.bags.indptr) == 0).sum()),
             "num_topics": self._settings.num_topics,
             "vocab_size": int(network.support.sum()),
-            **history.epochs[-1],
+            **history[-1],
         }
 
-    def _answers(self, fields: Fields, public: list[str]) -> tuple[NamedArrays, NamedArrays]:
-        """Return summary and rows of the model's answer to a query, computed once for a model."""
+    def _predict(self, fields: Fields, public: list[str]) -> tuple[NamedArrays, NamedArrays]:
+        """Return the summary and per-document predictions for a query, cached per model."""
         folder, query = self._round_folder(fields), _read_query(fields)
         if self.client.config.deployed:
-            agreed = read_json(self.client.folder / ALLOWED_QUERIES_FILE)["queries"]
-            if query.model_dump() not in agreed:
-                raise rejected("query", query.name, "be one that the agreed scenario asks")
-        digest = hash_directory(folder, "model")[:16]
-        files = [folder / f"{part}-{query.name}-{digest}.npz" for part in ("summary", "rows")]
+            allowed = read_json(self.client.folder / ALLOWED_QUERIES_FILE)["queries"]
+            if query.model_dump() not in allowed:
+                raise ReleaseError("The accepted scenario has no such topic query.", key="query")
+        version = hash_directory(folder, "model")[:16]
+        files = [folder / f"{part}-{query.name}-{version}.npz" for part in ("summary", "rows")]
         if not all(file.is_file() for file in files):
             network, words = _load_model(folder)
             upload, config = self.config.upload, self.client.config
             with single_thread():
-                summary, rows, error = predict_for_query(
+                summary, predictions, error = predict_for_query(
                     network,
                     self._documents("transfer", public, Vocabulary(words)),
                     query,
@@ -267,47 +246,43 @@ class TopicClient:
                     seed=derive_seed(config.seed, config.name, 0, query.name),
                 )
             write_arrays(files[0], summary)
-            write_arrays(files[1], rows)
+            write_arrays(files[1], predictions)
             write_json(folder / "upload-error.json", {f"upload_{k}": v for k, v in error.items()})
         return read_arrays(files[0]), read_arrays(files[1])
 
     def _documents(self, name: str, texts: list[str], vocabulary: Vocabulary) -> DocumentInputs:
         private = name in ("private", "own-test")
         folder = self.client.folder if private else self.client.public_folder
-        vectors = load_embeddings(
+        embeddings = load_embeddings(
             self._settings, folder, name, texts, self.client.texts("transfer")
         )
-        return DocumentInputs(vocabulary.to_bow(texts), vectors)
+        return DocumentInputs(vocabulary.to_bow(texts), embeddings)
 
     def _round_folder(self, fields: Fields) -> Path:
-        vocabulary_id, round_ = str(fields["vocabulary_id"]), int(fields["round"])
+        vocabulary_id, round_index = str(fields["vocabulary_id"]), int(fields["round"])
         if not vocabulary_id.isalnum():
-            raise rejected("vocabulary_id", vocabulary_id, "be a digest")
-        return self.client.folder / "topics" / f"{vocabulary_id[:12]}-{round_}"
+            raise ReleaseError("$key must be a hash.", key="vocabulary_id", value=vocabulary_id)
+        return self.client.folder / "topics" / f"{vocabulary_id[:12]}-{round_index}"
 
 
 def load_topic_client(client: Client) -> TopicClient:
-    """Return the client with the configuration of its topic model.
-
-    Raises :class:`~fedkd.errors.DataError` where it has none, and :class:`PolicyError` where the
-    client's policy names a mechanism.
-    """
+    """Load a client's topic configuration, rejecting policies that require a privacy mechanism."""
     check_topic_policy(client.policy)
     return TopicClient(client, read_topic_client_config(client.folder))
 
 
 def _load_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
     if not (folder / "metrics.json").is_file():
-        raise rejected("round", folder.name, "be one that train.topics was asked for")
+        raise ReleaseError("No topic model was trained for this vocabulary and round.", key="round")
     return load_topic_model(folder / "model")
 
 
 def _read_query(fields: Fields) -> TopicQuery:
-    values = fields["temperature"], fields["soft_label"]
+    values = {name: fields[name] for name in ("temperature", "soft_label")}
     try:
-        return TopicQuery.model_validate({"temperature": values[0], "soft_label": values[1]})
+        return TopicQuery.model_validate(values)
     except ValidationError as error:
-        raise rejected("temperature, soft_label", values, "be a query") from error
+        raise ReleaseError("Invalid topic query $value.", key="query", value=values) from error
 
 
 def _release(

@@ -1,7 +1,7 @@
-"""What of a message crosses at once, and what follows in pieces.
+"""Send small messages inline and large messages in chunks.
 
-Flower sends each record and array by a request of its own, which costs most of a message's time.
-Here a message of ordinary size crosses as a whole.
+Flower transfers each record and array in a separate HTTP request, which dominates latency.
+An inline message needs only one request.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from flwr.supercore.inflatable.inflatable_utils import (
 
 from fedkd._flower.runtime import set_message_id
 from fedkd._flower.serde import content_bytes
+from fedkd.errors import ArgumentError
 
-MAX_INLINE_BYTES = 1_000_000  # bytes of content
-FRAMING = 65_536  # bytes that Flower may add to it
+MAX_INLINE_BYTES = 1_000_000
+FRAMING_BYTES = 65_536  # Upper bound on Flower's overhead per message.
 
 
 @dataclass(frozen=True)
 class OutgoingMessage:
-    """A message as it is sent: whole, or a head without content whose pieces follow."""
+    """A serialized message: either inline, or a header whose content follows in chunks."""
 
     header: ProtoMessage
     tree: ObjectTree
@@ -50,66 +51,67 @@ class OutgoingMessage:
 
     @classmethod
     def from_message(cls, message: Message) -> OutgoingMessage:
-        """Wrap up a message, which gets its number by this."""
+        """Serialize a message and assign its message ID."""
         with no_object_id_recompute():
-            number = message.object_id
-            set_message_id(message, number)
+            message_id = message.object_id
+            set_message_id(message, message_id)
             if message.has_error() or 0 < content_bytes(message.content) <= MAX_INLINE_BYTES:
-                return cls(message_to_proto(message), ObjectTree(object_id=number), {})
-            head = message_to_proto(remove_content_from_message(message))
-            return cls(head, get_object_tree(message), get_all_nested_objects(message))
+                return cls(message_to_proto(message), ObjectTree(object_id=message_id), {})
+            header = message_to_proto(remove_content_from_message(message))
+            return cls(header, get_object_tree(message), get_all_nested_objects(message))
 
-    def send_chunks(self, push: Callable[[str, bytes], None], wanted: Collection[str]) -> None:
-        """Send the pieces that the server lacks."""
-        push_objects(self.chunks, push, object_ids_to_push=set(wanted))
+    def send_chunks(self, push: Callable[[str, bytes], None], object_ids: Collection[str]) -> None:
+        """Upload the chunks that the SuperLink requested."""
+        push_objects(self.chunks, push, object_ids_to_push=set(object_ids))
 
 
 @dataclass(frozen=True)
 class IncomingMessage:
-    """A message that has come, or its head, while some of its pieces may still be under way."""
+    """A received message whose chunks may still be in transit."""
 
     header: ProtoMessage
     tree: ObjectTree
-    max_bytes: float = math.inf  # bytes that it may have
+    max_bytes: float = math.inf
     chunks: dict[str, bytes] = field(default_factory=dict)
 
     @property
     def is_inline(self) -> bool:
-        """Whether there are no pieces to fetch."""
+        """Whether the header contains the complete message."""
         return self.header.HasField("error") or self.header.content.ByteSize() > 0
 
     def acknowledgment(self, node: Node) -> ConfirmMessageReceivedRequest:
-        """Return what lets the server forget the pieces."""
+        """Build the confirmation that lets the SuperLink delete the chunks."""
         return ConfirmMessageReceivedRequest(
             node=node, run_id=self.header.metadata.run_id, message_object_id=self.tree.object_id
         )
 
     def read(self, pull: Callable[[str], bytes]) -> Message | None:
-        """Fetch the pieces that have come since; return the message once all are there."""
+        """Fetch the available chunks and return the message, or None if it is incomplete."""
         if self.is_inline:
-            if self.header.ByteSize() > self.max_bytes:
-                raise ValueError("larger than agreed")
+            self._check_size(self.header.ByteSize())
             return message_from_proto(self.header)
         try:
-            for piece in iterate_object_tree(self.tree):
-                if piece.object_id not in self.chunks:
-                    self.chunks[piece.object_id] = pull(piece.object_id)
-                    if sum(map(len, self.chunks.values())) > self.max_bytes:
-                        raise ValueError("larger than agreed")
+            for chunk in iterate_object_tree(self.tree):
+                if chunk.object_id not in self.chunks:
+                    self.chunks[chunk.object_id] = pull(chunk.object_id)
+                    self._check_size(sum(map(len, self.chunks.values())))
         except ObjectUnavailableError:
             return None
-        if inflated_size(self.tree.object_id, self.chunks) > self.max_bytes:
-            raise ValueError("larger than agreed once it is put together")
+        self._check_size(inflated_size(self.tree.object_id, self.chunks))
         message = inflate_object_from_contents(self.tree.object_id, self.chunks)
         assert isinstance(message, Message)
         set_message_id(message, self.tree.object_id)
         return message
 
+    def _check_size(self, size: int) -> None:
+        if size > self.max_bytes:
+            raise ArgumentError("The message exceeds the size limit.", code="message_too_large")
+
 
 def inflated_size(name: str, objects: Mapping[str, bytes]) -> int:
-    """Return the bytes of an object with all that it names, each as often as it does.
+    """Return an object's size in bytes after reassembly, counting every reference to a child.
 
-    An array can name one piece a million times, a record one array: few bytes that fill a memory.
+    This detects decompression bombs, such as an array that references one chunk a million times.
     """
 
     @cache

@@ -1,4 +1,4 @@
-"""The SuperLink's control interface: nodes, runs and their logs, for whoever has the token."""
+"""Token-authenticated access to the SuperLink's Control API: nodes, runs and logs."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from flwr.supercore.protobuf.client import (
     ProtobufRequestContext,
 )
 
-from fedkd.errors import DeployError, expected
+from fedkd.errors import DeployError
 
 
 @dataclass(frozen=True)
 class Node:
-    """A client's node as the SuperLink knows it; ``key`` is its public key as PEM."""
+    """A client node registered with the SuperLink; ``key`` is its PEM-encoded public key."""
 
     node_id: int
     status: str
@@ -35,26 +35,26 @@ class Node:
 
 @dataclass(frozen=True)
 class SuperLinkControl:
-    """The control interface of one SuperLink."""
+    """A connection to the SuperLink's Control API."""
 
     http: ControlHttpClient
 
     def nodes(self) -> list[Node]:
-        """Return every node that is registered."""
+        """Return the registered nodes."""
         reply = self.http.ListNodes(messages.ListNodesRequest())
         nodes = [Node(node.node_id, node.status, node.public_key) for node in reply.nodes_info]
         return [node for node in nodes if node.status != "unregistered"]
 
     def register(self, key: bytes) -> int:
-        """Let in the node with this public key (PEM); return the node's number."""
+        """Register a node by its PEM-encoded public key and return its node ID."""
         return self.http.RegisterNode(messages.RegisterNodeRequest(public_key=key)).node_id
 
     def unregister(self, node: int) -> None:
-        """Refuse this node from now on."""
+        """Revoke a node's registration."""
         self.http.UnregisterNode(messages.UnregisterNodeRequest(node_id=node))
 
     def submit(self, app: bytes, config: Mapping[str, str | int]) -> int:
-        """Send an app bundle with its run configuration; return the run's number."""
+        """Submit an app bundle with a run configuration and return the run ID."""
         fab = Fab(hash_str=hashlib.sha256(app).hexdigest(), content=app)
         values = user_config_to_proto(dict(config))
         reply = self.http.StartRun(messages.StartRunRequest(fab=fab, override_config=values))
@@ -76,13 +76,13 @@ class SuperLinkControl:
         self.http.StopRun(messages.StopRunRequest(run_id=run))
 
     def stream_logs(self, run: int) -> Iterator[str]:
-        """Yield what a run prints, in pieces of whole lines, until it ends."""
-        for piece in self.http.StreamLogs(messages.StreamLogsRequest(run_id=run)):
-            yield piece.log_output
+        """Yield a run's output in chunks of complete lines until the run ends."""
+        for chunk in self.http.StreamLogs(messages.StreamLogsRequest(run_id=run)):
+            yield chunk.log_output
 
 
 class _Bearer:
-    """Puts the token into every request."""
+    """Add the bearer token to every request."""
 
     def __init__(self, token: str) -> None:
         self.header = f"Bearer {token}"
@@ -94,20 +94,15 @@ class _Bearer:
 
 @contextmanager
 def connect_control(address: str, ca: Path, token: Path) -> Iterator[SuperLinkControl]:
-    """Give the control interface at ``HOST:PORT``.
-
-    Args:
-        address: of the SuperLink.
-        ca: certificate of the authority that signed the server's.
-        token: file with the deployment's token.
+    """Connect to the Control API at ``HOST:PORT``, given the CA certificate and token files.
 
     Raises:
-        DeployError: the token is missing or of another deployment, or a request fails.
+        DeployError: If the token is unreadable or rejected, or if a request fails.
     """
     try:
         secret = token.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise _wrong_token(token, "be a file that can be read") from error
+        raise _token_error(token, "Cannot read the token file $value.") from error
     interceptors: list[ProtobufClientInterceptor] = [
         RuntimeVersionHttpInterceptor("fedkd"),
         _Bearer(secret),
@@ -120,14 +115,20 @@ def connect_control(address: str, ca: Path, token: Path) -> Iterator[SuperLinkCo
     except httpx.HTTPStatusError as error:
         reason = FlowerError.from_json(error.response.text)
         if error.response.status_code == httpx.codes.FORBIDDEN and reason is None:
-            raise _wrong_token(token, f"be the token of {address}") from error
-        raise DeployError(f"{address} refused: {reason or error}") from error
+            raise _token_error(token, f"{address} rejected the token in $value.") from error
+        message = f"The server {address} rejected the request: {reason or error}"
+        raise DeployError(message, code="request_rejected") from error
     except httpx.HTTPError as error:
-        raise DeployError(
-            expected("server", address, f"answer ({error})", "fedkd deploy status at the server")
-        ) from error
+        raise unreachable_error(address, error) from error
 
 
-def _wrong_token(token: Path, relation: str) -> DeployError:
-    remedy = "the control.token in the server's folder; its operator may hand out copies"
-    return DeployError(expected("--token", str(token), relation, remedy))
+def unreachable_error(address: str, cause: Exception) -> DeployError:
+    """Build the error for a server that does not respond."""
+    message = f"Cannot reach the server $value ({cause})."
+    hint = "Run `fedkd deploy status` on the server and check that its port is open."
+    return DeployError(message, key="server", value=address, code="unreachable", hint=hint)
+
+
+def _token_error(token: Path, message: str) -> DeployError:
+    hint = "Ask the server's operator for a copy of control.token and pass it with --token."
+    return DeployError(message, key="--token", value=str(token), hint=hint)

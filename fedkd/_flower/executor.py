@@ -1,6 +1,6 @@
-"""What the server does with the runs that are submitted to it, by Flower's wire protocol.
+"""Execute submitted runs on the server over Flower's wire protocol.
 
-Without Flower's own executor, which carries out whatever code a run brings.
+This replaces Flower's SuperExec, which would execute arbitrary code from a run's app bundle.
 """
 
 from __future__ import annotations
@@ -48,20 +48,20 @@ from flwr.supercore.run import RunNotRunningException
 from flwr.supercore.runtime import RuntimeHttpClient
 from flwr.superlink.grid import HttpGrid
 
-from fedkd._flower.chunking import FRAMING, IncomingMessage, OutgoingMessage
-from fedkd._flower.node import MAX_BACKOFF, LongPollInterceptor, pause
+from fedkd._flower.chunking import FRAMING_BYTES, IncomingMessage, OutgoingMessage
+from fedkd._flower.node import MAX_BACKOFF, LongPollInterceptor, backoff
 from fedkd._flower.runtime import set_identity
 
 logger = logging.getLogger(__name__)
 
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
-UNREADABLE = 3  # Flower's number for a reply that cannot be had
-SERVER_POLL_SECONDS = 5.0  # seconds for which a question for messages is kept
+UNREADABLE = 3  # Flower's error code for an unavailable message.
+SERVER_POLL_SECONDS = 5.0
 
 
 class RunQueue:
-    """The runs that wait at the server; tasks of any other kind stay where they are."""
+    """The SuperLink's queue of pending ServerApp runs. Other task types are ignored."""
 
     def __init__(self, server: str, ca: bytes, secret: bytes) -> None:
         signature = SuperExecAuthHttpInterceptor(
@@ -70,93 +70,91 @@ class RunQueue:
         self._client = _runtime_client(server, ca, signature)
 
     def acquire(self) -> str | None:
-        """Return the token of the next run that is to start, or None."""
+        """Claim the next pending run and return its token, or None if the queue is empty."""
         request = AcquireTaskRequest(supported_task_types=[TaskType.SERVER_APP])
         return self._client.AcquireTask(request).token or None
 
 
 class LongPollingGrid(HttpGrid):
-    """Flower's way from the server to the clients with fewer requests, which wait for replies."""
+    """A Flower grid that saves HTTP requests by batching messages and long-polling for replies."""
 
     def __init__(self, server: str, ca: bytes, token: str, max_reply_bytes: ReplyLimit) -> None:
         super().__init__(server, root_certificates=ca, token=token)
         self._reply_limit = max_reply_bytes
 
     def _connect(self) -> None:
-        self._prefer = LongPollInterceptor()
+        self._long_poll = LongPollInterceptor()
         self._client = _runtime_client(
-            self._addr, self._cert, RuntimeTokenHttpInterceptor(token=self._token), self._prefer
+            self._addr, self._cert, RuntimeTokenHttpInterceptor(token=self._token), self._long_poll
         )
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Send the messages and return the replies that came within ``timeout`` seconds.
+        """Send messages and return the replies that arrive within ``timeout`` seconds.
 
-        One that cannot be read, or of which a piece never comes, costs no other.
+        A malformed or incomplete reply does not affect the other replies.
         """
         sent = list(messages)
         limits = [self._reply_limit(message.content) for message in sent]
         self._send(sent)
         waiting = {message.metadata.message_id: message for message in sent}
-        largest = dict(zip(waiting, limits, strict=True))
-        arrivals: dict[str, IncomingMessage] = {}
+        max_bytes = dict(zip(waiting, limits, strict=True))
+        in_transit: dict[str, IncomingMessage] = {}
         replies: list[Message] = []
-        began = time.monotonic()
-        while waiting and (timeout is None or time.monotonic() - began < timeout):
-            left = math.inf if timeout is None else timeout - (time.monotonic() - began)
-            # Pieces on their way are looked for at once.
-            self._prefer.seconds = 0 if arrivals else min(left, SERVER_POLL_SECONDS)
-            for head, tree in self._pull(waiting.keys() - arrivals.keys()):
-                identifier = head.metadata.reply_to_message_id
-                arrivals[identifier] = IncomingMessage(head, tree, largest[identifier] + FRAMING)
-            for identifier in list(arrivals):
-                reply = self._read(arrivals[identifier], waiting[identifier])
+        start = time.monotonic()
+        while waiting and (timeout is None or time.monotonic() - start < timeout):
+            remaining = math.inf if timeout is None else timeout - (time.monotonic() - start)
+            # Do not block while chunks are in transit.
+            self._long_poll.seconds = 0 if in_transit else min(remaining, SERVER_POLL_SECONDS)
+            for header, tree in self._pull(waiting.keys() - in_transit.keys()):
+                message_id = header.metadata.reply_to_message_id
+                in_transit[message_id] = IncomingMessage(
+                    header, tree, max_bytes[message_id] + FRAMING_BYTES
+                )
+            for message_id in list(in_transit):
+                reply = self._read(in_transit[message_id], waiting[message_id])
                 if reply is not None:
                     replies.append(reply)
-                    del waiting[identifier], arrivals[identifier]
-            if arrivals:
-                pause(began)
+                    del waiting[message_id], in_transit[message_id]
+            if in_transit:
+                backoff(start)
         return replies
 
     def _send(self, messages: Sequence[Message]) -> None:
-        """Send messages, all in one request but for the pieces of large ones."""
-        parcels, client = (
-            [OutgoingMessage.from_message(message) for message in messages],
-            self._runtime_client,
+        client = self._runtime_client
+        batch = [OutgoingMessage.from_message(message) for message in messages]
+        headers, trees = [item.header for item in batch], [item.tree for item in batch]
+        response = client.PushMessages(
+            PushAppMessagesRequest(messages_list=headers, message_object_trees=trees)
         )
-        heads, trees = [parcel.header for parcel in parcels], [parcel.tree for parcel in parcels]
-        taken = client.PushMessages(
-            PushAppMessagesRequest(messages_list=heads, message_object_trees=trees)
-        )
-        place = (self.node, heads[0].metadata.run_id, taken.session_id)
-        push = make_push_object_fn_protobuf(client.PushObject, *place)
-        for parcel in parcels:
-            parcel.send_chunks(push, taken.objects_to_push)
+        session = (self.node, headers[0].metadata.run_id, response.session_id)
+        push = make_push_object_fn_protobuf(client.PushObject, *session)
+        for outgoing in batch:
+            outgoing.send_chunks(push, response.objects_to_push)
 
     def _pull(self, pending: Collection[str]) -> Iterable[tuple[ProtoMessage, ObjectTree]]:
-        """Return the replies, or their heads, that have come since."""
         if not pending:
             return ()
         request = PullAppMessagesRequest(message_ids=sorted(pending))
         try:
-            found = self._runtime_client.PullMessages(request)
-        except httpx.HTTPStatusError:  # the server is busy, and asked again
+            response = self._runtime_client.PullMessages(request)
+        except httpx.HTTPStatusError:  # The SuperLink is busy; the caller retries.
             time.sleep(MAX_BACKOFF)
             return ()
-        return zip(found.messages_list, found.message_object_trees, strict=True)
+        return zip(response.messages_list, response.message_object_trees, strict=True)
 
-    def _read(self, arrival: IncomingMessage, request: Message) -> Message | None:
-        """Return the reply to a request once it is whole; an error where it cannot be one."""
+    def _read(self, incoming: IncomingMessage, request: Message) -> Message | None:
+        """Return the reply, an error message if it is invalid, or None if it is incomplete."""
         client, run = self._runtime_client, request.metadata.run_id
         try:
-            reply = arrival.read(make_pull_object_fn_protobuf(client.PullObject, self.node, run))
+            reply = incoming.read(make_pull_object_fn_protobuf(client.PullObject, self.node, run))
             if reply is None:
                 return None
             if reply.metadata.reply_to_message_id != request.metadata.message_id:
-                raise ValueError("it answers another request")
-            if not arrival.is_inline:
-                client.ConfirmMessageReceived(arrival.acknowledgment(self.node))
+                raise ValueError("The reply belongs to a different request.")
+            if not incoming.is_inline:
+                client.ConfirmMessageReceived(incoming.acknowledgment(self.node))
         except Exception as error:
             return Message(Error(UNREADABLE, type(error).__name__), reply_to=request)
         return reply
@@ -165,7 +163,6 @@ class LongPollingGrid(HttpGrid):
 def _runtime_client(
     server: str, ca: bytes | None, *interceptors: ProtobufClientInterceptor
 ) -> RuntimeHttpClient:
-    """Return a client for what the server's executor and its runs may ask."""
     return RuntimeHttpClient.from_server_address(
         server_address=server,
         insecure=False,
@@ -182,13 +179,13 @@ def execute_run(
     main: Callable[[Grid, Context], None],
     max_reply_bytes: ReplyLimit,
 ) -> None:
-    """Carry out one run in this process, which ends with it; what it prints goes to its log.
+    """Execute one run in a dedicated process and mirror its output to the run's log.
 
     Args:
-        server: address of the SuperLink.
-        ca: certificate of the authority that signed the server's.
-        token: the run's.
-        main: what to do with the clients, and the run's configuration in its context.
+        server: Address of the SuperLink.
+        ca: CA certificate used to verify the SuperLink.
+        token: Run token from :meth:`RunQueue.acquire`.
+        main: ServerApp entry point.
         max_reply_bytes: Maps the content of a request to the maximum size of its reply in bytes.
     """
     output: Queue[str | None] = Queue()
@@ -208,7 +205,7 @@ def execute_run(
         main(grid, context)
         outcome, details = SubStatus.COMPLETED, ""
     except (KeyboardInterrupt, RunNotRunningException):
-        pass  # whoever sent the run has stopped it
+        pass  # The submitter stopped the run.
     except Exception as error:
         logger.exception("The run failed.")
         details = f"{type(error).__name__}: {error}"

@@ -1,6 +1,6 @@
-"""A client's connection to the server, by Flower's wire protocol.
+"""Connect a client to the server over Flower's wire protocol.
 
-Without Flower's own program, the SuperNode, which carries out whatever code a run brings.
+This replaces Flower's SuperNode, which would execute arbitrary code from a run's app bundle.
 """
 
 from __future__ import annotations
@@ -48,24 +48,24 @@ from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 from fedkd._flower.chunking import IncomingMessage, OutgoingMessage
 
 RunConfig = dict[str, bool | float | int | str]
-CLIENT_POLL_SECONDS = 20.0  # seconds for which a question for messages is kept
+CLIENT_POLL_SECONDS = 20.0
 MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
 
 
-def pause(since: float) -> None:
-    """Sleep a tenth of the time that has passed since then: what takes long is asked for seldom."""
+def backoff(since: float) -> None:
+    """Sleep for a tenth of the time elapsed, so that slow transfers are polled less often."""
     waited = time.monotonic() - since
     time.sleep(min(max(waited / 10, MIN_BACKOFF), MAX_BACKOFF))
 
 
 @dataclass
 class LongPollInterceptor:
-    """Lets the server keep a question for messages until there are some (RFC 7240, "wait")."""
+    """Ask the SuperLink to keep a pull request open until messages arrive (RFC 7240)."""
 
     seconds: float = CLIENT_POLL_SECONDS
 
     def intercept(self, context: ProtobufRequestContext, call_next: ProtobufCall) -> httpx.Response:
-        """Say so in a request's header."""
+        """Add the ``Prefer: wait`` header when pulling messages."""
         if context.rpc_method.endswith("/PullMessages"):
             context.request.headers["prefer"] = f"wait={self.seconds:.0f}"
         return call_next(context)
@@ -73,7 +73,7 @@ class LongPollInterceptor:
 
 @dataclass(frozen=True)
 class ClientConnection:
-    """A client's connection to the server, which knows it by its key."""
+    """A client's authenticated connection to the SuperLink."""
 
     node: Node
     _client: FleetHttpClient
@@ -81,32 +81,34 @@ class ClientConnection:
     _configs: dict[int, RunConfig] = field(default_factory=dict)
 
     def receive(self) -> tuple[Message, RunConfig] | None:
-        """Return the next request and the configuration of its run; None where none comes."""
-        found = self._retry.invoke(self._client.PullMessages, PullMessagesRequest(node=self.node))
-        if not found.messages_list:
+        """Return the next request and its run configuration, or None if there is none."""
+        response = self._retry.invoke(
+            self._client.PullMessages, PullMessagesRequest(node=self.node)
+        )
+        if not response.messages_list:
             return None
-        arrival = IncomingMessage(found.messages_list[0], found.message_object_trees[0])
+        incoming = IncomingMessage(response.messages_list[0], response.message_object_trees[0])
         try:
-            return self._read(arrival), self._config(arrival.header.metadata.run_id)
+            return self._read(incoming), self._config(incoming.header.metadata.run_id)
         except RunNotRunningException:
             return None
 
     def send(self, reply: Message, seconds: float) -> None:
-        """Send a reply that took so many seconds; nobody waits for it where the run has ended."""
-        parcel = OutgoingMessage.from_message(reply)
+        """Send a reply with its processing time. The reply is dropped if the run has ended."""
+        outgoing = OutgoingMessage.from_message(reply)
         request = PushMessagesRequest(
             node=self.node,
-            messages_list=[parcel.header],
-            message_object_trees=[parcel.tree],
+            messages_list=[outgoing.header],
+            message_object_trees=[outgoing.tree],
             clientapp_runtime_list=[seconds],
         )
-        try:
-            taken = self._retry.invoke(self._client.PushMessages, request)
+        with suppress(RunNotRunningException):
+            response = self._retry.invoke(self._client.PushMessages, request)
             push = partial(self._retry.invoke, self._client.PushObject)
-            place = (self.node, reply.metadata.run_id, taken.session_id)
-            parcel.send_chunks(make_push_object_fn_protobuf(push, *place), taken.objects_to_push)
-        except RunNotRunningException:
-            return
+            session = (self.node, reply.metadata.run_id, response.session_id)
+            outgoing.send_chunks(
+                make_push_object_fn_protobuf(push, *session), response.objects_to_push
+            )
 
     def _config(self, run: int) -> RunConfig:
         if run not in self._configs:
@@ -115,21 +117,21 @@ class ClientConnection:
             self._configs[run] = dict(run_from_proto(reply.run).override_config)
         return self._configs[run]
 
-    def _read(self, arrival: IncomingMessage) -> Message:
-        run, began = arrival.header.metadata.run_id, time.monotonic()
+    def _read(self, incoming: IncomingMessage) -> Message:
+        run, start = incoming.header.metadata.run_id, time.monotonic()
         pull = partial(self._retry.invoke, self._client.PullObject)
-        pull_piece = make_pull_object_fn_protobuf(pull, self.node, run)
-        while (message := arrival.read(pull_piece)) is None:
-            pause(began)
-        if not arrival.is_inline:
-            receipt = arrival.acknowledgment(self.node)
+        pull_chunk = make_pull_object_fn_protobuf(pull, self.node, run)
+        while (message := incoming.read(pull_chunk)) is None:
+            backoff(start)
+        if not incoming.is_inline:
+            receipt = incoming.acknowledgment(self.node)
             self._retry.invoke(self._client.ConfirmMessageReceived, receipt)
         return message
 
 
 @contextmanager
 def connect_client(server: str, ca: Path, key: Path) -> Iterator[ClientConnection]:
-    """Connect to ``server`` as the node with this private key; ends the process once refused."""
+    """Connect to ``server`` with a node's private key. Exit the process if the key is rejected."""
     private = load_ssh_private_key(key.read_bytes(), None)
     assert isinstance(private, ec.EllipticCurvePrivateKey)
     public = private.public_key()
@@ -142,15 +144,15 @@ def connect_client(server: str, ca: Path, key: Path) -> Iterator[ClientConnectio
         try:
             with _activated(client, public_key_to_bytes(public)) as node:
                 yield ClientConnection(node, client)
-        except RunNotRunningException:  # what Flower takes every refusal for
-            sys.exit("The server refuses this node's key.")
+        except RunNotRunningException:  # Flower raises this for every refused request.
+            sys.exit("The server rejected this node's key.")
 
 
 @contextmanager
 def _activated(client: FleetHttpClient, key: bytes) -> Iterator[Node]:
-    """Tell the server that the node with this public key is online, until the end."""
+    """Activate the node and send heartbeats until the context exits."""
 
-    def beat() -> bool:
+    def send_heartbeat() -> bool:
         request = SendNodeHeartbeatRequest(node=node, heartbeat_interval=HEARTBEAT_DEFAULT_INTERVAL)
         try:
             return bool(client.SendNodeHeartbeat(request).success)
@@ -161,9 +163,9 @@ def _activated(client: FleetHttpClient, key: bytes) -> Iterator[Node]:
     try:
         activated = make_simple_http_retry_invoker().invoke(client.ActivateNode, request)
     except httpx.HTTPStatusError as error:
-        sys.exit(f"The server does not let this node in: {error.response.text}")
+        sys.exit(f"The server refused to activate this node: {error.response.text}")
     node = Node(node_id=activated.node_id)
-    heartbeat = HeartbeatSender(beat)
+    heartbeat = HeartbeatSender(send_heartbeat)
     heartbeat.start()
     try:
         yield node

@@ -17,44 +17,44 @@ from flwr.superlink.servicer.fleet import fleet_handlers
 from sqlalchemy import delete
 from starlette.types import ASGIApp
 
-from fedkd._flower.chunking import FRAMING, MAX_INLINE_BYTES
+from fedkd._flower.chunking import FRAMING_BYTES, MAX_INLINE_BYTES
 
 FLEET_PREFIX, RUNTIME_PREFIX = "/v1/fleet/", "/v1/runtime/"
 NODE_KEY, RUN_TOKEN = FLEET_HTTP_PUBLIC_KEY_HEADER, TASK_TOKEN_HEADER
-_LAST_SECONDS = 2  # before the end, in which questions that wait would keep it
-_KEEP_ALIVE = 75  # seconds; a handshake costs more than several requests
+_SHUTDOWN_SECONDS = 2  # Otherwise, open long polls would delay shutdown.
+_KEEP_ALIVE_SECONDS = 75  # A TLS handshake costs more than several requests.
 
 
 def restrict_nodes_to_replies() -> None:
-    """Let a node send nothing but replies of its own.
+    """Patch Flower so that a node can only send replies, and only under its own node ID.
 
-    Flower takes any message from it, also a request to another client in the server's name.
+    Otherwise, a client could impersonate the server and send requests to other clients.
     """
     push = fleet_handlers.push_messages
 
     def push_replies(request: PushMessagesRequest, state: LinkState) -> PushMessagesResponse:
         for message in request.messages_list:
-            own = message.metadata.src_node_id == request.node.node_id
-            if not own or not message.metadata.reply_to_message_id:
-                raise HTTPException(403, "A node sends replies of its own alone.")
-            if message.ByteSize() > MAX_INLINE_BYTES + FRAMING:  # the run takes all replies at once
-                raise HTTPException(403, "A large reply comes in pieces.")
+            is_sender = message.metadata.src_node_id == request.node.node_id
+            if not is_sender or not message.metadata.reply_to_message_id:
+                raise HTTPException(403, "A node may only send replies under its own node ID.")
+            if message.ByteSize() > MAX_INLINE_BYTES + FRAMING_BYTES:  # Replies are pulled in bulk.
+                raise HTTPException(403, "Large replies must be sent in chunks.")
         return push(request=request, state=state)
 
     fleet_handlers.push_messages = push_replies
 
 
 def allow_key_reregistration() -> None:
-    """Let in a key again that was revoked and is back in ``nodes``; Flower refuses it for good."""
+    """Patch Flower so that a revoked node key can be registered again."""
     create = SqlLinkState.create_node
 
-    def create_anew(state: SqlLinkState, *, public_key: bytes, **facts: Any) -> int:
+    def recreate(state: SqlLinkState, *, public_key: bytes, **kwargs: Any) -> int:
         revoked = Node.public_key == public_key, Node.status == NodeStatus.UNREGISTERED
         with state.session() as session:
             session.execute(delete(Node).where(*revoked))
-        return create(state, public_key=public_key, **facts)
+        return create(state, public_key=public_key, **kwargs)
 
-    SqlLinkState.create_node = create_anew  # type: ignore[method-assign, assignment]  # Flower's
+    SqlLinkState.create_node = recreate  # type: ignore[method-assign, assignment]
 
 
 def serve_superlink(middleware: Callable[[ASGIApp], ASGIApp]) -> None:
@@ -73,9 +73,9 @@ def serve_superlink(middleware: Callable[[ASGIApp], ASGIApp]) -> None:
         middleware(create_app(config, SuperLinkLifespan)),
         host=config.host,
         port=config.port,
-        proxy_headers=False,  # nobody comes from this machine because a header says so
-        timeout_keep_alive=_KEEP_ALIVE,
-        timeout_graceful_shutdown=_LAST_SECONDS,
+        proxy_headers=False,  # X-Forwarded-For could spoof a loopback address.
+        timeout_keep_alive=_KEEP_ALIVE_SECONDS,
+        timeout_graceful_shutdown=_SHUTDOWN_SECONDS,
         log_config=get_uvicorn_log_config(logging.INFO),
         ssl_keyfile=config.ssl_keyfile,
         ssl_certfile=config.ssl_certfile,

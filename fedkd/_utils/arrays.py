@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fedkd.errors import ArgumentError
+
 AnyArray = NDArray[Any]
 GenericArray = NDArray[np.generic]
 FloatArray = NDArray[np.floating]
@@ -27,22 +29,21 @@ FloatArrayT = TypeVar("FloatArrayT", bound=FloatArray)
 
 
 def softmax(logits: FloatArrayT, temperature: float = 1.0) -> FloatArrayT:
-    """Return softmax(scores / temperature) over the last axis, in the dtype of ``logits``.
-
-    The largest score is taken off before the division, so that nothing overflows; −inf gives 0.
-    """
-    powers = np.exp((logits - logits.max(axis=-1, keepdims=True)) / temperature)
-    shares: FloatArrayT = powers / powers.sum(axis=-1, keepdims=True)
-    return shares
+    """Compute a numerically stable softmax(logits / temperature) over the last axis."""
+    exponentials = np.exp((logits - logits.max(axis=-1, keepdims=True)) / temperature)
+    probs: FloatArrayT = exponentials / exponentials.sum(axis=-1, keepdims=True)
+    return probs
 
 
 def check_shape(name: str, shape: Sequence[int], required: tuple[int, ...]) -> None:
     """Raise ``ValueError`` if the shapes differ. Numba kernels do not check bounds themselves."""
     if tuple(shape) != required:
-        raise ValueError(f"`{name}` must have shape {required}, got {tuple(shape)}.")
+        raise ArgumentError(
+            f"$key must have shape {required}, got $value.", key=name, value=tuple(shape)
+        )
 
 
 def check_indices(name: str, indices: IntegerArray, size: int) -> None:
     """Raise ``ValueError`` unless all indices are in ``range(size)``."""
     if indices.size and (indices.min() < 0 or indices.max() >= size):
-        raise ValueError(f"All values of `{name}` must be in the range [0, {size}).")
+        raise ArgumentError(f"All values of $key must be in the range [0, {size}).", key=name)

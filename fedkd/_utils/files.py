@@ -1,7 +1,7 @@
-"""Files that are whole or absent: texts, JSON, JSON lines and arrays.
+"""Atomic file I/O for text, JSON, JSON Lines and NumPy arrays.
 
-Every ``write_…`` makes missing folders and replaces an older file in one step, so that a process
-that is killed leaves the old file or the new one.
+The ``write_*`` functions create missing directories and replace the target atomically, so a killed
+process never leaves a partially written file in its place.
 """
 
 from __future__ import annotations
@@ -23,36 +23,36 @@ from typing import IO, Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, GenericArray
-from fedkd.errors import FedkdError, closest, expected
+from fedkd.errors import FedkdError, closest
 
-MAX_NAME_LENGTH = 100  # of a file system's 255 bytes: others put words and dots around a name
-ROW_CHUNK_SIZE = 1000  # are parsed as one JSON array
-BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # a wheel has it, a checkout has not
+MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
+ROW_CHUNK_SIZE = 1000  # lines parsed per json.loads call
+BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # only exists in an installed wheel
 
 
 def bundled_path(name: str) -> Path:
-    """Return what a checkout keeps beside ``fedkd``, and an installed wheel inside it."""
+    """Return the path of a bundled directory, such as ``scenarios``, in a wheel or a checkout."""
     return (BUNDLED_DIR if BUNDLED_DIR.is_dir() else BUNDLED_DIR.parents[1]) / name
 
 
 def slugify(key: str) -> str:
-    """Return a file name for a method's label: ``knot/sum/size`` → ``knot-sum-size``."""
+    """Convert a method's display name to a file name: ``knot/sum/size`` → ``knot-sum-size``."""
     return truncate_name(re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip("-"), key)
 
 
 def truncate_name(name: str, key: str) -> str:
-    """Return a file name of at most ``MAX_NAME_LENGTH`` bytes.
+    """Limit a file name to ``MAX_NAME_LENGTH`` bytes.
 
-    A longer or an empty one is cut, and a digest of ``key`` tells it from others.
+    If the name is too long or empty, a hash of ``key`` is appended to keep it unique.
     """
     if name and len(name.encode()) <= MAX_NAME_LENGTH:
         return name
-    digest = hashlib.sha256(key.encode()).hexdigest()[:8]
-    return f"{name.encode()[: MAX_NAME_LENGTH - 9].decode(errors='ignore')}-{digest}".lstrip("-")
+    suffix = hashlib.sha256(key.encode()).hexdigest()[:8]
+    return f"{name.encode()[: MAX_NAME_LENGTH - 9].decode(errors='ignore')}-{suffix}".lstrip("-")
 
 
 def list_files(paths: Iterable[str | Path]) -> dict[str, Path]:
-    """Return every file of some files and folders by its path, none for a path that is missing."""
+    """List the files under ``paths`` recursively, keyed by path. Missing paths are skipped."""
     found: dict[str, Path] = {}
     for path in map(Path, paths):
         files = [path] if path.is_file() else path.rglob("*")
@@ -61,47 +61,44 @@ def list_files(paths: Iterable[str | Path]) -> dict[str, Path]:
 
 
 def suggest_path(path: Path) -> str | None:
-    """Return the file or folder that may be meant by a missing one, None for none.
-
-    Either the one of its name in a folder beside it, or the one beside it whose name is most alike.
-    """
+    """Suggest a correction for a missing path: its name in a subdirectory, or a similar name."""
     if not path.name:
         return None
-    below = sorted(path.parent.glob(f"*/{glob.escape(path.name)}"))
-    if len(below) == 1:
-        return str(below[0])
-    others = {p.name for p in path.parent.glob("*") if p.exists() and not p.name.startswith(".")}
-    name = closest(path.name, sorted(others))
+    nested = sorted(path.parent.glob(f"*/{glob.escape(path.name)}"))
+    if len(nested) == 1:
+        return str(nested[0])
+    siblings = {p.name for p in path.parent.glob("*") if p.exists() and not p.name.startswith(".")}
+    name = closest(path.name, sorted(siblings))
     return None if name is None else str(path.with_name(name))
 
 
 def hash_file(path: Path) -> str:
-    """Return the sha256 of a file, computed once a process until the file changes."""
+    """Return the SHA-256 hash of a file, cached until its size or modification time changes."""
     stat = path.stat()
-    return _digest(path.absolute(), stat.st_mtime_ns, stat.st_size)
+    return _cached_hash(path.absolute(), stat.st_mtime_ns, stat.st_size)
 
 
 def hash_directory(folder: Path, *names: str) -> str:
-    """Return one digest of the files of these names in a folder, and of all below them."""
+    """Return one SHA-256 hash over the named files and subdirectories of a directory."""
     files = list_files(folder / name for name in names).values()
-    digests = sorted((file.relative_to(folder).as_posix(), hash_file(file)) for file in files)
-    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
+    hashes = sorted((file.relative_to(folder).as_posix(), hash_file(file)) for file in files)
+    return hashlib.sha256(json.dumps(hashes).encode()).hexdigest()
 
 
 def hash_files(files: Mapping[str, Path]) -> dict[str, str]:
-    """Return the sha256 of every file by the same names, sorted."""
+    """Return the SHA-256 hash of each file, sorted by key."""
     return {name: hash_file(file) for name, file in sorted(files.items())}
 
 
 @lru_cache(maxsize=4096)
-def _digest(path: Path, changed: int, size: int) -> str:
+def _cached_hash(path: Path, mtime_ns: int, size: int) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 @contextmanager
-def _new_version(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
-    """Yield a file that takes the place of ``path`` once it is complete."""
+def _atomic_open(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
+    """Yield a temporary file that replaces ``path`` if the block succeeds."""
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{os.getpid()}.partial")
     flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -114,17 +111,16 @@ def _new_version(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
         raise
 
 
-def _to_disk(file: IO[bytes], data: bytes) -> None:
-    """Write what must outlive a power cut."""
+def _write_and_sync(file: IO[bytes], data: bytes) -> None:
     file.write(data)
     file.flush()
     os.fsync(file.fileno())
 
 
 def fsync(path: Path) -> None:
-    """Return once a file, and that its folder holds it, will outlive a power cut."""
-    for place in (path, path.parent):
-        descriptor = os.open(place, os.O_RDONLY)
+    """Flush a file and its directory entry to disk, so that both survive a power failure."""
+    for target in (path, path.parent):
+        descriptor = os.open(target, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
@@ -132,30 +128,29 @@ def fsync(path: Path) -> None:
 
 
 def can_write(path: Path, *, is_dir: bool = False) -> bool:
-    """Whether a file, or files in a folder, can be written there; missing folders are made."""
-    there = next(place for place in (path, *path.absolute().parents) if place.exists())
-    is_right = there.is_dir() if is_dir or there != path else there.is_file()
-    return is_right and os.access(there, os.W_OK)
+    """Return whether ``path`` is writable, assuming that missing parents will be created."""
+    existing = next(target for target in (path, *path.absolute().parents) if target.exists())
+    has_expected_type = existing.is_dir() if is_dir or existing != path else existing.is_file()
+    return has_expected_type and os.access(existing, os.W_OK)
 
 
 def check_writable(path: Path, *, is_dir: bool = False) -> None:
-    """Raise :class:`FedkdError` where a file that the user has named cannot be written."""
+    """Raise :class:`FedkdError` if a user-supplied output path is not writable."""
     if not can_write(path, is_dir=is_dir):
-        kind = "folder" if is_dir else "file"
-        relation = f"be a {kind} that can be written"
-        raise FedkdError(expected(kind, str(path), relation, "another name"))
+        message = f"Cannot write to the {'directory' if is_dir else 'file'} $value."
+        raise FedkdError(message, value=str(path), code="not_writable", hint="Choose another path.")
 
 
 def write_text(path: Path, text: str) -> None:
     """Write a UTF-8 file atomically."""
-    with _new_version(path) as file:
-        _to_disk(file, text.encode())
+    with _atomic_open(path) as file:
+        _write_and_sync(file, text.encode())
 
 
 def write_secret(path: Path, data: bytes) -> None:
-    """Write a file that only its owner may read from its first byte on, atomically."""
-    with _new_version(path, 0o600) as file:
-        _to_disk(file, data)
+    """Atomically write a file that is created with owner-only permissions (0600)."""
+    with _atomic_open(path, 0o600) as file:
+        _write_and_sync(file, data)
 
 
 def write_json(path: Path, value: Any) -> None:
@@ -164,12 +159,12 @@ def write_json(path: Path, value: Any) -> None:
 
 
 def read_json(path: Path) -> Any:
-    """Return the value of a JSON file, which must be there and whole."""
+    """Read a JSON file."""
     return json.loads(path.read_text(encoding="utf-8"))
 
 
 def read_json_or_none(path: Path) -> Any:
-    """Return the value of a JSON file, or None where it is missing or broken."""
+    """Read a JSON file, or return None if it is missing or malformed."""
     try:
         return read_json(path)
     except (OSError, ValueError, RecursionError):
@@ -177,7 +172,7 @@ def read_json_or_none(path: Path) -> Any:
 
 
 def read_text_or_none(path: Path) -> str | None:
-    """Return the text of a file, or None where it is missing or no UTF-8."""
+    """Read a text file, or return None if it is missing or not valid UTF-8."""
     try:
         return path.read_text(encoding="utf-8")
     except (OSError, ValueError):
@@ -186,10 +181,10 @@ def read_text_or_none(path: Path) -> str | None:
 
 @contextmanager
 def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
-    """Hold the lock of this name while the block runs.
+    """Hold an exclusive interprocess lock on ``path``, and delete the lock file afterward.
 
-    The file names who holds it and is gone afterwards. A process that dies holds nothing, whatever
-    it left behind. Where another holds it: wait, or raise BlockingIOError with that other's name.
+    The lock is released if the process dies. If it is taken and ``wait`` is false, this raises
+    ``BlockingIOError`` with the owner's process ID and command line.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     while True:
@@ -198,9 +193,10 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
                 fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError as error:
                 file.seek(0)
-                raise BlockingIOError(error.errno, file.read().strip() or "another") from None
-            if not _is_at(file, path):
-                continue  # its last holder has removed it meanwhile
+                owner = file.read().strip() or "another process"
+                raise BlockingIOError(error.errno, owner) from None
+            if not _is_same_file(file, path):
+                continue  # the previous owner deleted the file while we were waiting
             file.truncate(0)
             file.write(f"process {os.getpid()}: {' '.join(sys.argv)[:200]}\n")
             file.flush()
@@ -211,7 +207,7 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
             return
 
 
-def _is_at(file: IO[str], path: Path) -> bool:
+def _is_same_file(file: IO[str], path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
     except FileNotFoundError:
@@ -220,7 +216,7 @@ def _is_at(file: IO[str], path: Path) -> bool:
 
 def write_arrays(path: Path, arrays: Mapping[str, AnyArray]) -> None:
     """Write an npz file of named arrays atomically."""
-    with _new_version(path) as file:
+    with _atomic_open(path) as file:
         np.savez_compressed(file, allow_pickle=False, **dict(arrays))
 
 
@@ -228,19 +224,19 @@ def read_arrays(path: Path) -> dict[str, GenericArray]:
     """Return the arrays of an npz file by name."""
     loaded = np.load(path, allow_pickle=False)
     if isinstance(loaded, np.ndarray):
-        raise ValueError("it holds one array without a name, as np.save writes it")
+        raise ValueError("the file was written with np.save instead of np.savez")
     with loaded as arrays:
         return {name: arrays[name] for name in arrays.files}
 
 
 def write_array(path: Path, array: AnyArray) -> None:
     """Write an npy file atomically."""
-    with _new_version(path) as file:
+    with _atomic_open(path) as file:
         np.save(file, array, allow_pickle=False)
 
 
 def append_jsonl(path: Path, record: Mapping[str, Any]) -> None:
-    """Append a record as a line of JSON; a line that a kill has cut short is closed first."""
+    """Append a record to a JSON Lines file, first terminating any line truncated by a crash."""
     path.parent.mkdir(parents=True, exist_ok=True)
     line = json.dumps(dict(record), ensure_ascii=False).encode() + b"\n"
     with path.open("ab+") as file:
@@ -252,10 +248,7 @@ def append_jsonl(path: Path, record: Mapping[str, Any]) -> None:
 
 
 def read_jsonl(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the records of a file of JSON lines, none where it is missing.
-
-    Lines that a kill has cut short are skipped.
-    """
+    """Yield the records of a JSON Lines file, if it exists, skipping truncated lines."""
     if not path.is_file():
         return
     with path.open(encoding="utf-8") as file:
@@ -267,7 +260,7 @@ def read_jsonl(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def write_rows(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
-    """Write columns of one length as JSON lines, a line a row."""
+    """Write columns of equal length as JSON Lines, one row per line."""
     names, encode = list(columns), json.JSONEncoder(ensure_ascii=False).encode
     rows = zip(*columns.values(), strict=True)
     lines = (encode(dict(zip(names, row, strict=True))) for row in rows)
@@ -275,15 +268,15 @@ def write_rows(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
 
 
 def count_rows(path: Path) -> int:
-    """Return how many rows :func:`read_rows` would give, without reading what they hold."""
+    """Count the rows of a JSON Lines file without parsing them."""
     with path.open("rb") as file:
         return sum(1 for _ in file)
 
 
 def read_rows(path: Path, *, missing_ok: bool = False) -> dict[str, list[Any]]:
-    """Return the columns of a file that :func:`write_rows` wrote; none where it has no rows.
+    """Read the columns written by :func:`write_rows`.
 
-    With ``missing_ok`` a file that is not there has none either.
+    The result is empty if the file is empty, or if it is missing and ``missing_ok`` is set.
     """
     columns: dict[str, list[Any]] = {}
     if missing_ok and not path.is_file():

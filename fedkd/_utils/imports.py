@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 
 
 def import_optional(name: str, extra: str) -> Any:
@@ -13,5 +13,5 @@ def import_optional(name: str, extra: str) -> Any:
     try:
         return import_module(name)
     except ImportError as error:
-        remedy = f'pip install "fedkd[{extra}]"'
-        raise ModelError(expected("package", name, "be installed", remedy)) from error
+        message, hint = "Package $value is not installed.", f'Run `pip install "fedkd[{extra}]"`.'
+        raise ModelError(message, value=name, code="missing_package", hint=hint) from error

@@ -1,4 +1,4 @@
-"""Functions in machine code, kept on disk from one process to the next where there is a folder."""
+"""Numba JIT compilation with an on-disk cache."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from numba import njit
 
 
 def jit_compile(function: Callable[..., Any], *, fastmath: bool = False) -> Callable[..., Any]:
-    """Return a function that Numba compiles at its first call, and that divides as numpy does.
+    """JIT-compile a function on its first call, with NumPy semantics for division by zero.
 
-    Whoever may write neither to the installed package nor to a home folder, as in many containers,
-    waits for it anew in every process, unless ``NUMBA_CACHE_DIR`` names a folder.
+    If neither the package nor the home directory is writable, as in many containers, every process
+    recompiles the function unless ``NUMBA_CACHE_DIR`` is set.
 
     Args:
-        function: to be compiled. Arithmetic on whole rows takes Numba many times as long as a loop.
-        fastmath: whether sums may be taken in another order.
+        function: The kernel. Explicit loops are much faster in Numba than array expressions.
+        fastmath: Allow reordering of floating-point operations.
     """
     compiled: Callable[..., Any]
     options: dict[str, Any] = {"nogil": True, "error_model": "numpy", "fastmath": fastmath}
     try:
         compiled = njit(cache=True, **options)(function)
-    except RuntimeError:  # no folder to keep it in
+    except RuntimeError:  # no writable cache directory
         compiled = njit(**options)(function)
     return compiled

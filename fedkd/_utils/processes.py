@@ -1,4 +1,4 @@
-"""Ends processes of other programs, with all that they have started."""
+"""Termination of external processes and their descendants."""
 
 from __future__ import annotations
 
@@ -9,54 +9,51 @@ from contextlib import suppress
 import psutil
 
 STOP_TIMEOUT = 15.0
-_POLL = 0.02
+_POLL_INTERVAL = 0.02
 
 
 def terminate_tree(process: psutil.Process) -> None:
-    """End a process, then what it has started and left; children in sessions of their own too."""
-    family = {process, *_offspring(process)}
-    _quietly(process.terminate)
+    """Terminate a process and then its descendants, including those in other sessions."""
+    tree = {process, *_descendants(process)}
+    _ignore_if_exited(process.terminate)
     wait_for_exit([process])
-    # What was left may have started something since.
-    family |= {child for member in family for child in _offspring(member)}
-    for member in family - {process}:
-        _quietly(member.terminate)
-    stubborn = wait_for_exit(family)
-    for member in stubborn:
-        _quietly(member.kill)
-    wait_for_exit(stubborn)
+    # Surviving descendants may have spawned new processes in the meantime.
+    tree |= {child for member in tree for child in _descendants(member)}
+    for member in tree - {process}:
+        _ignore_if_exited(member.terminate)
+    survivors = wait_for_exit(tree)
+    for member in survivors:
+        _ignore_if_exited(member.kill)
+    wait_for_exit(survivors)
 
 
 def wait_for_exit(
     processes: Collection[psutil.Process], timeout: float = STOP_TIMEOUT
 ) -> list[psutil.Process]:
-    """Wait until processes have ended, for so many seconds at most; return those that have not."""
-    end = time.monotonic() + timeout
-    while (alive := list(filter(is_alive, processes))) and time.monotonic() < end:
-        time.sleep(_POLL)
+    """Wait up to ``timeout`` seconds for processes to exit, and return those still running."""
+    deadline = time.monotonic() + timeout
+    while (alive := list(filter(is_alive, processes))) and time.monotonic() < deadline:
+        time.sleep(_POLL_INTERVAL)
     for process in set(processes).difference(alive):
         with suppress(psutil.Error):
-            process.wait(0)  # takes note of children of our own
+            process.wait(0)  # reaps the process if it is our child
     return alive
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """Whether a process has not ended.
-
-    One that only waits for its parent to take note has: in a container the parent may never.
-    """
+    """Return whether a process is running and not a zombie, which a container may never reap."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
 
 
-def _offspring(process: psutil.Process) -> list[psutil.Process]:
+def _descendants(process: psutil.Process) -> list[psutil.Process]:
     with suppress(psutil.NoSuchProcess):
         return process.children(recursive=True)
     return []
 
 
-def _quietly(action: Callable[[], None]) -> None:
+def _ignore_if_exited(action: Callable[[], None]) -> None:
     with suppress(psutil.NoSuchProcess):
         action()

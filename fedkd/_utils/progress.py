@@ -1,6 +1,4 @@
-"""Progress of long work: a bar on a terminal, a line now and then elsewhere, or nothing.
-
-Of every stage of a run one line stays.
+"""Progress reporting: bars on a terminal, periodic log lines otherwise.
 
 >>> with disable_progress():
 ...     list(track([1, 2, 3], "Counting"))
@@ -13,7 +11,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager, suppress
-from types import TracebackType
 from typing import TYPE_CHECKING, Self, TextIO, TypeVar
 
 if TYPE_CHECKING:
@@ -21,18 +18,18 @@ if TYPE_CHECKING:
     from rich.progress import TaskID
 
 T = TypeVar("T")
-LogFunction = Callable[[str], None]  # takes a line that tells a user how far the work is
+LogFunction = Callable[[str], None]  # receives progress messages for the user
 
 BAR_DELAY_SECONDS = 2.0
 LOG_INTERVAL_SECONDS = 10.0
 
 
 class ProgressDisplay:
-    """Where all work of a process shows its progress: bars on a terminal, lines elsewhere.
+    """Output target shared by all progress bars and progress messages of a process.
 
     Args:
-        stream: where to write; standard error when absent, never standard output.
-        clock: the time in seconds.
+        stream: Output stream. Defaults to standard error.
+        clock: Function that returns the current time in seconds.
     """
 
     def __init__(
@@ -46,20 +43,13 @@ class ProgressDisplay:
 
     @property
     def num_bars(self) -> int:
-        """How many bars are on the terminal."""
+        """Number of progress bars currently displayed."""
         return 0 if self._bars is None else len(self._bars.tasks)
 
     def draw_bar(self, bar: TaskID | None, text: str, completed: int, total: int | None) -> TaskID:
-        """Draw a bar and return its id.
-
-        Args:
-            bar: its id; None draws a new one.
-            text: what stands beside it.
-            completed: steps that are done.
-            total: all steps, None where that is not known.
-        """
+        """Update a progress bar, or create one if ``bar`` is None, and return its ID."""
         if self._bars is None:
-            from rich.console import Console  # noqa: PLC0415  # most work ends before a bar
+            from rich.console import Console  # noqa: PLC0415  # short tasks never need it
             from rich.progress import Progress as RichProgress  # noqa: PLC0415
 
             console = Console(file=self._stream or sys.stderr)
@@ -71,7 +61,7 @@ class ProgressDisplay:
         return bar
 
     def remove_bar(self, bar: TaskID) -> None:
-        """Take a bar away; the last one gives the terminal back."""
+        """Remove a progress bar, and stop the live display if it was the last one."""
         if self._bars is not None:
             self._bars.remove_task(bar)
             if not self._bars.tasks:
@@ -79,13 +69,13 @@ class ProgressDisplay:
                 self._bars = None
 
     def write_throttled(self, text: str) -> None:
-        """Write a line, unless there was one in the last ten seconds."""
+        """Write a line unless one was written in the last ``LOG_INTERVAL_SECONDS``."""
         if self.clock() - self._last_line >= LOG_INTERVAL_SECONDS:
             self._last_line = self.clock()
             self._print(text)
 
     def write_persistent(self, text: str) -> None:
-        """Write a line that stays, above the bars of a terminal."""
+        """Write a permanent line above any progress bars."""
         self._last_line = self.clock()
         if self._bars is None:
             self._print(text)
@@ -93,11 +83,11 @@ class ProgressDisplay:
             self._bars.console.print(text, markup=False, highlight=False)
 
     def _print(self, text: str) -> None:
-        with suppress(OSError):  # a log on a full disk ends no training
+        with suppress(OSError):  # logging to a full disk must not abort training
             print(text, file=self._stream or sys.stderr, flush=True)
 
     def is_terminal(self) -> bool:
-        """Return whether bars can be drawn."""
+        """Return whether the output stream is a terminal."""
         return (self._stream or sys.stderr).isatty()
 
 
@@ -105,14 +95,14 @@ _DISPLAY = ProgressDisplay()
 
 
 def announce(text: str) -> None:
-    """Write a line on standard error about work that will take long, unless all is silent."""
+    """Announce a slow operation on standard error, unless progress output is disabled."""
     if not _DISPLAY.muted:
         print(text, file=sys.stderr, flush=True)
 
 
 @contextmanager
 def disable_progress() -> Iterator[None]:
-    """Show no progress inside the ``with`` block, in this thread or any other."""
+    """Disable progress output in all threads inside the ``with`` block."""
     _DISPLAY.muted += 1
     try:
         yield
@@ -122,7 +112,7 @@ def disable_progress() -> Iterator[None]:
 
 @contextmanager
 def spinner(text: str) -> Iterator[None]:
-    """Show a text on a terminal until the block, which has no steps to count, is done."""
+    """Show a status message on a terminal while the ``with`` block runs."""
     shown = sys.stderr.isatty() and not _DISPLAY.muted
     if shown:
         print(f"{text} …", end="", file=sys.stderr, flush=True)
@@ -134,21 +124,19 @@ def spinner(text: str) -> Iterator[None]:
 
 
 def log_stage(name: str, seconds: float, *, display: ProgressDisplay = _DISPLAY) -> None:
-    """Write the line that stays of a stage of a run: how long it took, and its name."""
+    """Print the duration and name of a completed stage of a run."""
     if not display.muted:
         display.write_persistent(f"{seconds:8.1f} s  {name}")
 
 
 class Progress:
-    """Counts the steps of some work, and shows them once it takes over two seconds.
-
-    It is a context manager; on a terminal its bar vanishes at the end, and a stage leaves a line.
+    """Context manager that counts steps and shows progress after ``BAR_DELAY_SECONDS``.
 
     Args:
-        label: what the work is called; None shows nothing.
-        total: number of steps, None where it is not known.
-        stage: whether the work is a stage, of which a line stays.
-        display: where to show them.
+        label: Task description. None disables the output.
+        total: Total number of steps, if known.
+        stage: Print a permanent line with the duration when the task succeeds.
+        display: Output target.
     """
 
     def __init__(
@@ -171,12 +159,7 @@ class Progress:
         self._start = self._display.clock()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
         if self._bar is not None:
             self._display.remove_bar(self._bar)
             self._bar = None
@@ -185,7 +168,7 @@ class Progress:
             log_stage(self._label, seconds, display=self._display)
 
     def advance(self, steps: int = 1, postfix: str = "") -> None:
-        """Count ``steps`` more; ``postfix`` is shown beside the count."""
+        """Advance the counter by ``steps`` and show ``postfix`` next to it."""
         self._done += steps
         seconds = self._display.clock() - self._start
         if self._label is None or self._display.muted or seconds < BAR_DELAY_SECONDS:
@@ -202,7 +185,7 @@ class Progress:
 def track(
     items: Iterable[T], label: str | None, *, display: ProgressDisplay = _DISPLAY
 ) -> Iterator[T]:
-    """Yield ``items`` in order and show how many are done, as :class:`Progress` does."""
+    """Iterate over ``items`` while showing a :class:`Progress` bar."""
     total = len(items) if isinstance(items, Sized) else None
     with Progress(label, total, display=display) as progress:
         for item in items:

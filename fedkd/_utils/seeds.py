@@ -1,4 +1,4 @@
-"""Every random draw of a run, named by who draws it and what for."""
+"""Deterministic derivation of random seeds from the run seed, client, round and purpose."""
 
 from __future__ import annotations
 
@@ -29,26 +29,26 @@ def seed_material(*names: str) -> bytes:
 
 
 def derive_seed(run_seed: int, client: str, round_index: int, purpose: str) -> int:
-    """Return the 63-bit seed of one draw.
+    """Derive the 63-bit seed of one random stream.
 
-    Hashing the four names instead of advancing a shared generator makes a draw independent of the
-    order, the process and the machine in which clients happen to run.
+    Hashing the arguments, instead of advancing a shared generator, makes the stream independent of
+    the order, process and machine in which clients run.
 
     Args:
-        run_seed: the run's seed.
-        client: who draws, by name; "" for the run itself, "server" for the server.
-        round_index: number of the round, or of the attempt; 0 where there is only one.
-        purpose: what the draw is for.
+        run_seed: Seed of the run.
+        client: Client name, "server" for the server, or "" for a stream shared by the whole run.
+        round_index: Index of the round or attempt, or 0 if there is only one.
+        purpose: Name of the stream, such as "partition".
     """
     material = seed_material(str(run_seed), client, str(round_index), purpose)
     return int.from_bytes(hashlib.sha256(material).digest()[:8], "big") >> 1
 
 
 def make_rng(run_seed: int, client: str, round_index: int, purpose: str) -> np.random.Generator:
-    """Return a numpy generator seeded by :func:`derive_seed`, of the same arguments."""
+    """Return a NumPy generator seeded with :func:`derive_seed`."""
     return np.random.default_rng(derive_seed(run_seed, client, round_index, purpose))
 
 
 def teacher_seed(run_seed: int, client: str) -> int:
-    """Return the seed of a client's teacher: of its weights, or of the examples that it is shown."""
+    """Return the seed for a client's teacher: its weights, or its few-shot examples."""
     return derive_seed(run_seed, client, 0, "teacher")

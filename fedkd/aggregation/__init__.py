@@ -1,5 +1,1 @@
-"""One distribution a row out of many teachers' answers.
-
-``blocks`` reads the answers, ``weights`` says how much each teacher counts, ``means`` and
-``barycenter`` make one distribution of them.
-"""
+"""Aggregation of teacher predictions: weighting, averaging, prior correction and robustness."""

@@ -1,4 +1,4 @@
-"""Wasserstein barycenters of the teachers, computed once for an intake and kept beside it."""
+"""Wasserstein barycenters of teacher predictions, cached on disk."""
 
 from __future__ import annotations
 
@@ -15,24 +15,18 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.transport.barycenter import barycenter
 
 CACHE_DIR = ".barycenters"
-CACHE_VERSION = 4  # of the solver: another one must not find the old answers
+CACHE_VERSION = 4  # increment when the solver changes, to invalidate cached results
 
 
 def cached_barycenters(
     predictions: TeacherPredictions, weighting: WeightingScheme, cost: Tensor, epsilon: float
 ) -> tuple[Tensor, int]:
-    """Return the teachers' barycenter on every row, from an earlier call's file if there is one.
+    """Compute the teachers' barycenter for each sample, or load it from the cache.
 
-    Args:
-        predictions: the teachers' answers; their digest is part of the file's name.
-        weighting: how much each teacher counts.
-        cost: ground cost between labels, (labels, labels) float64.
-        epsilon: entropic regularization, in the unit of the cost.
-
-    Returns:
-        The barycenters, (rows, labels) float32, and how many rows had not converged.
+    Same as :func:`fedkd.transport.barycenter.barycenter`, except that the result is float32.
     """
-    path = predictions.folder / CACHE_DIR / f"{_digest(predictions, cost, epsilon, weighting)}.npz"
+    key = _hash(predictions, cost, epsilon, weighting)
+    path = predictions.folder / CACHE_DIR / f"{key}.npz"
     if path.is_file():
         with np.load(path, allow_pickle=False) as arrays:
             return torch.from_numpy(arrays["probs"]), int(arrays["unconverged"])
@@ -51,18 +45,17 @@ def cached_barycenters(
     return result, unconverged
 
 
-def _digest(predictions: TeacherPredictions, cost: Tensor, epsilon: float, weighting: str) -> str:
-    """Return a digest of all that the barycenters depend on."""
-    digest = hashlib.sha256(
+def _hash(predictions: TeacherPredictions, cost: Tensor, epsilon: float, weighting: str) -> str:
+    hasher = hashlib.sha256(
         f"{CACHE_VERSION} {weighting} {epsilon!r} {predictions.content_hash()}".encode()
     )
-    view = (
+    arrays = (
         predictions.client_sizes,
         predictions.bias,
         predictions.mask,
         predictions.prior_factors,
         predictions.trust_weights,
     )
-    for part in (*view, cost.numpy()):
-        digest.update(b"none" if part is None else np.ascontiguousarray(part).tobytes())
-    return digest.hexdigest()[:24]
+    for part in (*arrays, cost.numpy()):
+        hasher.update(b"none" if part is None else np.ascontiguousarray(part).tobytes())
+    return hasher.hexdigest()[:24]

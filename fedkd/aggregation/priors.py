@@ -1,13 +1,9 @@
-"""Taking a teacher's prior out of its answers, and what the server reads in place of them.
+"""Class prior correction of teacher predictions, and application of ``[aggregation]`` settings.
 
-Teachers that are weak, or that saw few labels, fall back on the label shares of their own rows, and
-their average more so. Dividing each teacher's answers by its prior mends that with what the server
-has anyway:
-
-    p'_k(c|x) ∝ p_k(c|x) / π_k(c)^e
-
-π_k is the mean answer over the whole transfer set, or the answer to text without content
-("contextual calibration", Zhao et al., ICML 2021). This is post-processing of what was released.
+Weak teachers and teachers trained on non-IID data are biased toward their local class distribution.
+Prior correction with strength e divides it out: p'_k(c|x) ∝ p_k(c|x) / π_k(c)^e. The prior π_k is
+the teacher's mean prediction on the transfer set, or its prediction on content-free text
+(contextual calibration, Zhao et al., ICML 2021). This only post-processes released values.
 """
 
 from __future__ import annotations
@@ -23,9 +19,9 @@ from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 
-PSEUDO_COUNT = 1.0  # that smooth a prior
-MIN_PSEUDO_COUNT = 0.25  # of a label that a teacher hardly ever answers
-MAX_ACCURACY_DROP = 0.0025  # of expected accuracy
+PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class
+MIN_PSEUDO_COUNT = 0.25  # for classes that a teacher almost never predicts
+MAX_ACCURACY_DROP = 0.0025  # tolerated loss of estimated accuracy when tuning the strength
 MIN_STRENGTH_STEP = 1 / 32
 
 
@@ -34,21 +30,16 @@ def apply_aggregation_config(
     aggregation: AggregationConfig,
     agreement_scores: AgreementScores | None = None,
 ) -> TeacherPredictions:
-    """Return the intake as methods shall read it: without priors, robust, no client too heavy.
+    """Apply abstention, robust aggregation, weight capping and prior correction to predictions.
 
-    Args:
-        predictions: all answers on the transfer set, as they came.
-        aggregation: the scenario's ``[aggregation]``, or a method's own.
-        agreement_scores: of these teachers, where it is known already; some rules need it.
+    Returns a view of ``predictions``. ``agreement_scores`` are computed if needed and not given.
     """
     if aggregation.abstain == "density-ratio":
-        assert predictions.density_ratios is not None
-        # Of mean 1, so that no client counts for more by telling larger ratios.
-        predictions = replace(
-            predictions,
-            trust_weights=predictions.density_ratios
-            / predictions.density_ratios.mean(axis=1, keepdims=True),
-        )
+        ratios = predictions.density_ratios
+        assert ratios is not None
+        # Normalize to mean 1, so that a client cannot gain weight by inflating its ratios.
+        ratios = ratios / ratios.mean(axis=1, keepdims=True)
+        predictions = replace(predictions, trust_weights=ratios)
     match aggregation.robust:
         case "agreement" | "expguard" as rule:
             agreement_scores = agreement_scores or compute_agreement_scores(
@@ -58,34 +49,29 @@ def apply_aggregation_config(
             if predictions.trust_weights is not None:
                 trust = predictions.trust_weights * trust[:, None]
             predictions = replace(predictions, trust_weights=trust)
-        case center:
-            predictions = replace(predictions, robust=center)
-    predictions = replace(
-        predictions,
-        client_sizes=cap_client_sizes(predictions.client_sizes, aggregation.max_client_weight),
-    )
+        case estimator:
+            predictions = replace(predictions, robust=estimator)
+    sizes = cap_client_sizes(predictions.client_sizes, aggregation.max_client_weight)
+    predictions = replace(predictions, client_sizes=sizes)
     strength = aggregation.prior_strength
     if aggregation.prior_correction != "none" and strength:
-        priors = (
-            predictions.bias
-            if aggregation.prior_correction == "bias"
-            else mean_predictions(predictions)
-        )
+        use_bias = aggregation.prior_correction == "bias"
+        priors = predictions.bias if use_bias else mean_predictions(predictions)
         assert priors is not None
         if strength == "tuned":
             strength = tune_prior_strength(predictions, priors)
         if strength:
-            gains = prior_correction_factors(priors, strength, predictions.num_samples)
-            predictions = replace(predictions, prior_factors=gains, prior_strength=strength)
+            factors = prior_correction_factors(priors, strength, predictions.num_samples)
+            predictions = replace(predictions, prior_factors=factors, prior_strength=strength)
     return predictions
 
 
 def apply_same_aggregation(
     predictions: TeacherPredictions, reference: TeacherPredictions
 ) -> TeacherPredictions | None:
-    """Return answers on other texts as ``reference`` reads those on the transfer set.
+    """Apply the weights and corrections fitted on ``reference`` to another dataset's predictions.
 
-    None where one of its teachers gave none: what the others say is another ensemble.
+    Returns None if a teacher of ``reference`` is missing, since the ensemble would differ.
     """
     if not set(reference.clients) <= set(predictions.clients):
         return None
@@ -108,63 +94,61 @@ def apply_same_aggregation(
 
 
 def mean_predictions(predictions: TeacherPredictions) -> Float64Array:
-    """Return each teacher's mean answer over the rows that it answered, (teachers, labels)."""
+    """Average each teacher's available predictions, shape (num_teachers, num_classes)."""
     sums = np.zeros((len(predictions.clients), predictions.num_classes))
     for rows in chunk_slices(predictions):
-        answered = predictions.read_mask(rows)
-        for number, probs in enumerate(read_teachers(predictions, rows)):
-            sums[number] += answered[number] @ probs
+        mask = predictions.read_mask(rows)
+        for index, probs in enumerate(read_teachers(predictions, rows)):
+            sums[index] += mask[index] @ probs
     return np.asarray(sums / sums.sum(axis=1, keepdims=True), np.float64)
 
 
 def prior_correction_factors(
     priors: Float64Array, strength: float, num_samples: int
 ) -> Float64Array:
-    """Return the factors π^−e of probabilities that take a part of the priors out.
+    """Return the factors π^−strength that remove class priors π from probabilities.
 
-    A prior is smoothed by one row that is spread over all labels. A label with less than one answer
-    in all rows is smoothed by as much as it has: what a sure teacher whispers about a label that it
-    never learned is still louder where the label is right.
+    Priors are smoothed with one pseudo-count per class. Classes with an expected count below 1 get
+    a smaller pseudo-count, because even tiny probabilities of unseen classes are informative.
 
     Args:
-        priors: π, (teachers, labels) or one teacher's (labels,).
-        strength: e, from 0 to 1.
-        num_samples: how many answers a prior is the mean of.
+        priors: Class priors, shape (num_teachers, num_classes) or (num_classes,).
+        strength: Exponent of the correction, from 0 (none) to 1 (full).
+        num_samples: Number of predictions that the priors were estimated from.
     """
-    answers = num_samples * priors
-    smoothed = answers + np.clip(answers, MIN_PSEUDO_COUNT, PSEUDO_COUNT)
+    counts = num_samples * priors
+    smoothed = counts + np.clip(counts, MIN_PSEUDO_COUNT, PSEUDO_COUNT)
     return np.asarray(
         (smoothed / (num_samples + PSEUDO_COUNT * priors.shape[-1])) ** -strength, np.float64
     )
 
 
 def tune_prior_strength(predictions: TeacherPredictions, priors: Float64Array) -> float:
-    """Return the largest strength that should cost next to no accuracy, found without labels.
+    """Find the strongest prior correction that preserves the estimated accuracy, without labels.
 
-    The favourite labels of the corrected mixture are judged by the teachers themselves, as they
-    would answer with one prior, ρ, the mean of all their answers: the mixture of p_k(c|x) ρ(c) /
-    π_k(c) says how likely each label is to be right. Rare labels gain most from a strong correction
-    and pay for it with frequent ones, so e grows until the expected accuracy is ``MAX_ACCURACY_DROP``
-    below that without correction. Where labels are about equally frequent it grows to 1.
+    Accuracy is estimated against the mixture of p_k(c|x) ρ(c) / π_k(c), in which each teacher's
+    prior is replaced with the ensemble's mean prediction ρ. Correction helps rare classes at the
+    expense of frequent ones, so bisection limits the estimated loss to ``MAX_ACCURACY_DROP``. The
+    result is 1 if the classes are roughly balanced.
 
     Args:
-        predictions: all answers on the transfer set, uncorrected.
-        priors: π, (teachers, labels).
+        predictions: Uncorrected teacher predictions on the transfer set.
+        priors: Class priors π, shape (num_teachers, num_classes).
     """
     rows = np.arange(predictions.num_samples)
     uncorrected = mixture(predictions)
-    shared = uncorrected.mean(axis=0, dtype=np.float64)
+    ensemble_prior = uncorrected.mean(axis=0, dtype=np.float64)
     full = prior_correction_factors(priors, 1.0, predictions.num_samples)
-    judge = mixture(replace(predictions, prior_factors=full * shared))
+    posterior = mixture(replace(predictions, prior_factors=full * ensemble_prior))
 
     def expected_accuracy(probs: Float32Array) -> float:
-        return float(judge[rows, probs.argmax(axis=1)].mean(dtype=np.float64))
+        return float(posterior[rows, probs.argmax(axis=1)].mean(dtype=np.float64))
 
-    least = expected_accuracy(uncorrected) - MAX_ACCURACY_DROP
+    threshold = expected_accuracy(uncorrected) - MAX_ACCURACY_DROP
 
     def is_safe(strength: float) -> bool:
-        gains = prior_correction_factors(priors, strength, predictions.num_samples)
-        return expected_accuracy(mixture(replace(predictions, prior_factors=gains))) >= least
+        factors = prior_correction_factors(priors, strength, predictions.num_samples)
+        return expected_accuracy(mixture(replace(predictions, prior_factors=factors))) >= threshold
 
     if is_safe(1.0):
         return 1.0
@@ -177,21 +161,20 @@ def tune_prior_strength(predictions: TeacherPredictions, priors: Float64Array) -
 
 
 def cap_client_sizes(sizes: Float64Array, max_weight: float) -> Float64Array:
-    """Return the sizes of the clients, (teachers,), cut so that none has a larger share than this.
+    """Cap each client's size at the fraction ``max_weight`` of the total.
 
-    What is cut goes to the others in proportion to their sizes. Among so few clients that the limit
-    cannot hold, all count alike.
+    The excess is redistributed proportionally. If the cap is infeasible, all sizes become equal.
     """
     max_weight = max(max_weight, 1 / len(sizes))
     total = sizes.sum()
-    limited = np.zeros(len(sizes), bool)
-    shares = sizes / total if total > 0 else np.full(len(sizes), 1 / len(sizes))
-    while (shares > max_weight * (1 + 1e-12)).any():
-        limited |= shares > max_weight
-        rest = 1 - max_weight * limited.sum()
-        others = shares[~limited].sum()
+    capped = np.zeros(len(sizes), bool)
+    weights = sizes / total if total > 0 else np.full(len(sizes), 1 / len(sizes))
+    while (weights > max_weight * (1 + 1e-12)).any():
+        capped |= weights > max_weight
+        rest = 1 - max_weight * capped.sum()
+        others = weights[~capped].sum()
         if others <= 0:
-            shares = np.where(limited, max_weight, rest / max(1, (~limited).sum()))
+            weights = np.where(capped, max_weight, rest / max(1, (~capped).sum()))
             break
-        shares = np.where(limited, max_weight, shares * rest / others)
-    return np.asarray(shares * total if limited.any() else sizes, np.float64)
+        weights = np.where(capped, max_weight, weights * rest / others)
+    return np.asarray(weights * total if capped.any() else sizes, np.float64)

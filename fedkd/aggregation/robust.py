@@ -1,13 +1,12 @@
-"""Combinations of the teachers that few bad ones cannot spoil.
+"""Byzantine-robust aggregation of teacher predictions.
 
-Two kinds: centers that stand in place of the weighted mean of a row (``median``, ``trimmed-mean``,
-``geometric-median``), and factors of the teachers' weights, drawn from all rows before any target
-is made, which serve every method (``agreement``, ``expguard``).
+Robust estimators (``median``, ``trimmed-mean``, ``geometric-median``) replace the weighted mean.
+They break down if attackers have half of a sample's *weight*, or more than the trimmed fraction.
 
-A center breaks only where bad teachers have enough *weight* on a row: half of it, or the trimmed
-share. The factors count clients, whatever size they claim: ``expguard`` holds while most of them
-are honest, ``agreement`` while fewer than a third attack together. Of two teachers nobody can say
-which one is bad: then every rule is the mean.
+Trust weights (``agreement``, ``expguard``) rescale the teacher weights and work with any method.
+They ignore reported dataset sizes: ``expguard`` needs an honest majority of clients, ``agreement``
+fewer than a third colluding. Two teachers are too few to identify an attacker, so no rule then
+protects better than the mean.
 """
 
 from __future__ import annotations
@@ -23,83 +22,77 @@ from fedkd.aggregation.weights import WeightingScheme
 from fedkd.protocol.predictions import TeacherPredictions
 
 RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
-TRIM_FRACTION = 0.2  # of the weight, at either end
-TOLERANCE = 1e-3  # a geometric median's mean distance is at most this above the smallest
-OUTLIER_THRESHOLD = 5.0  # standard deviations below the usual agreement
-LOW_AGREEMENT, MIN_AGREEMENT = (
-    0.7,
-    0.05,
-)  # shares of it: nobody above is an outsider, everybody below
-STEP = 3.0  # of ExpGuard, for a teacher that is as far from the center as usual
-_NEAR = 1e-4  # shorter distances count as this one, so that an answer itself can be the median
+TRIM_FRACTION = 0.2  # fraction of the total weight trimmed from each end
+TOLERANCE = 1e-3  # maximum suboptimality of the geometric median's mean distance
+OUTLIER_THRESHOLD = 5.0  # robust standard deviations below the median agreement
+LOW_AGREEMENT, MIN_AGREEMENT = 0.7, 0.05  # bounds on the outlier cutoff, relative to the median
+EXPGUARD_RATE = 3.0  # ExpGuard's η, relative to the median distance
+_MIN_DISTANCE = 1e-4  # avoids division by zero if the median coincides with a prediction
 MAX_PEERS = 500
 _MAX_STEPS = 1000
-_ALONE = 1e-6  # weight of all others, in float32
+_MIN_WEIGHT = 1e-6  # a remaining weight below this is float32 rounding error
 
 
 def robust_aggregate(rule: RobustEstimator, weights: FloatArray, probs: FloatArray) -> Float64Array:
-    """Return one distribution a row out of the teachers', (rows, labels).
+    """Aggregate teacher probabilities robustly into shape (num_samples, num_classes).
 
     Args:
-        rule: ``median`` and ``trimmed-mean`` go label by label and are made to sum to one.
-        weights: of the teachers on each row, (teachers, rows); one that weighs nothing has no vote.
-        probs: their answers, (teachers, rows, labels), strictly positive.
+        rule: Estimator. ``median`` and ``trimmed-mean`` are computed per class and renormalized.
+        weights: Teacher weights, shape (num_teachers, num_samples). Zero excludes a prediction.
+        probs: Strictly positive probabilities, shape (num_teachers, num_samples, num_classes).
     """
-    shares = np.asarray(weights / weights.sum(axis=0, dtype=np.float64), np.float64)
+    normalized = np.asarray(weights / weights.sum(axis=0, dtype=np.float64), np.float64)
     match rule:
         case "median":
-            # All but a hair is trimmed: the middle value is left, or two of them alike.
-            return _trimmed_mean(shares, probs, 0.5 - 1e-9)
+            # Trimming almost half from each end leaves the middle value, or the mean of two.
+            return _trimmed_mean(normalized, probs, 0.5 - 1e-9)
         case "trimmed-mean":
-            return _trimmed_mean(shares, probs, TRIM_FRACTION)
+            return _trimmed_mean(normalized, probs, TRIM_FRACTION)
         case "geometric-median":
-            return _geometric_median(shares, np.asarray(probs, np.float64))
+            return _geometric_median(normalized, np.asarray(probs, np.float64))
 
 
-def _trimmed_mean(shares: Float64Array, probs: FloatArray, trim: float) -> Float64Array:
-    """Return the mean, label by label, without a share ``trim`` of the weight at either end."""
+def _trimmed_mean(weights: Float64Array, probs: FloatArray, trim: float) -> Float64Array:
+    """Return the per-class mean after trimming the fraction ``trim`` of weight from each end."""
     values = np.ascontiguousarray(probs.transpose(1, 2, 0), np.float32)
-    ranked = np.ascontiguousarray(shares.T)[:, None]
-    if (shares != shares[0]).any():  # equal weights need no argsort, which dominates the cost
+    ranked = np.ascontiguousarray(weights.T)[:, None]
+    if (weights != weights[0]).any():  # equal weights need no argsort, which dominates the cost
         ranked = np.take_along_axis(ranked, values.argsort(axis=2), axis=2)
-    kept = np.diff(ranked.cumsum(axis=2).clip(trim, 1 - trim), axis=2, prepend=trim)
-    means = (kept * np.sort(values, axis=2)).sum(axis=2)
+    trimmed = np.diff(ranked.cumsum(axis=2).clip(trim, 1 - trim), axis=2, prepend=trim)
+    means = (trimmed * np.sort(values, axis=2)).sum(axis=2)
     return np.asarray(means / means.sum(axis=1, keepdims=True), np.float64)
 
 
-def _geometric_median(shares: Float64Array, probs: Float64Array) -> Float64Array:
-    """Return the distribution with the least mean distance to the teachers' (Weiszfeld 1937).
+def _geometric_median(weights: Float64Array, probs: Float64Array) -> Float64Array:
+    """Compute the geometric median by smoothed Weiszfeld iterations (Pillutla et al., 2022).
 
-    Distances are smoothed as by Pillutla, Kakade and Harchaoui (IEEE TSP 2022). A row is done when
-    the slope there, times the largest distance between distributions, is below the tolerance.
+    A sample has converged once its gradient norm times the simplex diameter is below the tolerance.
     """
-    center = np.einsum("kn,knc->nc", shares, probs)
-    moving = np.arange(len(center))
+    center = np.einsum("kn,knc->nc", weights, probs)
+    active = np.arange(len(center))
     for _ in range(_MAX_STEPS):
-        current, answers = center[moving], probs[:, moving]
-        distances = np.linalg.norm(answers - current, axis=2)
-        pull = shares[:, moving] / np.maximum(distances, _NEAR)
-        total = pull.sum(axis=0)[:, None]
-        center[moving] = np.einsum("kn,knc->nc", pull, answers) / total
-        slopes = np.linalg.norm(total * (center[moving] - current), axis=1)
-        moving = moving[slopes * np.sqrt(2) > TOLERANCE - _NEAR]
-        if not len(moving):
+        current, points = center[active], probs[:, active]
+        distances = np.linalg.norm(points - current, axis=2)
+        coefficients = weights[:, active] / np.maximum(distances, _MIN_DISTANCE)
+        total = coefficients.sum(axis=0)[:, None]
+        center[active] = np.einsum("kn,knc->nc", coefficients, points) / total
+        grad_norms = np.linalg.norm(total * (center[active] - current), axis=1)
+        active = active[grad_norms * np.sqrt(2) > TOLERANCE - _MIN_DISTANCE]
+        if not len(active):
             break
     return np.asarray(center, np.float64)
 
 
 @dataclass(frozen=True)
 class AgreementScores:
-    """How each teacher's answers go with those of the others.
+    """Agreement of each teacher with the others, used to detect outliers.
 
     Attributes:
-        agreement: the correlation between its answers and theirs that a third of the other teachers
-            reach, (teachers,) from −1 to 1. Each teacher's mean answer is subtracted first: clients
-            with unlike label shares differ in that alone, while one that answers always the same,
-            at random or wrongly agrees with nobody.
-        distance: mean L1 distance from the label-wise median of all teachers, (teachers,), 0 to 2.
-        null_std: standard deviation of a correlation between answers that have nothing in common, at
-            most: those that vary in one direction alone.
+        agreement: The 2/3 quantile of a teacher's correlations with the others, shape
+            (num_teachers,). Predictions are centered per teacher, so label skew does not lower the
+            score, but constant, random or wrong predictions do.
+        distance: Mean L1 distance (0 to 2) from the per-class median, shape (num_teachers,).
+        null_std: Upper bound on the standard deviation of the correlation of independent teachers.
     """
 
     agreement: Float64Array
@@ -108,88 +101,83 @@ class AgreementScores:
 
     @property
     def outliers(self) -> BoolArray:
-        """Who agrees much less with the others than is usual, and not by chance, (teachers,).
+        """Mask of the teachers whose agreement is significantly below the median.
 
-        Among clients that are alike a little less is much; skewed ones differ more of themselves.
+        The cutoff scales with the median absolute deviation, so it is looser for non-IID clients.
         """
-        usual = float(np.median(self.agreement))
-        deviation = 1.4826 * float(np.median(np.abs(self.agreement - usual)))
-        least = max(usual - OUTLIER_THRESHOLD * deviation, MIN_AGREEMENT * usual)
-        return self.agreement < min(least, LOW_AGREEMENT * usual, usual - 2.5 * self.null_std)
+        median = float(np.median(self.agreement))
+        deviation = 1.4826 * float(np.median(np.abs(self.agreement - median)))
+        cutoff = max(median - OUTLIER_THRESHOLD * deviation, MIN_AGREEMENT * median)
+        return self.agreement < min(cutoff, LOW_AGREEMENT * median, median - 2.5 * self.null_std)
 
     def trust_weights(self, rule: Literal["agreement", "expguard"]) -> Float64Array:
-        """Return factors of the teachers' weights, (teachers,).
+        """Return a multiplier for each teacher's weight, shape (num_teachers,).
 
-        ``agreement`` leaves the outsiders out. ``expguard`` is exp(−η Σ_x ‖p_k(x) − center(x)‖₁)
-        (Roux, Zimmer and Pokutta, ICLR 2025); its η suits the usual distance, whatever the number
-        of rows.
+        ``agreement`` gives outliers weight 0. ``expguard`` is exp(−η Σ_x ‖p_k(x) − median(x)‖₁)
+        (Roux, Zimmer and Pokutta, ICLR 2025), with η scaled by the teachers' median distance.
         """
         if rule == "agreement":
             return np.where(self.outliers, 0.0, 1.0)
-        usual = float(np.median(self.distance))
+        median = float(np.median(self.distance))
         excess = self.distance - self.distance.min()
-        return np.asarray(np.exp(-STEP * excess / usual) if usual > 0 else np.ones(len(excess)))
+        return np.asarray(
+            np.exp(-EXPGUARD_RATE * excess / median) if median > 0 else np.ones(len(excess))
+        )
 
 
 def leave_one_out_influence(
     predictions: TeacherPredictions, weighting: WeightingScheme
 ) -> Float64Array:
-    """Return how far the mixture of all teachers moves without each of them, (teachers,), 0 to 1.
+    """Return each teacher's leave-one-out influence on the ensemble, from 0 to 1.
 
-    That is the total variation, mean over rows, between Σ_j w_j p_j and the same without teacher k,
-    whose weights are made to sum to one again. A row that nobody else answered becomes uniform.
+    This is the mean total variation distance between the weighted means with and without the
+    teacher. If no other teacher predicted a sample, the mean without it is uniform.
     """
-    moved = np.zeros(len(predictions.clients))
+    influence = np.zeros(len(predictions.clients))
     for probs, weights in iter_chunks(predictions, weighting):
         center = np.einsum("kn,knc->nc", weights, probs)
         distances = np.abs(probs - center).sum(axis=2) / 2
         others = 1 - weights.astype(np.float64)
-        alone = others < _ALONE
-        shifts = weights / np.where(alone, 1.0, others) * distances
-        bare = np.abs(probs - 1 / predictions.num_classes).sum(axis=2) / 2
-        moved += np.where(alone, bare, shifts).sum(axis=1)
-    return np.asarray(moved / predictions.num_samples, np.float64)
+        is_only_teacher = others < _MIN_WEIGHT
+        shifts = weights / np.where(is_only_teacher, 1.0, others) * distances
+        to_uniform = np.abs(probs - 1 / predictions.num_classes).sum(axis=2) / 2
+        influence += np.where(is_only_teacher, to_uniform, shifts).sum(axis=1)
+    return np.asarray(influence / predictions.num_samples, np.float64)
 
 
 def compute_agreement_scores(
     predictions: TeacherPredictions, means: Float64Array
 ) -> AgreementScores:
-    """Compare all teachers on all rows; one that did not answer a row is not compared there.
-
-    Each is compared with all others, or with ``MAX_PEERS`` of them where there are more.
+    """Compare each teacher with up to ``MAX_PEERS`` others on the samples that both predicted.
 
     Args:
-        predictions: the answers as they came.
-        means: each teacher's mean answer, (teachers, labels).
+        predictions: Uncorrected teacher predictions.
+        means: Each teacher's mean prediction, shape (num_teachers, num_classes).
     """
     teachers = len(predictions.clients)
     peers = np.unique(np.linspace(0, teachers - 1, min(teachers, MAX_PEERS)).astype(np.int64))
-    everyone = len(peers) == teachers
-    products, squares, theirs = (np.zeros((teachers, len(peers))) for _ in range(3))
-    distances, answered = np.zeros(teachers), np.zeros(teachers)
+    all_peers = len(peers) == teachers
+    products, squares, peer_squares = (np.zeros((teachers, len(peers))) for _ in range(3))
+    distances, counts = np.zeros(teachers), np.zeros(teachers)
     for rows in chunk_slices(predictions, teachers):
-        probs, present = (
-            np.stack(list(read_teachers(predictions, rows))),
-            predictions.read_mask(rows),
-        )
+        probs = np.stack(list(read_teachers(predictions, rows)))
+        present = predictions.read_mask(rows)
         deviations = (probs - means[:, None]) * present[:, :, None]
         flat = deviations.reshape(teachers, -1)
         norms = (deviations**2).sum(axis=2)
-        products += flat @ (flat if everyone else flat[peers]).T
+        products += flat @ (flat if all_peers else flat[peers]).T
         squares += norms @ present[peers].T
-        theirs += present @ norms[peers].T
-        votes = np.where(present.any(axis=0), present, 1)  # on a row that nobody answered, all
+        peer_squares += present @ norms[peers].T
+        votes = np.where(present.any(axis=0), present, 1)  # avoid a total weight of zero
         center = robust_aggregate("median", votes, probs)
         distances += (np.abs(probs - center).sum(axis=2) * present).sum(axis=1)
-        answered += present.sum(axis=1)
-    scales = np.sqrt(squares * theirs)
-    varied = (
-        scales > 1e-9 * predictions.num_samples
-    )  # who always answers the same is correlated with nobody
+        counts += present.sum(axis=1)
+    scales = np.sqrt(squares * peer_squares)
+    varied = scales > 1e-9 * predictions.num_samples  # constant teachers get correlation 0
     correlations = np.where(varied, products / np.where(varied, scales, 1.0), 0.0)
-    correlations[peers, np.arange(len(peers))] = np.nan  # each with itself
+    correlations[peers, np.arange(len(peers))] = np.nan  # exclude self-correlations
     return AgreementScores(
         agreement=np.nanquantile(correlations, 2 / 3, axis=1) if teachers > 1 else np.ones(1),
-        distance=distances / np.maximum(answered, 1),
+        distance=distances / np.maximum(counts, 1),
         null_std=float(predictions.num_samples**-0.5),
     )

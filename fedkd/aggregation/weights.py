@@ -1,4 +1,4 @@
-"""How much each teacher counts on each row: KNOT's weighting schemes (Bhardwaj et al. 2022)."""
+"""Per-sample teacher weighting schemes, including those of KNOT (Bhardwaj et al., 2022)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 
 WeightingScheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance"]
 
@@ -23,57 +23,52 @@ def teacher_weights(
     normalize: bool = True,
     factors: Float64Array | None = None,
 ) -> Float64Array:
-    """Return the weights w_k(x) of all teachers on some rows, (teachers, rows) float64.
+    """Compute the teacher weights w_k(x), shape (num_teachers, num_samples).
 
-    The schemes, with the letters that the paper's published code has for four of them:
+    The schemes are, with their letters in KNOT's reference implementation:
 
     - ``uniform`` (A): 1
     - ``size`` (D): n_k / Σ_j n_j
     - ``norm`` (U): ‖p_k(x) − 1/C‖₂
-    - ``bias`` (W): ‖p_k(x) − b_k‖₂, b_k being what teacher k answers to inputs without meaning
+    - ``bias`` (W): ‖p_k(x) − b_k‖₂, where b_k is teacher k's prediction on random inputs
     - ``confidence``: max_c p_kc(x)
     - ``entropy``: 1 − H(p_k(x)) / log C
     - ``variance``: Var_c log p_kc(x) (Cho et al., IJCAI 2022)
 
     Args:
-        weighting: one of these.
-        predictions: the teachers' p_k(x), (teachers, rows, labels), strictly positive. With ``factors``
-            an iterator over the teachers will do; ``uniform`` and ``size`` do not read it.
-        sizes: how many rows each teacher was trained on, n_k, (teachers,).
-        bias: bias vectors b_k, (teachers, labels); only ``bias`` reads them.
-        normalize: whether the weights of a row sum to one; where all are zero there, the teachers
-            count equally.
-        factors: of the weights, (teachers, rows): 0 where a teacher did not answer, else how far it
-            is trusted there. None is 1 everywhere.
+        weighting: Name of the scheme.
+        predictions: Strictly positive p_k(x), shape (num_teachers, num_samples, num_classes). May
+            be an iterator over teachers if ``factors`` is given.
+        sizes: Training set sizes n_k, shape (num_teachers,).
+        bias: Bias vectors b_k for the ``bias`` scheme, shape (num_teachers, num_classes).
+        normalize: Whether each sample's weights sum to 1. All-zero weights become uniform.
+        factors: Trust multipliers, 0 for missing predictions, shape (num_teachers, num_samples).
 
     Raises:
-        ScenarioError: ``bias`` without bias vectors of the right shape.
+        ScenarioError: If the ``bias`` scheme lacks a bias vector for some teacher.
     """
     trust = np.ones(np.asarray(predictions).shape[:2]) if factors is None else factors
     if weighting == "uniform":
         weights = trust
     elif weighting == "size":
-        shares = np.asarray(sizes, np.float64)
-        weights = (shares / (shares.sum() or 1.0))[:, None] * trust
+        counts = np.asarray(sizes, np.float64)
+        weights = (counts / (counts.sum() or 1.0))[:, None] * trust
     else:
         vectors = _checked_bias(bias, len(trust)) if weighting == "bias" else [None] * len(trust)
         pairs = zip(predictions, vectors, strict=True)
-        weights = (
-            np.stack([_certainty(weighting, probs, vector) for probs, vector in pairs]) * trust
-        )
+        weights = np.stack([_confidence(weighting, probs, b) for probs, b in pairs]) * trust
     if not normalize:
         return weights
     all_zero = weights.sum(axis=0) <= 0
     weights = np.where(all_zero, trust, weights)
-    weights = np.where(weights.sum(axis=0) <= 0, 1.0, weights)  # nobody answered this row
+    weights = np.where(weights.sum(axis=0) <= 0, 1.0, weights)  # no teacher predicted the sample
     return np.asarray(weights / weights.sum(axis=0), np.float64)
 
 
 def bias_vector(probs: Float64Array, rule: Literal["mean", "argmax"]) -> Float64Array:
-    """Return b (labels,) of a teacher's answers (inputs, labels) to text without content.
+    """Estimate a teacher's class bias from its predictions on content-free inputs.
 
-    Their mean, or the histogram of their argmax with one count added to each label, as in the
-    published code of KNOT.
+    Returns their mean or, as in KNOT's reference code, the add-one smoothed argmax histogram.
     """
     if rule == "mean":
         return np.asarray(probs.mean(axis=0), np.float64)
@@ -81,40 +76,31 @@ def bias_vector(probs: Float64Array, rule: Literal["mean", "argmax"]) -> Float64
     return np.asarray(counts / counts.sum(), np.float64)
 
 
-def _certainty(
+def _confidence(
     weighting: WeightingScheme, probs: FloatArray, bias: FloatArray | None
 ) -> FloatArray:
-    """Return how sure one teacher is of each row, (rows,), of its answers (rows, labels)."""
-    labels = probs.shape[1]
+    """Return one teacher's confidence score for each sample."""
+    num_classes = probs.shape[1]
     if weighting == "confidence":
-        sureness = probs.max(axis=1)
+        scores = probs.max(axis=1)
     elif weighting == "entropy":
-        information = np.einsum("rc,rc->r", probs, np.log(labels * probs))
-        sureness = np.maximum(information / math.log(max(labels, 2)), 0)
+        information = np.einsum("rc,rc->r", probs, np.log(num_classes * probs))
+        scores = np.maximum(information / math.log(max(num_classes, 2)), 0)
     elif weighting == "variance":
         logs = np.log(probs)
-        sureness = np.mean((logs - logs.mean(axis=1, keepdims=True)) ** 2, axis=1)
+        scores = np.mean((logs - logs.mean(axis=1, keepdims=True)) ** 2, axis=1)
     else:
-        difference = probs - (1 / labels if bias is None else bias.astype(probs.dtype))
-        sureness = np.sqrt(np.einsum("rc,rc->r", difference, difference))
-    return np.asarray(sureness)
+        difference = probs - (1 / num_classes if bias is None else bias.astype(probs.dtype))
+        scores = np.sqrt(np.einsum("rc,rc->r", difference, difference))
+    return np.asarray(scores)
 
 
 def _checked_bias(bias: Float64Array | None, num_teachers: int) -> Float64Array:
-    """Return the bias vectors (teachers, labels) if there is one for each teacher."""
-    if bias is None:
+    if bias is None or len(bias) != num_teachers:
         raise ScenarioError(
-            expected(
-                "weights",
-                "bias",
-                "come with a bias vector from every teacher",
-                "weights = 'norm', which needs none",
-            )
-        )
-    if len(bias) != num_teachers:
-        raise ScenarioError(
-            expected(
-                "bias.shape", bias.shape, f"be ({num_teachers}, labels)", "one vector per teacher"
-            )
+            "$key is $value, which requires a bias vector from every teacher.",
+            key="weights",
+            value="bias",
+            hint="Set `weights = 'norm'`, which needs none.",
         )
     return bias

@@ -1,1 +1,1 @@
-"""Attacks on what a finished run released."""
+"""Empirical privacy auditing of completed runs."""

@@ -1,4 +1,4 @@
-"""The challenge set of a membership attack: private rows, and held-out ones of like labels."""
+"""Sampling of class-matched members and non-members for membership inference."""
 
 from __future__ import annotations
 
@@ -12,19 +12,18 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.data.samples import normalize_text
 
-NUM_CONTROLS = 10  # of each member, where a language model reads few private rows with each text
+NUM_CONTROLS = 10  # maximum number of non-members per few-shot example
 
 
 @dataclass(frozen=True)
 class ChallengeSet:
-    """Members and non-members of a client, in the same shares of labels, members first.
+    """Members and non-members of a client's training set, with equal class distributions.
 
     Attributes:
-        members: row numbers among the private rows, (m,).
-        nonmembers: row numbers among the held-out rows, (n,); among the private rows too where a
-            teacher reads few of these with each text.
-        label: labels of both, (m + n,).
-        texts: texts of both.
+        members: Indices into the private samples.
+        nonmembers: Indices into the test samples, or the private samples for a few-shot teacher.
+        label: Labels of the members, followed by those of the non-members.
+        texts: Texts in the same order as ``label``.
     """
 
     members: Int64Array
@@ -43,40 +42,40 @@ def sample_challenge_set(
     seed: int,
     client: str,
 ) -> ChallengeSet:
-    """Draw members and non-members of one client, as many of each label on both sides.
+    """Sample equally many members and non-members of each class. The result may be empty.
 
-    A text that is both private and held out, or public as well, counts as neither.
+    Texts that occur in more than one of ``private``, ``held_out`` and ``public`` are excluded.
 
     Args:
-        private: columns ``text`` and ``label`` of the client's private rows.
-        held_out: the same of rows that no teacher was trained on.
-        public: texts of the transfer set.
-        unseen: private rows on which the teacher took no step, by number; they count as neither.
-        max_samples: most members; fewer where a label has fewer rows on one side. It may be none.
-        seed: the run's seed.
-        client: the client's name, so that each draws for itself.
+        private: The ``text`` and ``label`` columns of the client's private samples.
+        held_out: The same columns for samples that no teacher was trained on.
+        public: Texts of the transfer set.
+        unseen: Indices of the teacher's validation samples, which are also excluded.
+        max_samples: Maximum number of members.
+        seed: Seed of the run.
+        client: Client name, which selects the random stream.
     """
     sides = (private, held_out)
     texts = [[normalize_text(str(text)) for text in side.get("text", ())] for side in sides]
     labels = [np.asarray(side.get("label", ()), np.int64) for side in sides]
     ambiguous = (set(texts[0]) & set(texts[1])) | {normalize_text(text) for text in public}
-    draw = make_rng(seed, client, 0, "suspects")
+    rng = make_rng(seed, client, 0, "suspects")
     orders = [
-        np.array([i for i in draw.permutation(len(side)) if side[i] not in ambiguous], np.int64)
+        np.array([i for i in rng.permutation(len(side)) if side[i] not in ambiguous], np.int64)
         for side in texts
     ]
     orders[0] = orders[0][~np.isin(orders[0], unseen)]
     samples: tuple[list[Int64Array], list[Int64Array]] = ([], [])
     for label in np.intersect1d(labels[0][orders[0]], labels[1][orders[1]]):
-        rows = [order[side[order] == label] for side, order in zip(labels, orders, strict=True)]
-        count = min(map(len, rows))
-        for side, order in zip(samples, rows, strict=True):
+        indices = [order[side[order] == label] for side, order in zip(labels, orders, strict=True)]
+        count = min(map(len, indices))
+        for side, order in zip(samples, indices, strict=True):
             side.append(order[:count])
     members, nonmembers = (np.concatenate([np.empty(0, np.int64), *side]) for side in samples)
     if len(members) > max_samples:
-        # The same places of both sides, so that labels stay matched.
-        places = np.sort(draw.permutation(len(members))[:max_samples])
-        members, nonmembers = members[places], nonmembers[places]
+        # Keep the same positions in both sets so that the labels stay matched.
+        positions = np.sort(rng.permutation(len(members))[:max_samples])
+        members, nonmembers = members[positions], nonmembers[positions]
     return ChallengeSet(
         members,
         nonmembers,
@@ -95,38 +94,38 @@ def sample_few_shot_challenge(
     seed: int,
     client: str,
 ) -> ChallengeSet:
-    """Return the examples that a teacher reads with each text, beside other private rows.
+    """Build a challenge set whose members are the few-shot examples in a teacher's prompt.
 
-    There are so few members that each has up to ten controls of its label. A label without enough
-    other rows is left out, and so are texts of the transfer set.
+    Each member is matched with up to ten other private samples of its class. Classes with too few
+    other samples and texts that occur in the transfer set are excluded.
 
     Args:
-        private: columns ``text`` and ``label`` of the client's private rows.
-        public: texts of the transfer set.
-        examples: numbers of the private rows that are members.
-        max_samples: most controls.
-        seed: the run's seed.
-        client: the client's name.
+        private: The ``text`` and ``label`` columns of the client's private samples.
+        public: Texts of the transfer set.
+        examples: Indices of the few-shot examples in ``private``.
+        max_samples: Maximum number of non-members, although each member gets at least one.
+        seed: Seed of the run.
+        client: Client name, which selects the random stream.
     """
     texts = [normalize_text(str(text)) for text in private["text"]]
     label = np.asarray(private["label"], np.int64)
-    known = {normalize_text(text) for text in public}
-    members = np.array([row for row in examples if texts[row] not in known], np.int64)
-    known |= {texts[row] for row in members}
-    draw = make_rng(seed, client, 0, "controls")
-    others = np.array([r for r in draw.permutation(len(texts)) if texts[r] not in known], np.int64)
+    skip = {normalize_text(text) for text in public}
+    members = np.array([i for i in examples if texts[i] not in skip], np.int64)
+    skip |= {texts[i] for i in members}
+    rng = make_rng(seed, client, 0, "controls")
+    others = np.array([r for r in rng.permutation(len(texts)) if texts[r] not in skip], np.int64)
     by_label = {
-        number: (members[label[members] == number], others[label[others] == number])
-        for number in np.unique(label[members])
+        c: (members[label[members] == c], others[label[others] == c])
+        for c in np.unique(label[members])
     }
     sides = [side for side in by_label.values() if len(side[1]) >= len(side[0])]
     count = sum(len(side[0]) for side in sides)
-    times = min([NUM_CONTROLS, *(len(other) // len(own) for own, other in sides)])
-    times = max(1, min(times, max_samples // max(count, 1)))
+    ratio = min([NUM_CONTROLS, *(len(other) // len(shots) for shots, other in sides)])
+    ratio = max(1, min(ratio, max_samples // max(count, 1)))
     empty = np.empty(0, np.int64)
-    members = np.concatenate([empty, *(own for own, _ in sides)])
-    nonmembers = np.concatenate([empty, *(other[: times * len(own)] for own, other in sides)])
-    rows = np.concatenate([members, nonmembers])
+    members = np.concatenate([empty, *(shots for shots, _ in sides)])
+    nonmembers = np.concatenate([empty, *(other[: ratio * len(shots)] for shots, other in sides)])
+    indices = np.concatenate([members, nonmembers])
     return ChallengeSet(
-        members, nonmembers, label[rows], tuple(str(private["text"][row]) for row in rows)
+        members, nonmembers, label[indices], tuple(str(private["text"][i]) for i in indices)
     )

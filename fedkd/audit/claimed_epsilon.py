@@ -1,4 +1,4 @@
-"""What the accountants claimed, as a run's ledger tells it, beside what the attacks show."""
+"""Comparison of empirical epsilon lower bounds with the guarantees in the privacy ledger."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from fedkd.privacy.mechanisms import MECHANISMS, Mechanism
 
 @dataclass(frozen=True)
 class EpsilonBounds:
-    """What is known of the epsilon that a client has spent.
+    """Lower and upper bounds on the epsilon that a client has spent.
 
     Attributes:
-        lower: the largest that an attack shows, at 95 % for all attacks on all clients together.
-        upper: what the accountant claims at most; None where nothing is claimed.
+        lower: Largest empirical bound, at 95% confidence jointly over all attacks and clients.
+        upper: Epsilon reported by the privacy accountant, or None if there is no guarantee.
     """
 
     lower: float
@@ -25,12 +25,12 @@ class EpsilonBounds:
 
     @property
     def is_violated(self) -> bool:
-        """Whether the attack refutes the claim: a mechanism or an accountant is wrong."""
+        """Whether an attack refutes the guarantee, indicating a mechanism or accounting bug."""
         return self.upper is not None and self.lower > self.upper
 
 
 def used_mechanisms(entries: Iterable[Mapping[str, Any]]) -> dict[str, Mechanism]:
-    """Return what was done to each client's label probabilities, where it is known here."""
+    """Return each client's privacy mechanism from ledger entries, skipping unregistered ones."""
     return {
         str(entry["client"]): MECHANISMS.parse({"name": name, **entry["parameters"]}, "mechanism")
         for entry in entries
@@ -41,7 +41,7 @@ def used_mechanisms(entries: Iterable[Mapping[str, Any]]) -> dict[str, Mechanism
 def compare_epsilons(
     attacks: Mapping[str, Mapping[str, AttackResult]], guarantees: Mapping[str, Guarantee]
 ) -> dict[str, EpsilonBounds]:
-    """Return both bounds for every client that was attacked; ``attacks`` by client and name."""
+    """Return each client's epsilon bounds from results keyed by client and attack name."""
     return {
         client: EpsilonBounds(
             max(result.epsilon_lower_adjusted for result in results.values()),

@@ -1,4 +1,4 @@
-"""Membership inference on every client: which of the challenged rows was its teacher trained on?"""
+"""Run membership inference attacks against every client's teacher."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ ClientResults = dict[str, dict[str, AttackResult]]
 
 @dataclass(frozen=True)
 class AttackInputs:
-    """What an attacker has for the challenge set of one client.
+    """The data available to an attacker for one client's challenge set.
 
     Attributes:
-        num_members: how many rows are members; they come first.
-        label: true labels, which the attacker knows, (n,).
-        target_probs: what the server sees of this client, (n, labels).
-        other_probs: the other clients' answers, (clients − 1, n, labels); empty with a secure aggregation.
-        shadow_probs: answers of models distilled from the client's own releases, (models, n, labels).
-        pooled: whether its rows enter the figures over all clients.
+        num_members: Number of members, which precede the non-members.
+        label: True labels, shape (num_samples,).
+        target_probs: Predictions as seen by the server, shape (num_samples, num_classes).
+        other_probs: The other clients' predictions, stacked. Empty under secure aggregation.
+        shadow_probs: The shadow models' predictions, shape (num_models, num_samples, num_classes).
+        pooled: Whether to include this client in the metrics pooled over clients.
     """
 
     num_members: int
@@ -37,7 +37,7 @@ class AttackInputs:
     pooled: bool = True
 
     def scores(self) -> Iterator[tuple[str, Float64Array]]:
-        """Yield every attack that can be made with its scores (n,), higher for members."""
+        """Yield the name and per-sample membership scores of each applicable attack."""
         yield "confidence", confidence_scores(self.target_probs, self.label)
         if len(self.other_probs):
             yield "cooperative-lira", lira_scores(self.target_probs, self.other_probs, self.label)
@@ -53,32 +53,32 @@ def run_membership_attacks(
     claimed: Mapping[str, float] = MappingProxyType({}),
     num_seeds: int = 1,
 ) -> tuple[ClientResults, dict[str, AttackResult]]:
-    """Make every attack on every client.
+    """Run and evaluate all applicable membership inference attacks on each client.
 
     Args:
-        inputs: by client; one without members and non-members is left out.
-        delta: the δ at which epsilon is bounded from below.
-        seed: decides which half of the rows sets that bound's threshold.
-        claimed: by client, the δ of its own promise, which is taken instead where there is one.
-        num_seeds: how many runs are attacked in this way: promises are refuted at 95 % for all of them.
+        inputs: Attack inputs by client. Clients lacking members or non-members are skipped.
+        delta: Default δ for the epsilon lower bounds.
+        seed: Seed of the run.
+        claimed: The δ of each client's privacy guarantee, which overrides ``delta``.
+        num_seeds: Number of runs audited together, for the Bonferroni correction.
 
     Returns:
-        The results by client and attack, and by attack over the rows of all clients.
+        Results by client and attack, and results by attack pooled over clients.
     """
     by_client: ClientResults = {}
     pools: dict[str, list[tuple[Float64Array, Float64Array]]] = {}
-    made = [
-        (client, attack, (scores[: own.num_members], scores[own.num_members :]))
-        for client, own in inputs.items()
-        if 0 < own.num_members < len(own.label)
-        for attack, scores in own.scores()
+    attacks = [
+        (client, attack, (scores[: data.num_members], scores[data.num_members :]))
+        for client, data in inputs.items()
+        if 0 < data.num_members < len(data.label)
+        for attack, scores in data.scores()
     ]
-    for client, attack, sides in made:
+    for client, attack, sides in attacks:
         by_client.setdefault(client, {})[attack] = evaluate_attack(
             *sides,
             delta=claimed.get(client, delta),
             seed=derive_seed(seed, client, 0, attack),
-            num_attacks=num_seeds * len(made),
+            num_attacks=num_seeds * len(attacks),
         )
         if inputs[client].pooled:
             pools.setdefault(attack, []).append(sides)

@@ -1,4 +1,4 @@
-"""Asks the teachers of a finished run about known members and others, for the audit alone."""
+"""Query the teachers of a completed run on known members and non-members."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from fedkd.run_directory import RunDirectory
 
 AGGREGATE_NAME = "sum"
 PROBE_MODULE = "clients.classification.probe"
-_README = """Made by `fedkd audit` after the run, for the audit alone.
+_README = """Created by `fedkd audit` after the run and used only for auditing.
 
-probes.npz holds row numbers of private (member/…) and held-out (nonmember/…) rows of each client
-and what the teachers would have released for them (probs/…). None of it crossed the wire, and no
-server has it: it stands for such rows that a server smuggles into the transfer set.
+probes.npz contains the indices of each client's private (member/…) and held-out (nonmember/…)
+samples and the predictions that the teachers would have released for them (probs/…). None of this
+was sent to the server. It simulates a server that plants these samples in the transfer set.
 """
 
 
 @dataclass(frozen=True)
 class ReceivedPredictions:
-    """What the server holds of one client: ``probs`` (rows, labels) for these transfer ``indices``."""
+    """One client's predictions as stored by the server, with their indices in the transfer set."""
 
     probs: Float64Array
     indices: Int64Array
@@ -49,22 +49,22 @@ def collect_attack_inputs(
     num_classes: int,
     secure_aggregation: bool,
 ) -> dict[str, AttackInputs]:
-    """Ask every teacher about every client's challenge set, and keep the answers under ``audit/``.
+    """Query the teachers on all challenge sets and save their predictions under ``audit/``.
 
     Args:
-        folder: the seed's run.
-        client_dirs: the folders of the clients whose members are known, by name.
-        predictions: what the server holds, from which shadow models are distilled.
-        student: kind of the shadow models.
-        few_shot: the private rows that a finished teacher reads with each text, by client and number.
-            Such a teacher is asked about its own client's challenge set alone, for it is slow.
-        max_samples: most members of a challenge set.
-        seed: the run's seed.
-        num_classes: number of labels.
-        secure_aggregation: whether an attacker sees the sum over clients alone.
+        folder: Run directory of one seed.
+        client_dirs: Directories of the clients whose training samples are known, by name.
+        predictions: Released predictions, from which the shadow models are distilled.
+        student: Configuration of the shadow models.
+        few_shot: Indices of each prompted teacher's few-shot examples. These teachers are slow,
+            so they are only queried on the challenge set of their client.
+        max_samples: Maximum number of members per challenge set.
+        seed: Seed of the run.
+        num_classes: Number of classes.
+        secure_aggregation: Whether the attacker sees only the aggregate of all clients.
     """
     transfer, probe = folder.public_texts("transfer"), import_app_module(PROBE_MODULE)
-    private = {client: read_rows(home / "private.jsonl") for client, home in client_dirs.items()}
+    private = {client: read_rows(path / "private.jsonl") for client, path in client_dirs.items()}
     sizes = [len(rows["text"]) for rows in private.values()]
     sets = {
         client: sample_few_shot_challenge(
@@ -78,50 +78,48 @@ def collect_attack_inputs(
         if client in few_shot
         else sample_challenge_set(
             private[client],
-            read_rows(home / "test.jsonl", missing_ok=True),
+            read_rows(path / "test.jsonl", missing_ok=True),
             transfer,
-            unseen=probe.validation_indices(home),
+            unseen=probe.validation_indices(path),
             max_samples=max_samples,
             seed=seed,
             client=client,
         )
-        for client, home in client_dirs.items()
+        for client, path in client_dirs.items()
     }
     texts = [text for challenge in sets.values() for text in challenge.texts]
     ends = np.cumsum([len(challenge.texts) for challenge in sets.values()], dtype=np.int64)
-    blocks = [
-        slice(end - len(own.texts), end) for end, own in zip(ends, sets.values(), strict=True)
-    ]
-    teacher_answers = np.zeros((len(client_dirs), len(texts), num_classes))
-    with Progress("asking teachers", len(client_dirs), stage=True) as progress:
-        for index, (client, home) in enumerate(client_dirs.items()):
-            rows = blocks[index] if client in few_shot else slice(None)
+    spans = [slice(end - len(s.texts), end) for end, s in zip(ends, sets.values(), strict=True)]
+    teacher_probs = np.zeros((len(client_dirs), len(texts), num_classes))
+    with Progress("querying teachers", len(client_dirs), stage=True) as progress:
+        for index, (client, path) in enumerate(client_dirs.items()):
+            rows = spans[index] if client in few_shot else slice(None)
             if texts[rows]:
-                teacher_answers[index, rows] = decode(probe.probe(home, texts[rows]), num_classes)
+                teacher_probs[index, rows] = decode(probe.probe(path, texts[rows]), num_classes)
             progress.advance(postfix=client)
-    _write_probes(folder.root / "audit", sets, teacher_answers)
-    shadows = _ask_shadows(
+    _write_probes(folder.root / "audit", sets, teacher_probs)
+    shadows = _query_shadow_models(
         sets, predictions, student, transfer, seed=seed, secure_aggregation=secure_aggregation
     )
     inputs = {}
     for index, (client, challenge) in enumerate(sets.items()):
-        asked = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
-        block, own = teacher_answers[asked, blocks[index]], asked.index(index)
-        weights = [sizes[i] for i in asked]
+        queried = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
+        probs, target = teacher_probs[queried, spans[index]], queried.index(index)
+        weights = [sizes[i] for i in queried]
         inputs[client] = AttackInputs(
             num_members=len(challenge.members),
             label=challenge.label,
-            target_probs=np.average(block, axis=0, weights=weights)
+            target_probs=np.average(probs, axis=0, weights=weights)
             if secure_aggregation
-            else block[own],
-            other_probs=block[:0] if secure_aggregation else np.delete(block, own, axis=0),
-            shadow_probs=shadows.get(client, block[:0]),
+            else probs[target],
+            other_probs=probs[:0] if secure_aggregation else np.delete(probs, target, axis=0),
+            shadow_probs=shadows.get(client, probs[:0]),
             pooled=client not in few_shot,
         )
     return inputs
 
 
-def _ask_shadows(
+def _query_shadow_models(
     sets: Mapping[str, ChallengeSet],
     predictions: Mapping[str, ReceivedPredictions],
     student: TrainableModel,
@@ -130,17 +128,13 @@ def _ask_shadows(
     seed: int,
     secure_aggregation: bool,
 ) -> dict[str, Float64Array]:
-    """Return what shadow models say of each challenge set; clients without answers have none.
-
-    The arguments are those of :func:`collect_attack_inputs`, with the public texts.
-    """
-    attacked = [client for client, own in sets.items() if client in predictions and own.texts]
+    attacked = [client for client in sets if client in predictions and sets[client].texts]
     shadows = {}
     with Progress("training shadow models", len(attacked), stage=True) as progress:
         for client in attacked:
             shadows[client] = shadow_predictions(
                 student,
-                [transfer[row] for row in predictions[client].indices],
+                [transfer[i] for i in predictions[client].indices],
                 predictions[client].probs,
                 sets[client].texts,
                 seed=seed,
@@ -151,14 +145,12 @@ def _ask_shadows(
 
 
 def _write_probes(
-    home: Path, sets: Mapping[str, ChallengeSet], teacher_probs: Float64Array
+    path: Path, sets: Mapping[str, ChallengeSet], teacher_probs: Float64Array
 ) -> None:
-    write_text(home / "README.txt", _README)
+    write_text(path / "README.txt", _README)
     arrays: dict[str, AnyArray] = {}
-    for (client, challenge), answers in zip(sets.items(), teacher_probs, strict=True):
-        arrays |= {
-            f"member/{client}": challenge.members,
-            f"nonmember/{client}": challenge.nonmembers,
-        }
-        arrays[f"probs/{client}"] = answers.astype(np.float32)
-    write_arrays(home / "probes.npz", arrays)
+    for (client, challenge), probs in zip(sets.items(), teacher_probs, strict=True):
+        arrays[f"member/{client}"] = challenge.members
+        arrays[f"nonmember/{client}"] = challenge.nonmembers
+        arrays[f"probs/{client}"] = probs.astype(np.float32)
+    write_arrays(path / "probes.npz", arrays)

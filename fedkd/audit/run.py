@@ -1,9 +1,9 @@
-"""The audit of finished runs: attacks exactly what was released and writes ``audit.json``.
+"""Attack the releases of completed runs and write the results to ``audit.json``.
 
-Membership can only be measured where somebody knows who the members are, so the harness of a
-simulation asks each teacher about private and held-out rows, through the same path as a release.
-These answers lie under ``audit/`` in the run folder. They never crossed the wire, are no part of
-the intake, and stand for a server that smuggles such rows into the transfer set.
+Evaluating membership inference requires ground truth, so it is only available for simulations.
+Each teacher is queried on private and held-out samples through the normal release path, as if the
+server had planted them in the transfer set. These predictions are saved under ``audit/`` in the run
+directory and are never sent to the server.
 """
 
 from __future__ import annotations
@@ -22,11 +22,7 @@ from fedkd.audit.attacks.embeddings import compare_embeddings
 from fedkd.audit.attacks.identification import reidentify_clients
 from fedkd.audit.attacks.label_distribution import infer_label_distributions
 from fedkd.audit.attacks.scoring import AttackResult
-from fedkd.audit.claimed_epsilon import (
-    EpsilonBounds,
-    compare_epsilons,
-    used_mechanisms,
-)
+from fedkd.audit.claimed_epsilon import EpsilonBounds, compare_epsilons, used_mechanisms
 from fedkd.audit.membership import AttackInputs, ClientResults, run_membership_attacks
 from fedkd.audit.probes import (
     AGGREGATE_NAME,
@@ -35,7 +31,7 @@ from fedkd.audit.probes import (
     collect_attack_inputs,
 )
 from fedkd.engines.apps import import_app_module
-from fedkd.errors import AuditError, DataError, expected
+from fedkd.errors import AuditError, DataError, Notice
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained, parse_model
@@ -48,25 +44,22 @@ from fedkd.subclass.assignment import SubclassConfig
 AUDIT_FILE = "audit.json"
 DELTA = 1e-5
 MAX_SAMPLES = 2000
-_SUMMED = (
-    "Only the sum over clients reached the server: every attack on a client is made on that sum."
-)
+_AGGREGATE_NOTE = "Secure aggregation was used, so all attacks target the aggregate of all clients."
 
 
 @dataclass(frozen=True)
 class AuditResult:
-    """What the attacks find in the run of one seed.
+    """Results of the privacy audit of one seed.
 
     Attributes:
-        seed: the run's seed.
-        secure_aggregation: whether only the sum over clients reached the server.
-        label_inference: by client, distances between its labels' distribution and guesses at it.
-        identification: how often nameless releases are given their client's name.
-        embeddings: by client, how near released embeddings lie to its private rows.
-        membership: by client and attack.
-        pooled: membership by attack, over the rows of all clients.
-        epsilon: by client, what the attacks show and what the accountant claims.
-        notes: what a reader should know.
+        secure_aggregation: Whether the server saw only the aggregate of all clients.
+        label_inference: Errors of the inferred class distributions, by client.
+        identification: Client re-identification rates.
+        embeddings: Results of the nearest-neighbor attack on embeddings, by client.
+        membership: Membership inference results, by client and attack.
+        pooled: Membership inference results pooled over clients, by attack.
+        epsilon: Empirical and guaranteed bounds on epsilon, by client.
+        notes: Caveats for interpreting the results.
     """
 
     seed: int
@@ -81,10 +74,10 @@ class AuditResult:
 
     @property
     def violations(self) -> list[str]:
-        """A sentence for every client whose attacks refute what its accountant claims."""
+        """One message for each client whose privacy guarantee is refuted by an attack."""
         return [
             f"{client}: the attack shows epsilon of at least {bounds.lower:.3f}, "
-            f"the accountant promised at most {bounds.upper:.3f}"
+            f"but the accountant guarantees at most {bounds.upper:.3f}"
             for client, bounds in self.epsilon.items()
             if bounds.is_violated
         ]
@@ -117,15 +110,15 @@ class AuditResult:
 def audit_run(
     run: Path, *, max_samples: int = MAX_SAMPLES, log: LogFunction = lambda line: None
 ) -> list[tuple[RunDirectory, AuditResult]]:
-    """Audit every finished seed and write its ``audit.json``.
+    """Audit every completed seed and write its ``audit.json``.
 
     Args:
-        run: a seed's folder, or that of a configuration, a scenario or a sweep.
-        max_samples: most members, and as many non-members, that each client is attacked on.
-        log: takes a line for every seed.
+        run: Output directory of a seed, a configuration, a scenario or a sweep.
+        max_samples: Maximum number of members, and of non-members, per client.
+        log: Called with each seed's directory before it is audited.
 
     Raises:
-        DataError: no seed has finished.
+        DataError: If no seed has completed.
     """
     results, folders = [], find_seeds(run)
     for folder in folders:
@@ -137,16 +130,18 @@ def audit_run(
 
 
 def check_no_violations(results: Iterable[AuditResult]) -> None:
-    """Raise :class:`AuditError` where an attack shows a larger epsilon than was promised."""
+    """Raise :class:`AuditError` if an empirical epsilon exceeds the guaranteed epsilon."""
     broken = [f"seed {result.seed}, {line}" for result in results for line in result.violations]
     if broken:
         raise AuditError(
-            f"{'; '.join(broken)}. A promise is broken: a mechanism or an accountant is wrong."
+            f"A differential privacy guarantee is violated ({'; '.join(broken)}).",
+            code="epsilon_violation",
+            hint="This indicates a bug in a privacy mechanism or accountant.",
         )
 
 
 def find_seeds(run: Path) -> list[RunDirectory]:
-    """Return the finished seeds of every configuration below a directory."""
+    """Return the run directories of all completed seeds under ``run``."""
     seeds = [seed for seed in started_seeds(run) if seed.done] or list(completed_seeds(run))
     for seed in seeds:
         seed.check_format()
@@ -156,127 +151,116 @@ def find_seeds(run: Path) -> list[RunDirectory]:
 def audit_seed(
     folder: RunDirectory, max_samples: int = MAX_SAMPLES, *, num_seeds: int = 1
 ) -> AuditResult:
-    """Make every attack on one seed's run.
-
-    Args:
-        folder: the run.
-        max_samples: as in :func:`audit_run`.
-        num_seeds: how many runs are audited together; a promise is broken at 95 % for all of them.
-    """
+    """Run all attacks on one seed, with epsilon bounds corrected for ``num_seeds`` audited runs."""
     entries = list(folder.records("ledger"))
     if any(entry["kind"] == "topics" for entry in entries):
-        relation = "hold label probabilities, which topic models have none of"
-        raise DataError(expected("run", str(folder.root), relation, "a run of classifiers"))
+        message = "Only classification runs can be audited, but $value is a topic modeling run."
+        raise DataError(message, key="run", value=str(folder.root))
     scenario = load_scenario(folder.scenario)
-    federation = read_json(folder.manifest)
+    manifest = read_json(folder.manifest)
     seed = int(read_json(folder.result)["seed"])
     counts = {
-        client: np.asarray(facts["label_counts"], np.float64)
-        for client, facts in federation["clients"].items()
-        if facts.get("label_counts")
+        client: np.asarray(info["label_counts"], np.float64)
+        for client, info in manifest["clients"].items()
+        if info.get("label_counts")
     }
-    clients, labels = list(federation["clients"]), len(federation["class_names"])
-    answers, summed = read_predictions(folder, clients, labels)
-    notes = [_SUMMED] if summed else []
-    if not answers:
-        notes.append("No client's probabilities are in the intake; nothing could be attacked.")
+    clients, num_classes = list(manifest["clients"]), len(manifest["class_names"])
+    predictions, aggregated = read_predictions(folder, clients, num_classes)
+    notes = [Notice(_AGGREGATE_NOTE, code="aggregate_only")] if aggregated else []
+    if not predictions:
+        notes.append(Notice("The run has no client predictions to attack.", code="no_predictions"))
     inputs: dict[str, AttackInputs] = {}
     embeddings = {}
-    homes = {client: folder.client(index) for index, client in enumerate(clients)}
-    if all((home / "private.jsonl").is_file() for home in homes.values()):
-        shown = {
-            client: import_app_module(PROBE_MODULE).few_shot_indices(homes[client])
-            for client, facts in federation["clients"].items()
-            if is_pretrained(facts["teacher"])
+    client_dirs = {client: folder.client(index) for index, client in enumerate(clients)}
+    if all((path / "private.jsonl").is_file() for path in client_dirs.values()):
+        few_shot = {
+            client: import_app_module(PROBE_MODULE).few_shot_indices(client_dirs[client])
+            for client, info in manifest["clients"].items()
+            if is_pretrained(info["teacher"])
         }
-        notes += [_describe_members(client, len(rows)) for client, rows in shown.items()]
+        notes += [_describe_members(client, len(indices)) for client, indices in few_shot.items()]
         inputs = collect_attack_inputs(
             folder,
-            {p: home for p, home in homes.items() if p not in shown or len(shown[p])},
-            answers,
+            {p: path for p, path in client_dirs.items() if p not in few_shot or len(few_shot[p])},
+            predictions,
             parse_model(scenario.student, "student"),
-            few_shot=shown,
+            few_shot=few_shot,
             max_samples=max_samples,
             seed=seed,
-            num_classes=labels,
-            secure_aggregation=summed,
+            num_classes=num_classes,
+            secure_aggregation=aggregated,
         )
         methods = parse_methods(scenario.method)
         splits = [split for method in methods for _, split in method.planned_follow_ups]
         embeddings = attack_embeddings(folder, clients, splits, seed)
     else:
-        notes.append("The clients' folders are not here, so membership cannot be measured.")
-    promises = guarantees_by_client(entries)
-    deltas = {client: promise.delta for client, promise in promises.items() if promise.delta}
+        message = "Membership inference was skipped because the client directories are missing."
+        notes.append(Notice(message, code="no_client_directories"))
+    guarantees = guarantees_by_client(entries)
+    deltas = {client: g.delta for client, g in guarantees.items() if g.delta}
     membership, pooled = run_membership_attacks(
         inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds
     )
-    probs = {client: answer.probs for client, answer in answers.items() if client in counts}
+    probs = {client: received.probs for client, received in predictions.items() if client in counts}
     return AuditResult(
         seed=seed,
-        secure_aggregation=summed,
+        secure_aggregation=aggregated,
         label_inference=infer_label_distributions(probs, counts, used_mechanisms(entries)),
-        identification=_identify(answers, counts, seed, summed),
+        identification=_identify(predictions, counts, seed, aggregated),
         embeddings=embeddings,
         membership=membership,
         pooled=pooled,
-        epsilon=compare_epsilons(membership, promises),
+        epsilon=compare_epsilons(membership, guarantees),
         notes=tuple(notes),
     )
 
 
-def _describe_members(client: str, examples: int) -> str:
-    """Say who counts as a member of a client whose teacher existed before the run."""
-    if not examples:
-        return f"No members are known of {client}, whose teacher existed before."
-    return (
-        f"Members of {client} are the {examples} private rows that its language model reads with "
-        "each text; the others are controls."
-    )
+def _describe_members(client: str, num_shots: int) -> Notice:
+    if not num_shots:
+        message = f"The training data of the pretrained teacher of {client} is unknown."
+        return Notice(message, code="unknown_members", client=client)
+    message = f"For {client}, only the {num_shots} few-shot examples count as members."
+    return Notice(message, code="few_shot_members", client=client)
 
 
 def read_predictions(
     folder: RunDirectory, clients: Sequence[str], num_classes: int
 ) -> tuple[dict[str, ReceivedPredictions], bool]:
-    """Return the accepted answers by client, and whether each is the sum over all clients."""
+    """Return the stored predictions by client, and whether they are the secure aggregate."""
     total = folder.transfer_predictions / AGGREGATE_NAME
-    summed = (total / "probs.npy").is_file() and AGGREGATE_NAME not in clients
-    answers = {}
+    aggregated = (total / "probs.npy").is_file() and AGGREGATE_NAME not in clients
+    predictions = {}
     for client in clients:
-        home = total if summed else folder.transfer_predictions / client
-        if not (home / "probs.npy").is_file():
+        path = total if aggregated else folder.transfer_predictions / client
+        if not (path / "probs.npy").is_file():
             continue
-        blocks = sorted(entry["row_range"] for entry in read_jsonl(home / "received.jsonl"))
-        if blocks:
-            rows = np.concatenate([np.arange(*block) for block in blocks])
-            kept = np.load(home / "probs.npy", mmap_mode="r")
-            # A round that asks about rows of its own (rounds.samples_per_round) keeps these alone.
-            stored = kept[rows - blocks[0][0] // len(kept) * len(kept)]
-            answered = prediction_mask(stored)
-            probs = decode(stored[answered], num_classes).astype(np.float64)
-            answers[client] = ReceivedPredictions(probs, rows[answered])
-    return answers, summed
+        chunks = sorted(entry["row_range"] for entry in read_jsonl(path / "received.jsonl"))
+        if chunks:
+            indices = np.concatenate([np.arange(*chunk) for chunk in chunks])
+            array = np.load(path / "probs.npy", mmap_mode="r")
+            # With `rounds.samples_per_round`, the file contains only this round's samples.
+            stored = array[indices - chunks[0][0] // len(array) * len(array)]
+            mask = prediction_mask(stored)
+            probs = decode(stored[mask], num_classes).astype(np.float64)
+            predictions[client] = ReceivedPredictions(probs, indices[mask])
+    return predictions, aggregated
 
 
 def attack_embeddings(
     folder: RunDirectory, clients: Sequence[str], splits: Sequence[SubclassConfig], seed: int
 ) -> dict[str, dict[str, float | str]]:
-    """Return per client how near its released embeddings lie to its private rows; {} without any.
+    """Run the nearest-neighbor attack on each client that released embeddings.
 
-    Args:
-        folder: the seed's run, with the clients' own folders.
-        clients: their names, in order.
-        splits: how the methods' embeddings were projected; they must agree.
-        seed: the run's seed.
+    The attack is skipped if the methods' ``splits`` project the embeddings differently.
     """
     spaces = {split.null_projection: split for split in splits}
-    figures: dict[str, dict[str, float | str]] = {}
+    metrics: dict[str, dict[str, float | str]] = {}
     for index, client in enumerate(clients):
         files = sorted((folder.transfer_predictions / client).glob("embeddings-*.npy"))
         if not files:
             continue
         if len(spaces) != 1:
-            figures[client] = {"n": 0, "reason": "methods embed in different spaces"}
+            metrics[client] = {"n": 0, "reason": "the methods use different embedding spaces"}
             continue
         released = np.load(files[0], mmap_mode="r").astype(np.float64)
         released = released[np.isfinite(released).all(axis=1)]
@@ -284,8 +268,8 @@ def attack_embeddings(
         private, held_out = (
             _embed(folder.client(index), part, split) for part in ("private", "test")
         )
-        figures[client] = compare_embeddings(released, private, held_out, seed)
-    return figures
+        metrics[client] = compare_embeddings(released, private, held_out, seed)
+    return metrics
 
 
 def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
@@ -303,13 +287,13 @@ def _identify(
     secure_aggregation: bool,
 ) -> dict[str, float | str]:
     if secure_aggregation or not predictions:
-        return {"clients": 0, "reason": _SUMMED if secure_aggregation else "none"}
-    common = np.arange(max(answer.indices.max() for answer in predictions.values()) + 1)
-    for answer in predictions.values():
-        common = np.intersect1d(common, answer.indices)
+        return {"clients": 0, "reason": _AGGREGATE_NOTE if secure_aggregation else "none"}
+    common = np.arange(max(received.indices.max() for received in predictions.values()) + 1)
+    for received in predictions.values():
+        common = np.intersect1d(common, received.indices)
     aligned = {
-        client: answer.probs[np.searchsorted(answer.indices, common)]
-        for client, answer in predictions.items()
+        client: received.probs[np.searchsorted(received.indices, common)]
+        for client, received in predictions.items()
     }
     truth = counts if set(predictions) <= set(counts) else {}
     return reidentify_clients(aligned, truth, seed)

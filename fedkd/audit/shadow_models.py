@@ -1,6 +1,6 @@
-"""Shadow models (Shokri et al., S&P 2017): students of what a client released.
+"""Shadow models (Shokri et al., S&P 2017) distilled from a client's released predictions.
 
-They never saw its private rows, so they say what a model without them would answer.
+They never see the private samples, so they serve as reference models for membership inference.
 """
 
 from __future__ import annotations
@@ -30,37 +30,36 @@ def shadow_predictions(
     seed: int,
     client: str,
 ) -> Float64Array:
-    """Distill four models from a client's releases and ask them about texts.
+    """Train each shadow model on a random half of the transfer set and predict on ``texts``.
 
     Args:
-        model: kind of the shadow models.
-        transfer: public texts that the client answered.
-        released: its label probabilities for them, (transfer, labels).
-        texts: the challenge set.
-        seed: the run's seed.
-        client: the client's name, or that of the sum over clients.
+        model: Configuration of the shadow models.
+        transfer: Public texts for which the client released predictions.
+        released: Those predictions, shape (num_transfer, num_classes).
+        texts: Texts of the challenge set.
+        seed: Seed of the run.
+        client: Name of the client or of the aggregate, which selects the random stream.
 
     Returns:
-        Answers (4, texts, labels). Each model has learned from a random half of the public texts of
-        its own, so that they differ.
+        Class probabilities, shape (NUM_SHADOW_MODELS, num_texts, num_classes).
     """
-    answers = []
-    for number in range(NUM_SHADOW_MODELS):
-        draw = make_rng(seed, client, number, "half of a shadow")
-        half = np.sort(draw.permutation(len(transfer))[: max(1, len(transfer) // 2)])
+    predictions = []
+    for index in range(NUM_SHADOW_MODELS):
+        rng = make_rng(seed, client, index, "half of a shadow")
+        half = np.sort(rng.permutation(len(transfer))[: max(1, len(transfer) // 2)])
         targets = torch.from_numpy(released[half].astype(np.float32))
 
         def loss(
-            logits: torch.Tensor, rows: torch.Tensor, targets: torch.Tensor = targets
+            logits: torch.Tensor, indices: torch.Tensor, targets: torch.Tensor = targets
         ) -> torch.Tensor:
-            return functional.cross_entropy(logits, targets[rows].to(logits.device))
+            return functional.cross_entropy(logits, targets[indices].to(logits.device))
 
-        own_seed = derive_seed(seed, client, number, "shadow")
+        model_seed = derive_seed(seed, client, index, "shadow")
         with single_thread():
             shadow = model.build(
-                released.shape[1], seed=own_seed, public_texts=transfer, fit_texts=transfer
+                released.shape[1], seed=model_seed, public_texts=transfer, fit_texts=transfer
             )
             inputs = Subset(shadow.featurize(transfer), half)
-            trainer.fit(shadow, inputs, loss, model, seed=own_seed)
-            answers.append(trainer.predict_proba(shadow, texts))
-    return np.stack(answers)
+            trainer.fit(shadow, inputs, loss, model, seed=model_seed)
+            predictions.append(trainer.predict_proba(shadow, texts))
+    return np.stack(predictions)

@@ -1,1 +1,1 @@
-"""The first family of tasks: label probabilities into a classifier."""
+"""The classification task: distill the clients' class probabilities into a classifier."""

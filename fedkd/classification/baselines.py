@@ -1,6 +1,6 @@
-"""The two bounds of a simulated run: what a student could learn from true labels.
+"""Supervised baselines: the student architecture trained on ground-truth labels.
 
-They need what no server has, so the simulation computes them, outside the protocol.
+They need data that a real server never sees, so they are only computed in simulations.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import normalize_text
@@ -30,37 +30,34 @@ CENTRALIZED_BASELINE = "centralized"
 
 @dataclass(frozen=True)
 class LabeledText:
-    """Text with its true labels."""
+    """Texts and their ground-truth class indices."""
 
     text: Sequence[str]
     label: Int64Array
 
 
-def has_baselines(folder: RunDirectory) -> bool:
-    """Whether the result of this seed holds the reference students."""
-    return folder.result.is_file() and CENTRALIZED_BASELINE in read_result(folder).baselines
-
-
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-    """Train the student on true labels, and add its measures and predictions to the result.
+    """Train the supervised baselines and add their metrics and predictions to the result.
 
-    Once on the transfer set's labels, where it has any, and once on all private rows pooled, but
-    for those whose text is measured on: a bound must not know the answers by heart. A student whose
-    predictions lie in ``baselines/`` already is not trained again.
+    One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
+    Baselines that already have predictions in ``baselines/`` are not retrained.
     """
     transfer = folder.public_texts("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
-        labels, truth, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
-    rows = {CENTRALIZED_BASELINE: pool_private_data(folder, scenario.clients.count)}
+        labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
+    datasets = {CENTRALIZED_BASELINE: pool_private_data(folder, scenario.clients.count)}
     if (labels >= 0).all():
-        rows = {TRANSFER_BASELINE: LabeledText(transfer, labels), **rows}
-    missing = [key for key in rows if not (folder.baselines / f"{key}.npz").is_file()]
-    tasks = ((scenario.student, seed, folder, key, rows[key]) for key in missing)
+        datasets = {TRANSFER_BASELINE: LabeledText(transfer, labels), **datasets}
+    missing = [key for key in datasets if not (folder.baselines / f"{key}.npz").is_file()]
+    tasks = ((scenario.student, seed, folder, key, datasets[key]) for key in missing)
     for _ in parallel_starmap(train_baseline, tasks):
         pass
-    references = {key: _read_probabilities(folder, key) for key in rows}
+    baselines = {
+        key: read_arrays(folder.baselines / f"{key}.npz")["test"].astype(np.float64)
+        for key in datasets
+    }
     predictions = read_arrays(folder.predictions_file)
-    for key, probs in references.items():
+    for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(np.float16)
     write_arrays(folder.predictions_file, predictions)
     result, space = read_result(folder), read_json(folder.root / "labels.json")
@@ -69,66 +66,51 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     methods = list(result.methods)
     baseline = get_baseline_method(methods)
     errors = compute_bootstrap_errors(
-        {baseline: predictions[f"probs/{baseline}"].astype(np.float64), **references},
+        {baseline: predictions[f"probs/{baseline}"].astype(np.float64), **baselines},
         methods,
-        make_bootstrap(truth, cost, coordinates),
+        make_bootstrap(y_true, cost, coordinates),
     )
-    scores, by_label = dict(result.baselines), dict(result.per_class)
-    for key, probs in references.items():
+    scores, per_class = dict(result.baselines), dict(result.per_class)
+    for key, probs in baselines.items():
         metrics = score_by_client(
-            probs, truth, owner, list(result.clients), cost=cost, coordinates=coordinates
+            probs, y_true, owner, list(result.clients), cost=cost, coordinates=coordinates
         )
         scores[key] = metrics | errors[key]
-        by_label[key] = per_class_scores(truth, probs.argmax(axis=1), result.class_names)
-    replace(result, baselines=scores, per_class=by_label).write()
+        per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
+    replace(result, baselines=scores, per_class=per_class).write()
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> LabeledText:
-    """Return the rows of all clients but for those whose text is a test row's."""
+    """Pool all clients' training data, excluding texts that also occur in the test set."""
     columns = [read_rows(folder.client(index) / "private.jsonl") for index in range(num_clients)]
-    measured = {normalize_text(text) for text in folder.public_texts("test")}
+    test_texts = {normalize_text(text) for text in folder.public_texts("test")}
     # Sorted, so that the student does not depend on the order of the clients.
-    rows = sorted(
+    samples = sorted(
         (text, label)
         for column in columns
         for text, label in zip(column["text"], column["label"], strict=True)
-        if normalize_text(text) not in measured
+        if normalize_text(text) not in test_texts
     )
-    return LabeledText([t for t, _ in rows], np.array([y for _, y in rows], np.int64))
+    return LabeledText([t for t, _ in samples], np.array([y for _, y in samples], np.int64))
 
 
 def train_baseline(
     model_spec: ModelSpec, seed: int, folder: RunDirectory, key: str, data: LabeledText
 ) -> None:
-    """Train a student on labeled text, and write what it says of the test set.
-
-    Args:
-        model_spec: the scenario's ``[student]``.
-        seed: of the run.
-        folder: the run folder.
-        key: name of the reference.
-        data: what it learns.
-    """
-    labels = len(folder.read_manifest().class_names)
-    draw = derive_seed(seed, "server", 0, "student")
+    """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
+    num_classes = len(folder.read_manifest().class_names)
+    student_seed = derive_seed(seed, "server", 0, "student")
     public = folder.public_texts("transfer")
     with single_thread():
         model = parse_model(model_spec, "student")
         student = model.build(
-            labels,
-            seed=draw,
+            num_classes,
+            seed=student_seed,
             public_texts=public,
             fit_texts=data.text,
             cache_dir=folder.root / "cache",
         )
         loss = trainer.hard_label_loss(data.label)
-        trainer.fit(student, data.text, loss, model, seed=draw, progress=key)
+        trainer.fit(student, data.text, loss, model, seed=student_seed, progress=key)
         probs = trainer.predict_proba(student, folder.public_texts("test"))
     write_arrays(folder.baselines / f"{key}.npz", {"test": probs})
-
-
-def _read_probabilities(folder: RunDirectory, key: str) -> Float64Array:
-    """Return what a reference says of the test set, (rows, labels)."""
-    with np.load(folder.baselines / f"{key}.npz", allow_pickle=False) as arrays:
-        test_probs: Float64Array = arrays["test"].astype(np.float64)
-    return test_probs

@@ -1,4 +1,4 @@
-"""A finished student that its user makes as sure as it is right, by labeled rows of their own."""
+"""Calibrate a saved student by temperature scaling on user-provided labeled data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import check_writable, read_json_or_none, write_json
 from fedkd.data.corpus import load_labeled
-from fedkd.errors import DataError, expected, key_called
+from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import (
@@ -28,21 +28,21 @@ from fedkd.training import trainer
 from fedkd.training.calibration import calibrate, estimate_temperature, temper
 
 MIN_SAMPLES = 20
-_NOTE = """Made as sure as it is right, by {num_samples} labeled rows of {source}: it is right on
-{accuracy:.0%} of them, and gave the labels that it chose {confidence_before:.0%} on average.
-Now it gives them {confidence_after:.0%}. NLL and ECE elsewhere on this page are from before."""
+_NOTE = """Calibrated by temperature scaling on {num_samples} labeled samples from {source}.
+Accuracy on them is {accuracy:.0%}; mean confidence changed from {confidence_before:.0%} to
+{confidence_after:.0%}. NLL and ECE elsewhere on this page were measured before calibration."""
 
 
 @dataclass(frozen=True)
 class CalibrationResult:
-    """How sure a student is of the labels that it chooses, and how often they are right.
+    """Accuracy and confidence of a student before and after temperature scaling.
 
     Attributes:
-        num_samples: labeled rows that it was measured on.
-        temperature: by which its logits are divided now.
-        accuracy: share of the rows that it labels rightly.
-        confidence_before: mean probability of the labels that it chooses, as it was.
-        confidence_after: the same now, each half of the rows at the temperature of the other half.
+        num_samples: Size of the calibration set.
+        temperature: Fitted temperature that divides the logits.
+        accuracy: Accuracy on the calibration set.
+        confidence_before: Mean probability of the predicted class before calibration.
+        confidence_after: The same after calibration, estimated by two-fold cross-validation.
     """
 
     num_samples: int
@@ -55,80 +55,84 @@ class CalibrationResult:
 def calibrate_student(
     student: Path, source: str, target: Path, text: str, label: str
 ) -> CalibrationResult:
-    """Write a copy of a saved student that is as sure as it is right.
+    """Write a temperature-scaled copy of a saved student.
 
     Args:
-        student: its folder, which stays as it is.
-        source: labeled rows that it has not learned, as in ``data.source``.
-        target: folder of the copy.
-        text: column of the texts.
-        label: column of their labels; rows without one, or with others than the student's, are left
-            out.
+        student: Directory of the student. It is not modified.
+        source: Labeled data not used in training, in the format of ``data.source``.
+        target: Output directory.
+        text: Name of the text column.
+        label: Name of the label column. Samples with a missing or unknown label are dropped.
 
     Raises:
-        DataError: there are too few rows, or the copy cannot be written there.
-        ModelError: the student's files are damaged, or no temperature fits into its weights.
+        DataError: If there are too few samples or ``target`` cannot be written.
+        ModelError: If the student is corrupted or the temperature cannot be folded into it.
     """
     check_writable(target, is_dir=True)
-    is_older = _is_copy(target) and not student.resolve().is_relative_to(target.resolve())
-    if target.exists() and any(target.iterdir()) and not is_older:
-        relation = "be new, or hold an older copy"
-        raise DataError(expected("folder", str(target), relation, "another name"))
+    overwrite = _is_calibrated(target) and not student.resolve().is_relative_to(target.resolve())
+    if target.exists() and any(target.iterdir()) and not overwrite:
+        raise DataError(
+            "The output directory $value is not empty. Choose another one.",
+            key="folder",
+            value=str(target),
+        )
     names = classifier.load_class_names(student)
     data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
     with (
-        key_called("data.source", "DATA"),
-        key_called("data.text_column", "--text"),
-        key_called("data.label_column", "--label"),
+        rescope_error_key("data.source", "DATA"),
+        rescope_error_key("data.text_column", "--text"),
+        rescope_error_key("data.label_column", "--label"),
     ):
-        rows, _ = load_labeled(source, data, LabelsConfig(keep=names), names)
-    if len(rows) < MIN_SAMPLES:
-        relation = f"be at least {MIN_SAMPLES}, with labels that the student has"
-        raise DataError(expected("labeled rows", len(rows), relation, "a larger file"))
+        dataset, _ = load_labeled(source, data, LabelsConfig(keep=names), names)
+    if len(dataset) < MIN_SAMPLES:
+        raise DataError(
+            f"Calibration needs at least {MIN_SAMPLES} samples labeled with the student's "
+            "classes, but $key has only $value.",
+            key="DATA",
+            value=len(dataset),
+        )
     with tempfile.TemporaryDirectory() as folder:
-        draft, saved = Path(folder) / "draft", Path(folder) / "saved"
+        staging, saved = Path(folder) / "draft", Path(folder) / "saved"
         with single_thread():
             model = classifier.load_classifier(student)
-            inputs = trainer.as_inputs(model, rows.text)
+            inputs = trainer.as_inputs(model, dataset.text)
             probs = trainer.predict_proba(model, inputs)
-            calibrated, temperature = calibrate(model, inputs, rows.label)
+            calibrated, temperature = calibrate(model, inputs, dataset.label)
             calibrated.save(saved, names)
-        shutil.copytree(student, draft, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
+        shutil.copytree(student, staging, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
         for file in saved.iterdir():
-            if file.name in (WEIGHTS_FILE, LAYOUT_FILE) or not (draft / file.name).exists():
-                shutil.copyfile(file, draft / file.name)
-        earlier = (read_json_or_none(student / HISTORY_FILE) or {}).get("temperature", 1.0)
-        write_json(draft / HISTORY_FILE, {"temperature": earlier * temperature})
-        sureness = _measure(probs, rows.label, temperature)
-        note = _NOTE.format(source=f"`{Path(source).name}`", **vars(sureness))
+            if file.name in (WEIGHTS_FILE, LAYOUT_FILE) or not (staging / file.name).exists():
+                shutil.copyfile(file, staging / file.name)
+        previous = (read_json_or_none(student / HISTORY_FILE) or {}).get("temperature", 1.0)
+        write_json(staging / HISTORY_FILE, {"temperature": previous * temperature})
+        result = _evaluate(probs, dataset.label, temperature)
+        note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
         sections = {"Calibration": note}
         if isinstance(calibrated, MarginalizedClassifier):
             sections["Subclasses"] = describe_layout(calibrated.layout)
-        update_readme(draft, sections, {})
-        if is_older:
+        update_readme(staging, sections, {})
+        if overwrite:
             shutil.rmtree(target)
-        shutil.copytree(draft, target, dirs_exist_ok=True)
-    return sureness
+        shutil.copytree(staging, target, dirs_exist_ok=True)
+    return result
 
 
-def _measure(probs: Float64Array, label: Int64Array, temperature: float) -> CalibrationResult:
-    """Return how sure a student was by its answers (rows, labels), and is at a temperature."""
+def _evaluate(probs: Float64Array, label: Int64Array, temperature: float) -> CalibrationResult:
     halves = np.arange(len(label)) % 2 == 0
-    surest = 0.0
+    confidence_sum = 0.0
     for half in (halves, ~halves):
-        other = estimate_temperature(probs[~half], label[~half])
-        surest += temper(probs[half], other).max(axis=1).sum()
+        fold_temperature = estimate_temperature(probs[~half], label[~half])
+        confidence_sum += temper(probs[half], fold_temperature).max(axis=1).sum()
     return CalibrationResult(
         num_samples=len(label),
         temperature=temperature,
         accuracy=float((probs.argmax(axis=1) == label).mean()),
         confidence_before=float(probs.max(axis=1).mean()),
-        confidence_after=float(surest / len(label)),
+        confidence_after=float(confidence_sum / len(label)),
     )
 
 
-def _is_copy(folder: Path) -> bool:
-    """Whether this module wrote a folder; students of runs and clients are never replaced."""
-    return (folder / METADATA_FILE).is_file() and set(
-        read_json_or_none(folder / HISTORY_FILE) or ()
-    ) == {"temperature"}
+def _is_calibrated(folder: Path) -> bool:
+    """Check for an earlier calibration output, the only kind of model that may be overwritten."""
+    history = read_json_or_none(folder / HISTORY_FILE) or ()
+    return (folder / METADATA_FILE).is_file() and set(history) == {"temperature"}

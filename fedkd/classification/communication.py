@@ -1,4 +1,4 @@
-"""How many bytes a client's answers take, framing included."""
+"""Estimate a client's upload size in bytes, including message framing."""
 
 from __future__ import annotations
 
@@ -24,17 +24,9 @@ def prediction_bytes(
     *,
     masked: bool = False,
 ) -> int:
-    """Return the bytes of label probabilities for ``num_samples`` rows.
-
-    Args:
-        release: how they are encoded.
-        num_samples: of the public set.
-        num_classes: number of labels.
-        chunk_size: most rows of one reply.
-        masked: whether they are parts of a secure aggregation.
-    """
+    """Return the upload size of class probabilities; ``masked`` assumes secure aggregation."""
     total = 0
-    for size, count in _block_sizes(num_samples, chunk_size).items():
+    for size, count in _chunk_sizes(num_samples, chunk_size).items():
         if masked:
             total += count * release_bytes({"masked": np.zeros((size, num_classes + 1), np.uint32)})
         else:
@@ -52,15 +44,9 @@ def follow_up_bytes(
     *,
     feature_dim: int | None,
 ) -> int:
-    """Return the most bytes of a client's answers to all follow-up questions.
+    """Return an upper bound on the size of a client's replies to all distinct follow-up queries.
 
-    Args:
-        methods: those of the scenario; what several ask alike is answered once.
-        release: float32 there is float32 here, and anything else float16.
-        num_samples: of the transfer set.
-        num_classes: number of labels.
-        chunk_size: most rows of one reply.
-        feature_dim: of the client's teacher, None where that is not known.
+    ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
     """
     width = feature_dim or MAX_EMBEDDING_DIM
     dtype = np.float32 if release.encoding == "float32" else np.float16
@@ -68,20 +54,20 @@ def follow_up_bytes(
     queries = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
     for kind, split, _ in queries:
         shape = (width + num_classes,) if kind == "embeddings" else (num_classes, split.subclasses)
-        for size, count in _block_sizes(num_samples, chunk_size).items():
+        for size, count in _chunk_sizes(num_samples, chunk_size).items():
             total += count * release_bytes({kind: np.zeros((size, *shape), dtype)})
     return total
 
 
 def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
-    """Return the bytes of one reply with these arrays."""
-    rows = max(len(array) for array in arrays.values())
-    release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, rows))
+    """Return the serialized size of a reply that contains ``arrays``."""
+    num_samples = max(len(array) for array in arrays.values())
+    release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, num_samples))
     return content_bytes(release_content(release, "predict/transfer/client/0-0"))
 
 
-def _block_sizes(num_samples: int, chunk_size: int) -> Counter[int]:
-    """Count the blocks of each size, so that each size is serialized only once."""
+def _chunk_sizes(num_samples: int, chunk_size: int) -> Counter[int]:
+    """Count the chunks of each size, so that each size is serialized only once."""
     return Counter(
         min(chunk_size, num_samples - start) for start in range(0, num_samples, chunk_size)
     )

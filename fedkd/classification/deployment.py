@@ -1,4 +1,4 @@
-"""One seed of a scenario with classifiers on real machines: what each side lays out for itself."""
+"""Prepare the server's and the clients' files for a deployed classification run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.data.server_data import split_server_data
 from fedkd.data.transfer import TransferSplit, split_transfer_set
-from fedkd.errors import DataError, ScenarioError, expected
+from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.hf.encoder import EncoderModel
@@ -37,10 +37,7 @@ from fedkd.teachers.base import PretrainedTeacher
 
 @dataclass(frozen=True)
 class ClassifierDeployment:
-    """Implements :class:`fedkd.task.Deployment` for clients with classifiers.
-
-    ``corpus`` and ``transfer_split`` are what the public sets were chosen from, with this ``seed``.
-    """
+    """Implementation of :class:`fedkd.task.Deployment` for one seed of a classification run."""
 
     scenario: Scenario
     public: PublicSets
@@ -49,13 +46,13 @@ class ClassifierDeployment:
     seed: int
 
     def can_read(self, file: Path) -> bool:
-        """Whether this is a csv, jsonl or parquet file."""
+        """Return whether ``file`` is a CSV, JSON Lines or Parquet file."""
         return file.is_file() and file.suffix in SUFFIXES
 
     def read_private(
         self, file: PrivateFile, settings: ClientSettings
     ) -> tuple[TextDataset, Sequence[str]]:
-        """Read a client's rows under the common label list; texts of the transfer set leave."""
+        """Read a client's labeled data, dropping texts that also occur in the transfer set."""
         data = settings.data
         columns = ColumnNames(
             data.text_column,
@@ -67,25 +64,27 @@ class ClassifierDeployment:
             dialogue=data.dialogue_column,
             turn=data.turn_column,
         )
-        labels = self.public.class_names
-        table, warnings = read_table(file.path, file.raw_path, columns, labels)
-        label = np.array([labels.index(name) for name in table.label or ()], np.int64)
-        rows = TextDataset(table.text, label, table.domain)
+        class_names = self.public.class_names
+        table, warnings = read_table(file.path, file.raw_path, columns, class_names)
+        label = np.array([class_names.index(name) for name in table.label or ()], np.int64)
+        dataset = TextDataset(table.text, label, table.domain)
         transfer = {normalize_text(text) for text in self.public.transfer.text}
         private = [
             row for row, text in enumerate(table.text) if normalize_text(text) not in transfer
         ]
         if not private:
-            relation = "hold rows that are not public"
-            raise DataError(expected(file.key, file.raw_path, relation, "the private rows"))
-        dropped = len(table.text) - len(private)
-        if dropped:
-            note = f"{dropped} rows of {file.raw_path} have the text of a transfer row (dropped)"
-            warnings = (*warnings, note)
-        return rows.select(private), warnings
+            raise DataError(
+                "Every text in $value is in the public transfer set. Point $key to private data.",
+                key=file.key,
+                value=file.raw_path,
+            )
+        if dropped := len(table.text) - len(private):
+            note = f"Dropped {dropped} samples of {file.raw_path} that are in the transfer set."
+            warnings = (*warnings, Notice(note, code="transfer_overlap", count=dropped))
+        return dataset.select(private), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Calibrate the noise to what all seeds will ask for, and allow that alone."""
+        """Calibrate the noise for all seeds, and allow only the requests the scenario needs."""
         queries = len(self.scenario.seeds) * count_queries(self.scenario, len(self.public.transfer))
         policy = calibrate_policy(policy, queries, len(self.public.class_names))
         return restrict_policy(policy, self.scenario)
@@ -98,7 +97,7 @@ class ClassifierDeployment:
         private: TextDataset,
         test: TextDataset,
     ) -> Sequence[str]:
-        """Check the teacher's model and write the labeled rows; return notes about the teacher."""
+        """Validate the teacher and write the client's datasets; return any teacher warnings."""
         table = settings.teacher
         try:
             teacher = parse_teacher(table, "teacher")
@@ -118,8 +117,8 @@ class ClassifierDeployment:
                 seed=teacher_seed(self.seed, settings.name),
                 timeout=self.scenario.run.timeout,
             )
-        for name, rows in (("private", private), ("test", test)):
-            columns = {"text": rows.text, "label": rows.label.tolist()}
+        for name, dataset in (("private", private), ("test", test)):
+            columns = {"text": dataset.text, "label": dataset.label.tolist()}
             write_rows(staging_dir / f"{name}.jsonl", columns)
         planned = [q for m in parse_methods(self.scenario.method) for q in m.planned_follow_ups]
         write_json(
@@ -129,10 +128,7 @@ class ClassifierDeployment:
         return notes
 
     def prepare_server(self, folder: RunDirectory) -> Sequence[str]:
-        """Check the student's model, compute the label spaces ahead, and write the server's rows.
-
-        Its own labeled rows are read here alone: no client needs their file.
-        """
+        """Validate the student, cache the label spaces and write the server's labeled data."""
         student = parse_model(self.scenario.student, "student")
         student.check_files()
         if isinstance(student, EncoderModel):
@@ -143,28 +139,28 @@ class ClassifierDeployment:
         server, scenario = self.scenario.server, self.scenario
         if server is None:
             return ()
-        measured = scenario.clients.evaluate_student
-        check_server_model(server, student, self.public.class_names, (), client_evaluation=measured)
-        own = split_server_data(
+        evaluate = scenario.clients.evaluate_student
+        check_server_model(server, student, self.public.class_names, (), client_evaluation=evaluate)
+        split = split_server_data(
             self.corpus, self.transfer_split, scenario.data, scenario.labels, server, seed=self.seed
         )
-        own.dataset.write(folder.server)
-        return own.warnings
+        split.dataset.write(folder.server)
+        return split.warnings
 
 
 def open_deployment(scenario: Scenario, seed: int) -> ClassifierDeployment:
-    """Read the public sets; the training rows left over are nobody's and are dropped."""
+    """Load the transfer and test sets. The rest of the training split is not given to clients."""
     server = scenario.server
-    beside = "train" if server is None else server.from_
-    corpus = load_corpus(scenario.data, scenario.labels, seed, beside)
-    choice = split_transfer_set(corpus, scenario.data, seed)
-    check_samples_per_round(scenario.rounds, len(choice.transfer))
+    server_split = "train" if server is None else server.from_
+    corpus = load_corpus(scenario.data, scenario.labels, seed, server_split)
+    split = split_transfer_set(corpus, scenario.data, seed)
+    check_samples_per_round(scenario.rounds, len(split.transfer))
     public = PublicSets(
         class_names=corpus.class_names,
         values=corpus.values,
         coordinates=corpus.coordinates,
-        transfer=choice.transfer,
+        transfer=split.transfer,
         test=corpus.splits["test"],
-        warnings=(*corpus.warnings, *choice.warnings),
+        warnings=(*corpus.warnings, *split.warnings),
     )
-    return ClassifierDeployment(scenario, public, corpus, choice, seed)
+    return ClassifierDeployment(scenario, public, corpus, split, seed)

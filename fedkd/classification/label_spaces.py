@@ -1,4 +1,4 @@
-"""The label spaces of a run: one for each geometry that the scenario or a method names."""
+"""Build the label spaces (classes and the ground cost between them) used in a run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.data.federation import Federation, PublicSets
-from fedkd.errors import key_called
+from fedkd.errors import rescope_error_key
 from fedkd.methods.base import Method
 from fedkd.models.hf.sentence_encoder import embed_texts
 from fedkd.run_directory import Manifest
@@ -22,31 +22,25 @@ def build_label_spaces(
     data: Federation | PublicSets | Manifest,
     cache_dir: Path | None = None,
 ) -> dict[str, LabelSpace]:
-    """Return the label space of each geometry in use, by the geometry's name.
+    """Build a label space for each geometry named in ``[labels]`` or by a method.
 
-    What is odd about a ground cost is told only where a method reads it.
-
-    Args:
-        settings: the scenario's ``[labels]``.
-        methods: each may name a geometry of its own.
-        data: Provides the class names and their positions.
-        cache_dir: folder for what an encoder of label names computes; None keeps nothing.
+    Warnings about a ground cost are only kept if some method uses that cost.
 
     Raises:
-        ScenarioError: a geometry cannot be made of these labels.
+        ScenarioError: If a geometry cannot be built for the classes of ``data``.
     """
     keys = {settings.geometry: "labels.geometry"}
-    for number, method in enumerate(methods):
+    for index, method in enumerate(methods):
         if method.label_geometry is not None:
-            keys.setdefault(method.label_geometry, f"method.{number}.geometry")
+            keys.setdefault(method.label_geometry, f"method.{index}.geometry")
 
     def embed(texts: Sequence[str]) -> Float64Array:
-        with key_called("model.name", "labels.encoder"):
+        with rescope_error_key("model.name", "labels.encoder"):
             return embed_texts(str(settings.encoder), texts, cache_dir)
 
     spaces = {}
     for geometry, key in keys.items():
-        with key_called("labels.geometry", key):
+        with rescope_error_key("labels.geometry", key):
             spaces[geometry] = build_label_space(
                 settings,
                 data.class_names,
@@ -55,20 +49,20 @@ def build_label_spaces(
                 geometry=geometry,
                 embed=None if settings.encoder is None else embed,
             )
-    read = {m.label_geometry or settings.geometry for m in methods if m.uses_ground_cost}
+    used = {m.label_geometry or settings.geometry for m in methods if m.uses_ground_cost}
     return {
-        geometry: space if geometry in read else replace(space, warnings=())
+        geometry: space if geometry in used else replace(space, warnings=())
         for geometry, space in spaces.items()
     }
 
 
 def describe_labels(space: LabelSpace) -> str:
-    """Return every label with its position, in the order that lists and matrices go by."""
-    places: Sequence[str] = [""] * len(space.names)
+    """Format the class names with their coordinates, in class index order."""
+    positions: Sequence[str] = [""] * len(space.names)
     if space.geometry == "matrix":
-        places = [f" (row {row})" for row in range(1, len(space.names) + 1)]
+        positions = [f" (row {row})" for row in range(1, len(space.names) + 1)]
     elif space.coordinates is not None and space.geometry != "embedding":
         rows = space.coordinates.tolist()
-        places = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
-    names = ", ".join(f"{name}{at}" for name, at in zip(space.names, places, strict=True))
+        positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
+    names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
     return f"{names}; ground cost {space.geometry}"

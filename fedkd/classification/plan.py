@@ -1,21 +1,25 @@
-"""What a scenario with classifiers would do, without doing it."""
+"""Dry run of a classification scenario: data sizes, communication, privacy and advice."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from statistics import fmean
 
 import numpy as np
 
 from fedkd.classification.communication import follow_up_bytes, prediction_bytes, release_bytes
 from fedkd.classification.label_spaces import build_label_spaces, describe_labels
-from fedkd.classification.policies import build_policies, check_client_sizes, describe_privacy_cost
+from fedkd.classification.policies import (
+    ClientPolicies,
+    build_policies,
+    check_client_sizes,
+    describe_privacy_cost,
+)
 from fedkd.classification.prepare import build_federation
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_data import ServerDataset
 from fedkd.engines.placement import plan_placement
-from fedkd.errors import told_with_seed
+from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
@@ -30,219 +34,171 @@ from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.server import ServerConfig
 
 SMALL_TRANSFER_SIZE = 1000
-SMALL_CLIENT_SIZE = 100  # rows, below which another seed may leave it none
+SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
 
 
 def plan(scenario: Scenario) -> Plan:
-    """Load and split the data of the first seed and say what would happen.
+    """Partition the data for the first seed and summarize the run without training.
 
-    Raises a :class:`~fedkd.errors.FedkdError` for everything that can be known to be impossible.
+    Raises:
+        FedkdError: For any problem that can be detected before training.
     """
     methods = parse_methods(scenario.method)
-    summed = plan_secure_aggregation(
+    secagg = plan_secure_aggregation(
         methods, scenario.aggregation, scenario.privacy, scenario.clients.count
     )
     first, *others = scenario.seeds
     federation = build_federation(scenario, first)
     smallest = min(len(client.train) for client in federation.clients)
-    is_close = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
+    at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
     by = scenario.clients.partition.by
-    for seed in others if by == "dirichlet" or (by == "domain" and is_close) else ():
-        with told_with_seed(seed):
-            _check_luck(scenario, seed)
+    for seed in others if by == "dirichlet" or (by == "domain" and at_risk) else ():
+        with add_seed_to_errors(seed):
+            other = split_federation(
+                scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+            )
+            scenario.check_clients([client.name for client in other.clients])
+            check_client_sizes(scenario, other)
     spaces = build_label_spaces(scenario.labels, methods, federation)
-    holders = list(_policy_holders(scenario, federation))
-    transfer_rows = len(federation.transfer)
+    resolved = build_policies(scenario, federation)
+    policies = list(resolved.policies.values()) or [PrivacyPolicy()]
+    num_transfer = len(federation.transfer)
     rounds = scenario.rounds or RoundsConfig(count=1)
-    test_rows = sum(len(client.test) for client in federation.clients)
-    asked_of_test = any("predict_test" in holder.policy.effective_requests for holder in holders)
+    num_test = sum(len(client.test) for client in federation.clients)
+    predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
+    num_classes, run = len(federation.class_names), scenario.run
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     byte_counts = {
         purpose: prediction_bytes(
-            scenario.release,
-            rows,
-            len(federation.class_names),
-            scenario.run.chunk_size,
-            masked=masked,
+            scenario.release, size, num_classes, run.chunk_size, masked=masked
         )
-        for purpose, rows in (
-            ("for the transfer set", rounds.num_queries(transfer_rows)),
-            ("for the public test set", test_rows if asked_of_test else 0),
+        for purpose, size in (
+            ("for the transfer set", rounds.num_queries(num_transfer)),
+            ("for the public test set", num_test if predicts_test else 0),
         )
     }
-    if summed is None and needs_bias(methods, scenario.aggregation):
-        byte_counts["as bias vector"] = release_bytes(
-            {"bias": np.zeros(len(federation.class_names), "f4")}
-        )
+    if secagg is None and needs_bias(methods, scenario.aggregation):
+        byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     if scenario.needs_density_ratios:
-        byte_counts["as density ratios"] = release_bytes(
-            {"ratios": np.zeros(transfer_rows + test_rows, "f4")}
-        )
-    clients = tuple(_clients(scenario, methods, federation, sum(byte_counts.values())))
-    most = max(client.sent_bytes for client in clients)
-    if most > sum(byte_counts.values()):
-        byte_counts["of subclasses or embeddings at most"] = most - sum(byte_counts.values())
+        ratios = np.zeros(num_transfer + num_test, "f4")
+        byte_counts["for density ratios"] = release_bytes({"ratios": ratios})
+    clients = tuple(_plan_clients(scenario, methods, federation, sum(byte_counts.values())))
+    if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
+        byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
-    run = scenario.run
     placement = plan_placement(run.backend, len(clients), run.resources, workers=run.num_workers)
     return Plan(
         scenario=scenario,
         class_names=federation.class_names,
-        num_transfer=transfer_rows,
-        num_test=test_rows,
+        num_transfer=num_transfer,
+        num_test=num_test,
         clients=clients,
         data=(
             ("engine", f"{run.backend}: {placement.description}"),
-            ("labels", describe_labels(spaces[scenario.labels.geometry])),
-            ("transfer", f"{transfer_rows} rows, public, unlabeled; test {test_rows} rows"),
-            *_server_facts(scenario.server, federation.server),
+            ("classes", describe_labels(spaces[scenario.labels.geometry])),
+            ("transfer", f"{num_transfer} public unlabeled samples; {num_test} test samples"),
+            *_describe_server(scenario.server, federation.server),
         ),
         releases=(
-            *_releases(scenario, byte_counts),
-            *(fact for holder in holders for fact in _privacy_facts(holder)),
+            *_describe_uploads(scenario, byte_counts),
+            *_describe_privacy(scenario, federation, resolved),
             *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
-            *_adversaries(scenario, [client.name for client in federation.clients]),
+            *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
-        students=tuple((method.key, _source(method, summed)) for method in methods),
+        students=tuple((method.key, _describe_targets(method, secagg)) for method in methods),
         warnings=(
             *federation.warnings,
             *dict.fromkeys(space_warnings),
-            *(refusal for holder in holders for refusal in holder.refusals),
-            *_advice(scenario, transfer_rows),
-            *_transport_advice(methods, federation),
-            *_abstention_advice(scenario, federation),
+            *(
+                Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
+                for name, error in resolved.refusals.items()
+            ),
+            *_bag_of_words_advice(scenario, num_transfer),
+            *_label_skew_advice(scenario, methods, federation),
         ),
     )
 
 
-def _check_luck(scenario: Scenario, seed: int) -> None:
-    """Raise what a seed would be refused for where another one leaves a client enough rows."""
-    federation = split_federation(
-        scenario.data, scenario.labels, scenario.clients, seed, scenario.server
-    )
-    scenario.check_clients([client.name for client in federation.clients])
-    check_client_sizes(scenario, federation)
-
-
-def _server_facts(server: ServerConfig | None, rows: ServerDataset | None) -> Iterator[PlanItem]:
-    """Say what labeled rows the server has and what it does."""
-    if server is None or rows is None:
+def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:
+    if server is None or data is None:
         return
-    trained = f"{len(rows.train)} of them train a global model"
-    model = trained if server.model_path is None else f"{server.model_path} is a global model"
-    uses = {
-        "teaches": server.use_as_teacher,
-        "starts the students": server.warm_start,
-    }
-    does = " and ".join(use for use, is_so in uses.items() if is_so) or "is a reference"
+    num_train, num_val = len(data.train), len(data.validation)
+    origin = f"loaded from {server.model_path}" if server.model_path else f"trained on {num_train}"
+    roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
+    role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"
     yield (
         "server",
-        f"{len(rows.train) + len(rows.validation)} labeled rows of its own: {model} that {does}"
-        + (f"; {len(rows.validation)} choose students" if server.select_on_validation else "")
-        + (f"; {len(rows.validation)} say how sure they may be" if server.calibrate else ""),
+        f"{num_train + num_val} labeled samples; the server model is {origin} and used as {role}"
+        + (f"; {num_val} are used for model selection" if server.select_on_validation else "")
+        + (f"; {num_val} are used for calibration" if server.calibrate else ""),
     )
     if server.pretrain_teachers:
-        yield (
-            "",
-            f"{len(rows.train)} of them go down to the clients, whose teachers learn them first",
-        )
+        yield "", f"{num_train} samples are sent to the clients to pretrain their teachers"
 
 
-def _advice(scenario: Scenario, num_transfer: int) -> Iterator[str]:
-    """Say where a scenario is far from what ``docs`` measured to work."""
+def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Notice]:
     if scenario.student.model != "bow":
         return
     if scenario.data.context_turns:
-        yield (
-            f"data.context_turns={scenario.data.context_turns} mixes an utterance with those before it in a "
-            "bag of words, which cost 0.11 of macro-F1 on emotions. Leave it out, or take a model "
-            "that reads order"
+        yield Notice(
+            "A bag-of-words model cannot separate an utterance from its context, which cost 0.11 "
+            "macro-F1 in our emotion benchmark. Remove `data.context_turns` or use a transformer.",
+            code="bow_with_context",
         )
     if num_transfer < SMALL_TRANSFER_SIZE:
-        yield (
-            f"{num_transfer} transfer rows are few for a bag of words: with 500 it lost up to 0.2 "
-            "of accuracy against its teachers, with 2,000 up to 0.05. Take more, or "
-            "student.model = 'encoder' (`fedkd schema student.encoder` tells its keys)"
+        yield Notice(
+            f"The transfer set has only {num_transfer} samples. In our benchmarks, a bag-of-words "
+            "student's accuracy trailed its teachers by up to 0.2 with 500 samples and 0.05 with "
+            "2,000. Add samples or set `student.model = 'encoder'`.",
+            code="small_transfer_set",
         )
 
 
-def _transport_advice(methods: Sequence[Method], federation: Federation) -> Iterator[str]:
-    """Warn where transport would follow teachers that do not know the labels."""
-    medians = [m for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
-    if not medians or len(federation.clients) < 3:
+def _label_skew_advice(
+    scenario: Scenario, methods: Sequence[Method], federation: Federation
+) -> Iterator[Notice]:
+    """Suggest better settings if the average client has at most half of the classes."""
+    mean_classes = fmean(np.unique(client.train.label).size for client in federation.clients)
+    if mean_classes > len(federation.class_names) / 2:
         return
-    known, labels = _labels_known(federation), len(federation.class_names)
-    if known <= labels / 2:
-        yield (
-            f"{', '.join(m.key for m in medians)}: a client knows {known:.0f} of {labels} labels on "
-            "average. Transport goes to the median of the teachers, most of whom guess then: on 77 "
-            "intents 0.20 of accuracy instead of 0.68. Take objective = 'mixture'"
+    skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
+    keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
+    if keys and len(federation.clients) >= 3:
+        yield Notice(
+            f"{skew} The objective of {', '.join(keys)} follows the median teacher, which has not "
+            "seen the class (accuracy 0.20 instead of 0.68 on 77 intents). "
+            "Set `objective = 'mixture'`.",
+            code="knot_label_skew",
+        )
+    text_inputs = parse_model(scenario.student, "student").text_inputs
+    # Privacy noise would cancel almost all of the benefit of abstention.
+    if scenario.aggregation.abstain == "none" and not scenario.privacy and text_inputs:
+        yield Notice(
+            f"{skew} Set `aggregation.abstain = 'density-ratio'` to downweight teachers on "
+            "out-of-distribution texts, which improved accuracy by up to 0.07 in our benchmarks.",
+            code="abstention_recommended",
         )
 
 
-def _abstention_advice(scenario: Scenario, federation: Federation) -> Iterator[str]:
-    """Say what helps where a client lacks most labels; noise would take nearly all of that away."""
-    compares_words = parse_model(scenario.student, "student").text_inputs
-    if scenario.aggregation.abstain != "none" or scenario.privacy or not compares_words:
-        return
-    known, labels = _labels_known(federation), len(federation.class_names)
-    if known <= labels / 2:
-        yield (
-            f"a client knows {known:.0f} of {labels} labels on average, and guesses where a text "
-            "has another. With aggregation.abstain = 'density-ratio' it counts where texts look like "
-            "its own, which gave up to 0.07 more accuracy"
-        )
-
-
-def _labels_known(federation: Federation) -> float:
-    """Return how many labels a client's rows have, the mean over clients."""
-    return fmean(np.unique(client.train.label).size for client in federation.clients)
-
-
-@dataclass(frozen=True)
-class PolicyGroup:
-    """The clients that hold one policy.
-
-    Attributes:
-        name: theirs.
-        policy: with its noise calibrated.
-        forecast: sentences on what it costs and leaves.
-        refusals: who of them would refuse, and why.
-    """
-
-    name: str
-    policy: PrivacyPolicy
-    forecast: tuple[str, ...] = ()
-    refusals: tuple[str, ...] = ()
-
-
-def _policy_holders(scenario: Scenario, federation: Federation) -> Iterator[PolicyGroup]:
-    """Yield each different policy with the clients that hold it."""
+def _describe_privacy(
+    scenario: Scenario, federation: Federation, resolved: ClientPolicies
+) -> Iterator[PlanItem]:
+    """Describe the guarantee and the privacy cost of each distinct client policy."""
     if scenario.privacy is None:
-        yield PolicyGroup("every client", PrivacyPolicy())
-    settled = build_policies(scenario, federation)
-    holders: dict[PrivacyPolicy, list[str]] = {}
-    for client, policy in settled.policies.items():
-        holders.setdefault(policy, []).append(client)
-    for policy, clients in holders.items():
-        names = "every client" if len(holders) == 1 else ", ".join(clients)
-        yield PolicyGroup(
-            names,
-            policy,
-            tuple(describe_privacy_cost(scenario, federation, policy, settled.events[clients[0]])),
-            tuple(
-                f"{p} would refuse: {settled.refusals[p]}" for p in clients if p in settled.refusals
-            ),
-        )
+        yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
+    groups: dict[PrivacyPolicy, list[str]] = {}
+    for client, policy in resolved.policies.items():
+        groups.setdefault(policy, []).append(client)
+    for policy, clients in groups.items():
+        names = "every client" if len(groups) == 1 else ", ".join(clients)
+        yield "privacy", f"{names}: {describe_guarantee(policy)}"
+        event = resolved.events[clients[0]]
+        for sentence in describe_privacy_cost(scenario, federation, policy, event):
+            yield "", f"{sentence[0].upper()}{sentence[1:]}."
 
 
-def _privacy_facts(holder: PolicyGroup) -> Iterator[PlanItem]:
-    yield "privacy", f"{holder.name}: {describe_guarantee(holder.policy)}"
-    yield from (("", f"{sentence[0].upper()}{sentence[1:]}.") for sentence in holder.forecast)
-
-
-def _clients(
-    scenario: Scenario, methods: Sequence[Method], federation: Federation, predictions: int
+def _plan_clients(
+    scenario: Scenario, methods: Sequence[Method], federation: Federation, base_bytes: int
 ) -> Iterator[PlannedClient]:
     teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
     for client, teacher in zip(federation.clients, teachers, strict=True):
@@ -253,7 +209,7 @@ def _clients(
             num_samples=len(client.train),
             num_test=len(client.test),
             label_counts=tuple(counts.tolist()),
-            sent_bytes=predictions
+            sent_bytes=base_bytes
             + follow_up_bytes(
                 methods,
                 scenario.release,
@@ -265,50 +221,46 @@ def _clients(
         )
 
 
-def _releases(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
-    """Say what leaves each client; ``byte_counts`` are bytes by what they are for."""
+def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
+    """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
-    encoding = "masked, 4 bytes a number" if masked else scenario.release.encoding
+    encoding = "masked, 4 bytes per value" if masked else scenario.release.encoding
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
-    yield "sends", f"each client {parts}: {total} in all ({encoding}), and figures of a few bytes"
+    yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of metrics"
     if masked:
         yield (
             "",
-            "Answers are masked: the server can open their weighted sum over the clients, and no "
-            "answer of one client, unless most of the clients collude with it.",
+            "With secure aggregation, the server only learns the weighted sum of the predictions, "
+            "not those of a single client, unless most clients collude with it.",
         )
     rounds = scenario.rounds or RoundsConfig(count=1)
     if rounds.count > 1:
-        who = describe_client_sampling(rounds, scenario.clients.count)
+        sampling = describe_client_sampling(rounds, scenario.clients.count)
         yield (
             "rounds",
-            f"that in each of {rounds.count} rounds, with {who}; between them everybody's answers "
-            "come back as a digest, from which the teachers learn",
+            f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
+            "teachers train on the consensus of all predictions",
         )
     if scenario.clients.evaluate_student:
         yield (
             "student",
-            f"that of {scenario.method[0].name!r} goes down to the clients, which measure it on "
-            "test rows of their own and tell averages where their policies allow it",
+            f"the {scenario.method[0].name!r} student is sent to the clients, which evaluate it on "
+            "their local test sets and report average metrics if their policies allow it",
         )
-    yield "", "Nothing else leaves: no text, no weights, no value of a private row."
+    yield "", "Clients send nothing else: no texts, model weights or private sample values."
 
 
-def _adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:
-    """Say which clients answer wrongly on purpose."""
+def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:
     attacks = attacks_by_client(scenario.adversary, names)
     for attack in dict.fromkeys(attacks.values()):
         clients = ", ".join(name for name in attacks if attacks[name] == attack)
-        yield "adversary", f"{clients}: {attack.kind}, on {100 * attack.fraction:g} % of the rows"
+        yield "adversary", f"{clients}: {attack.kind}, on {100 * attack.fraction:g}% of the samples"
 
 
-def _source(method: Method, summed: SecureAggregationPlan | None) -> str:
-    """Say what a student learns from; ``summed`` is what clients do before a secure aggregation."""
-    if summed is not None:
-        return (
-            f"the sum of all teachers' probabilities, each weighed by its client ({summed.weights})"
-        )
+def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
+    if secagg is not None:
+        return f"secure aggregate of all teachers' probabilities, {secagg.weights} weighting"
     kinds = " and ".join(method.release_kinds)
     extra = ", bias vectors" if method.weights == "bias" else ""
-    return f"{kinds} of every teacher{extra}, weights by {method.weights}"
+    return f"{kinds} of every teacher{extra}, {method.weights} weighting"

@@ -1,4 +1,4 @@
-"""What simulated clients would let out: their policies, calibrated, who would refuse, and why."""
+"""Resolve the clients' privacy policies and forecast their privacy cost before a run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from fedkd.classification.communication import prediction_bytes
 from fedkd.data.federation import Federation
-from fedkd.errors import PolicyError, expected
+from fedkd.errors import PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.models import is_pretrained
 from fedkd.privacy.accountant import PrivacyEvent
@@ -41,12 +41,12 @@ from fedkd.scenario.rounds import RoundsConfig
 
 @dataclass(frozen=True)
 class ClientPolicies:
-    """The policies of a simulated federation.
+    """Privacy policies of a simulated federation, by client name.
 
     Attributes:
-        policies: each client's by its name, with the noise calibrated; none without ``[privacy]``.
-        refusals: why some clients would refuse, by name: no more than the quorum can spare.
-        events: what each client spends on one seed, by name; None where nothing is guaranteed.
+        policies: Policies with calibrated noise. Empty if there is no ``[privacy]`` table.
+        refusals: Errors of the clients whose policy forbids the run.
+        events: Privacy event of one seed, or None without a differential privacy guarantee.
     """
 
     policies: dict[str, PrivacyPolicy]
@@ -55,25 +55,29 @@ class ClientPolicies:
 
 
 def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies:
-    """Return each client's policy by the scenario's ``[privacy]``.
+    """Build and calibrate each client's policy from the ``[privacy]`` table.
 
-    Raises :class:`~fedkd.errors.PolicyError` for a mechanism that lacks noise and budget, and where
-    more clients would refuse than the quorum can spare.
+    Raises:
+        PolicyError: If a mechanism has neither a noise level nor a privacy budget, or if too few
+            clients would participate to reach the quorum.
     """
-    settled = ClientPolicies({}, {}, {})
+    resolved = ClientPolicies({}, {}, {})
     if scenario.privacy is None:
-        return settled
+        return resolved
     seeds = seeds_per_budget(scenario)
-    asked = _asked_kinds(scenario, parse_methods(scenario.method))
-    queries, labels = count_queries(scenario, len(federation.transfer)), len(federation.class_names)
+    required = _required_requests(scenario, parse_methods(scenario.method))
+    queries, num_classes = (
+        count_queries(scenario, len(federation.transfer)),
+        len(federation.class_names),
+    )
     rounds = scenario.rounds or RoundsConfig(count=1)
     for index, client in enumerate(federation.clients):
         policy = scenario.privacy.for_client(index, client.name)
-        told = partial(scenario_error_paths, scenario.privacy, index, client.name)
-        with told():
-            calibrated = calibrate_policy(policy, seeds * queries, labels)
+        error_scope = partial(scenario_error_paths, scenario.privacy, index, client.name)
+        with error_scope():
+            calibrated = calibrate_policy(policy, seeds * queries, num_classes)
         setup = TeacherSetup(
-            folder=Path(os.devnull),  # no teacher is there yet
+            folder=Path(os.devnull),  # nothing is trained or saved here
             model=scenario.teacher.for_client(index, client.name),
             class_names=federation.class_names,
             seed=0,
@@ -83,31 +87,31 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             num_trainings=rounds.num_trainings,
         )
         mechanism = get_mechanism(calibrated)
-        times = rounds.count if mechanism.spends_per_release else rounds.num_trainings
-        with told():
+        num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
+        with error_scope():
             training = mechanism.training_event(setup)
-        event = mechanism.event(queries, labels)
+        event = mechanism.event(queries, num_classes)
         if training is not None:
             event = replace(training, count=training.count * rounds.num_trainings)
         try:
-            with told():
+            with error_scope():
                 check_policy(policy, len(client.train))
                 check_teacher(policy, setup.model, pretrained=is_pretrained(setup.model.model))
-                check_requests(policy, asked)
+                check_requests(policy, required)
                 require_local_texts(policy, delivered=scenario.data.transfer.delivery == "server")
                 _check_limits(policy, scenario, federation)
-                first = event and event_for_first_rounds(event, 1, times)
-                _check_price(policy, first, queries // times, seeds)
+                first = event and event_for_first_rounds(event, 1, num_rounds)
+                _check_budget(policy, first, queries // num_rounds, seeds)
         except PolicyError as error:
-            settled.refusals[client.name] = error
-        settled.policies[client.name] = calibrated
-        settled.events[client.name] = event
-    _require_quorum(scenario, settled.refusals)
-    return settled
+            resolved.refusals[client.name] = error
+        resolved.policies[client.name] = calibrated
+        resolved.events[client.name] = event
+    _require_quorum(scenario, resolved.refusals)
+    return resolved
 
 
 def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
-    """Raise :class:`~fedkd.errors.PolicyError` where too many clients have too few rows."""
+    """Raise ``PolicyError`` if fewer than a quorum of clients have enough training samples."""
     if scenario.privacy is None:
         return
     refusals = {}
@@ -127,86 +131,83 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
-    """Return how many label distributions a client releases, bias vectors too."""
+    """Count the predictions that a client releases per seed; a bias vector counts as one."""
     biased = needs_bias(parse_methods(scenario.method), scenario.aggregation)
     rounds = scenario.rounds or RoundsConfig(count=1)
     return rounds.count * (rounds.num_queries(num_transfer) + biased)
 
 
 def seeds_per_budget(scenario: Scenario) -> int:
-    """Return how many seeds share a client's budget: all on real machines, one in a simulation."""
+    """Count the seeds that share a privacy budget: all in a deployment, one in a simulation."""
     return len(scenario.seeds) if scenario.run.backend == "remote" else 1
 
 
 def describe_privacy_cost(
     scenario: Scenario, federation: Federation, policy: PrivacyPolicy, event: PrivacyEvent | None
 ) -> Iterator[str]:
-    """Yield in sentences what the guarantee of a client costs, and what it leaves of its answers.
-
-    Args:
-        scenario: says how many seeds there are, and whether they share a budget.
-        federation: the clients and the transfer set.
-        policy: the client's, calibrated.
-        event: what it spends on one seed.
-    """
+    """Describe the epsilon and utility loss of a calibrated policy, given one seed's ``event``."""
     if event is None:
         return
     mechanism, delta = get_mechanism(policy), policy.delta
-    rows, labels = len(federation.transfer), len(federation.class_names)
+    num_samples, num_classes = len(federation.transfer), len(federation.class_names)
     rounds = scenario.rounds or RoundsConfig(count=1)
-    times = rounds.count if mechanism.spends_per_release else rounds.num_trainings
+    num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
     spent = f"epsilon {compute_epsilon(event, delta):.3g}{cap}"
     if mechanism.spends_per_release:
-        single = mechanism.event(1, labels)
+        single = mechanism.event(1, num_classes)
         assert single is not None
         yield (
-            f"{describe_noise(event)}; one answer costs epsilon {compute_epsilon(single, delta):.2g}, the "
-            f"{event.count:,} of a seed {spent}"
+            f"{describe_noise(event)}; one prediction costs epsilon "
+            f"{compute_epsilon(single, delta):.2g}, and all {event.count:,} of a seed cost {spent}"
         )
         if policy.epsilon is not None:
-            answers = max_queries_within_budget(
-                lambda count: mechanism.event(count, labels) or single, policy.epsilon, delta
+            max_queries = max_queries_within_budget(
+                lambda count: mechanism.event(count, num_classes) or single, policy.epsilon, delta
             )
-            yield f"with this noise the budget ends after {answers:,} answers"
-        signal = expected_vote_accuracy(mechanism, len(federation.clients), rows, labels)
+            yield f"at this noise level, the budget covers {max_queries:,} predictions"
+        accuracy = expected_vote_accuracy(
+            mechanism, len(federation.clients), num_samples, num_classes
+        )
         yield (
-            f"where all teachers are sure of a label, their noisy mean names it on {signal:.0%} of "
-            f"the rows (chance {1 / labels:.0%})"
+            f"if all teachers confidently agree, their noisy mean has the same top class on "
+            f"{accuracy:.0%} of the samples (chance level {1 / num_classes:.0%})"
         )
     else:
-        trained = f"training in {times} rounds" if times > 1 else "training"
-        noise = describe_noise(event)
-        yield f"{noise}; {trained} costs {spent}, any number of answers nothing more"
-    paid, most = times, policy.epsilon or math.inf
-    while paid and compute_epsilon(event_for_first_rounds(event, paid, times), delta) > most:
-        paid -= 1
-    if paid < times:
-        yield f"the budget ends after {paid} of {times} rounds"
+        trained = f"training in {num_rounds} rounds" if num_rounds > 1 else "training"
+        yield f"{describe_noise(event)}; {trained} costs {spent}; predictions add no privacy cost"
+    covered, budget = num_rounds, policy.epsilon or math.inf
+    while (
+        covered
+        and compute_epsilon(event_for_first_rounds(event, covered, num_rounds), delta) > budget
+    ):
+        covered -= 1
+    if covered < num_rounds:
+        yield f"the budget is exhausted after {covered} of {num_rounds} rounds"
     seeds = len(scenario.seeds)
     if seeds > 1 and seeds_per_budget(scenario) == 1:
         yield (
-            f"each of the {seeds} seeds is accounted for alone; on real machines they would share "
-            f"the budget, and together cost epsilon {compute_epsilon(event, delta, seeds):.3g}"
+            f"each of the {seeds} seeds has a separate budget; in a deployment they would share "
+            f"one and cost epsilon {compute_epsilon(event, delta, seeds):.3g} in total"
         )
     elif seeds > 1:
-        together = compute_epsilon(event, delta, seeds)
-        yield f"the {seeds} seeds share the budget: epsilon {together:.3g} together"
+        total = compute_epsilon(event, delta, seeds)
+        yield f"the {seeds} seeds share the budget and cost epsilon {total:.3g} in total"
 
 
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
-    """Return the policy of a client that answers what the scenario asks for, and nothing else."""
-    asked = _asked_kinds(scenario, parse_methods(scenario.method))
-    optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for references
+    """Restrict a policy to the request kinds that the scenario uses."""
+    required = _required_requests(scenario, parse_methods(scenario.method))
+    optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
     if scenario.clients.evaluate_student:
         optional = (*optional, "send_student")
     if scenario.server is not None and scenario.server.pretrain_teachers:
         optional = (*optional, "send_public_data")
-    return restrict_requests(policy, (*asked, *optional))
+    return restrict_requests(policy, (*required, *optional))
 
 
-def _asked_kinds(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
-    """Return the requests without whose answer no student comes about, and what asks for them."""
+def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
+    """Map each request kind needed for distillation to the setting that requires it."""
     kinds: dict[RequestKind, str] = {"describe": "every scenario", "train": "every scenario"}
     if scenario.data.transfer.delivery == "server":
         kinds["send_public_data"] = "data.transfer.delivery = 'server'"
@@ -232,62 +233,58 @@ def _asked_kinds(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestK
 
 
 def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federation) -> None:
-    """Refuse limits below what the student needs: the transfer set, follow-ups and statistics.
-
-    On real machines they hold for all seeds together.
-    """
-    seeds, transfer_rows = seeds_per_budget(scenario), len(federation.transfer)
+    """Check that ``max_queries`` and ``max_bytes`` cover all seeds that share the budget."""
+    seeds, num_transfer = seeds_per_budget(scenario), len(federation.transfer)
     methods = parse_methods(scenario.method)
-    questions = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
+    follow_ups = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     chunk_size = scenario.run.chunk_size
-    labels = len(federation.class_names)
+    num_classes = len(federation.class_names)
     rounds = scenario.rounds or RoundsConfig(count=1)
-    asked = rounds.num_queries(transfer_rows)
+    per_round = rounds.num_queries(num_transfer)
     size = rounds.count * prediction_bytes(
-        scenario.release, asked, labels, chunk_size, masked=masked
+        scenario.release, per_round, num_classes, chunk_size, masked=masked
     )
-    rows = rounds.count * asked * (1 + len(questions)) + (
-        0 if masked else _vector_rows(scenario, federation)
-    )
-    for key, limit, least in (
-        ("privacy.max_queries", policy.max_queries, seeds * rows),
+    num_samples = rounds.count * per_round * (1 + len(follow_ups))
+    if not masked and needs_bias(methods, scenario.aggregation):
+        num_samples += rounds.count * scenario.release.num_bias_inputs
+    if not masked and scenario.needs_density_ratios:
+        num_samples += num_transfer + sum(len(client.test) for client in federation.clients)
+    for key, limit, required in (
+        ("privacy.max_queries", policy.max_queries, seeds * num_samples),
         ("privacy.max_bytes", policy.max_bytes, seeds * size),
     ):
-        if limit is not None and limit < least:
-            relation = f"be at least {least}, which answers for the transfer set take"
-            remedy = "a larger one, or fewer data.transfer.max_samples"
-            raise PolicyError(expected(key, limit, relation, remedy))
-
-
-def _vector_rows(scenario: Scenario, federation: Federation) -> int:
-    """Return for how many rows bias vector and density ratios count."""
-    test_rows = sum(len(client.test) for client in federation.clients)
-    biased = needs_bias(parse_methods(scenario.method), scenario.aggregation)
-    rounds = 1 if scenario.rounds is None else scenario.rounds.count
-    rows = rounds * scenario.release.num_bias_inputs if biased else 0
-    return rows + (len(federation.transfer) + test_rows if scenario.needs_density_ratios else 0)
+        if limit is not None and limit < required:
+            raise PolicyError(
+                f"$key is $value, but predicting the transfer set requires {required}.",
+                key=key,
+                value=limit,
+                hint="Raise the limit or lower `data.transfer.max_samples`.",
+            )
 
 
 def event_for_first_rounds(
     event: PrivacyEvent, num_completed: int, num_rounds: int
 ) -> PrivacyEvent:
-    """Return what the first ``num_completed`` rounds spend of an event that all of them share."""
+    """Scale a privacy event for ``num_rounds`` rounds down to the first ``num_completed``."""
     return replace(event, count=-(-event.count * num_completed // num_rounds))
 
 
-def _check_price(
+def _check_budget(
     policy: PrivacyPolicy, event: PrivacyEvent | None, queries: int, num_seeds: int
 ) -> None:
-    """Refuse noise that spends more than the budget."""
     if event is None or policy.epsilon is None:
         return
     spent = compute_epsilon(event, policy.delta, num_seeds)
     if spent > policy.epsilon:
-        work = f"{queries} answers" if get_mechanism(policy).spends_per_release else "training"
-        relation = f"be at least {spent:.4g}, which this noise spends on {work}"
-        remedy = "more noise, or leaving it out, which calibrates it"
+        work = f"{queries} predictions" if get_mechanism(policy).spends_per_release else "training"
+        hint = "Increase the noise, or omit it to have it calibrated to the budget."
         if num_seeds > 1:
-            relation += f" for each of {num_seeds} seeds, which share the budget"
-            remedy = "one seed, a larger budget, or more noise under mechanism"
-        raise PolicyError(expected("privacy.epsilon", policy.epsilon, relation, remedy))
+            work += f" repeated for {num_seeds} seeds"
+            hint = "Use a single seed, a larger budget or more noise."
+        raise PolicyError(
+            f"$key is $value, but this noise level spends epsilon {spent:.4g} on {work}.",
+            key="privacy.epsilon",
+            value=policy.epsilon,
+            hint=hint,
+        )

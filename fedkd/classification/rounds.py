@@ -1,139 +1,93 @@
-"""Which scenarios can go in rounds, and whose teachers can learn more than their private rows."""
+"""Validate the settings for multi-round co-distillation and teacher pretraining."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import chain
+from collections.abc import Sequence
 
-from fedkd.errors import DataError, ScenarioError, expected
+from fedkd.errors import DataError, ScenarioError
 from fedkd.methods.base import Method
-from fedkd.privacy.mechanisms import Mechanism
-from fedkd.scenario.config import ClientsConfig, TeacherSpec
-from fedkd.scenario.privacy import PrivacyConfig
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.rounds import RoundsConfig
-from fedkd.scenario.server import ServerConfig
 
 
-def check_rounds(
-    rounds: RoundsConfig | None,
-    methods: Sequence[Method],
-    *,
-    clients: ClientsConfig,
-    teacher: TeacherSpec,
-    server: ServerConfig | None,
-    privacy: PrivacyConfig | None,
-) -> None:
-    """Refuse what cannot go in rounds, before any data is read.
-
-    Args:
-        rounds: the scenario's table; None where there is none.
-        methods: those of the scenario.
-        clients: how many there are, and how many must answer.
-        teacher: the clients' models.
-        server: its own rows, if it has some.
-        privacy: what protects the answers.
-
-    Raises:
-        ScenarioError: naming the key.
-    """
+def check_rounds(scenario: Scenario, methods: Sequence[Method]) -> None:
+    """Raise :class:`ScenarioError` for settings that are incompatible with multiple rounds."""
+    rounds, server = scenario.rounds, scenario.server
     if rounds is None or rounds.count == 1:
         return
-    rounds.check_quorum(clients.count, clients.quorum)
-    for number, method in enumerate(methods):
+    rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
+    for index, method in enumerate(methods):
         if method.planned_follow_ups or not method.one_output_per_class:
-            relation = "learn from probabilities alone, like any classifier, to go in rounds"
-            remedy = "name = 'cross-entropy'"
-            raise ScenarioError(expected(f"method.{number}.name", method.name, relation, remedy))
-    obstacles = _untaught(teacher, privacy), _obstacles(rounds, server, privacy)
-    for key, value, relation, remedy in chain(*obstacles):
-        raise ScenarioError(expected(key, value, relation, remedy))
+            raise ScenarioError(
+                "$key = $value does not support multiple rounds.",
+                key=f"method.{index}.name",
+                value=method.name,
+                hint="Use a method that only needs class probabilities, such as 'cross-entropy'.",
+            )
+    _check_extra_training(scenario, "multiple rounds")
+    if rounds.reuse_stale_predictions and rounds.samples_per_round is not None:
+        raise ScenarioError(
+            "$key needs the same samples in every round. Remove `rounds.samples_per_round`.",
+            key="rounds.reuse_stale_predictions",
+            value=True,
+        )
+    metric = rounds.early_stopping.metric if rounds.early_stopping else None
+    if metric == "coherence" or (metric == "server" and server is None):
+        table = "topics" if metric == "coherence" else "server"
+        message = f"$key = $value requires a [{table}] table. Use 'agreement' instead."
+        raise ScenarioError(message, key="rounds.early_stopping.metric", value=metric)
+    if server is not None and rounds.samples_per_round is not None and server.use_as_teacher:
+        message = "$key does not support a server teacher. Set `server.use_as_teacher = false`."
+        raise ScenarioError(message, key="rounds.samples_per_round", value=rounds.samples_per_round)
+    if scenario.privacy is not None and scenario.privacy.secure_aggregation:
+        message = "$key does not support multiple rounds. Set `rounds.count = 1`."
+        raise ScenarioError(message, key="privacy.secure_aggregation", value=True)
 
 
 def check_samples_per_round(rounds: RoundsConfig | None, num_transfer: int) -> None:
-    """Raise :class:`DataError` for more rounds than there are public rows for."""
+    """Raise :class:`DataError` if the transfer set is too small to give each round new samples."""
     if rounds is None or rounds.samples_per_round is None:
         return
-    if rounds.count * rounds.num_queries(num_transfer) <= num_transfer:
+    if rounds.count * rounds.num_queries(num_transfer) > num_transfer:
+        limit = num_transfer // rounds.count
+        raise DataError(
+            f"$key is $value, but {rounds.count} rounds share {num_transfer} transfer samples.",
+            key="rounds.samples_per_round",
+            value=rounds.samples_per_round,
+            hint=f"Set it to at most {limit}." if limit else "Use fewer rounds.",
+        )
+
+
+def check_pretraining(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` if teachers cannot be pretrained on the server's data."""
+    if scenario.server is None or not scenario.server.pretrain_teachers:
         return
-    most = num_transfer // rounds.count
-    relation = f"be at most {most}: {rounds.count} rounds share {num_transfer} transfer rows"
-    remedy = f"samples_per_round = {most}" if most else "fewer rounds"
-    raise DataError(
-        expected("rounds.samples_per_round", rounds.samples_per_round, relation, remedy)
-    )
+    if scenario.server.model_path is not None:
+        raise ScenarioError(
+            "$key needs training data, but with `server.model_path` the server's data is only used "
+            "for validation. Remove one of the two keys.",
+            key="server.pretrain_teachers",
+            value=True,
+        )
+    _check_extra_training(scenario, "teacher pretraining")
 
 
-def check_pretraining(
-    server: ServerConfig | None, teacher: TeacherSpec, privacy: PrivacyConfig | None
-) -> None:
-    """Raise :class:`ScenarioError` where no teacher can learn the server's rows first."""
-    if server is None or not server.pretrain_teachers:
-        return
-    if server.model_path is not None:
-        relation = "be false beside a global model that was trained before: its rows only judge"
-        remedy = "leaving server.model_path out"
-        raise ScenarioError(expected("server.pretrain_teachers", True, relation, remedy))
-    for key, value, relation, remedy in _untaught(teacher, privacy):
-        raise ScenarioError(expected(key, value, relation, remedy))
-
-
-def _untaught(
-    teacher: TeacherSpec, privacy: PrivacyConfig | None
-) -> Iterator[tuple[str, object, str, str]]:
-    """Yield key, value, relation and remedy of what lets teachers learn private rows alone."""
-    tables = {"teacher": teacher.settings} | {
-        f"teacher.override.{number}": override.settings
-        for number, override in enumerate(teacher.override)
-    }
-    for path, settings in tables.items():
+def _check_extra_training(scenario: Scenario, feature: str) -> None:
+    """Reject teachers and privacy mechanisms that can only train on a client's private data."""
+    teacher, privacy = scenario.teacher, scenario.privacy
+    overrides = {f"teacher.override.{i}": t.settings for i, t in enumerate(teacher.override)}
+    for path, settings in {"teacher": teacher.settings, **overrides}.items():
         if "num_subclasses" in settings:
-            relation = "be absent where teachers learn more than private rows"
-            yield f"{path}.num_subclasses", settings["num_subclasses"], relation, "leaving it out"
-    for path, mechanism in _mechanisms(privacy):
-        if mechanism.trains_teacher and mechanism.spends_per_release:
-            relation = "train one teacher, which can learn more than private rows"
-            yield path, mechanism.name, relation, "name = 'dp-sgd'"
-
-
-def _mechanisms(privacy: PrivacyConfig | None) -> Iterator[tuple[str, Mechanism]]:
-    """Yield the mechanism of every client, with the path of its key."""
-    if privacy is not None:
-        yield "privacy.mechanism", privacy.mechanism.resolve()
-        for number, override in enumerate(privacy.override):
-            if override.mechanism is not None:
-                yield f"privacy.override.{number}.mechanism", override.mechanism.resolve()
-
-
-def _obstacles(
-    rounds: RoundsConfig, server: ServerConfig | None, privacy: PrivacyConfig | None
-) -> Iterator[tuple[str, object, str, str]]:
-    """Yield key, value, relation and remedy of what does not go together with rounds."""
-    if rounds.reuse_stale_predictions and rounds.samples_per_round is not None:
-        relation = "be false where every round asks about other rows (rounds.samples_per_round)"
-        yield (
-            "rounds.reuse_stale_predictions",
-            True,
-            relation,
-            "leaving rounds.samples_per_round out",
-        )
-    if rounds.early_stopping is not None and rounds.early_stopping.metric == "coherence":
-        relation = "be another without [topics]"
-        yield "rounds.early_stopping.metric", "coherence", relation, "metric = 'agreement'"
-    if (
-        rounds.early_stopping is not None
-        and rounds.early_stopping.metric == "server"
-        and server is None
-    ):
-        relation = "be 'agreement' without [server], whose labeled rows it needs"
-        yield "rounds.early_stopping.metric", "server", relation, "metric = 'agreement'"
-    if server is not None and rounds.samples_per_round is not None and server.use_as_teacher:
-        relation = "be absent beside a teacher at the server, for all transfer rows"
-        yield (
-            "rounds.samples_per_round",
-            rounds.samples_per_round,
-            relation,
-            "server.use_as_teacher = false, or leaving it out",
-        )
-    if privacy is not None and privacy.secure_aggregation:
-        relation = "be false in rounds, whose answers are one client's"
-        yield "privacy.secure_aggregation", True, relation, "rounds.count = 1"
+            raise ScenarioError(
+                f"$key cannot be combined with {feature}. Remove it.",
+                key=f"{path}.num_subclasses",
+                value=settings["num_subclasses"],
+            )
+    if privacy is None:
+        return
+    specs = {f"privacy.override.{i}": p.mechanism for i, p in enumerate(privacy.override)}
+    for path, spec in {"privacy": privacy.mechanism, **specs}.items():
+        mechanism = None if spec is None else spec.resolve()
+        if mechanism is not None and mechanism.trains_teacher and mechanism.spends_per_release:
+            message = f"$key = $value cannot be combined with {feature}. Use 'dp-sgd' instead."
+            raise ScenarioError(message, key=f"{path}.mechanism", value=mechanism.name)

@@ -1,8 +1,8 @@
-"""Measures by which settings are chosen: of finished students, and without a test label.
+"""Metrics for hyperparameter selection, including ones that need no test labels.
 
-The transfer set has no labels, so a student is compared with its teachers, on the rows that it held
-out of its training. They answer together as fedkd combines them by default, whatever the scenario's
-own ``[aggregation]`` and weights are: a student of constant targets would agree with those perfectly.
+The transfer set is unlabeled, so a student is compared with the teacher ensemble on its validation
+split. The ensemble always uses the default aggregation. Otherwise, a sweep could reach perfect
+agreement by choosing an aggregation that makes the targets constant.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from fedkd.scenario.config import Scenario
 from fedkd.scenario.server import SERVER
 from fedkd.training import trainer
 
-_TRANSFER = {
+_TRANSFER_METRICS = {
     "transfer/agreement": Metric(
         "Agreement with the teachers", True, "agreement", "agreement with the teachers"
     ),
@@ -43,120 +43,102 @@ _TRANSFER = {
 
 
 def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
-    """Return what a finished seed can be measured by, the best to choose by first.
+    """Return the available selection metrics, in order of preference.
 
-    ``server/…`` are measures on labeled rows of the server's, ``transfer/…`` on held-out rows of
-    the transfer set, ``test/…`` on the test rows.
+    ``server/*`` metrics use the server's validation set, ``transfer/*`` the validation split of the
+    transfer set, and ``test/*`` the test set.
     """
-    offered: dict[str, Metric] = {}
+    metrics: dict[str, Metric] = {}
     if scenario.server is not None:
-        offered |= {f"server/{name}": METRIC_SPECS[name] for name in METRIC_NAMES}
+        metrics |= {f"server/{name}": METRIC_SPECS[name] for name in METRIC_NAMES}
     student = parse_model(scenario.student, "student")
-    chosen = scenario.server is not None and scenario.server.select_on_validation
-    if student.max_steps is None and not chosen and scenario.rounds is None:
-        offered |= _TRANSFER  # in rounds, no row is unseen by every student on the way
-    return offered | {f"test/{name}": METRIC_SPECS[name] for name in (*METRIC_NAMES, *GAP_METRICS)}
+    selects_on_server = scenario.server is not None and scenario.server.select_on_validation
+    if student.max_steps is None and not selects_on_server and scenario.rounds is None:
+        metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
+    return metrics | {f"test/{name}": METRIC_SPECS[name] for name in (*METRIC_NAMES, *GAP_METRICS)}
 
 
 def evaluate_students(
     scenario: Scenario, seed: int, names: Collection[str]
 ) -> dict[str, dict[str, float]]:
-    """Return measures of a finished seed by student, in the order of the scenario's methods.
+    """Compute the named :func:`selection_metrics` for each student of a completed run.
 
-    Args:
-        scenario: that was run.
-        seed: of the run.
-        names: some of :func:`selection_metrics`; no test row is read unless one is ``test/…``.
+    Test results are only used if ``names`` includes a ``test/*`` metric.
     """
     folder = RunDirectory(scenario.folder(seed))
     result = read_result(folder)
-    measured: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
-    wanted = {name.partition("/")[0] for name in names}
-    if "test" in wanted:
-        for key, values in measured.items():
+    metrics: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
+    splits = {name.partition("/")[0] for name in names}
+    if "test" in splits:
+        for key, values in metrics.items():
             values.update({f"test/{name}": result.methods[key].get(name) for name in METRIC_SPECS})
-    if "transfer" in wanted:
-        clients = result.clients
-        sizes = {name: client["num_samples"] for name, client in clients.items()}
-        texts, teachers = _held_out_answers(scenario, seed, folder, sizes)
+    if "transfer" in splits:
+        sizes = {name: client["num_samples"] for name, client in result.clients.items()}
+        texts, teachers = _validation_targets(scenario, seed, folder, sizes)
         if texts:
-            for key, values in measured.items():
-                values.update(_compare(_ask(folder, key, texts), teachers))
-    if "server" in wanted:
-        judged, labels = (
-            ServerDataset.read(folder.server).validation,
-            read_json(folder.root / "labels.json"),
-        )
-        for key, values in measured.items():
-            values.update(_score(_ask(folder, key, judged.text), judged.label, labels))
+            for key, values in metrics.items():
+                values.update(_compare(_predict(folder, key, texts), teachers))
+    if "server" in splits:
+        validation = ServerDataset.read(folder.server).validation
+        labels = read_json(folder.root / "labels.json")
+        for key, values in metrics.items():
+            values.update(_score(_predict(folder, key, validation.text), validation.label, labels))
     return {
         key: {name: value for name, value in values.items() if name in names and value is not None}
-        for key, values in measured.items()
+        for key, values in metrics.items()
     }
 
 
-def _ask(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Array:
-    """Return what a student says of texts, (texts, labels)."""
+def _predict(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Array:
     with single_thread():
         student = classifier.load_classifier(folder.student(key), folder.root / "cache")
         return trainer.predict_proba(student, texts)
 
 
-def _held_out_answers(
+def _validation_targets(
     scenario: Scenario, seed: int, folder: RunDirectory, sizes: Mapping[str, int]
 ) -> tuple[list[str], Float64Array]:
-    """Return the transfer texts that no student took a step on, and what the teachers say of them.
-
-    ``sizes`` are the clients' private rows; the array is (texts, labels).
-    """
+    """Return the students' validation texts and the teacher ensemble's probabilities for them."""
     texts = folder.public_texts("transfer")
-    intake = _read_intake(folder, len(texts), sizes)
-    answered = np.flatnonzero(intake.read_mask(slice(0, intake.num_samples)).any(axis=0))
+    predictions = _read_predictions(folder, len(texts), sizes)
+    covered = np.flatnonzero(predictions.read_mask(slice(0, predictions.num_samples)).any(axis=0))
     student: TrainableModel = parse_model(scenario.student, "student")
-    draw = derive_seed(seed, "server", 0, "student")
-    rows = answered[trainer.validation_indices(len(answered), student, draw)]
-    teachers = mixture(apply_aggregation_config(intake, AggregationConfig()))[rows].astype(
-        np.float64
-    )
-    return [texts[row] for row in rows], teachers
+    student_seed = derive_seed(seed, "server", 0, "student")
+    indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
+    probs = mixture(apply_aggregation_config(predictions, AggregationConfig()))
+    return [texts[i] for i in indices], probs[indices].astype(np.float64)
 
 
-def _read_intake(
+def _read_predictions(
     folder: RunDirectory, num_samples: int, sizes: Mapping[str, int]
 ) -> TeacherPredictions:
-    """Return the clients' answers on the transfer set; all clients' sum is one.
-
-    What the server's own teacher says, which lies beside them, is left out.
-    """
+    """Read the clients' stored transfer predictions, excluding those of the server teacher."""
     files = sorted(folder.transfer_predictions.glob("*/probs.npy"))
-    clients = tuple(file.parent.name for file in files if file.parent.name != SERVER)
-    stored = (
-        np.load(folder.transfer_predictions / client / "probs.npy", mmap_mode="r")
-        for client in clients
-    )
-    present = np.stack([prediction_mask(probs) for probs in stored])
+    paths = {file.parent.name: file for file in files if file.parent.name != SERVER}
+    clients = tuple(paths)
+    mask = np.stack([prediction_mask(np.load(path, mmap_mode="r")) for path in paths.values()])
     return TeacherPredictions(
         folder=folder.transfer_predictions,
         clients=clients,
         num_samples=num_samples,
         num_classes=len(read_json(folder.root / "labels.json")["names"]),
         client_sizes=np.array([sizes.get(client, 1) for client in clients], np.float64),
-        mask=None if present.all() else present,
+        mask=None if mask.all() else mask,
     )
 
 
 def _compare(student: Float64Array, teachers: Float64Array) -> dict[str, float]:
-    """Return how far a student goes with its teachers; both (rows, labels)."""
+    """Compute top-1 agreement and cross-entropy between student and ensemble probabilities."""
     losses = -(teachers * np.log(np.maximum(student, 1e-12))).sum(axis=1)
     same = student.argmax(axis=1) == teachers.argmax(axis=1)
     values = float(same.mean()), float(losses.mean())
-    return dict(zip(_TRANSFER, values, strict=True))
+    return dict(zip(_TRANSFER_METRICS, values, strict=True))
 
 
 def _score(
     probs: Float64Array, y_true: Int64Array, labels: Mapping[str, Any]
 ) -> dict[str, float | None]:
-    """Return the measures on the server's rows; ``labels`` is what ``labels.json`` says."""
+    """Compute the ``server/*`` metrics; ``labels`` is the content of ``labels.json``."""
     points = labels["coordinates"]
     coordinates = None if points is None else np.asarray(points, np.float64)
     scores = compute_scores(probs, y_true, np.asarray(labels["cost"], np.float64), coordinates)

@@ -1,4 +1,1 @@
-"""Commands of ``fedkd``, one a file: a function whose annotations typer reads.
-
-:mod:`fedkd.cli.app` imports every file at each start, so heavy modules are imported inside functions.
-"""
+"""The ``fedkd`` command-line interface. Heavy modules are imported lazily for a fast start."""

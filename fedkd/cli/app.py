@@ -1,4 +1,4 @@
-"""The command line: no logic of its own, and nothing heavy before it is needed."""
+"""The entry point and core commands of the command-line interface."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import logging
 import os
 import shutil
 import sys
+import textwrap
 from contextlib import nullcontext
 from io import TextIOWrapper
 from pathlib import Path
@@ -17,7 +18,7 @@ import typer.core
 import typer.main
 
 from fedkd import __version__
-from fedkd.cli.arguments import Overrides, ScenarioFile
+from fedkd.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
 from fedkd.cli.calibrate import calibrate
 from fedkd.cli.compare import compare
 from fedkd.cli.deploy import app as deploy_app
@@ -34,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Argument(typer.core.TyperArgument):
-    """An argument that keeps its help, which typer 0.20 loses with click 8.5."""
+    """Work around typer 0.20 dropping the help text of arguments with click 8.5."""
 
     def __init__(self, *, help: str | None = None, **settings: Any) -> None:
         super().__init__(help=help, **settings)
@@ -45,15 +46,15 @@ vars(typer.main)["TyperArgument"] = _Argument
 app = typer.Typer(
     name="fedkd",
     no_args_is_help=True,
-    suggest_commands=False,  # click does it too
+    suggest_commands=False,  # click already suggests commands.
     pretty_exceptions_enable=False,
 )
 app.add_typer(deploy_app, name="deploy", no_args_is_help=True)
-_INTERRUPTED = 130  # the code with which typer ends where somebody pressed Ctrl-C
+_INTERRUPTED = 130  # Exit code after Ctrl-C.
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"fedkd {__version__}")
         raise typer.Exit
 
@@ -63,13 +64,13 @@ def start(
     *,
     version: Annotated[
         bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="print the version"),
+        typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version."),
     ] = False,
     verbose: Annotated[
         bool, typer.Option("--verbose", "-v", help="Show debug logs and error tracebacks.")
     ] = False,
 ) -> None:
-    """One student distilled from many teachers that may not be shared."""
+    """Federated knowledge distillation: train a student from clients' private teacher models."""
     configure_logging(logging.DEBUG if verbose else logging.INFO)
 
 
@@ -78,45 +79,42 @@ def run(
     file: ScenarioFile,
     *,
     overrides: Overrides = None,
-    fresh: Annotated[bool, typer.Option(help="discard earlier results first")] = False,
-    quiet: Annotated[bool, typer.Option(help="no progress, only the table")] = False,
+    fresh: Annotated[
+        bool, typer.Option(help="Delete existing results instead of resuming.")
+    ] = False,
+    quiet: Quiet = False,
     backend: Annotated[
-        str | None, typer.Option(help="inline, ray or remote; the scenario's own when absent")
+        str | None, typer.Option(help="Override run.backend: inline, ray or remote.")
     ] = None,
     server: Annotated[
-        str | None, typer.Option(metavar="HOST:PORT", help="server (backend remote)")
+        str | None, typer.Option(metavar="HOST:PORT", help="Server address (remote backend).")
     ] = None,
     ca: Annotated[
-        Path | None,
-        typer.Option(envvar="FEDKD_CA", help="the authority's certificate (backend remote)"),
+        Path | None, typer.Option(envvar="FEDKD_CA", help="CA certificate (remote backend).")
     ] = None,
     token: Annotated[
-        Path | None,
-        typer.Option(
-            envvar="FEDKD_TOKEN_FILE", help="file with the server's token (backend remote)"
-        ),
+        Path | None, typer.Option(envvar="FEDKD_TOKEN_FILE", help="Token file (remote backend).")
     ] = None,
 ) -> None:
-    """Run a scenario: from private data to students, summary and report."""
+    """Run a scenario: train the teachers, distill the students and write a report."""
     from fedkd.scenario.load import add_error_locations, load_scenario
 
     changes = [*(overrides or []), *([] if backend is None else [f"run.backend={backend}"])]
     scenario = load_scenario(file, changes)
-    if not quiet:  # before what takes seconds to import
-        typer.echo(f"running {scenario.name}")
+    log = _discard if quiet else typer.echo
+    log(f"running {scenario.name}")  # Give feedback before the slow imports.
     if scenario.run.backend == "remote":
         from fedkd.deploy.submit import result_locations, run_remote
 
         if server is None or ca is None or token is None:
             raise FedkdError(
-                "Expected --server, --ca and --token for backend 'remote'. Try the ca.crt and "
-                "control.token of the server's folder."
+                "The remote backend requires --server, --ca and --token.",
+                code="missing_remote_options",
+                hint="Use ca.crt and control.token from the server's deployment directory.",
             )
-        note = _no_note if quiet else typer.echo
         with add_error_locations(file, changes):
-            submitted = run_remote(scenario, server, ca, token, log=note)
-        for line in result_locations(submitted, server):
-            typer.echo(line)
+            submitted = run_remote(scenario, server, ca, token, log=log)
+        typer.echo("\n".join(result_locations(submitted, server)))
         return
     from fedkd._utils.progress import disable_progress
     from fedkd.experiment.integrity import report_corruption
@@ -124,23 +122,20 @@ def run(
     from fedkd.experiment.runner import run_scenario
     from fedkd.task import get_task
 
-    quietly = disable_progress() if quiet else nullcontext()
-    with quietly, add_error_locations(file, changes), report_corruption(scenario.folder()):
-        finished = run_scenario(scenario, fresh=fresh, log=_no_note if quiet else typer.echo)
-        get_task(scenario).print_table(finished.folder)
-        for text in run_warnings(finished.seeds):
+    progress = disable_progress() if quiet else nullcontext()
+    with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
+        results = run_scenario(scenario, fresh=fresh, log=log)
+        get_task(scenario).print_table(results.folder)
+        for text in run_warnings(results.seeds):
             typer.echo(f"warning  {text}", err=True)
-    typer.echo(f"report   {finished.report}")
-    for folder in finished.seeds:
+    typer.echo(f"report   {results.report}")
+    for folder in results.seeds:
         typer.echo(f"result   {folder.result}")
 
 
 @app.command()
-def check(
-    file: ScenarioFile,
-    overrides: Overrides = None,
-) -> None:
-    """Print what a scenario would do, without running it."""
+def check(file: ScenarioFile, overrides: Overrides = None) -> None:
+    """Validate a scenario and print its execution plan without running it."""
     from fedkd._utils.progress import spinner
     from fedkd.scenario.load import add_error_locations, load_scenario
 
@@ -162,26 +157,25 @@ def check(
 
 @app.command()
 def scenarios() -> None:
-    """List the scenarios that come with fedkd; `fedkd run NAME` runs one from anywhere."""
+    """List the example scenarios. Run one with `fedkd run NAME`."""
     from fedkd.scenario.load import example_scenarios
 
     files = example_scenarios()
-    width = max(len(name) for name in files)
+    width = max(map(len, files))
+    indent = " " * (width + 2)
     for name, file in files.items():
         title = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
-        typer.echo(f"{name:<{width}}  {title}")
+        typer.echo(textwrap.fill(f"{name:<{width}}  {title}", 80, subsequent_indent=indent))
 
 
 @app.command()
 def predict(
-    run_folder: Annotated[Path, typer.Argument(metavar="RUN", help="run or student folder")],
-    text: Annotated[list[str], typer.Argument(help="texts to label")],
-    method: Annotated[str | None, typer.Option(help="method label; the first when absent")] = None,
-    plugin: Annotated[
-        list[Path] | None, typer.Option(help="file with a kind of model of your own")
-    ] = None,
+    run_folder: StudentPath,
+    text: Annotated[list[str], typer.Argument(help="Input texts.")],
+    method: MethodName = None,
+    plugin: Annotated[list[Path] | None, typer.Option(help="File defining a custom model.")] = None,
 ) -> None:
-    """Label texts with a student."""
+    """Predict the classes or topics of texts with a trained student."""
     from fedkd._utils.progress import spinner
 
     with spinner("loading the student"):
@@ -197,10 +191,8 @@ def predict(
 
 
 @app.command()
-def report(
-    run_folder: Annotated[Path, typer.Argument(metavar="RUN", help="folder of a configuration")],
-) -> None:
-    """Write summary.json and report.html again and print the table."""
+def report(run_folder: RunPath) -> None:
+    """Regenerate summary.json and report.html, and print the results table."""
     from fedkd._utils.progress import spinner
 
     with spinner("writing the report"):
@@ -219,13 +211,13 @@ def report(
 
 @app.command()
 def audit(
-    run_folder: Annotated[
-        Path, typer.Argument(metavar="RUN", help="run, configuration or seed folder")
-    ],
-    max_members: Annotated[int, typer.Option(help="most members tried of each client")] = 2000,
+    run_folder: RunPath,
+    max_members: Annotated[
+        int, typer.Option(help="Maximum number of training samples to attack per client.")
+    ] = 2000,
 ) -> None:
-    """Attack what a finished run released: who was a member, which labels does a client hold?"""
-    typer.echo(f"attacking what {run_folder} released")
+    """Run membership and class distribution inference attacks on a completed run."""
+    typer.echo(f"auditing {run_folder}")
     from fedkd.audit.run import audit_run, check_no_violations
     from fedkd.experiment.integrity import report_corruption
     from fedkd.report.sections.audit import print_audit
@@ -243,19 +235,14 @@ def audit(
 
 @app.command()
 def ledger(
-    run_folder: Annotated[
-        Path, typer.Argument(metavar="RUN", help="run folder, or a client's own")
-    ],
-    entries: Annotated[bool, typer.Option(help="print every entry, not only totals")] = False,
-    client: Annotated[
-        list[Path] | None, typer.Option(help="a client's ledger from another machine")
-    ] = None,
+    run_folder: Annotated[Path, typer.Argument(metavar="RUN", help="Run or client directory.")],
+    entries: Annotated[bool, typer.Option(help="Print every entry, not only the totals.")] = False,
+    client: Annotated[list[Path] | None, typer.Option(help="Ledger copied from a client.")] = None,
     verify: Annotated[
-        Path | None,
-        typer.Option(metavar="KEYS", help="check signatures with the NAME.pub of this folder"),
+        Path | None, typer.Option(metavar="KEYS", help="Verify signatures with KEYS/NAME.pub.")
     ] = None,
 ) -> None:
-    """Print what left each client and what it cost; fail where the two sides differ."""
+    """Print each client's releases and privacy cost. Fail if client and server ledgers differ."""
     from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.results import find_ledger_dirs
     from fedkd.privacy.ledger import get_ledger_path
@@ -272,10 +259,10 @@ def ledger(
             typer.echo(f"{folder}")
             print_ledger(comparison, entries=entries)
             if verify is not None:
-                for place in (folder, *(client or ())):
-                    file = get_ledger_path(place) if place.is_dir() else place
+                for path in (folder, *(client or ())):
+                    file = get_ledger_path(path) if path.is_dir() else path
                     signed, unsigned = check_signatures(file, verify)
-                    typer.echo(f"{file}: {signed} lines signed by their clients, {unsigned} not")
+                    typer.echo(f"{file}: {signed} entries signed by clients, {unsigned} unsigned")
             check_ledgers_match(comparison)
 
 
@@ -290,17 +277,17 @@ app.command()(schema)
 app.command()(sweep)
 
 
-def _no_note(line: str) -> None:
-    """Keep a line to itself."""
+def _discard(line: str) -> None:
+    """Discard a log line."""
 
 
 def main() -> None:
-    """Run the command line; a user's mistake is one message, not a traceback."""
+    """Run the command-line interface, printing user errors without a traceback."""
     os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
-    # Figures go to files. A notebook's kernel names a backend here that only its own Python has.
+    # A parent notebook may have set a backend that is not installed in this environment.
     os.environ["MPLBACKEND"] = "agg"
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, TextIOWrapper):  # a character that a terminal lacks ends no run
+        if isinstance(stream, TextIOWrapper):  # An unencodable character must not abort a run.
             stream.reconfigure(errors="backslashreplace")
     try:
         app()
@@ -310,14 +297,16 @@ def main() -> None:
         sys.exit(2)
     except OSError as error:
         if error.errno == errno.ENOSPC:
-            told = "the disk is full. Try the same command with more room"
+            message = "The disk is full. Free some space and run the command again."
         elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS) and error.filename:
-            told = f"{error.strerror}: {error.filename}. Try another place, or other permissions"
+            message = (
+                f"{error.strerror}: {error.filename}. Check the permissions or change the path."
+            )
         else:
             raise
-        typer.secho(f"fedkd: {told}", err=True)
+        typer.secho(f"fedkd: {message}", err=True)
         sys.exit(1)
-    except SystemExit as end:
-        if end.code == _INTERRUPTED:
-            typer.secho("fedkd: stopped; the same command goes on from here", err=True)
+    except SystemExit as exit_request:
+        if exit_request.code == _INTERRUPTED:
+            typer.secho("fedkd: Interrupted. Run the same command to resume.", err=True)
         raise

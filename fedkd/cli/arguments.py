@@ -1,4 +1,4 @@
-"""A scenario and its overrides, as every command that runs one takes them."""
+"""Arguments and options shared by several commands."""
 
 from __future__ import annotations
 
@@ -9,29 +9,33 @@ import typer
 
 
 def complete_scenario(incomplete: str) -> list[str]:
-    """Return what a shell offers: examples, folders and TOML files whose names begin so."""
+    """Return shell completions: matching directories, TOML files and example scenarios."""
     from fedkd._utils.files import bundled_path
 
     examples = sorted(file.stem for file in bundled_path("scenarios").glob("*.toml"))
     folder = Path(incomplete).parent if not incomplete.endswith("/") else Path(incomplete)
     paths = sorted(folder.glob("*")) if folder.is_dir() else []
-    offered = [
+    candidates = [
         *(f"{path}/" for path in paths if path.is_dir() and not path.name.startswith(".")),
         *(str(path) for path in paths if path.suffix == ".toml"),
         *examples,
     ]
-    return [name for name in offered if name.startswith(incomplete)]
+    return [name for name in candidates if name.startswith(incomplete)]
 
 
 ScenarioFile = Annotated[
     Path,
     typer.Argument(
-        help="scenario file (TOML) or name (`fedkd scenarios`)",
+        help="Scenario file (TOML), or a name from `fedkd scenarios`.",
         show_default=False,
         autocompletion=complete_scenario,
     ),
 ]
 Overrides = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help='override a key, such as "seeds=[0,1]"'),
+    typer.Option("--set", metavar="KEY=VALUE", help='Override a key, such as "seeds=[0,1]".'),
 ]
+RunPath = Annotated[Path, typer.Argument(metavar="RUN", help="Run directory.")]
+StudentPath = Annotated[Path, typer.Argument(metavar="RUN", help="Run or student directory.")]
+MethodName = Annotated[str | None, typer.Option(help="Distillation method. Defaults to the first.")]
+Quiet = Annotated[bool, typer.Option(help="Hide progress and print only the results.")]

@@ -1,4 +1,4 @@
-"""``fedkd calibrate``: a student whose probabilities are as high as they are right."""
+"""``fedkd calibrate``: temperature scaling for a trained student."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ from typing import Annotated
 
 import typer
 
-from fedkd.errors import ModelError, expected
+from fedkd.cli.arguments import MethodName, StudentPath
+from fedkd.errors import ModelError
 
 
 def calibrate(
-    run_folder: Annotated[Path, typer.Argument(metavar="STUDENT", help="student or run folder")],
-    rows: Annotated[str, typer.Argument(metavar="DATA", help="file of labeled texts, new to it")],
+    run_folder: StudentPath,
+    data: Annotated[str, typer.Argument(help="Labeled validation data not used in training.")],
     target: Annotated[
-        Path | None, typer.Argument(help="folder to write; one beside the student when absent")
+        Path | None, typer.Argument(help="Output directory. Defaults to STUDENT-calibrated.")
     ] = None,
     *,
-    text: Annotated[str, typer.Option(help="column of the texts")] = "text",
-    label: Annotated[str, typer.Option(help="column of the labels")] = "label",
-    method: Annotated[str | None, typer.Option(help="method label; the first when absent")] = None,
+    text: Annotated[str, typer.Option(help="Name of the text column.")] = "text",
+    label: Annotated[str, typer.Option(help="Name of the label column.")] = "label",
+    method: MethodName = None,
 ) -> None:
-    """Make a student as sure as it is right, by some labeled rows; its answers stay the same."""
+    """Calibrate a student by temperature scaling. Its predicted classes do not change."""
     from fedkd.classification.calibrate import calibrate_student
     from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.results import find_student_dir
@@ -30,13 +31,13 @@ def calibrate(
     with report_corruption(run_folder):
         student = find_student_dir(run_folder, method)
         if task_from_student(student).name != "classification":
-            relation = "be a classifier: there are no true topics"
-            raise ModelError(expected("student", str(student), relation, "that of another run"))
-        place = student if student.name else student.absolute()  # the folder `.` has no name
-        folder = target or place.with_name(f"{place.name}-calibrated")
-        sureness = calibrate_student(student, rows, folder, text, label)
+            message = "Only classifiers can be calibrated, but $value is a topic model."
+            raise ModelError(message, key="student", value=str(student))
+        path = student if student.name else student.absolute()  # Path(".") has no name.
+        folder = target or path.with_name(f"{path.name}-calibrated")
+        result = calibrate_student(student, data, folder, text, label)
     typer.echo(f"student  {folder}")
     typer.echo(
-        f"It is right on {sureness.accuracy:.0%} of {sureness.num_samples} rows, and was "
-        f"{sureness.confidence_before:.0%} sure of them; now {sureness.confidence_after:.0%}."
+        f"Accuracy is {result.accuracy:.0%} on {result.num_samples} samples. Mean confidence "
+        f"changed from {result.confidence_before:.0%} to {result.confidence_after:.0%}."
     )

@@ -1,4 +1,4 @@
-"""``fedkd compare``: students of several runs, seed by seed."""
+"""``fedkd compare``: paired comparison of the students of several runs."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ import typer
 
 def compare(
     run_folders: Annotated[
-        list[Path], typer.Argument(metavar="RUN RUN…", help="folders of runs on the same data")
+        list[Path], typer.Argument(metavar="RUN RUN…", help="Run directories with the same data.")
     ],
     output: Annotated[
-        Path | None, typer.Option(help="page to write; comparison.html above the runs when absent")
+        Path | None, typer.Option(help="HTML output. Defaults to comparison.html next to the runs.")
     ] = None,
     latex: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="write a table for a paper too")
+        Path | None, typer.Option(metavar="FILE", help="Also write a LaTeX table to this file.")
     ] = None,
 ) -> None:
-    """Compare runs with the first one: differences paired by seed, and which may be chance."""
+    """Compare runs against the first one, with significance tests paired by seed."""
     from fedkd._utils.files import check_writable
     from fedkd.experiment.integrity import report_corruption
 
-    # A shell writes out runs/NAME/* with the pages, and the page of a sweep, beside the runs.
+    # A glob such as runs/NAME/* also matches reports and sweep directories.
     folders = [f for f in run_folders if not (f.is_file() or (f / "sweep.json").is_file())]
     for file in filter(None, (output, latex)):
         check_writable(file)
@@ -33,7 +33,6 @@ def compare(
 
 
 def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -> None:
-    """Print the comparison and write its page, and the table where it is asked for."""
     from fedkd._utils.files import write_text
     from fedkd.experiment.comparison import compare_settings, load_runs
     from fedkd.report.comparison import compare_runs, merge_metrics
@@ -52,13 +51,10 @@ def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -
         typer.echo(f"   {setting.key}: {shown}")
     typer.echo()
     print_comparison(runs, students)
-    above = os.path.commonpath([folder.resolve().parent for folder in folders.values()])
-    file = output or Path(os.path.relpath(above)) / "comparison.html"
+    common_parent = os.path.commonpath([folder.resolve().parent for folder in folders.values()])
+    file = output or Path(os.path.relpath(common_parent)) / "comparison.html"
     names = {name: str(folder) for name, folder in folders.items()}
-    write_text(
-        file,
-        comparison_page(runs, students, [(s.key, *s.values) for s in settings], names),
-    )
+    write_text(file, comparison_page(runs, students, [(s.key, *s.values) for s in settings], names))
     if latex is not None:
         write_text(latex, latex_table(merge_metrics(runs)))
         typer.echo(f"table    {latex}")

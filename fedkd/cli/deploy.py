@@ -1,4 +1,4 @@
-"""``fedkd deploy``: the command line of real machines, with nothing heavy before it is needed."""
+"""``fedkd deploy``: commands for multi-machine deployments."""
 
 from __future__ import annotations
 
@@ -8,37 +8,37 @@ from typing import Annotated
 
 import typer
 
-app = typer.Typer(help="Real machines: keys, folders for operators, start and stop.")
-Folder = Annotated[Path, typer.Argument(metavar="DIR", help="folder of the server or of a client")]
+app = typer.Typer(help="Create, start and stop a multi-machine deployment.")
+Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Server or client directory.")]
 _NOT_RUNNING = 3
 _OWNER_ONLY = 0o077
 
 
 @app.callback(help=app.info.help)
 def set_private_umask() -> None:
-    """Let what a command writes, and what its processes write, be for this account alone."""
+    """Restrict files created by this command and its child processes to the current user."""
     os.umask(_OWNER_ONLY)
 
 
 @app.command()
 def init(
-    folder: Annotated[Path, typer.Argument(metavar="DIR", help="new folder")],
-    clients: Annotated[str, typer.Option(help="names of the clients, such as a,b,c")],
-    server: Annotated[str, typer.Option(help="host by which the clients reach the server")],
-    scenario: Annotated[Path, typer.Option(help="scenario that all agree on")],
-    port: Annotated[int, typer.Option(help="port of the server")] = 8443,
+    folder: Annotated[Path, typer.Argument(metavar="DIR", help="Directory to create.")],
+    clients: Annotated[str, typer.Option(help="Comma-separated client names, such as a,b,c.")],
+    server: Annotated[str, typer.Option(help="Host name or IP address of the server.")],
+    scenario: Annotated[Path, typer.Option(help="Scenario file shared by all participants.")],
+    port: Annotated[int, typer.Option(help="Server port.")] = 8443,
 ) -> None:
-    """Make keys, certificates and a folder for the server and for each client."""
+    """Create keys, certificates and a directory for the server and each client."""
     from fedkd.deploy.init import init_deployment
 
     names = [name.strip() for name in clients.split(",") if name.strip()]
     init_deployment(folder, names, server, port, scenario)
-    typer.echo(f"made {folder}; read {folder / 'README.md'}")
+    typer.echo(f"Created {folder}. See {folder / 'README.md'} for the next steps.")
 
 
 @app.command()
 def check(folder: Folder) -> None:
-    """Check a folder's settings and data and lay them out; start and send nothing."""
+    """Validate and prepare the settings and data without starting or sending anything."""
     from fedkd.deploy import lifecycle
 
     lifecycle.check(folder, typer.echo)
@@ -46,7 +46,7 @@ def check(folder: Folder) -> None:
 
 @app.command()
 def up(folder: Folder) -> None:
-    """Start the server or the client's node in the background."""
+    """Start the server or client in the background."""
     from fedkd.deploy import lifecycle
 
     lifecycle.up(folder, typer.echo)
@@ -54,7 +54,7 @@ def up(folder: Folder) -> None:
 
 @app.command()
 def serve(folder: Folder) -> None:
-    """Answer for this folder in the foreground, as its script does."""
+    """Run the client or the server's executor in the foreground (used by the start scripts)."""
     from fedkd.deploy.serve import serve
 
     serve(folder)
@@ -62,7 +62,7 @@ def serve(folder: Folder) -> None:
 
 @app.command()
 def status(folder: Folder) -> None:
-    """Say what runs; exit code 3 where this folder's process or its server does not."""
+    """Show the status. Exit with code 3 if the process is down or the server is unreachable."""
     from fedkd.deploy import lifecycle
 
     if not lifecycle.status(folder, typer.echo):
@@ -72,28 +72,25 @@ def status(folder: Folder) -> None:
 @app.command("new-budget")
 def new_budget(
     folder: Folder,
-    reason: Annotated[str, typer.Option(help="why; it is written into the client's ledger")],
+    reason: Annotated[str, typer.Option(help="Justification to record in the client's ledger.")],
 ) -> None:
-    """Begin another privacy budget for new private rows; what was spent on old ones counts on."""
+    """Start a new privacy budget for new data. Budget spent on reused samples still counts."""
     from fedkd.deploy.layout import start_new_budget
 
     typer.echo(start_new_budget(folder, reason))
 
 
 @app.command()
-def renew(
-    folder: Annotated[Path, typer.Argument(metavar="DIR", help="folder of the authority")],
-) -> None:
-    """Renew the server's certificate, and the authority's own where it ends sooner."""
+def renew(folder: Annotated[Path, typer.Argument(metavar="DIR", help="CA directory.")]) -> None:
+    """Renew the server certificate, and the CA certificate if it would expire first."""
     from fedkd.deploy.certificates import renew_certificates
 
-    for line in renew_certificates(folder):
-        typer.echo(line)
+    typer.echo("\n".join(renew_certificates(folder)))
 
 
 @app.command()
 def down(folder: Folder) -> None:
-    """Stop what `up` has started, with all its children."""
+    """Stop the server or client and all its child processes."""
     from fedkd.deploy import lifecycle
 
     lifecycle.down(folder, typer.echo)

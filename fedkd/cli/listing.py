@@ -1,4 +1,4 @@
-"""``fedkd list`` and ``fedkd show``: which runs there are, and what one of them came to."""
+"""``fedkd list`` and ``fedkd show``: browse runs and their results."""
 
 from __future__ import annotations
 
@@ -7,18 +7,20 @@ from typing import Annotated
 
 import typer
 
+from fedkd.cli.arguments import RunPath
+
 
 def list_results(
-    folder: Annotated[Path, typer.Argument(help="folder of results")] = Path("runs"),
+    folder: Annotated[Path, typer.Argument(help="Results directory.")] = Path("runs"),
 ) -> None:
-    """List the runs below a folder: how far each is, and its best method."""
+    """List the runs in a directory with their progress and best method."""
     from fedkd.experiment.listing import distinguishing_settings, list_runs
     from fedkd.report.formatting import DASH
     from fedkd.report.terminal.table import print_table, print_text
 
     runs = list_runs(folder)
     if not runs:
-        typer.echo(f"no runs in {folder}; `fedkd run quickstart` makes one")
+        typer.echo(f"No runs in {folder}. Create one with `fedkd run quickstart`.")
         return
     rows = []
     for run in runs:
@@ -29,19 +31,15 @@ def list_results(
     print_table(header, rows, left=5, essential=(1, 4))
     if any(run.state == "incompatible" for run in runs):
         print_text("Incompatible runs were written by another version of fedkd and cannot be read.")
-    different = {
-        run: settings for run, settings in distinguishing_settings(runs).items() if settings
-    }
-    if different:
-        typer.echo("\nWhat runs of one scenario differ in:")
-    for place, settings in different.items():
-        print_text(f"{place}  {settings}")
+    differences = {path: text for path, text in distinguishing_settings(runs).items() if text}
+    if differences:
+        typer.echo("\nSettings that differ between runs of the same scenario:")
+    for path, text in differences.items():
+        print_text(f"{path}  {text}")
 
 
-def show(
-    run_folder: Annotated[Path, typer.Argument(metavar="RUN", help="folder of a run")],
-) -> None:
-    """Print what a run came to: its state, the result in words, and the table."""
+def show(run_folder: RunPath) -> None:
+    """Print a run's status, summary and results table."""
     from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.listing import list_runs, read_run
     from fedkd.experiment.results import find_config_dir
@@ -49,10 +47,10 @@ def show(
     from fedkd.task import task_from_results
 
     runs = list_runs(run_folder) if run_folder.is_dir() else ()
-    begun = [run for run in runs if run.state != "incompatible"]
-    if begun and not any(run.completed_seeds for run in begun):
-        print_text(begun[-1].describe())
-        typer.echo(f"\nfolder   {begun[-1].folder}")
+    started = [run for run in runs if run.state != "incompatible"]
+    if started and not any(run.completed_seeds for run in started):
+        print_text(started[-1].describe())
+        typer.echo(f"\nresults  {started[-1].folder}")
         return
     with report_corruption(run_folder):
         folder = find_config_dir(run_folder)
@@ -63,6 +61,6 @@ def show(
             print_text(sentence)
         typer.echo()
         task.print_table(folder)
-    typer.echo(f"\nfolder   {folder}")
+    typer.echo(f"\nresults  {folder}")
     if (folder / "report.html").is_file():
         typer.echo(f"report   {folder / 'report.html'}")

@@ -1,4 +1,4 @@
-"""``fedkd schema``: every key of a scenario with its default, for people and for editors."""
+"""``fedkd schema``: the scenario keys and their defaults, as text or JSON Schema."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fedkd.errors import ScenarioError, closest, expected
+from fedkd.errors import ScenarioError, closest
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -18,12 +18,10 @@ _MAX_NAMES = 12
 
 def schema(
     key: Annotated[
-        str | None, typer.Argument(help="a key or table, such as labels.geometry or method.knot")
+        str | None, typer.Argument(help="Key or table, such as labels.geometry or method.knot.")
     ] = None,
     *,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="all keys as JSON schema, for editors")
-    ] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Schema for editors.")] = False,
 ) -> None:
     """List the keys of a scenario with their defaults, or explain one of them."""
     if as_json:
@@ -35,7 +33,7 @@ def schema(
 
 
 def scenario_lines() -> Iterator[str]:
-    """Yield every key of a scenario, then those of each method, mechanism and kind of model."""
+    """Yield the documentation of all scenario keys, including methods, mechanisms and models."""
     from fedkd.scenario.config import Scenario
     from fedkd.scenario.schema import format_schema
 
@@ -49,43 +47,47 @@ def scenario_lines() -> Iterator[str]:
     ):
         for name, kind in classes.items():
             if len(kind.model_fields) == 1:
-                continue  # it has no keys but its name
+                continue  # Its only key is its name.
             yield f'\n# keys of {tables} with {key} = "{name}"'
             yield from (line for line in format_schema(kind) if not line.startswith(f"{key} ="))
 
 
 def _explain_key(key: str) -> Iterator[str]:
-    """Yield what is known of a key, wherever it may stand; of a table all that it holds."""
+    """Yield the documentation of every key or table that matches ``key``."""
     entries = _entries()
-    wanted = key.strip("[]. ").lower()
-    paths = [path for path in entries if path == wanted]
-    paths = paths or [path for path in entries if path.endswith(f".{wanted}")]
+    query = key.strip("[]. ").lower()
+    paths = [path for path in entries if path == query]
+    paths = paths or [path for path in entries if path.endswith(f".{query}")]
     if not paths:
         names = dict.fromkeys([*entries, *(path.rpartition(".")[2] for path in entries)])
-        close = closest(wanted, names)
-        remedy = f"{f'{close!r}, or ' if close else ''}`fedkd schema`, which lists all"
-        raise ScenarioError(expected("key", key, "be a key of a scenario", remedy))
-    # Kinds that share a key share its line, so each line is told once.
-    alike: dict[tuple[str, ...], list[str]] = {}
+        raise ScenarioError(
+            "Unknown scenario key $value.",
+            key="key",
+            value=key,
+            suggestion=closest(query, names),
+            hint="Run `fedkd schema` to list all keys.",
+        )
+    # Print a key only once if several classes share it.
+    groups: dict[tuple[str, ...], list[str]] = {}
     for path in paths:
-        for where, lines in entries[path]:
-            alike.setdefault(lines, []).append(where)
-    for number, (lines, places) in enumerate(alike.items()):
-        more = f" and {len(places) - _MAX_NAMES} more" if len(places) > _MAX_NAMES else ""
-        yield from ([""] if number else [])
-        yield f"# {', '.join(places[:_MAX_NAMES])}{more}"
+        for heading, lines in entries[path]:
+            groups.setdefault(lines, []).append(heading)
+    for index, (lines, headings) in enumerate(groups.items()):
+        more = f" and {len(headings) - _MAX_NAMES} more" if len(headings) > _MAX_NAMES else ""
+        yield from ([""] if index else [])
+        yield f"# {', '.join(headings[:_MAX_NAMES])}{more}"
         yield from lines
 
 
 def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
-    """Return every key and table by its path, with the places where it may stand and its lines."""
+    """Map the dotted path of every key and table to its (heading, documentation lines) pairs."""
     from fedkd.scenario.config import Scenario
     from fedkd.scenario.schema import format_schema
 
-    found: dict[str, list[tuple[str, tuple[str, ...]]]] = {}
+    entries: dict[str, list[tuple[str, tuple[str, ...]]]] = {}
 
-    def add(path: str, where: str, lines: Iterable[str]) -> None:
-        found.setdefault(path, []).append((where, tuple(lines)))
+    def add(path: str, heading: str, lines: Iterable[str]) -> None:
+        entries.setdefault(path, []).append((heading, tuple(lines)))
 
     for path, lines in _tables(Scenario, ""):
         add(path, path, lines)
@@ -100,11 +102,11 @@ def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
             for path, lines in _tables(kind, f"{table}."):
                 if path != f"{table}.{key}":
                     add(path, f'{path} ({key} = "{name}")', lines)
-    return found
+    return entries
 
 
 def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield the path of every key below a table, and its lines."""
+    """Recursively yield the dotted path and documentation lines of each key in a table."""
     from fedkd.scenario.schema import format_key, format_schema
     from fedkd.validation import nested_config_type
 
@@ -119,45 +121,41 @@ def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str
 
 
 def json_schema() -> dict[str, Any]:
-    """Return all keys as JSON schema, which editors of TOML read (``#:schema FILE``)."""
+    """Return the scenario's JSON Schema, which TOML editors load through ``#:schema FILE``."""
     from fedkd.scenario.config import Scenario
 
     schema = Scenario.model_json_schema(by_alias=True)
     tables, models = schema["$defs"], _models(pretrained=False)
-    tables["MethodSpec"] = _one_of_kinds(schema, tables["MethodSpec"], "name", _methods())
-    tables["MechanismSpec"] = _one_of_kinds(schema, tables["MechanismSpec"], "name", _mechanisms())
-    tables["ModelSpec"] = _one_of_kinds(schema, tables["ModelSpec"], "model", models)
+    tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
+    tables["MechanismSpec"] = _tagged_union(schema, tables["MechanismSpec"], "name", _mechanisms())
+    tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models)
     teachers = models | _models(pretrained=True)
-    tables["TeacherSpec"] = _one_of_kinds(schema, tables["TeacherSpec"], "model", teachers)
+    tables["TeacherSpec"] = _tagged_union(schema, tables["TeacherSpec"], "model", teachers)
     return {"$schema": "http://json-schema.org/draft-07/schema#", **schema}
 
 
-def _one_of_kinds(
+def _tagged_union(
     schema: dict[str, Any], table: dict[str, Any], key: str, kinds: Mapping[str, type[BaseModel]]
 ) -> dict[str, Any]:
-    """Return a table whose keys depend on the class that it names; others' classes have any.
+    """Build a schema for ``table`` in which the value of ``key`` selects one of ``kinds``.
 
-    Args:
-        schema: the whole one, which takes up the tables inside these.
-        table: the open table.
-        key: the one that names the class.
-        kinds: classes by name.
+    Nested definitions are added to ``schema``. Unknown names, such as plugins, allow any keys.
     """
     alternatives = []
     for name, kind in kinds.items():
-        own = kind.model_json_schema(by_alias=True)
-        schema["$defs"] |= {
-            inner: value
-            for inner, value in own.pop("$defs", {}).items()
-            if inner not in schema["$defs"]
-        }
-        own["properties"] = own["properties"] | {
+        variant = kind.model_json_schema(by_alias=True)
+        for inner, definition in variant.pop("$defs", {}).items():
+            schema["$defs"].setdefault(inner, definition)
+        variant["properties"] = variant["properties"] | {
             other: value for other, value in table["properties"].items() if other != key
         }
-        own["properties"][key] = {"const": name, "description": own.get("description", name)}
+        variant["properties"][key] = {
+            "const": name,
+            "description": variant.get("description", name),
+        }
         is_default = table["properties"][key].get("default") == name
-        own["required"] = [*own.get("required", []), *([] if is_default else [key])]
-        alternatives.append(own)
+        variant["required"] = [*variant.get("required", []), *([] if is_default else [key])]
+        alternatives.append(variant)
     others = {"properties": {key: {"not": {"enum": list(kinds)}}}, "required": [key]}
     return {"description": table["description"], "type": "object", "anyOf": [*alternatives, others]}
 
@@ -177,7 +175,6 @@ def _mechanisms(*, private: bool | None = None) -> dict[str, type[BaseModel]]:
 
 
 def _models(*, pretrained: bool) -> dict[str, type[BaseModel]]:
-    """Return the kinds of models that are trained, or those that clients have already."""
     from fedkd.models import MODELS, is_pretrained
 
     return {

@@ -1,12 +1,13 @@
-"""``fedkd sweep``: many settings of one scenario, compared on one page."""
+"""``fedkd sweep``: hyperparameter sweeps."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Annotated
 
 import typer
 
-from fedkd.cli.arguments import Overrides, ScenarioFile
+from fedkd.cli.arguments import Overrides, Quiet, ScenarioFile
 
 
 def sweep(
@@ -15,27 +16,25 @@ def sweep(
     overrides: Overrides = None,
     grid: Annotated[
         list[str] | None,
-        typer.Option(metavar="KEY=[VALUE,…]", help="values to try; repeat it for more keys"),
+        typer.Option(metavar="KEY=[VALUE,…]", help="Values to try. Repeat for more keys."),
     ] = None,
     workers: Annotated[
-        int | None, typer.Option(min=1, help="runs side by side; run.num_workers when absent")
+        int | None, typer.Option(min=1, help="Parallel runs. Defaults to run.num_workers.")
     ] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="run more than 500 runs")] = False,
-    quiet: Annotated[bool, typer.Option(help="no progress, only the table")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
+    quiet: Quiet = False,
 ) -> None:
-    """Run a scenario with many settings, side by side, and show which is best."""
-    from contextlib import nullcontext
-
+    """Run a hyperparameter sweep and report the best configuration."""
     from fedkd.scenario.load import load_scenario
 
-    def note(line: str) -> None:
+    def log(line: str) -> None:
         if not quiet:
             typer.echo(line)
 
     changes = overrides or []
-    side_by_side = [] if workers is None else [f"run.num_workers={workers}"]
-    scenario = load_scenario(file, [*changes, *side_by_side])
-    note(f"sweeping {scenario.name}")  # before what takes seconds to import
+    worker_override = [] if workers is None else [f"run.num_workers={workers}"]
+    scenario = load_scenario(file, [*changes, *worker_override])
+    log(f"sweeping {scenario.name}")  # Give feedback before the slow imports.
     from fedkd._utils.progress import disable_progress
     from fedkd.experiment.results import run_warnings
     from fedkd.sweep.plan import plan_sweep
@@ -44,14 +43,14 @@ def sweep(
 
     plan = plan_sweep(file, changes, grid=grid or [], workers=workers, allow_large=yes)
     with disable_progress() if quiet else nullcontext():
-        results = run_sweep(plan, log=note)
+        results = run_sweep(plan, log=log)
     print_sweep_table(results, plan.source)
-    for number in results.ranking[:1]:
-        for text in run_warnings(results.trials[number].trial.folders):
+    for index in results.ranking[:1]:
+        for text in run_warnings(results.trials[index].trial.folders):
             typer.echo(f"warning  {text}", err=True)
-    for measured in results.trials:
-        if measured.result.error:
-            typer.echo(f"failed   {measured.trial.name}: {measured.result.error}", err=True)
+    for outcome in results.trials:
+        if outcome.result.error:
+            typer.echo(f"failed   {outcome.trial.name}: {outcome.result.error}", err=True)
     typer.echo(f"report   {results.folder / 'report.html'}")
-    if any(measured.result.error for measured in results.trials):
+    if any(outcome.result.error for outcome in results.trials):
         raise typer.Exit(1)

@@ -1,5 +1,4 @@
-"""Texts with labels: their sources, the public transfer set, and the clients' private rows.
+"""Dataset loading, selection of the public transfer set, and partitioning across clients.
 
-``sources`` finds and reads them, ``corpus`` brings them under one label list, ``transfer`` takes
-the public rows out, ``partition`` deals the rest, and ``federation`` does all of this.
+The entry point is :func:`fedkd.data.federation.split_federation`.
 """

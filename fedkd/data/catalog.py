@@ -1,4 +1,4 @@
-"""The data sets that are known by name, and how to get those that are not at hand."""
+"""Catalog of the datasets that ``data.source`` accepts by name."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ DATA_ENV_VAR = "FEDKD_DATA"
 
 
 class CatalogEntry(BaseConfig):
-    """One data set: its files, columns and labels, and where to get it.
+    """Metadata of a named dataset.
 
     Attributes:
-        name: what ``data.source`` calls it.
-        folder: its folder below ``$FEDKD_DATA``.
-        origin: where the files come from, in words.
-        license: what that source states, and nothing more.
-        columns: the columns of its files.
-        labels: the label names; a row's label is an index into them.
-        values: position of each label on a line.
-        coordinates: point of each label by name.
-        hub: id of the data set on the Hugging Face hub.
-        revision: the commit there that it is pinned to.
-        hub_label: column of the labels there.
-        files: file name of each split.
+        name: Name used in ``data.source``.
+        folder: Subdirectory of ``$FEDKD_DATA`` that contains the files.
+        origin: Description of the upstream source.
+        license: License exactly as stated upstream.
+        columns: Column names.
+        labels: Class names, indexed by the integer labels in the files.
+        values: Ordinal value of each class.
+        coordinates: Coordinates of each class, by name.
+        hub: Dataset ID on the Hugging Face Hub.
+        revision: Pinned Hub commit.
+        hub_label: Name of the label column on the Hub.
+        files: File name of each split.
     """
 
     name: str
@@ -47,7 +47,7 @@ class CatalogEntry(BaseConfig):
 
     @property
     def points(self) -> dict[str, tuple[float, ...]] | None:
-        """The ordinal values by label name, as points on a line."""
+        """The ordinal values as one-dimensional coordinates, by class name."""
         if self.values is None:
             return None
         return {n: (v,) for n, v in zip(self.labels, self.values, strict=True)}
@@ -61,20 +61,19 @@ class CatalogEntry(BaseConfig):
         return {split: path for split, path in paths.items() if path.is_file()}
 
     def download_hint(self) -> str:
-        """Return what to fetch, from where, and where to put it."""
+        """Return instructions for obtaining the dataset manually."""
         root = os.environ.get(DATA_ENV_VAR)
-        setting = f"now {root!r}" if root else "not set now"
         return (
-            f"putting {', '.join(self.files.values())} (UTF-8, columns {', '.join(self.columns)}; "
-            f"label = 0 … {len(self.labels) - 1}) made from {self.origin} into "
-            f"${DATA_ENV_VAR}/{self.folder} ({DATA_ENV_VAR} is {setting}), or giving data.source "
-            f"the path of a folder that holds them. License as stated: {self.license}"
+            f"Create {', '.join(self.files.values())} (UTF-8; columns {', '.join(self.columns)}; "
+            f"labels 0 to {len(self.labels) - 1}) from {self.origin}. Put them in "
+            f"${DATA_ENV_VAR}/{self.folder} ({DATA_ENV_VAR} is {root or 'not set'}), or set "
+            f"`data.source` to their directory. Upstream license: {self.license}."
         )
 
 
 @cache
 def load_catalog() -> dict[str, CatalogEntry]:
-    """Return every known data set by name."""
+    """Load the dataset catalog, keyed by name."""
     text = Path(__file__).with_name("catalog.toml").read_text(encoding="utf-8")
     entries = tomllib.loads(text).items()
     return {

@@ -1,4 +1,4 @@
-"""Label names: from what rows hold to one list of names over all sources."""
+"""Label encoding, and merging of class names across data sources."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name
 from fedkd.data.readers.sources import Points, Source
-from fedkd.errors import DataError, expected, one_of
+from fedkd.data.samples import unknown_name_error
+from fedkd.errors import DataError, Notice
 
 
 @dataclass(frozen=True)
 class EncodedSource:
-    """A source whose labels have names.
+    """A data source with integer-encoded labels.
 
     Attributes:
-        source: the source as it was read.
-        class_names: its label names, renamed.
-        labels: index into ``class_names`` of every row, (rows,), by split.
+        source: The source before encoding.
+        class_names: Class names after applying ``labels.rename``.
+        labels: Indices into ``class_names`` for each split, shape (num_samples,).
     """
 
     source: Source
@@ -29,7 +30,7 @@ class EncodedSource:
 
 
 def encode_labels(source: Source, rename: Mapping[str, str]) -> EncodedSource:
-    """Turn the labels of every row of a source into indices of its renamed names."""
+    """Rename the classes of a source and encode its labels as class indices."""
     names = get_class_names(source)
     new_names = {name: rename.get(name, name) for name in names}
     renamed = tuple(dict.fromkeys(new_names.values()))
@@ -42,64 +43,55 @@ def encode_labels(source: Source, rename: Mapping[str, str]) -> EncodedSource:
 
 
 def get_class_names(source: Source) -> tuple[str, ...]:
-    """Return the label names that a source declares, or else those of its rows, in order."""
+    """Return the class names that a source declares, or else its sorted distinct labels."""
     if source.class_names is not None:
         return source.class_names
     return sort_class_names(name for table in source.tables.values() for name in table.label or ())
 
 
 def merge_class_names(sources: Sequence[EncodedSource]) -> tuple[str, ...]:
-    """Return the label names of a union of sources.
-
-    The first source's order where all hold the same set, otherwise every name, sorted.
-    """
-    if _agree(sources):
+    """Return the union of the class names: in the first source's order if equal, else sorted."""
+    if _have_same_classes(sources):
         return sources[0].class_names
     return sort_class_names(name for source in sources for name in source.class_names)
 
 
 def is_alphabetical(sources: Sequence[EncodedSource]) -> bool:
-    """Return whether :func:`merge_class_names` has no other order to go by than that of the alphabet."""
-    declared = _agree(sources) and sources[0].source.class_names is not None
-    return not declared and not all_numeric(name for one in sources for name in one.class_names)
+    """Return whether :func:`merge_class_names` falls back to alphabetical order."""
+    declared = _have_same_classes(sources) and sources[0].source.class_names is not None
+    return not declared and not all_numeric(
+        name for source in sources for name in source.class_names
+    )
 
 
-def _agree(sources: Sequence[EncodedSource]) -> bool:
+def _have_same_classes(sources: Sequence[EncodedSource]) -> bool:
     return all(set(source.class_names) == set(sources[0].class_names) for source in sources)
 
 
 def resolve_rename(sources: Sequence[Source], rename: Mapping[str, str]) -> dict[str, str]:
-    """Return ``labels.rename`` with old names as the sources have them.
-
-    Raises :class:`DataError` for a name that no source has.
-    """
+    """Match the keys of ``labels.rename`` to class names, or raise :class:`DataError`."""
     names = sorted({name for source in sources for name in get_class_names(source)})
     return {_find_name("rename", old, names): new for old, new in rename.items()}
 
 
 def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> tuple[str, ...]:
-    """Return the names in use, ``keep`` or all; raise :class:`DataError` for fewer than two."""
-    in_use = names if keep is None else tuple(_find_name("keep", name, names) for name in keep)
-    if len(set(in_use)) != len(in_use) or len(in_use) < 2:
-        remedy = "another column as data.label_column" if keep is None else "another labels.keep"
-        relation = "be two or more different names"
-        raise DataError(expected("labels", list(in_use), relation, remedy))
-    return in_use
+    """Apply ``labels.keep``; raise :class:`DataError` unless two or more classes remain."""
+    selected = names if keep is None else tuple(_find_name("keep", name, names) for name in keep)
+    if len(set(selected)) != len(selected) or len(selected) < 2:
+        message = "At least two distinct classes are required, but $key gives $value."
+        key = "data.label_column" if keep is None else "labels.keep"
+        raise DataError(message, key=key, value=list(selected), code="too_few_classes")
+    return selected
 
 
 def merge_coordinates(
     sources: Sequence[Source], kind: str, rename: Mapping[str, str], names: Sequence[str]
 ) -> tuple[Points | None, tuple[str, ...]]:
-    """Return the point of every name that the sources declare, and warnings.
-
-    Args:
-        sources: the sources as they were read.
-        kind: which of their points, "values" or "coordinates".
-        rename: new names by old ones.
-        names: the names that need a point.
+    """Merge the class positions that the sources declare as ``kind``, "values" or "coordinates".
 
     Returns:
-        None unless every name has one and only one point after renaming.
+        The position of each class in ``names``, or None unless each has exactly one after
+        renaming, and any warnings.
     """
     declared: dict[str, set[tuple[float, ...]]] = {}
     for source in sources:
@@ -110,16 +102,17 @@ def merge_coordinates(
         return None, ()
     ambiguous = [name for name in names if len(declared[name]) > 1]
     if ambiguous:
-        return None, (
-            f"labels {', '.join(ambiguous)} were merged from labels with different {kind}; "
-            f"none are used unless labels.{kind} gives them",
+        message = (
+            f"Ignoring the dataset's class {kind} because they conflict for the merged classes "
+            f"{', '.join(ambiguous)}. Set `labels.{kind}` explicitly."
         )
+        return None, (Notice(message, code="conflicting_positions", classes=ambiguous),)
     return {name: next(iter(declared[name])) for name in names}, ()
 
 
 def _find_name(key: str, name: str, names: Collection[str]) -> str:
-    """Return a label's name as the sources have it; 1.0 in a file is the label 1."""
+    """Return the sources' spelling of a class name, treating "1.0" as "1"."""
     for spelling in (name, to_class_name(name)):
         if spelling in names:
             return spelling
-    raise DataError(expected(f"labels.{key}", name, "be a label", one_of(name, names)))
+    raise unknown_name_error("class", f"labels.{key}", name, names)

@@ -1,4 +1,4 @@
-"""The federation: each client's private rows and the public transfer set."""
+"""Splitting of a corpus into private client datasets, server data and a public transfer set."""
 
 from __future__ import annotations
 
@@ -17,23 +17,17 @@ from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import TextDataset, format_truncated, normalize_text
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
-from fedkd.data.transfer import split_transfer_set
-from fedkd.errors import DataError, expected, key_called
+from fedkd.data.transfer import normalized_texts, split_transfer_set
+from fedkd.errors import DataError, Notice, rescope_error_key
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
 
 
 @dataclass(frozen=True)
 class PublicSets:
-    """What server and clients on real machines both know of one seed, each from the sources.
+    """The public data that the server and each client load independently in a deployment.
 
-    Attributes:
-        class_names: names of the labels.
-        values: position of each label on a line, where the source declares it.
-        coordinates: a point for each label name, where the source declares it.
-        transfer: rows that the teachers are asked about.
-        test: rows that measure the student.
-        warnings: what was dropped or looks odd.
+    ``test`` is the student's test set. See :class:`Federation` for the other attributes.
     """
 
     class_names: tuple[str, ...]
@@ -46,7 +40,7 @@ class PublicSets:
 
 @dataclass(frozen=True)
 class ClientDataset:
-    """One client's private rows, and the test rows that resemble them."""
+    """One client's private training set and its similarly distributed test set."""
 
     name: str
     train: TextDataset
@@ -55,16 +49,16 @@ class ClientDataset:
 
 @dataclass(frozen=True)
 class Federation:
-    """Who holds which rows.
+    """All datasets of a simulated federation.
 
     Attributes:
-        class_names: the label names in order.
-        values: position of each label on a line, where the source declares them.
-        coordinates: point of each label by name, where the source declares them.
-        clients: the clients' rows; a client's number is its position.
-        transfer: the public transfer set; its true labels serve references alone.
-        warnings: sentences that count what was dropped or looks odd.
-        server: labeled rows of the server's own; None without ``[server]``.
+        class_names: Class names, in label order.
+        values: Ordinal value of each class, if the sources declare them.
+        coordinates: Coordinates of each class by name, if the sources declare them.
+        clients: Client datasets, ordered by client index.
+        transfer: The public transfer set. Its true labels are only used for baselines.
+        warnings: Warnings about dropped samples and data quality.
+        server: The server's labeled data, or None without a ``[server]`` table.
     """
 
     class_names: tuple[str, ...]
@@ -83,20 +77,12 @@ def split_federation(
     seed: int,
     server: ServerConfig | None = None,
 ) -> Federation:
-    """Read the data of a scenario, set the transfer rows aside and deal the rest to the clients.
+    """Load a scenario's data, select the transfer set and partition the rest across clients.
 
-    The same arguments and files give the same rows. The last few federations are kept in memory
-    until a file changes; treat their arrays as read-only.
-
-    Args:
-        data: sources, columns and transfer set.
-        labels_config: names kept or renamed; the geometry plays no part here.
-        clients: how many there are and how rows are dealt to them.
-        seed: of the run.
-        server: which labeled rows the server keeps for itself.
+    The result is deterministic and cached until an input file changes. Do not modify its arrays.
 
     Raises:
-        DataError: a source, column, label or client is not as the tables say.
+        DataError: If a source, column, class or client does not match the configuration.
     """
     sources = resolve_sources(data.source)
     others = {
@@ -104,110 +90,108 @@ def split_federation(
         "server.source": None if server is None else server.source,
     }
     for key, other in others.items():
-        with key_called("data.source", key):
+        with rescope_error_key("data.source", key):
             sources += () if other is None else resolve_sources(other)
     files = tuple(source.file_stats() for source in sources)
-    surroundings = (str(Path.cwd()), os.environ.get(DATA_ENV_VAR), files)
+    environment = (str(Path.cwd()), os.environ.get(DATA_ENV_VAR), files)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
-    return _split(texts, seed, surroundings)
+    return _split(texts, seed, environment)
 
 
 @lru_cache(maxsize=4)
-def _split(tables: tuple[str | None, ...], seed: int, surroundings: object) -> Federation:
-    """Split anew; ``surroundings`` only tells one cached federation from another.
-
-    ``tables`` are the JSON of ``[data]``, ``[labels]``, ``[clients]`` and, if given, ``[server]``.
-    """
+def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Federation:
+    """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
     data = DataConfig.model_validate_json(str(tables[0]))
     labels = LabelsConfig.model_validate_json(str(tables[1]))
     clients = ClientsConfig.model_validate_json(str(tables[2]))
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
     corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
-    choice = split_transfer_set(corpus, data, seed)
-    own, private, notes = None, choice.private, list(choice.warnings)
+    transfer_split = split_transfer_set(corpus, data, seed)
+    server_data, private, warnings = None, transfer_split.private, list(transfer_split.warnings)
     if server is not None:
-        taken = split_server_data(corpus, choice, data, labels, server, seed=seed)
-        own, private = taken.dataset, taken.private
-        if not len(private):  # on real machines nobody needs them
-            relation = "leave private rows, which the server would take all"
-            remedy = f"max_samples = {max(1, len(choice.private) // 4)} under [server]"
-            raise DataError(expected("server.max_samples", server.max_samples, relation, remedy))
-        notes += taken.warnings
+        server_split = split_server_data(corpus, transfer_split, data, labels, server, seed=seed)
+        server_data, private = server_split.dataset, server_split.private
+        if not len(private):  # checked here because only simulations need private data
+            message = "The server's data leaves no training samples for the clients. Lower $key."
+            hint = f"Try {max(1, len(transfer_split.private) // 4)}."
+            raise DataError(message, key="server.max_samples", value=server.max_samples, hint=hint)
+        warnings += server_split.warnings
     test = corpus.splits["test"]
-    shares = partition(private, test, clients, seed)
-    rows = tuple(
-        ClientDataset(share.name, private.select(share.train), test.select(share.test))
-        for share in shares
+    partitions = partition(private, test, clients, seed)
+    datasets = tuple(
+        ClientDataset(part.name, private.select(part.train), test.select(part.test))
+        for part in partitions
     )
-    if not any(len(client.test) for client in rows):
+    if not any(len(client.test) for client in datasets):
         domains = format_truncated(sorted(set(test.domain)))
-        relation = f"give some client a test row: all {len(test)} are of {domains or 'nobody'}"
-        remedy = "the same domains in the training and the test rows"
-        raise DataError(expected("data.domain_column", data.domain_column, relation, remedy))
+        message = f"No client has test samples: their domains in $key are {domains or 'empty'}."
+        hint = "Use the same domains in the training and test sets."
+        raise DataError(message, key="data.domain_column", value=data.domain_column, hint=hint)
     if clients.partition.by == "domain":
-        remedy = "one spelling in the source makes them one client"
-        notes += find_similar_names("domains", sorted(set(private.domain)), remedy)
-        lost = sorted({*corpus.splits["train"].domain, *test.domain} - {*private.domain, ""})
-        if lost:
-            notes.append(
-                f"no private row is left of {format_truncated(lost)}, so there is no such client"
-            )
-    notes += _count_unowned(shares, private, test)
-    notes += _count_repeated(private, test)
-    notes += _name_poor_clients(rows, len(corpus.class_names))
-    if own is not None:
-        notes += find_server_only_classes(
-            own, [client.train for client in rows], corpus.class_names
+        hint = "Use one spelling in the data to make them one client."
+        warnings += find_similar_names("domains", sorted(set(private.domain)), hint)
+        empty = sorted({*corpus.splits["train"].domain, *test.domain} - {*private.domain, ""})
+        if empty:
+            message = f"Domains without private samples get no client: {format_truncated(empty)}."
+            warnings.append(Notice(message, code="empty_domains", domains=empty))
+    warnings += _find_unassigned(partitions, private, test)
+    warnings += _find_test_overlap(private, test)
+    warnings += _find_degenerate_clients(datasets, len(corpus.class_names))
+    if server_data is not None:
+        warnings += find_server_only_classes(
+            server_data, [client.train for client in datasets], corpus.class_names
         )
     return Federation(
         class_names=corpus.class_names,
         values=corpus.values,
         coordinates=corpus.coordinates,
-        clients=rows,
-        transfer=choice.transfer,
-        warnings=(*corpus.warnings, *notes),
-        server=own,
+        clients=datasets,
+        transfer=transfer_split.transfer,
+        warnings=(*corpus.warnings, *warnings),
+        server=server_data,
     )
 
 
-def _count_unowned(
-    shares: tuple[ClientPartition, ...], private: TextDataset, test: TextDataset
-) -> list[str]:
-    """Count private and test rows that no client holds, by domain."""
-    notes = []
-    for kind, rows, owned in (
-        ("private", private, [share.train for share in shares]),
-        ("test", test, [share.test for share in shares]),
+def _find_unassigned(
+    partitions: tuple[ClientPartition, ...], private: TextDataset, test: TextDataset
+) -> list[Notice]:
+    warnings = []
+    for kind, dataset, assigned in (
+        ("private", private, [part.train for part in partitions]),
+        ("test", test, [part.test for part in partitions]),
     ):
-        unowned = np.setdiff1d(np.arange(len(rows)), np.concatenate(owned))
-        if len(unowned):
-            counts = Counter(rows.domain[row] for row in unowned)
+        unassigned = np.setdiff1d(np.arange(len(dataset)), np.concatenate(assigned))
+        if len(unassigned):
+            counts = Counter(dataset.domain[index] for index in unassigned)
             by_domain = format_truncated([f"{n} in {d!r}" for d, n in sorted(counts.items()) if d])
-            notes.append(
-                f"{len(unowned)} {kind} rows belong to no client"
-                f"{f' ({by_domain})' if by_domain else ''}"
+            suffix = f" ({by_domain})" if by_domain else ""
+            message = f"{len(unassigned)} {kind} samples are not assigned to any client{suffix}."
+            warnings.append(
+                Notice(message, code="unassigned_samples", split=kind, count=len(unassigned))
             )
-    return notes
+    return warnings
 
 
-def _count_repeated(private: TextDataset, test: TextDataset) -> list[str]:
-    forms = {normalize_text(text) for text in private.text}
-    repeated = sum(normalize_text(text) in forms for text in test.text)
-    return [f"{repeated} test rows have the text of a private training row"] if repeated else []
+def _find_test_overlap(private: TextDataset, test: TextDataset) -> list[str]:
+    private_texts = normalized_texts(private)
+    count = sum(normalize_text(text) in private_texts for text in test.text)
+    message = f"{count} test samples also occur in the clients' training data."
+    return [Notice(message, code="train_test_overlap", count=count)] if count else []
 
 
-def _name_poor_clients(clients: tuple[ClientDataset, ...], num_classes: int) -> list[str]:
-    """Name the clients whose rows can hardly train a teacher or measure a student."""
-    facts = {
-        "hold rows of one label only": [p for p in clients if len(np.unique(p.train.label)) == 1],
-        f"hold fewer than {num_classes} rows, the number of labels": [
-            p for p in clients if len(p.train) < num_classes
-        ],
-        "have no test rows": [p for p in clients if not len(p.test)],
-    }
+def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: int) -> list[str]:
+    single_class = [c.name for c in clients if len(np.unique(c.train.label)) == 1]
+    small = [c.name for c in clients if len(c.train) < num_classes]
+    problems = (
+        ("single_class_clients", "samples of only one class", single_class),
+        ("small_clients", f"fewer samples than there are classes ({num_classes})", small),
+        ("clients_without_test", "no test samples", [c.name for c in clients if not len(c.test)]),
+    )
     return [
-        f"{len(poor)} of {len(clients)} clients {fact}: {format_truncated([p.name for p in poor])}"
-        for fact, poor in facts.items()
-        if poor
+        Notice(
+            f"{len(names)} of {len(clients)} clients have {text}: {format_truncated(names)}.", code
+        )
+        for code, text, names in problems
+        if names
     ]

@@ -1,4 +1,4 @@
-"""``generated:moods``: short sentences about feelings, made from a grammar and a seed."""
+"""The synthetic emotion classification dataset ``generated:moods``, sampled from a grammar."""
 
 from __future__ import annotations
 
@@ -15,25 +15,23 @@ from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, Table
 
 SPLIT_SIZES = {"train": 4000, "test": 1000}
-# Chosen so that a linear model of word n-grams trained on 2,000 rows is right about three times
-# in four: NEARNESS spreads mood words over near emotions, TURNED is the share of negations and
-# LEANING how much more often a domain speaks of its likely emotions.
-NEIGHBOR_SCALE = 0.37
+# Tuned so that a linear n-gram model trained on 2,000 samples reaches about 75% accuracy.
+NEIGHBOR_SCALE = 0.37  # larger values use more words of nearby emotions
 NEGATION_RATE = 0.2
-DOMAIN_SKEW = 3.0
+DOMAIN_SKEW = 3.0  # relative frequency of a domain's likely emotions
 CumulativeProbs = tuple[float, ...]
 
 
 @dataclass(frozen=True)
 class Domain:
-    """What people talk about in one of the five domains.
+    """Vocabulary and class distribution of one domain, such as travel or food.
 
     Attributes:
-        name: the domain's name.
-        weight: its weight among the domains.
-        emotions: cumulative probabilities of the emotions.
-        slots: words that fill the places of a pattern, by place.
-        words: words for each emotion, in their order.
+        name: Domain name.
+        weight: Relative frequency of the domain.
+        emotions: Cumulative class probabilities.
+        slots: Candidate words for each template placeholder.
+        words: Words that express each emotion, in class order.
     """
 
     name: str
@@ -45,16 +43,16 @@ class Domain:
 
 @dataclass(frozen=True)
 class Grammar:
-    """What sentences are made of.
+    """The sentence grammar defined in ``moods.toml``.
 
     Attributes:
-        emotions: their names.
-        coordinates: (valence, arousal) of each.
-        neighbor_probs: for each emotion, cumulative probabilities of those whose words stand for it.
-        opposite: the farthest emotion of each.
-        domains: the five domains.
-        templates: patterns of sentences that say what is felt.
-        negated_templates: patterns that deny the opposite.
+        emotions: Class names.
+        coordinates: The (valence, arousal) point of each emotion.
+        neighbor_probs: For each emotion, cumulative probabilities of using each emotion's words.
+        opposite: Index of the farthest emotion from each emotion.
+        domains: The five domains.
+        templates: Sentence templates that state an emotion.
+        negated_templates: Sentence templates that negate the opposite emotion.
     """
 
     emotions: tuple[str, ...]
@@ -69,38 +67,33 @@ class Grammar:
 def generate_moods(
     columns: ColumnNames, seed: int = 0
 ) -> tuple[dict[str, Table], tuple[str, ...], dict[str, tuple[float, ...]]]:
-    """Make 4,000 training and 1,000 test sentences, all different, and the same for every run.
-
-    Args:
-        columns: must be those that it has: text, label and domain.
-        seed: draws another corpus.
+    """Generate 4,000 training and 1,000 test sentences without duplicates.
 
     Returns:
-        Tables by split; the seven emotions, which are the labels; and each emotion's (valence,
-        arousal) point.
+        The tables by split, the seven class names, and each class's (valence, arousal) point.
 
     Raises:
-        DataError: a column that it does not have.
+        DataError: If ``columns`` names a column other than text, label and domain.
     """
     columns.check_generated("generated:moods")
     grammar = _grammar()
     sentences: set[str] = set()
     tables = {
-        split: _table(grammar, split, rows, seed, sentences) for split, rows in SPLIT_SIZES.items()
+        split: _table(grammar, split, size, seed, sentences) for split, size in SPLIT_SIZES.items()
     }
     return tables, grammar.emotions, grammar.coordinates
 
 
 def _table(grammar: Grammar, split: str, num_samples: int, seed: int, sentences: set[str]) -> Table:
-    draw = make_rng(seed, "moods", 0, split)
-    shares = _steps(np.array([domain.weight for domain in grammar.domains]))
+    rng = make_rng(seed, "moods", 0, split)
+    domain_cdf = _cumulative_probs(np.array([domain.weight for domain in grammar.domains]))
     text: list[str] = []
     label: list[str] = []
     names: list[str] = []
     while len(text) < num_samples:
-        domain = grammar.domains[_draw(shares, draw)]
-        emotion = _draw(domain.emotions, draw)
-        sentence = _sentence(grammar, domain, emotion, draw)
+        domain = grammar.domains[_sample_index(domain_cdf, rng)]
+        emotion = _sample_index(domain.emotions, rng)
+        sentence = _sentence(grammar, domain, emotion, rng)
         if sentence not in sentences:
             sentences.add(sentence)
             text.append(sentence)
@@ -116,31 +109,32 @@ def _table(grammar: Grammar, split: str, num_samples: int, seed: int, sentences:
     )
 
 
-def _sentence(grammar: Grammar, domain: Domain, emotion: int, draw: np.random.Generator) -> str:
-    patterns = grammar.negated_templates if draw.random() < NEGATION_RATE else grammar.templates
-    words = patterns[int(draw.integers(len(patterns)))].split(" ")
-    for place, word in enumerate(words):
+def _sentence(grammar: Grammar, domain: Domain, emotion: int, rng: np.random.Generator) -> str:
+    patterns = grammar.negated_templates if rng.random() < NEGATION_RATE else grammar.templates
+    words = patterns[int(rng.integers(len(patterns)))].split(" ")
+    for index, word in enumerate(words):
         if word in ("{m}", "{o}"):
-            meant = grammar.opposite[emotion] if word == "{o}" else emotion
-            words[place] = _pick(domain.words[_draw(grammar.neighbor_probs[meant], draw)], draw)
+            target = grammar.opposite[emotion] if word == "{o}" else emotion
+            words[index] = _pick(
+                domain.words[_sample_index(grammar.neighbor_probs[target], rng)], rng
+            )
         elif word in domain.slots:
-            words[place] = _pick(domain.slots[word], draw)
+            words[index] = _pick(domain.slots[word], rng)
     return " ".join(words)
 
 
-def _steps(shares: Float64Array) -> CumulativeProbs:
-    """Return what :func:`_draw` reads: the cumulative probabilities of a distribution."""
-    steps = (shares / shares.sum()).cumsum()
-    return tuple((steps / steps[-1]).tolist())
+def _cumulative_probs(weights: Float64Array) -> CumulativeProbs:
+    cdf = (weights / weights.sum()).cumsum()
+    return tuple((cdf / cdf[-1]).tolist())
 
 
-def _draw(steps: CumulativeProbs, draw: np.random.Generator) -> int:
-    """Return what ``draw.choice`` would, which takes ten times as long to look at its arguments."""
-    return bisect_right(steps, draw.random())
+def _sample_index(cdf: CumulativeProbs, rng: np.random.Generator) -> int:
+    """Sample an index like ``rng.choice``, but ten times faster by skipping its validation."""
+    return bisect_right(cdf, rng.random())
 
 
-def _pick(choices: tuple[str, ...], draw: np.random.Generator) -> str:
-    return choices[int(draw.integers(len(choices)))]
+def _pick(choices: tuple[str, ...], rng: np.random.Generator) -> str:
+    return choices[int(rng.integers(len(choices)))]
 
 
 @cache
@@ -150,29 +144,29 @@ def _grammar() -> Grammar:
     emotions = tuple(values["coordinates"])
     points = np.array([values["coordinates"][name] for name in emotions])
     distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
-    near = np.exp(-distance / NEIGHBOR_SCALE)
+    similarity = np.exp(-distance / NEIGHBOR_SCALE)
     return Grammar(
         emotions=emotions,
         coordinates={name: tuple(point) for name, point in values["coordinates"].items()},
-        neighbor_probs=tuple(map(_steps, near)),
-        opposite=tuple(int(place) for place in distance.argmax(axis=1)),
+        neighbor_probs=tuple(map(_cumulative_probs, similarity)),
+        opposite=tuple(int(index) for index in distance.argmax(axis=1)),
         domains=tuple(
             _domain(name, entry, emotions, values["words"])
             for name, entry in values["domains"].items()
         ),
         templates=tuple(values["patterns"]["plain"]),
-        negated_templates=tuple(values["patterns"]["turned"]),
+        negated_templates=tuple(values["patterns"]["negated"]),
     )
 
 
 def _domain(
     name: str, entry: dict[str, list[str]], emotions: tuple[str, ...], common: dict[str, list[str]]
 ) -> Domain:
-    lean = np.array([DOMAIN_SKEW if emotion in entry["likely"] else 1.0 for emotion in emotions])
+    weights = np.array([DOMAIN_SKEW if emotion in entry["likely"] else 1.0 for emotion in emotions])
     return Domain(
         name=name,
-        weight=float(entry["share"]),  # type: ignore[arg-type]  # the one number among lists
-        emotions=_steps(lean),
+        weight=float(entry["weight"]),  # type: ignore[arg-type]  # the only scalar entry
+        emotions=_cumulative_probs(weights),
         slots={f"{{{slot[0]}}}": tuple(entry[slot]) for slot in ("nouns", "who")}
         | {"{t}": tuple(entry["when"])},
         words=tuple((*common[emotion], *entry[emotion] * 2) for emotion in emotions),

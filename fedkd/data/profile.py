@@ -1,4 +1,4 @@
-"""What the columns of somebody's own file seem to hold: texts, labels, and who owns a row."""
+"""Detection of the text, label and domain columns of a data file, for ``fedkd init``."""
 
 from __future__ import annotations
 
@@ -12,54 +12,45 @@ from typing import Any
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, ColumnNames
-from fedkd.errors import DataError, expected, one_of
+from fedkd.data.samples import unknown_name_error
+from fedkd.errors import DataError
 
 Columns = Mapping[str, Sequence[Any]]
 
-_TEXTS = (
+_TEXT_NAMES = (
     *("text", "texts", "sentence", "review", "message", "comment", "content", "body"),
     *("utterance", "document", "tweet", "question"),
 )
-_LABELS = (
+_LABEL_NAMES = (
     *("label", "labels", "class", "category", "target", "sentiment", "stars", "rating"),
     *("intent", "emotion", "topic", "score", "y"),
 )
-_OWNERS = (
-    *(
-        "domain",
-        "client",
-        "party",
-        "site",
-        "source",
-        "shop",
-        "store",
-        "hospital",
-        "clinic",
-        "branch",
-    ),
-    *("region", "country", "department", "customer", "company", "organisation", "team"),
+_DOMAIN_NAMES = (
+    *("domain", "client", "party", "site", "source", "shop", "store", "hospital", "clinic"),
+    *("branch", "region", "country", "department", "customer", "company", "organisation"),
+    *("organization", "team"),
 )
-_MAX_LABELS = 200
-_MAX_OWNERS = 20
+_MAX_CLASSES = 200
+_MAX_DOMAINS = 20
 
 
 @dataclass(frozen=True)
 class AllColumns(ColumnNames):
-    """Reads every column by its own name, for a file whose columns nobody has named yet."""
+    """Column selection that reads every column, for files whose column roles are unknown."""
 
     def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
-        """Return the position of every column that has a name."""
-        return {name: place for place, name in enumerate(names) if name}
+        """Return the index of every named column."""
+        return {name: index for index, name in enumerate(names) if name}
 
     @property
     def required(self) -> frozenset[str]:
-        """A name that no column has, so that the separator is the one that finds most columns."""
+        """An impossible column name, so that delimiter detection maximizes the column count."""
         return frozenset("\0")
 
 
 @dataclass(frozen=True)
 class ColumnRoles:
-    """Which column holds what; None where nobody knows, or where there is no ``domain``."""
+    """Names of the text, label and domain columns; None if unknown or absent."""
 
     text: str | None
     label: str | None
@@ -68,16 +59,16 @@ class ColumnRoles:
 
 @dataclass(frozen=True)
 class DataProfile:
-    """A file of texts, looked at.
+    """Summary statistics of a text dataset.
 
     Attributes:
-        num_samples: their number.
-        text: column of the texts.
-        label: column of the labels.
-        class_counts: rows of each label by name, in the file's order.
-        domain: column that says who holds a row; None where there is none.
-        domain_counts: rows of each domain.
-        columns: every column of the file.
+        num_samples: Number of valid training samples.
+        text: Name of the text column.
+        label: Name of the label column.
+        class_counts: Number of samples per class, in order of first occurrence.
+        domain: Name of the column that assigns samples to clients, if any.
+        domain_counts: Number of samples per domain.
+        columns: All column names.
     """
 
     num_samples: int
@@ -89,86 +80,79 @@ class DataProfile:
     columns: tuple[str, ...]
 
 
-def read_columns(located: ResolvedSource) -> dict[str, Sequence[Any]]:
+def read_columns(source: ResolvedSource) -> dict[str, Sequence[Any]]:
     """Return every column of the first training file by name.
 
     Raises:
-        DataError: it is no table, is empty, or its first line is a row and names no columns.
+        DataError: If the file contains vectors, is empty or has no header.
     """
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
-    files, origin = located.files["train"][:1], located.spec
+    files, origin = source.files["train"][:1], source.spec
     if files[0].suffix.lower() == NPZ_SUFFIX:
-        remedy = "a scenario for vectors as it is, such as lelp-synthetic (`fedkd scenarios`)"
-        raise DataError(expected("data file", origin, "hold texts, not vectors", remedy))
+        hint = "For vectors, start from the example scenario lelp-synthetic."
+        raise DataError("The file has no text column.", file=origin, code="vector_file", hint=hint)
     columns = dict(read_files(files, origin, AllColumns("", None, None)).values)
     if not any(len(values) for values in columns.values()):
-        raise DataError(expected("data file", origin, "hold rows", "another file"))
-    if _lacks_names(columns):
-        relation = f"name its columns in the first line, which is {', '.join(columns)[:60]!r}"
-        raise DataError(expected("data file", origin, relation, "a line such as text,label above"))
+        raise DataError("The file has no data rows.", file=origin, code="empty_file")
+    if _lacks_header(columns):
+        message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
+        hint = "Add a header line such as `text,label`."
+        raise DataError(message, file=origin, code="missing_header", hint=hint)
     return columns
 
 
-def _lacks_names(columns: Columns) -> bool:
-    """Whether a name is a value too, such as a label that comes again below."""
-    usual = {*_TEXTS, *_LABELS, *_OWNERS}
-    if any(name.lower() in usual or _tells_owner(name) for name in columns):
+def _lacks_header(columns: Columns) -> bool:
+    """Guess that the header is really data if a column name recurs as a value of its column."""
+    typical = {*_TEXT_NAMES, *_LABEL_NAMES, *_DOMAIN_NAMES}
+    if any(name.lower() in typical or _is_domain_name(name) for name in columns):
         return False
     return any(
-        count[to_class_name(name)] > 1 and len(count) <= _MAX_LABELS
+        count[to_class_name(name)] > 1 and len(count) <= _MAX_CLASSES
         for name, count in _count_values(columns).items()
     )
 
 
 def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
-    """Return which column holds what, by names and values.
+    """Infer the roles not set in ``known`` from the column names and values.
 
-    Args:
-        columns: values by column.
-        known: what the user has said; a domain of "" says that there is none.
+    ``known.domain == ""`` means that there is no domain column.
     """
     counts = _count_values(columns)
     taken = {known.text, known.label, known.domain}
     text = known.text or _find_text({n: c for n, c in counts.items() if n not in taken})
-    free = {name: count for name, count in counts.items() if name not in (*taken, text)}
-    label = known.label or _find_label(free)
-    free.pop(str(label), None)
-    domain = _find_domain(free) if known.domain is None else known.domain or None
+    candidates = {name: count for name, count in counts.items() if name not in (*taken, text)}
+    label = known.label or _find_label(candidates)
+    candidates.pop(str(label), None)
+    domain = _find_domain(candidates) if known.domain is None else known.domain or None
     return ColumnRoles(text, label, domain)
 
 
 def profile_source(
-    located: ResolvedSource, columns: Sequence[str], roles: ColumnRoles
+    source: ResolvedSource, columns: Sequence[str], roles: ColumnRoles
 ) -> DataProfile:
-    """Return what the training rows hold, read as a run will read them.
-
-    Args:
-        located: the file or folder.
-        columns: its columns.
-        roles: which of them holds what.
+    """Read the training split as a run would, and summarize it.
 
     Raises:
-        DataError: a column is unknown or missing, or the labels are too few or too many.
+        DataError: If a column is missing or undetected, or there are too few or too many classes.
     """
     options = {"--text": roles.text, "--label": roles.label, "--domain": roles.domain}
     for option, name in options.items():
         if name is not None and name not in columns:
-            relation = f"be a column of {located.spec}"
-            raise DataError(expected(option, name, relation, one_of(name, columns)))
+            raise unknown_name_error(f"column in {source.spec}", option, name, columns)
     if roles.text is None or roles.label is None:
-        what = "texts" if roles.text is None else "labels"
-        relation = f"have a column that is surely the {what}; it has {', '.join(columns)}"
-        remedy = f"--{what[:-1]} COLUMN" if len(columns) > 1 else "a file with texts and labels"
-        raise DataError(expected("data file", located.spec, relation, remedy))
+        role = "text" if roles.text is None else "label"
+        message = f"Cannot detect the {role} column of {source.spec} among: {', '.join(columns)}."
+        hint = f"Pass `--{role} COLUMN`." if len(columns) > 1 else "Provide both texts and labels."
+        raise DataError(message, key=f"--{role}", code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
-    table = read_source(located, names, ("train",)).tables["train"]
+    table = read_source(source, names, ("train",)).tables["train"]
     labels = Counter(table.label)
-    if not 2 <= len(labels) <= _MAX_LABELS:
+    if not 2 <= len(labels) <= _MAX_CLASSES:
         others = [name for name in columns if name not in (roles.text, roles.label)]
-        relation = f"hold 2 to {_MAX_LABELS} different labels, not {len(labels)}"
-        remedy = f"another column: {', '.join(others)}" if others else "a file with labels"
-        raise DataError(expected("--label", roles.label, relation, remedy))
+        message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
+        hint = f"Choose another with `--label`: {', '.join(others)}." if others else None
+        raise DataError(message, key="--label", value=roles.label, hint=hint)
     return DataProfile(
         num_samples=len(table.text),
         text=roles.text,
@@ -181,7 +165,7 @@ def profile_source(
 
 
 def _count_values(columns: Columns) -> dict[str, Counter[str]]:
-    """Return how often each value of a column occurs, but for columns of lists or tables."""
+    """Count the values of each column, skipping columns of lists or dictionaries."""
     counts = {}
     for name, values in columns.items():
         with suppress(TypeError):
@@ -189,17 +173,19 @@ def _count_values(columns: Columns) -> dict[str, Counter[str]]:
     return counts
 
 
-def _find_text(free: Mapping[str, Counter[str]]) -> str | None:
-    """Return the column with a usual name that is filled, or else that of the most words.
+def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Pick a mostly non-empty column with a typical name, or else the one with the most words.
 
-    Addresses are longer than many a text, and one word.
+    Words are counted rather than characters, since URLs can be longer than the texts.
     """
     filled = {
         name: count
-        for name, count in free.items()
-        if 2 * count[""] < count.total() and name.lower() not in _LABELS and not _tells_owner(name)
+        for name, count in candidates.items()
+        if 2 * count[""] < count.total()
+        and name.lower() not in _LABEL_NAMES
+        and not _is_domain_name(name)
     }
-    named = [name for usual in _TEXTS for name in filled if name.lower() == usual]
+    named = [name for typical in _TEXT_NAMES for name in filled if name.lower() == typical]
     lengths = {
         name: (sum(len(value.split()) for value in count) / len(count), sum(map(len, count)))
         for name, count in filled.items()
@@ -207,37 +193,39 @@ def _find_text(free: Mapping[str, Counter[str]]) -> str | None:
     return named[0] if named else max(lengths, key=lengths.__getitem__, default=None)
 
 
-def _find_label(free: Mapping[str, Counter[str]]) -> str | None:
-    """Return the column with a usual name, or else the only one whose values come again.
+def _find_label(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Pick a column with a typical name, or else the only categorical column.
 
-    Of several such, the only one whose name ends in a usual word, such as ``star_rating``.
+    If there are several, pick the only one with a typical suffix, such as ``star_rating``.
     """
-    named = [name for usual in _LABELS for name in free if name.lower() == usual]
-    repeated = [
+    named = [name for typical in _LABEL_NAMES for name in candidates if name.lower() == typical]
+    categorical = [
         name
-        for name, count in free.items()
-        if 2 <= len(count) <= min(_MAX_LABELS, count.total() / 2) and not _tells_owner(name)
+        for name, count in candidates.items()
+        if 2 <= len(count) <= min(_MAX_CLASSES, count.total() / 2) and not _is_domain_name(name)
     ]
-    ending = [name for name in repeated if re.split(r"[\W_]+", name.lower())[-1] in _LABELS]
+    suffixed = [
+        name for name in categorical if re.split(r"[\W_]+", name.lower())[-1] in _LABEL_NAMES
+    ]
     if named:
         return named[0]
-    return next((alone[0] for alone in (repeated, ending) if len(alone) == 1), None)
+    return next((matches[0] for matches in (categorical, suffixed) if len(matches) == 1), None)
 
 
-def _owner_word(name: str) -> str:
-    """Return the word of a column's name that may say who holds a row: "store" of "Store Name"."""
+def _base_name(name: str) -> str:
+    """Lowercase a column name and strip a "name" or "id" suffix: "Store Name" → "store"."""
     words = [word for word in re.split(r"[\W_]+", name.lower()) if word]
     return words[0] if len(words) == 1 or words[1:] in (["name"], ["id"]) else name.lower()
 
 
-def _tells_owner(name: str) -> bool:
-    return _owner_word(name) in _OWNERS
+def _is_domain_name(name: str) -> bool:
+    return _base_name(name) in _DOMAIN_NAMES
 
 
-def _find_domain(free: Mapping[str, Counter[str]]) -> str | None:
-    """Return a column whose name says who holds a row, with a few values and no gaps."""
-    for usual in _OWNERS:
-        for name, count in free.items():
-            if _owner_word(name) == usual and not count[""] and 2 <= len(count) <= _MAX_OWNERS:
+def _find_domain(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Pick a column with a typical domain name, few distinct values and no missing values."""
+    for typical in _DOMAIN_NAMES:
+        for name, count in candidates.items():
+            if _base_name(name) == typical and not count[""] and 2 <= len(count) <= _MAX_DOMAINS:
                 return name
     return None

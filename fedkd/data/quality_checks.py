@@ -1,4 +1,4 @@
-"""What looks odd in users' data: told in warnings, since it may be meant."""
+"""Data quality checks. They only warn, since each finding may be intentional."""
 
 from __future__ import annotations
 
@@ -13,113 +13,118 @@ from fedkd.data.class_names import EncodedSource
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import TextDataset, format_truncated, normalize_text
+from fedkd.errors import Notice
 from fedkd.scenario.config import LabelsConfig
 
-_FEW_ROWS = 3
-_MAX_NAMED = 5
-_CONTRADICTIONS = 0.01  # share of the texts that may have several labels without a warning
-_REPEATED = 0.2  # share of the rows that may repeat a text; short utterances of dialogues do
-_NEARLY_ALL = 0.9
-_EMPTY_CELLS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
+_RARE_CLASS_SIZE = 3
+_MAX_WARNINGS = 5
+_MAX_CONFLICT_RATE = 0.01
+_MAX_DUPLICATE_RATE = 0.2  # high because short dialogue utterances naturally repeat
+_IMBALANCE_THRESHOLD = 0.9
+_NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
 
 
 def find_similar_names(kind: str, names: Sequence[str], hint: str) -> list[str]:
-    """Warn of names that differ in capitals, blanks or invisible characters alone, or in zeros."""
-    alike: dict[str | Decimal, list[str]] = {}
+    """Warn about names that differ only in case, whitespace, invisible characters or zeros."""
+    groups: dict[str | Decimal, list[str]] = {}
     for name in names:
-        alike.setdefault(_looks(name), []).append(name)
+        groups.setdefault(_canonical_name(name), []).append(name)
     return [
-        f"{kind} {', '.join(map(ascii, group))} look alike and count as different: {hint}"
-        for group in alike.values()
+        Notice(
+            f"The {kind} {', '.join(map(ascii, group))} look alike but are distinct. {hint}",
+            code="similar_names",
+        )
+        for group in groups.values()
         if len(group) > 1
     ]
 
 
-def _looks(name: str) -> str | Decimal:
-    """Return what names that mean the same have in common: 07 and 7.0 are one number."""
-    form = "".join(filter(str.isprintable, normalize_text(name)))
+def _canonical_name(name: str) -> str | Decimal:
+    """Normalize a name for comparison, so that "07" and "7.0" are equal."""
+    normalized = "".join(filter(str.isprintable, normalize_text(name)))
     try:
-        number = Decimal(form)
+        number = Decimal(normalized)
     except InvalidOperation:
-        return form
-    return number if number.is_finite() else form
+        return normalized
+    return number if number.is_finite() else normalized
 
 
 def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
-    """Warn of texts, labels and domains that are words by which some tool writes an empty cell.
-
-    A label that is declared is meant.
-    """
-    warnings = []
+    """Warn about values such as "NaN" or "null", unless they are declared class names."""
+    warnings: list[str] = []
     for source in sources:
         for table in source.tables.values():
             labels = () if source.class_names is not None else table.label or ()
             columns = {"text": table.text, "label": labels, "domain": table.domain}
             for key, column in columns.items():
-                remedy = f"leave their {key} empty, and data.on_bad_rows = 'drop' drops them"
+                hint = "clear them and set `data.on_bad_rows = 'drop'`"
                 if key == "domain":
-                    remedy = "give them a name such as 'other'"
-                counts = Counter(value for value in column if value in _EMPTY_CELLS)
-                warnings += [
-                    f"{count} {'row' if count == 1 else 'rows'} of {table.origin} with the {key} "
-                    f"{word!r}, as tools write an empty cell, count like any other. If they have "
-                    f"none, {remedy}"
-                    for word, count in counts.items()
-                ]
+                    hint = "replace them with a name such as 'other'"
+                for marker, count in Counter(v for v in column if v in _NA_MARKERS).items():
+                    message = (
+                        f"The {key} {marker!r} in {count} row(s) of {table.origin} is treated as "
+                        f"regular data. If these are missing values, {hint}."
+                    )
+                    warnings.append(Notice(message, code="missing_value_marker", count=count))
     return warnings
 
 
 def find_rare_labels(sources: Sequence[EncodedSource], names: Sequence[str]) -> list[str]:
-    """Warn of labels with no training row, or next to none where two or more others have enough."""
+    """Warn about classes with no training samples, or very few while two others have more."""
     counts = Counter(
         source.class_names[label] for source in sources for label in source.labels["train"].tolist()
     )
     tested = {s.class_names[label] for s in sources for label in s.labels.get("test", ())}
     absent = [name for name in names if not counts[name] and name not in tested]
-    warnings = [
-        f"no training row has the label {name!r}: no teacher knows it, and it takes its share of "
-        "every answer. labels.keep lists the labels that stay"
-        for name in absent[:_MAX_NAMED]
+    hint = "Use `labels.keep` to exclude classes."
+    warnings: list[str] = [
+        Notice(f"The class {name!r} has no training samples. {hint}", code="empty_class", name=name)
+        for name in absent[:_MAX_WARNINGS]
     ]
-    rare = [name for name in names if 1 <= counts[name] <= _FEW_ROWS]
-    if not rare or sum(count > _FEW_ROWS for count in counts.values()) < 2:
-        return warnings
-    named = ", ".join(f"{name!r} ({counts[name]})" for name in rare[:_MAX_NAMED])
-    more = f" and {len(rare) - _MAX_NAMED} more" if len(rare) > _MAX_NAMED else ""
-    return [
-        *warnings,
-        f"labels with {_FEW_ROWS} rows or fewer spoil macro-F1: {named}{more}. "
-        "labels.keep lists the labels that stay",
-    ]
+    rare = [name for name in names if 1 <= counts[name] <= _RARE_CLASS_SIZE]
+    if rare and sum(count > _RARE_CLASS_SIZE for count in counts.values()) >= 2:
+        listed = format_truncated([f"{name!r} ({counts[name]})" for name in rare])
+        message = f"Classes with very few training samples lower macro-F1: {listed}. {hint}"
+        warnings.append(Notice(message, code="rare_classes", classes=rare))
+    return warnings
 
 
 def find_disjoint_sources(sources: Sequence[EncodedSource]) -> list[str]:
-    """Warn of sources that share no label: one of them may call the same by other names."""
+    """Warn about sources with no class in common, which suggests inconsistent class names."""
     return [
-        f"{one.source.name} and {other.source.name} have no label in common: {format_truncated(one.class_names)}"
-        f" and {format_truncated(other.class_names)}. labels.rename gives the same labels one name"
+        Notice(
+            f"{one.source.name} ({format_truncated(one.class_names)}) and {other.source.name} "
+            f"({format_truncated(other.class_names)}) have no class in common. "
+            "Use `labels.rename` to align their class names.",
+            code="disjoint_classes",
+        )
         for one, other in combinations(sources, 2)
         if not {*one.class_names} & {*other.class_names}
-    ][:_MAX_NAMED]
+    ][:_MAX_WARNINGS]
 
 
 def find_unknown_names(labels_config: LabelsConfig, names: Sequence[str]) -> list[str]:
-    """Warn of positions for labels that no row has and no list declares."""
+    """Warn about unknown classes in ``labels.values`` and ``labels.coordinates``."""
     return [
-        f"labels.{key} has places for {format_truncated(unknown)}, and no row has such a label"
+        Notice(
+            f"`labels.{key}` has unknown classes: {format_truncated(unknown)}.", "unknown_classes"
+        )
         for key in ("values", "coordinates")
-        if isinstance(given := getattr(labels_config, key), Mapping)
-        and (unknown := [name for name in given if to_class_name(name) not in names])
+        if isinstance(positions := getattr(labels_config, key), Mapping)
+        and (unknown := [name for name in positions if to_class_name(name) not in names])
     ]
 
 
 def find_unused_splits(
     sources: Sequence[Source], read: Sequence[str], test_size: float
 ) -> list[str]:
-    """Warn where a source has no split "test", but others that might have been meant for it."""
+    """Warn if a source has no "test" split but has unused splits that could serve as one."""
     return [
-        f"{source.name} has no split 'test': {test_size:.0%} of its training rows are held out "
-        f"instead, and {format_truncated(unread)} is not read"
+        Notice(
+            f"{source.name} has no 'test' split, so {test_size:.0%} of its training samples are "
+            f"held out. Unused splits: {format_truncated(unread)}.",
+            code="unused_splits",
+        )
         for source in sources
         if "test" not in source.splits
         and (unread := [split for split in source.splits if split not in read])
@@ -127,42 +132,43 @@ def find_unused_splits(
 
 
 def find_duplicates(train: TextDataset) -> list[str]:
-    """Warn of training texts that come again and again, and of those with several labels."""
+    """Warn if many training texts are duplicated or have conflicting labels."""
     labels: dict[str, int] = {}
-    several = {
+    conflicting = {
         text
         for text, label in zip(train.text, train.label.tolist(), strict=True)
         if labels.setdefault(text, label) != label
     }
-    warnings, repeated = [], len(train) - len(labels)
-    if repeated > _REPEATED * len(train):
-        warnings.append(
-            f"{repeated} of {len(train)} training rows repeat the text of another: a client may "
-            "hold rows of others, and what is guaranteed for a row does not cover its copies"
+    warnings: list[str] = []
+    if (count := len(train) - len(labels)) > _MAX_DUPLICATE_RATE * len(train):
+        message = (
+            f"{count} of {len(train)} training samples are duplicates. Clients may have samples in "
+            "common, and a record-level privacy guarantee does not cover a sample's copies."
         )
-    if len(several) > _CONTRADICTIONS * len(labels):
-        warnings.append(
-            f"{len(several)} of {len(labels)} training texts come with several labels, of which a "
-            "classifier gives one: no accuracy near 1 can be reached"
-        )
+        warnings.append(Notice(message, code="duplicate_samples", count=count))
+    if (count := len(conflicting)) > _MAX_CONFLICT_RATE * len(labels):
+        message = f"Conflicting labels on {count} of {len(labels)} training texts limit accuracy."
+        warnings.append(Notice(message, code="conflicting_labels", count=count))
     return warnings
 
 
 def find_test_imbalance(train: TextDataset, test: TextDataset, names: Sequence[str]) -> list[str]:
-    """Warn of labels that no test row measures, and where one label makes up nearly all of them."""
-    trained, tested = (np.bincount(rows.label, minlength=len(names)) for rows in (train, test))
-    unmeasured = [
-        names[label] for label in np.flatnonzero((trained > _FEW_ROWS) & (tested == 0)).tolist()
+    """Warn if classes are missing from the test set, or if one class dominates it."""
+    trained, tested = (np.bincount(split.label, minlength=len(names)) for split in (train, test))
+    untested = [
+        names[label]
+        for label in np.flatnonzero((trained > _RARE_CLASS_SIZE) & (tested == 0)).tolist()
     ]
-    warnings = []
-    if unmeasured:
-        labels = format_truncated([repr(name) for name in unmeasured])
-        warnings.append(f"no test row has the label {labels}: no figure tells how well it is known")
-    share = tested.max() / len(test)
-    if _NEARLY_ALL <= share < 1:
-        usual = names[int(tested.argmax())]
-        warnings.append(
-            f"{share:.0%} of the test rows have the label {usual!r}: whoever always gives that one "
-            "has this accuracy. Macro-F1 tells more"
+    warnings: list[str] = []
+    if untested:
+        labels = format_truncated([repr(name) for name in untested])
+        message = f"Classes without test samples cannot be evaluated: {labels}."
+        warnings.append(Notice(message, code="untested_classes", classes=untested))
+    fraction = tested.max() / len(test)
+    if _IMBALANCE_THRESHOLD <= fraction < 1:
+        message = (
+            f"The test set is imbalanced: always predicting {names[int(tested.argmax())]!r} gives "
+            f"{fraction:.0%} accuracy. Compare macro-F1 instead."
         )
+        warnings.append(Notice(message, code="imbalanced_test_set"))
     return warnings

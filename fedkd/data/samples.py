@@ -1,28 +1,29 @@
-"""Texts with their labels and domains, and choices among them by hash instead of order."""
+"""The in-memory text dataset, and hash-based sampling that is independent of sample order."""
 
 from __future__ import annotations
 
 import hashlib
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
+from fedkd.errors import DataError, closest
 
 MAX_LISTED = 10
 
 
 @dataclass(frozen=True)
 class TextDataset:
-    """Texts of one split or one client.
+    """The samples of one split or one client.
 
     Attributes:
-        text: a text for each row.
-        label: index into the label names, -1 where it is unknown, (rows,).
-        domain: "" where the source has none.
+        text: Text of each sample.
+        label: Class indices, or -1 for unlabeled samples, shape (num_samples,).
+        domain: Domain of each sample, or "" if the source has no domains.
     """
 
     text: tuple[str, ...]
@@ -33,7 +34,7 @@ class TextDataset:
         return len(self.text)
 
     def select(self, indices: Int64Array | Sequence[int]) -> TextDataset:
-        """Return the rows at ``indices`` (integers), in that order."""
+        """Return the samples at ``indices``, in that order."""
         rows = np.asarray(indices, dtype=np.int64)
         return TextDataset(
             tuple(self.text[i] for i in rows),
@@ -43,7 +44,7 @@ class TextDataset:
 
 
 def concat_datasets(parts: Iterable[TextDataset]) -> TextDataset:
-    """Return the rows of all parts, one part after the other."""
+    """Concatenate datasets in order."""
     parts = tuple(parts)
     return TextDataset(
         tuple(text for part in parts for text in part.text),
@@ -53,21 +54,21 @@ def concat_datasets(parts: Iterable[TextDataset]) -> TextDataset:
 
 
 def normalize_text(text: str) -> str:
-    """Return the text as compared with others: NFKC, in lower case, with single spaces."""
+    """Normalize a text for duplicate detection: NFKC, lowercase and collapsed whitespace."""
     return " ".join(unicodedata.normalize("NFKC", text).lower().split())
 
 
 def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> list[bytes]:
-    """Return sha256(derive_seed(seed, "", 0, purpose) + text) of each text, 32 bytes each."""
+    """Return the SHA-256 hash of each text, salted with ``seed`` and ``purpose``."""
     prefix = str(derive_seed(seed, "", 0, purpose)).encode()
     return [hashlib.sha256(prefix + text.encode()).digest() for text in texts]
 
 
 def hash_order(dataset: TextDataset, seed: int, purpose: str) -> Int64Array:
-    """Return the rows' indices in an order that depends on content and seed alone, (rows,).
+    """Return a pseudorandom permutation that sorts the samples by their salted hash.
 
-    It looks random, and a source may list its rows in any order: equal texts are ordered by label
-    and domain. ``purpose`` sets one choice apart from another with the same seed.
+    The resulting order is independent of the input order, since ties between equal texts are
+    broken by label and domain. Each ``purpose`` gives a different permutation.
     """
     keys = np.frombuffer(b"".join(hash_texts(dataset.text, seed, purpose)), ">u8").reshape(-1, 4)
     ranks = {name: rank for rank, name in enumerate(sorted(set(dataset.domain)))}
@@ -78,20 +79,26 @@ def hash_order(dataset: TextDataset, seed: int, purpose: str) -> Int64Array:
 def largest_remainder(total: int, weights: Sequence[int]) -> list[int]:
     """Split ``total`` in proportion to ``weights`` by the largest-remainder method (Hamilton).
 
-    Ties go to the earlier place, so the result is deterministic. Weights of zero get nothing
-    unless all are zero, which counts as equal weights.
+    Ties go to the lower index. If all weights are zero, they are treated as equal.
     """
     weights = list(weights) if sum(weights) else [1] * len(weights)
     total_weight = sum(weights)
     parts = [total * weight // total_weight for weight in weights]
     remainders = [total * weight % total_weight for weight in weights]
-    order = sorted(range(len(weights)), key=lambda place: (-remainders[place], place))
-    for place in order[: total - sum(parts)]:
-        parts[place] += 1
+    order = sorted(range(len(weights)), key=lambda index: (-remainders[index], index))
+    for index in order[: total - sum(parts)]:
+        parts[index] += 1
     return parts
 
 
 def format_truncated(items: Sequence[object]) -> str:
-    """Return row numbers or names for a message, cut after the tenth."""
+    """Join the first ``MAX_LISTED`` items with commas, adding an ellipsis if there are more."""
     text = ", ".join(str(item) for item in items[:MAX_LISTED])
     return f"{text}, …" if len(items) > MAX_LISTED else text
+
+
+def unknown_name_error(noun: str, key: str, name: str, choices: Collection[str]) -> DataError:
+    """Build the error for a column, class, split or domain name that is not in ``choices``."""
+    message = f"$key refers to $value, but there is no such {noun}."
+    hint = f"Available: {', '.join(choices) or 'none'}."
+    return DataError(message, key=key, value=name, suggestion=closest(name, choices), hint=hint)

@@ -1,4 +1,4 @@
-"""Labeled rows of the server's own: no text of them is tested on, transferred or a client's."""
+"""The server's labeled data, which is disjoint from the test, transfer and client data."""
 
 from __future__ import annotations
 
@@ -10,41 +10,41 @@ import numpy as np
 
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.data.corpus import Corpus, load_labeled
-from fedkd.data.samples import TextDataset, format_truncated, normalize_text
+from fedkd.data.samples import TextDataset, format_truncated, normalize_text, unknown_name_error
 from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, unique_indices
-from fedkd.errors import DataError, expected, one_of
+from fedkd.errors import DataError, Notice
 from fedkd.scenario.config import DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
 
 
 @dataclass(frozen=True)
 class ServerDataset:
-    """What the server holds.
+    """The server's labeled samples.
 
     Attributes:
-        train: rows that the global model is trained on; none where it was trained before.
-        validation: labeled rows that no model learns from, by which students are chosen.
+        train: Training set of the server model. Empty if that model is pretrained.
+        validation: Validation set for model selection, which no model is trained on.
     """
 
     train: TextDataset
     validation: TextDataset
 
     def write(self, folder: Path) -> None:
-        """Write the rows into the server's folder of a run."""
-        for name, rows in (("learned", self.train), ("judged", self.validation)):
-            columns = {"text": rows.text, "label": rows.label.tolist()}
-            folder.mkdir(parents=True, exist_ok=True)
-            write_rows(folder / f"{name}.jsonl", columns)
+        """Write both splits to a directory as JSON Lines."""
+        for name, split in (("train", self.train), ("validation", self.validation)):
+            write_rows(
+                folder / f"{name}.jsonl", {"text": split.text, "label": split.label.tolist()}
+            )
 
     @classmethod
     def read(cls, folder: Path) -> ServerDataset:
-        """Return what :meth:`write` wrote."""
-        return cls(*(_read(folder / f"{name}.jsonl") for name in ("learned", "judged")))
+        """Load a dataset saved with :meth:`write`."""
+        return cls(_read(folder / "train.jsonl"), _read(folder / "validation.jsonl"))
 
 
 @dataclass(frozen=True)
 class ServerSplit:
-    """The server's rows, the private rows that are left to clients, and counted warnings."""
+    """The server's dataset, the training samples left for the clients, and any warnings."""
 
     dataset: ServerDataset
     private: TextDataset
@@ -53,96 +53,86 @@ class ServerSplit:
 
 def split_server_data(
     corpus: Corpus,
-    choice: TransferSplit,
+    transfer_split: TransferSplit,
     data: DataConfig,
     labels_config: LabelsConfig,
     server: ServerConfig,
     *,
     seed: int,
 ) -> ServerSplit:
-    """Draw the server's labeled rows, of each text one, by hash as the transfer set is drawn.
-
-    Args:
-        corpus: every split under one label list.
-        choice: the transfer set, and the private rows, of which those with a text of the server's
-            are dropped.
-        data: how sources are read.
-        labels_config: how the labels of another source are called here.
-        server: where the rows come from and how many.
-        seed: of the run.
+    """Sample the server's labeled data by content hash, and remove it from the private data.
 
     Raises:
-        DataError: there is no such split or domain, or it has fewer rows than labels.
+        DataError: If the split or domain does not exist, or has fewer samples than classes.
     """
     train = corpus.splits["train"]
     if server.source is not None:
         by_domain = server.domain is not None
-        candidates, texts = load_labeled(
+        candidates, load_warnings = load_labeled(
             server.source, data, labels_config, corpus.class_names, domains=by_domain
         )
-        origin, warnings = repr(server.source), list(texts)
+        origin, warnings = repr(server.source), list(load_warnings)
     elif server.from_ == "test" or server.from_ not in corpus.splits:
         splits = [split for split in corpus.splits if split != "test"]
-        relation = "be a split of data.source that is not tested on"
-        raise DataError(expected("server.from", server.from_, relation, one_of("", splits)))
+        raise unknown_name_error("non-test split", "server.from", server.from_, splits)
     else:
         candidates, origin, warnings = corpus.splits[server.from_], repr(server.from_), []
     if server.domain is not None:
-        candidates = _of_domain(candidates, server.domain)
+        candidates = _select_domain(candidates, server.domain)
     keys = [normalize_text(text) for text in candidates.text]
     excluded = {
         "the test set": normalized_texts(corpus.splits["test"]),
-        "the transfer set": normalized_texts(choice.transfer),
+        "the transfer set": normalized_texts(transfer_split.transfer),
     }
-    for owner, forms in excluded.items():
-        repeated = len(set(keys) & forms)
-        if repeated and not (candidates is train and owner == "the transfer set"):
-            warnings.append(f"{repeated} texts of {origin} are in {owner} (no rows of the server)")
+    for other, other_texts in excluded.items():
+        overlap = len(set(keys) & other_texts)
+        if overlap and not (candidates is train and other == "the transfer set"):
+            message = f"{overlap} texts of {origin} are in {other}, so the server skips them."
+            warnings.append(Notice(message, code="server_data_overlap", count=overlap))
     pool = unique_indices(candidates, keys, seed, set().union(*excluded.values()), "server")
-    rows = candidates.select(pool[: server.max_samples])
-    if len(rows) < len(corpus.class_names):
-        relation = f"be at least the number of labels, {len(corpus.class_names)}"
-        raise DataError(
-            expected("server.max_samples", len(rows), relation, "more rows, or another split")
-        )
-    private = exclude_texts(choice.private, normalized_texts(rows))
+    samples = candidates.select(pool[: server.max_samples])
+    if len(samples) < len(corpus.class_names):
+        message = f"The server has only $value samples for {len(corpus.class_names)} classes."
+        hint = "Increase `server.max_samples`, or use a larger split."
+        raise DataError(message, key="server.max_samples", value=len(samples), hint=hint)
+    private = exclude_texts(transfer_split.private, normalized_texts(samples))
     if server.source is not None or server.from_ != "train":
-        repeated = len(choice.private) - len(private)
-        if repeated:
-            warnings.append(f"{repeated} private rows have the text of a server's row (dropped)")
-    lacking = [name for label, name in enumerate(corpus.class_names) if label not in rows.label]
-    if lacking:
-        warnings.append(f"no row of the server has the label {format_truncated(lacking)}")
-    judged = (
-        max(1, round(server.validation_fraction * len(rows)))
-        if server.model_path is None
-        else len(rows)
+        overlap = len(transfer_split.private) - len(private)
+        if overlap:
+            message = f"Dropped {overlap} private samples that also occur in the server's data."
+            warnings.append(Notice(message, code="private_server_overlap", count=overlap))
+    missing = [name for label, name in enumerate(corpus.class_names) if label not in samples.label]
+    if missing:
+        message = f"The server has no samples of these classes: {format_truncated(missing)}."
+        warnings.append(Notice(message, code="server_missing_classes", classes=missing))
+    fraction = server.validation_fraction if server.model_path is None else 1
+    num_val = max(1, round(fraction * len(samples)))
+    split = ServerDataset(
+        samples.select(range(num_val, len(samples))), samples.select(range(num_val))
     )
-    split = ServerDataset(rows.select(range(judged, len(rows))), rows.select(range(judged)))
     return ServerSplit(split, private, tuple(warnings))
 
 
 def find_server_only_classes(
     dataset: ServerDataset, private: Sequence[TextDataset], names: Sequence[str]
 ) -> list[str]:
-    """Return a warning where the server has labels that no client's rows have."""
-    own = {*dataset.train.label.tolist(), *dataset.validation.label.tolist()}
-    strange = sorted(own.difference(*(client.label.tolist() for client in private)))
-    named = format_truncated([names[label] for label in strange])
-    return [f"rows of the server have labels that no client has: {named}"] if strange else []
+    """Warn if the server's data has classes that no client has."""
+    labels = {*dataset.train.label.tolist(), *dataset.validation.label.tolist()}
+    exclusive = sorted(labels.difference(*(client.label.tolist() for client in private)))
+    message = (
+        f"Only the server has these classes: {format_truncated([names[i] for i in exclusive])}."
+    )
+    return [Notice(message, code="server_only_classes")] if exclusive else []
 
 
-def _of_domain(dataset: TextDataset, domain: str) -> TextDataset:
+def _select_domain(dataset: TextDataset, domain: str) -> TextDataset:
     index = [row for row, name in enumerate(dataset.domain) if name == domain]
     if not index:
         domains = sorted({name for name in dataset.domain if name})
-        relation = "be a domain of the server's rows"
-        remedy = (
-            one_of(domain, domains)
-            if domains
-            else "data.domain_column = the column that names them"
-        )
-        raise DataError(expected("server.domain", domain, relation, remedy))
+        error = unknown_name_error("domain in the server's data", "server.domain", domain, domains)
+        if not domains:
+            error.hint = "Set `data.domain_column`."
+        raise error
     return dataset.select(index)
 
 

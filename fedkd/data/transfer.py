@@ -1,4 +1,4 @@
-"""The transfer set: public text that no client keeps and no test row repeats."""
+"""Selection of the public transfer set, which is disjoint from the private and test data."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ import numpy as np
 from fedkd._utils.seeds import make_rng
 from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import TextDataset, hash_texts, normalize_text
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError, Notice
 from fedkd.scenario.config import DataConfig
 
 
 @dataclass(frozen=True)
 class TransferSplit:
-    """The public rows and the private ones.
+    """The public transfer set and the remaining private training data.
 
     Attributes:
-        transfer: the transfer set; its true labels, where the source has them, serve references
-            alone and reach neither client nor student.
-        private: training rows that clients may own.
-        warnings: sentences that count what was left out.
+        transfer: The transfer set. Its true labels, if any, are only used for baselines and never
+            reach a client or a distilled student.
+        private: Training samples to partition across the clients.
+        warnings: Warnings about excluded samples.
     """
 
     transfer: TextDataset
@@ -31,71 +31,62 @@ class TransferSplit:
 
 
 def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferSplit:
-    """Choose the transfer set of a corpus.
+    """Select up to ``data.transfer.max_samples`` distinct texts as the transfer set.
 
-    Of the texts that differ in their normal form, ``data.transfer.max_samples`` are taken in the order of
-    their hashes, so that the order of rows and sources plays no part. Private rows with one of
-    these texts are dropped. Texts of test rows are never taken, nor those of private rows where the
-    set comes from another source.
-
-    Args:
-        corpus: every split under one label list.
-        data: where the set comes from and how large it is.
-        seed: of the run.
+    Texts are taken in hash order, so the order of samples and sources does not matter, and are
+    removed from the private data. Test texts are never selected, and neither are private texts if
+    ``data.transfer.source`` is set.
 
     Raises:
-        DataError: nothing is left to transfer or to train on.
+        DataError: If the transfer set or the private data would be empty.
     """
-    train, table = corpus.splits["train"], data.transfer
-    if table.source is not None:
-        candidates, texts = load_unlabeled(table.source, data)
-        origin, warnings = repr(table.source), list(texts)
-    elif table.from_ == "test":
-        raise DataError(
-            expected("data.transfer.from", "test", "be a split not tested on", "from = 'train'")
-        )
+    train, config = corpus.splits["train"], data.transfer
+    if config.source is not None:
+        candidates, load_warnings = load_unlabeled(config.source, data)
+        origin, warnings = repr(config.source), list(load_warnings)
+    elif config.from_ == "test":
+        message = "$key cannot be 'test', because the student would be trained on the test set."
+        raise DataError(message, key="data.transfer.from", value="test", hint="Use 'train'.")
     else:
-        candidates, origin, warnings = corpus.splits[table.from_], repr(table.from_), []
+        candidates, origin, warnings = corpus.splits[config.from_], repr(config.from_), []
     keys = [normalize_text(text) for text in candidates.text]
     excluded = {"the test set": normalized_texts(corpus.splits["test"])}
-    if table.source is not None:
-        excluded["the private rows"] = normalized_texts(train)
-    for owner, forms in excluded.items():
-        repeated = len(set(keys) & forms)
-        if repeated:
-            warnings.append(f"{repeated} texts of {origin} are in {owner} (not transferred)")
+    if config.source is not None:
+        excluded["the private data"] = normalized_texts(train)
+    for other, other_texts in excluded.items():
+        if count := len(set(keys) & other_texts):
+            message = f"{count} texts of {origin} are in {other}, so the transfer set omits them."
+            warnings.append(Notice(message, code="transfer_overlap", count=count))
     pool = unique_indices(candidates, keys, seed, set().union(*excluded.values()))
     if not pool:
-        key, value = ("from", table.from_) if table.source is None else ("source", table.source)
-        owners = " or ".join(owner for owner, forms in excluded.items() if forms & set(keys))
-        relation = f"hold texts of its own: all {len(set(keys))} are in {owners} too"
-        remedy = "other texts: data.transfer.source names a file of them"
-        raise DataError(expected(f"data.transfer.{key}", value, relation, remedy))
-    if table.max_samples is not None and table.max_samples > len(pool):
-        warnings.append(
-            f"{table.max_samples} transfer rows were asked for and {len(pool)} different texts are there"
+        key, value = ("from", config.from_) if config.source is None else ("source", config.source)
+        others = " or ".join(
+            other for other, other_texts in excluded.items() if other_texts & set(keys)
         )
-    transfer = candidates.select(pool[: table.max_samples])
+        message = (
+            f"The transfer set is empty: all {len(set(keys))} texts of $value are in {others}."
+        )
+        hint = "Set `data.transfer.source` to a file with different texts."
+        raise DataError(message, key=f"data.transfer.{key}", value=value, hint=hint)
+    if config.max_samples is not None and config.max_samples > len(pool):
+        message = f"Only {len(pool)} of the {config.max_samples} requested transfer samples exist."
+        warnings.append(Notice(message, code="small_transfer_set", count=len(pool)))
+    transfer = candidates.select(pool[: config.max_samples])
     private = exclude_texts(train, normalized_texts(transfer))
-    if candidates is not train and len(private) < len(train):
-        warnings.append(
-            f"{len(train) - len(private)} private rows have the text of a transfer row (dropped)"
-        )
+    if candidates is not train and (count := len(train) - len(private)):
+        message = f"Dropped {count} private samples that also occur in the transfer set."
+        warnings.append(Notice(message, code="private_transfer_overlap", count=count))
     if not len(private):
-        fewer = f"max_samples = {len(pool) // 4} under [data.transfer]"
+        message = f"The transfer set takes all {len(train)} training samples. Limit it with $key."
+        hint = f"Try {len(pool) // 4}." if len(pool) >= 4 else "Add more training samples."
         raise DataError(
-            expected(
-                "data.transfer.max_samples",
-                table.max_samples,
-                f"leave private rows (all {len(train)} training rows would be transferred)",
-                fewer if len(pool) >= 4 else "more training rows",
-            )
+            message, key="data.transfer.max_samples", value=config.max_samples, hint=hint
         )
     return TransferSplit(transfer, private, tuple(warnings))
 
 
 def normalized_texts(dataset: TextDataset) -> set[str]:
-    """Return the normal form of every text."""
+    """Return the set of normalized texts in a dataset."""
     return {normalize_text(text) for text in dataset.text}
 
 
@@ -106,36 +97,31 @@ def unique_indices(
     excluded: set[str],
     purpose: str = "transfer",
 ) -> list[int]:
-    """Return one row of each normal form that is not excluded, in the order of their hashes.
+    """Return one sample index per distinct key not in ``excluded``, ordered by salted text hash.
 
-    Args:
-        dataset: to choose from.
-        keys: their normal forms.
-        seed: of the run.
-        excluded: normal forms that are not taken.
-        purpose: sets one choice apart from another with the same seed.
+    ``keys`` are the normalized texts of ``dataset``.
     """
-    digest = hash_texts(dataset.text, seed, purpose)
+    hashes = hash_texts(dataset.text, seed, purpose)
     first: dict[str, int] = {}
-    for row in sorted(
-        range(len(dataset)), key=lambda r: (digest[r], dataset.label[r], dataset.domain[r], r)
+    for index in sorted(
+        range(len(dataset)), key=lambda r: (hashes[r], dataset.label[r], dataset.domain[r], r)
     ):
-        if keys[row] not in excluded:
-            first.setdefault(keys[row], row)
+        if keys[index] not in excluded:
+            first.setdefault(keys[index], index)
     return list(first.values())
 
 
-def exclude_texts(dataset: TextDataset, forms: set[str]) -> TextDataset:
-    """Return the rows whose text has none of these normal forms."""
-    rest = [row for row, text in enumerate(dataset.text) if normalize_text(text) not in forms]
-    return dataset.select(np.array(rest, dtype=np.int64))
+def exclude_texts(dataset: TextDataset, excluded: set[str]) -> TextDataset:
+    """Drop the samples whose normalized text is in ``excluded``."""
+    indices = [i for i, text in enumerate(dataset.text) if normalize_text(text) not in excluded]
+    return dataset.select(indices)
 
 
 def random_inputs(texts: Sequence[str], count: int, run_seed: int) -> list[str]:
-    """Return ``count`` strings of words drawn uniformly from the public vocabulary.
+    """Generate random texts for estimating a teacher's class bias.
 
-    Each is as long, in words, as a transfer text drawn at random. Every client gets the same
-    strings: the draw belongs to the run, not to the client.
+    Words are drawn uniformly from the vocabulary of ``texts``, and lengths from their length
+    distribution. All clients of a run get the same texts.
     """
     words = np.array(sorted({word for text in texts for word in text.split()}), dtype=object)
     lengths = np.array([max(1, len(text.split())) for text in texts])

@@ -1,1 +1,1 @@
-"""Real machines: keys, folders for operators, and the processes that run on them."""
+"""Multi-machine deployment: certificates, operator directories and background processes."""

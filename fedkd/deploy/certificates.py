@@ -1,7 +1,7 @@
-"""Keys and certificates: an authority of one's own, the server's certificate, a key a node.
+"""The private certificate authority (CA), the server's TLS certificate and the node keys.
 
-The authority keeps a copy of the server's certificate, which is public, and renews it for the same
-key: no secret travels.
+The CA keeps a copy of the server's certificate and renews it for the same public key, so renewal
+never transfers a private key.
 """
 
 from __future__ import annotations
@@ -20,27 +20,25 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from fedkd._utils.files import write_text
-from fedkd.errors import DeployError, expected
+from fedkd.errors import DeployError, Notice
 
 CA_VALIDITY_DAYS, SERVER_VALIDITY_DAYS, EXPIRY_WARNING_DAYS = 1825, 397, 30
-# The server's own helper processes reach it by these names.
+# Processes on the server's machine connect through these names.
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
-_SECRET = 0o600
 _CLOCK_SKEW = timedelta(hours=1)
 
 
 @dataclass(frozen=True)
 class CertificateAuthority:
-    """A certificate authority in memory; its key is on disk in one folder only."""
+    """The private key and self-signed certificate of a certificate authority."""
 
     key: ec.EllipticCurvePrivateKey
     certificate: x509.Certificate
 
 
 def make_authority(folder: Path, days: int = CA_VALIDITY_DAYS) -> CertificateAuthority:
-    """Make a P-384 authority; write ``ca.key`` (0600) and ``ca.crt`` into ``folder``."""
-    key = ec.generate_private_key(ec.SECP384R1())
-    write_new_secret(folder / "ca.key", _pem(key))
+    """Create a P-384 CA and write ``ca.key`` (mode 0600) and ``ca.crt`` to ``folder``."""
+    key = _generate_key(folder / "ca.key", serialization.PrivateFormat.PKCS8)
     return _certify_authority(folder, key, days)
 
 
@@ -50,32 +48,22 @@ def make_server_certificate(
     hosts: Sequence[str],
     days: int = SERVER_VALIDITY_DAYS,
 ) -> None:
-    """Make the key and certificate of a server known by ``hosts`` (names or addresses).
-
-    Args:
-        folder: gets ``server.key`` (0600) and ``server.crt``.
-        authority: signs the certificate.
-        hosts: names and addresses in it; those of loopback are always there.
-        days: how long it is valid.
-    """
-    key = ec.generate_private_key(ec.SECP384R1())
+    """Write ``server.key`` (mode 0600) and a ``server.crt`` valid for ``hosts`` and loopback."""
     names = [_general_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
-    write_new_secret(folder / "server.key", _pem(key))
+    key = _generate_key(folder / "server.key", serialization.PrivateFormat.PKCS8)
     subject = x509.SubjectAlternativeName(names)
     _certify_server(folder, authority, key.public_key(), subject, days)
 
 
 def renew_certificates(folder: Path) -> list[str]:
-    """Renew the server's certificate in an authority's folder; return what is to be copied where.
+    """Renew the server's certificate in the CA directory and return copying instructions.
 
-    The authority's own comes first, for the same key, where it would end before the server's. A
-    machine that still has the old one believes the server until that one ends.
-
-    Args:
-        folder: holds ``ca.key``, ``ca.crt`` and a copy of the server's ``server.crt``.
+    The CA certificate is renewed too, with the same key, if it would expire first. Machines with
+    the old CA certificate keep trusting the server until that certificate expires.
 
     Raises:
-        DeployError: one of them is missing, or the server's certificate is another authority's.
+        DeployError: If ``ca.key``, ``ca.crt`` or ``server.crt`` is missing, or if a different CA
+            signed ``server.crt``.
     """
     key = _read_authority_key(folder / "ca.key")
     authority = CertificateAuthority(key, read_certificate(folder / "ca.crt"))
@@ -83,72 +71,67 @@ def renew_certificates(folder: Path) -> list[str]:
     try:
         server.verify_directly_issued_by(authority.certificate)
     except (ValueError, TypeError, InvalidSignature) as error:
-        relation = "be signed by the authority beside it"
-        remedy = "the server.crt of this deployment's server"
         raise DeployError(
-            expected("certificate", str(folder / "server.crt"), relation, remedy)
+            "The certificate $value was signed by a different CA.",
+            key="certificate",
+            value=str(folder / "server.crt"),
+            hint="Replace it with the server.crt of this deployment's server.",
         ) from error
-    copies = []
+    instructions = []
     if days_until_expiry(authority.certificate) < SERVER_VALIDITY_DAYS:
-        old_end = _end(authority.certificate)
+        old_end = _expiry(authority.certificate)
         authority = _certify_authority(folder, key, CA_VALIDITY_DAYS)
-        copies.append(
-            f"{folder / 'ca.crt'}: new, until {_end(authority.certificate)}. Copy it over the "
-            f"ca.crt of the server, of each client and of whoever starts runs, before {old_end}."
+        instructions.append(
+            f"Renewed {folder / 'ca.crt'} until {_expiry(authority.certificate)}. By {old_end}, "
+            "copy it to the server, every client and every machine that submits runs."
         )
     public = server.public_key()
     assert isinstance(public, ec.EllipticCurvePublicKey)
     names = server.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     server = _certify_server(folder, authority, public, names, SERVER_VALIDITY_DAYS)
-    copies.append(
-        f"{folder / 'server.crt'}: new, until {_end(server)}. Copy it into the server's folder and "
-        "there run `fedkd deploy down .` and `fedkd deploy up .`; clients need do nothing."
+    instructions.append(
+        f"Renewed {folder / 'server.crt'} until {_expiry(server)}. Copy it to the server "
+        "and run `fedkd deploy down .` and `fedkd deploy up .` there. Clients do not need it."
     )
-    return copies
+    return instructions
 
 
 def days_until_expiry(certificate: x509.Certificate) -> float:
-    """Return for how many days a certificate is still valid; below 0 once it has ended."""
+    """Return the number of days until a certificate expires, negative if it has expired."""
     return (certificate.not_valid_after_utc - datetime.now(UTC)) / timedelta(days=1)
 
 
 def read_certificate(file: Path) -> x509.Certificate:
-    """Read a certificate in PEM form; raises :class:`DeployError` where there is none."""
+    """Read a PEM certificate. Raise :class:`DeployError` if it is missing or invalid."""
     try:
         return x509.load_pem_x509_certificate(file.read_bytes())
     except (OSError, ValueError) as error:
-        remedy = "the file that `fedkd deploy init` has made"
-        raise DeployError(expected("certificate", str(file), "be in PEM form", remedy)) from error
+        message = "Cannot read a PEM certificate from $value."
+        hint = "Restore the file created by `fedkd deploy init`."
+        raise DeployError(message, key="certificate", value=str(file), hint=hint) from error
 
 
-def check_expiry(folder: Path) -> list[str]:
-    """Return a warning for each certificate of an operator's folder that ends within 30 days.
-
-    Raises :class:`DeployError` for one that has ended.
-    """
+def check_expiry(folder: Path) -> list[Notice]:
+    """Return warnings for certificates that expire within 30 days; raise if one has expired."""
     warnings = []
     for name in ("server.crt", "ca.crt"):
         if not (folder / name).is_file():
             continue
         certificate = read_certificate(folder / name)
-        remedy = f"`fedkd deploy renew` where the authority is, and a copy of the {name} it makes"
-        days, end = days_until_expiry(certificate), _end(certificate)
+        hint = f"Run `fedkd deploy renew` on the CA directory and copy the new {name} here."
+        days, end = days_until_expiry(certificate), _expiry(certificate)
         if days < 0:
-            raise DeployError(expected("end of", f"{folder / name}, {end}", "be later", remedy))
+            message = f"The certificate {folder / name} expired on {end}."
+            raise DeployError(message, code="certificate_expired", hint=hint)
         if days < EXPIRY_WARNING_DAYS:
-            warnings.append(f"warning: {name} ends on {end}, in {days:.0f} days. Try {remedy}.")
+            message = f"warning: {name} expires on {end}, in {days:.0f} days. {hint}"
+            warnings.append(Notice(message, code="certificate_expiring", file=name))
     return warnings
 
 
 def make_node_key(path: Path, comment: str) -> bytes:
-    """Write a P-384 private key (0600, OpenSSH form) to ``path``; return the public one's line."""
-    key = ec.generate_private_key(ec.SECP384R1())
-    secret = key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.OpenSSH,
-        serialization.NoEncryption(),
-    )
-    write_new_secret(path, secret)
+    """Write a new P-384 private key (mode 0600) and return its public key, in OpenSSH format."""
+    key = _generate_key(path, serialization.PrivateFormat.OpenSSH)
     public = key.public_key().public_bytes(
         serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
     )
@@ -156,26 +139,23 @@ def make_node_key(path: Path, comment: str) -> bytes:
 
 
 def read_public_key(file: Path) -> bytes:
-    """Return the public key in a file of the OpenSSH form as PEM, by which Flower knows a node.
-
-    Raises :class:`DeployError` where the file holds none of the kind that ``make_node_key`` makes.
-    """
+    """Read a node's OpenSSH public key and return it as PEM, the format that Flower uses."""
     try:
         key = serialization.load_ssh_public_key(file.read_bytes())
     except (OSError, ValueError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey):
-        raise DeployError(
-            expected("key", str(file), "be a node's public key", "node.pub of the client's folder")
-        )
+        message = "Cannot read a node's public key from $value."
+        hint = "Copy node.pub from the client's directory."
+        raise DeployError(message, key="key", value=str(file), hint=hint)
     return key.public_bytes(
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     )
 
 
 def write_new_secret(path: Path, data: bytes) -> None:
-    """Write a new file that only its owner may read, from its first byte on."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _SECRET)
+    """Create a file that is readable only by its owner from the start. Fail if it exists."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(data)
 
@@ -183,7 +163,6 @@ def write_new_secret(path: Path, data: bytes) -> None:
 def _certify_authority(
     folder: Path, key: ec.EllipticCurvePrivateKey, days: int
 ) -> CertificateAuthority:
-    """Sign an authority's certificate with its own key and write it as ``ca.crt``."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fedkd certificate authority")])
     usage = x509.KeyUsage(
         digital_signature=False,
@@ -214,7 +193,6 @@ def _certify_server(
     names: x509.SubjectAlternativeName,
     days: int,
 ) -> x509.Certificate:
-    """Sign the certificate of the server with this public key and write it as ``server.crt``."""
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fedkd server")])
     issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     certificate = (
@@ -235,12 +213,13 @@ def _read_authority_key(file: Path) -> ec.EllipticCurvePrivateKey:
     except (OSError, ValueError, TypeError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        remedy = "the folder `authority` that `fedkd deploy init` has made"
-        raise DeployError(expected("key", str(file), "be an authority's private key", remedy))
+        message = "Cannot read the CA's private key from $value."
+        hint = "Pass the `authority` directory created by `fedkd deploy init`."
+        raise DeployError(message, key="key", value=str(file), hint=hint)
     return key
 
 
-def _end(certificate: x509.Certificate) -> str:
+def _expiry(certificate: x509.Certificate) -> str:
     return certificate.not_valid_after_utc.date().isoformat()
 
 
@@ -252,8 +231,7 @@ def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int
 ) -> x509.CertificateBuilder:
     end = datetime.now(UTC) + timedelta(days=days)
-    # A clock that is a little behind must not refuse a fresh certificate; a lifetime that has
-    # passed already (in tests) must still begin before it ends.
+    # Backdate for clock skew. The `min` lets tests create certificates that have already expired.
     start = min(datetime.now(UTC), end) - _CLOCK_SKEW
     return (
         x509.CertificateBuilder()
@@ -273,9 +251,10 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
+def _generate_key(
+    path: Path, key_format: serialization.PrivateFormat
+) -> ec.EllipticCurvePrivateKey:
+    key = ec.generate_private_key(ec.SECP384R1())
+    pem = key.private_bytes(serialization.Encoding.PEM, key_format, serialization.NoEncryption())
+    write_new_secret(path, pem)
+    return key

@@ -1,4 +1,4 @@
-"""A process that outlives the command which started it, and how to end all of it."""
+"""Start, find and stop the background process of a deployment directory."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,26 +17,25 @@ from fedkd._utils.files import read_json, write_json
 from fedkd._utils.processes import is_alive, terminate_tree
 from fedkd.errors import DeployError
 
-_MARK = "FEDKD_CHECKED"  # tells the script that its folder is checked, and others whose it is
-_POLL = 0.2
-_TAIL = 12
+_MARKER_ENV = "FEDKD_CHECKED"  # Skips the script's check and ties the process to its directory.
+_POLL_SECONDS = 0.2
 
 
 @dataclass(frozen=True)
 class Daemon:
-    """A background process of a folder: its script, its log and the file that remembers it."""
+    """A background process with a log file and a PID file in a deployment directory."""
 
     folder: Path
     name: str
 
     @property
     def log_file(self) -> Path:
-        """What the process printed."""
+        """File that receives the standard output and standard error of the process."""
         return self.folder / "logs" / f"{self.name}.log"
 
     @property
     def pid_file(self) -> Path:
-        """Which process it is; with its start time, since numbers are used again."""
+        """File with the process ID and the start time, which guards against PID reuse."""
         return self.folder / "state" / f"{self.name}.pid"
 
     def process(self) -> psutil.Process | None:
@@ -45,16 +45,16 @@ class Daemon:
             process = psutil.Process(record["pid"])
             is_same = process.create_time() == record["created"]
             return process if is_same and is_alive(process) else None
-        except FileNotFoundError:  # also where somebody has removed the folder's state
-            return self._unrecorded()
+        except FileNotFoundError:  # The state directory may have been deleted.
+            return self._find_by_environment()
         except (OSError, ValueError, KeyError, psutil.Error):
             return None
 
     def start(self, script: Path, ready: Callable[[], bool], timeout: float) -> None:
-        """Start ``script``, of a folder that is checked already, and wait until ``ready``.
+        """Start ``script`` in an already checked directory and wait until ``ready()`` is true.
 
-        Raises :class:`DeployError` with the last lines of the log where the process ends first or
-        is not ready after ``timeout``; nothing of it is left then.
+        Raises:
+            DeployError: If the process exits or times out. Its whole process tree is stopped.
         """
         self.log_file.parent.mkdir(exist_ok=True)
         self.pid_file.parent.mkdir(exist_ok=True)
@@ -65,82 +65,75 @@ class Daemon:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=script_environment() | {_MARK: str(self.folder.resolve())},
+                env=script_environment() | {_MARKER_ENV: str(self.folder.resolve())},
                 start_new_session=True,
             )
         created = psutil.Process(child.pid).create_time()
         write_json(self.pid_file, {"pid": child.pid, "created": created})
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         try:
             while not ready():
                 if child.poll() is not None:
-                    raise DeployError(
-                        f"{self.name} ended with code {child.returncode}.{self._why()}"
-                    )
-                if time.monotonic() > end:
-                    raise DeployError(f"{self.name} was not ready in {timeout:.0f} s.{self._why()}")
-                time.sleep(_POLL)
+                    raise self._start_error(f"exited with code {child.returncode}", "daemon_exited")
+                if time.monotonic() > deadline:
+                    raise self._start_error(f"was not ready in {timeout:.0f} s", "daemon_timeout")
+                time.sleep(_POLL_SECONDS)
         except BaseException:
             self.stop()
             child.wait()
             raise
 
     def stop(self) -> bool:
-        """End the process and everything that it started; return whether it was running."""
+        """Stop the process and its descendants, and return whether it was running."""
         process = self.process()
         if process is not None:
             terminate_tree(process)
-        for orphan in self._left_behind():
+        for orphan in self._find_orphans():
             terminate_tree(orphan)
         self.pid_file.unlink(missing_ok=True)
         return process is not None
 
-    def _unrecorded(self) -> psutil.Process | None:
-        """Return the process that was started for this folder, by what it was started with."""
-        ours: dict[psutil.Process, float] = {}
+    def _find_by_environment(self) -> psutil.Process | None:
+        start_times: dict[psutil.Process, float] = {}
         for process in psutil.process_iter():
-            try:
-                is_marked = process.environ().get(_MARK) == str(self.folder.resolve())
+            with suppress(psutil.Error, OSError):
+                is_marked = process.environ().get(_MARKER_ENV) == str(self.folder.resolve())
                 if is_marked and os.getsid(process.pid) == process.pid and is_alive(process):
-                    ours[process] = process.create_time()
-            except (psutil.Error, OSError):
-                continue
-        return min(ours, key=ours.__getitem__, default=None)
+                    start_times[process] = process.create_time()
+        return min(start_times, key=start_times.__getitem__, default=None)
 
-    def _left_behind(self) -> list[psutil.Process]:
-        """Return what a process that ended by itself has left: of its group and of this folder."""
+    def _find_orphans(self) -> list[psutil.Process]:
+        """Return the remaining members of the process group that refer to this directory."""
         try:
             group = int(read_json(self.pid_file)["pid"])
         except (OSError, ValueError, KeyError):
             return []
         orphans = []
         for process in psutil.process_iter():
-            try:
-                places = [process.cwd(), *process.cmdline()]
-                ours = any(str(self.folder.resolve()) in place for place in places)
-                if ours and os.getpgid(process.pid) == group:
+            with suppress(psutil.Error, OSError):
+                paths = [process.cwd(), *process.cmdline()]
+                uses_folder = any(str(self.folder.resolve()) in path for path in paths)
+                if uses_folder and os.getpgid(process.pid) == group:
                     orphans.append(process)
-            except (psutil.Error, OSError):
-                continue
         return orphans
 
-    def tail(self, lines: int = _TAIL) -> list[str]:
+    def tail(self, lines: int = 12) -> list[str]:
         """Return the last lines of the log."""
-        if not self.log_file.is_file():
-            return []
-        return self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()[-lines:]
+        return self._read_log().splitlines()[-lines:]
 
     def log_contains(self, text: str) -> bool:
-        """Whether the log holds these words."""
-        return self.log_file.is_file() and text in self.log_file.read_text(
-            "utf-8", errors="replace"
-        )
+        """Return whether the log contains ``text``."""
+        return text in self._read_log()
 
-    def _why(self) -> str:
-        return "".join(f"\n  {line}" for line in [*self.tail(), f"The whole log: {self.log_file}"])
+    def _read_log(self) -> str:
+        return self.log_file.read_text("utf-8", errors="replace") if self.log_file.is_file() else ""
+
+    def _start_error(self, problem: str, code: str) -> DeployError:
+        lines = [f"The {self.name} process {problem}.", *self.tail(), f"See {self.log_file}."]
+        return DeployError("\n  ".join(lines), code=code)
 
 
 def script_environment() -> dict[str, str]:
-    """Return this environment with the programs of this Python first on the path."""
-    programs = str(Path(sys.executable).parent)
-    return os.environ | {"PATH": os.pathsep.join([programs, os.environ.get("PATH", os.defpath)])}
+    """Return the environment with this interpreter's directory prepended to ``PATH``."""
+    bin_dir = str(Path(sys.executable).parent)
+    return os.environ | {"PATH": os.pathsep.join([bin_dir, os.environ.get("PATH", os.defpath)])}

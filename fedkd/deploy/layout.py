@@ -1,7 +1,7 @@
-"""From an operator's folder to the folders that the protocol reads, on each side alone.
+"""Prepare the per-seed working directories of a deployed server or client.
 
-Both sides derive the public texts from the same scenario; the fingerprint in every request shows
-whether they agree. Only a client reads its private rows, and the server has none to lay out.
+Each side independently derives the public datasets from the same scenario, and a fingerprint in
+every request verifies that they match. Only clients read private data.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from fedkd._utils.files import (
 )
 from fedkd.data.samples import TextDataset
 from fedkd.deploy.settings import (
+    SCENARIO_FILE,
     STATE_DIR,
     WORK_DIR,
     ServerSettings,
@@ -31,8 +32,9 @@ from fedkd.deploy.settings import (
     read_client_settings,
     read_server_settings,
     split_address,
+    with_default_output,
 )
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError, Notice
 from fedkd.experiment.prepare import (
     build_client_config,
     with_attack,
@@ -42,6 +44,7 @@ from fedkd.experiment.prepare import (
 from fedkd.models import is_pretrained
 from fedkd.privacy import budget
 from fedkd.privacy.description import describe_guarantee
+from fedkd.privacy.near_duplicates import check_near_duplicates
 from fedkd.privacy.policy import (
     POLICY_FILE,
     check_policy,
@@ -68,43 +71,32 @@ from fedkd.scenario.load import read_scenario
 from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
 from fedkd.task import Deployment, get_task
 
-SCENARIO_FILE = "scenario.toml"
 TEXTS_DIR = "texts"
-_MIN_AVERAGED = 20
+_MIN_TEST_SAMPLES = 20
 
 
 def load_deployed_scenario(folder: Path) -> Scenario:
-    """Return the scenario in an operator's folder, to which the paths in it are relative.
-
-    Results go below ``work``.
-    """
+    """Load and check a deployment directory's scenario, whose paths are relative to ``folder``."""
     scenario = read_scenario(folder / SCENARIO_FILE)
     get_task(scenario).check(scenario, deployed=True)
     return with_default_output(scenario)
 
 
-def with_default_output(scenario: Scenario) -> Scenario:
-    """Return the scenario with its results in ``runs``, wherever the file put them."""
-    return scenario.model_copy(
-        update={"run": scenario.run.model_copy(update={"output_dir": "runs"})}
-    )
-
-
 def prepare_client_dirs(folder: Path) -> list[str]:
-    """Check ``client.toml`` and write the client's folder of every seed.
+    """Check a client's settings and data, and write ``state/<configuration>/<seed>/`` per seed.
 
-    Each seed gets ``state/<configuration>/<seed>/``. Returns notes for the operator. Raises a
-    :class:`~fedkd.errors.FedkdError` for data that is missing or unfit, and where the private rows
-    have changed under a teacher that was trained on the old ones.
+    Afterward, the client serves only these seeds, and only while ``policy.toml`` is unchanged.
+    Returns status lines for the operator.
 
-    From then on the client answers these seeds alone, as long as ``policy.toml`` stays as it is.
+    Raises:
+        FedkdError: If the data is missing, invalid or has changed since the teacher was trained.
     """
     settings, policy = read_client_settings(folder), read_text_or_none(folder / POLICY_FILE)
     plugins = load_plugins(folder / file for file in settings.plugins)
     scenario = load_deployed_scenario(folder)
     task = get_task(scenario)
     check_model_section(settings, task.client_config_key)
-    settings = settings.model_copy(update={"teacher": _located(folder, settings.teacher)})
+    settings = settings.model_copy(update={"teacher": _resolve_paths(folder, settings.teacher)})
     notes = [f"client {settings.name}, configuration {scenario.config_hash}"]
     for seed in scenario.seeds:
         with contextlib.chdir(folder):
@@ -124,196 +116,168 @@ def prepare_client_dirs(folder: Path) -> list[str]:
             _check_peers(folder, scenario.clients.count)
         with contextlib.chdir(folder):
             config = with_attack(config, settings.adversary, scenario.labels, deployment.public)
-        notes += _lay_out_seed(folder, scenario, settings, config, deployment)
-    split_address(settings.server)  # one that cannot be read is told now
+        notes += _prepare_client_seed(folder, scenario, settings, config, deployment)
+    split_address(settings.server)  # Fail early on a malformed address.
     runs = [f"{scenario.config_hash}/{seed}" for seed in scenario.seeds]
     write_agreement(folder / STATE_DIR, policy, runs)
     (folder / STATE_DIR / REFUSALS_FILE).unlink(missing_ok=True)
     return notes
 
 
-def _located(folder: Path, teacher: ModelSpec) -> ModelSpec:
-    """Return a teacher whose files in the client's folder are named by their whole paths."""
+def _resolve_paths(folder: Path, teacher: ModelSpec) -> ModelSpec:
     settings = teacher.settings
     names = {key: settings[key] for key in ("name", "path") if isinstance(settings.get(key), str)}
-    places = {key: folder.resolve() / name for key, name in names.items()}
-    there = {key: str(place) for key, place in places.items() if place.exists()}
-    return ModelSpec(**settings | there)
+    paths = {key: folder.resolve() / name for key, name in names.items()}
+    existing = {key: str(path) for key, path in paths.items() if path.exists()}
+    return ModelSpec(**settings | existing)
 
 
 def _check_peers(folder: Path, num_clients: int) -> None:
-    """Raise :class:`DataError` where the client lacks keys by which it knows others of a sum."""
-    keys = len(list((folder / PEERS_DIR).glob("*.pub")))
-    if keys < num_clients:
+    count = len(list((folder / PEERS_DIR).glob("*.pub")))
+    if count < num_clients:
         raise DataError(
-            expected(
-                f"public keys in {PEERS_DIR}/",
-                keys,
-                f"be those of all {num_clients} clients, for a secure aggregation",
-                "copying what the server has in nodes/",
-            )
+            f"Secure aggregation needs {num_clients} public keys, but {PEERS_DIR}/ has $value.",
+            value=count,
+            code="missing_peer_keys",
+            hint="Copy the keys of all clients from the server's nodes/ directory.",
         )
 
 
-def _lay_out_seed(
+def _prepare_client_seed(
     folder: Path,
     scenario: Scenario,
     settings: ClientSettings,
     config: ClientConfig,
     deployment: Deployment,
 ) -> list[str]:
-    """Write the client's folder of one seed; return notes for its operator."""
     public = deployment.public
     private = test = TextDataset((), np.empty(0, np.int64), ())
     notes: Sequence[str] = ()
-    rows, kind = None, settings.teacher.model
+    num_samples, kind = None, settings.teacher.model
     if settings.data.path or not is_pretrained(kind):
-        private, notes = _read_rows(folder, settings, "data.path", deployment)
-        rows = len(private)
+        private, notes = _read_private(folder, settings, "data.path", deployment)
+        num_samples = len(private)
     if settings.data.test is not None:
-        test, more = _read_rows(folder, settings, "data.test", deployment)
-        notes = [*notes, *more]
-        if len(test) < _MIN_AVERAGED:
-            notes.append(f"averages over {len(test)} test rows nearly tell what is said of each")
-    policy = load_effective_policy(folder, scenario.privacy, settings.name, rows)
+        test, test_notes = _read_private(folder, settings, "data.test", deployment)
+        notes = [*notes, *test_notes]
+        if len(test) < _MIN_TEST_SAMPLES:
+            text = f"Metrics over only {len(test)} test samples can reveal individual predictions."
+            notes.append(Notice(text, code="small_test_set", count=len(test)))
+    policy = load_effective_policy(folder, scenario.privacy, settings.name, num_samples)
     check_teacher(policy, settings.teacher, pretrained=is_pretrained(kind))
     policy = deployment.resolve_policy(policy)
-    home = (folder / STATE_DIR / scenario.config_hash / str(config.seed)).resolve()
-    draft = home.with_name(f".{home.name}.new")
-    shutil.rmtree(draft, ignore_errors=True)
-    draft.mkdir(parents=True)
+    run_dir = (folder / STATE_DIR / scenario.config_hash / str(config.seed)).resolve()
+    staging_dir = run_dir.with_name(f".{run_dir.name}.new")
+    shutil.rmtree(staging_dir, ignore_errors=True)
+    staging_dir.mkdir(parents=True)
     with contextlib.chdir(folder):
-        notes = [*notes, *deployment.write_client(draft, home, settings, private, test)]
-    config.write(draft)
+        notes = [*notes, *deployment.write_client(staging_dir, run_dir, settings, private, test)]
+    config.write(staging_dir)
     if config.public_dir == TEXTS_DIR:
-        write_rows(draft / TEXTS_DIR / "transfer.jsonl", {"text": public.transfer.text})
-        write_rows(draft / TEXTS_DIR / "test.jsonl", {"text": public.test.text})
-    _replace_files(draft, home)
-    write_policy(home, policy)
-    _check_near_duplicates(policy, config, home, public.transfer.text)
+        write_rows(staging_dir / TEXTS_DIR / "transfer.jsonl", {"text": public.transfer.text})
+        write_rows(staging_dir / TEXTS_DIR / "test.jsonl", {"text": public.test.text})
+    _replace_files(staging_dir, run_dir)
+    write_policy(run_dir, policy)
+    # Report a transfer set that violates the policy now rather than during a run.
+    require_local_texts(policy, delivered=config.public_dir == DELIVERED_DIR)
+    if policy.max_near_duplicate_fraction is not None:
+        check_near_duplicates(policy, run_dir, public.transfer.text)
     return [
-        f"seed {config.seed}: {len(private)} private rows, {len(test)} own test rows; transfer set "
-        f"{len(public.transfer)} rows, fingerprint {fingerprint(public.transfer.text)[:16]}",
+        f"seed {config.seed}: {len(private)} private samples, {len(test)} local test samples; "
+        f"transfer set {len(public.transfer)} samples, "
+        f"fingerprint {fingerprint(public.transfer.text)[:16]}",
         *(f"  note: {note}" for note in notes),
         f"  privacy: {describe_guarantee(policy)}",
-        *_notes_on_others(config, policy),
+        *_describe_opt_ins(config, policy),
         f"  {budget.describe_budget(folder / STATE_DIR, policy)}",
     ]
 
 
-def _notes_on_others(config: ClientConfig, policy: PrivacyPolicy) -> Iterator[str]:
-    """Say what the client will take from the others, where the scenario has that for it."""
+def _describe_opt_ins(config: ClientConfig, policy: PrivacyPolicy) -> Iterator[str]:
+    """Describe the opt-in features that the scenario uses and whether the policy allows them."""
+    features = {}
     if config.rounds is not None and config.rounds.count > 1:
-        learns = f"learns in {config.rounds.count} rounds from what all clients answer"
-        refuses = (
-            f"stays as it is: allow_codistillation = true in {POLICY_FILE} lets it learn in rounds"
-        )
-        yield f"  rounds: the teacher {learns if policy.allow_codistillation else refuses}"
+        features["allow_codistillation"] = f"co-distillation over {config.rounds.count} rounds"
     if config.pretrain_teacher:
-        learns = "learns labeled rows of the server's before its own"
-        refuses = f"learns its own rows alone: allow_pretraining = true in {POLICY_FILE} adds the server's"
-        yield f"  server's rows: the teacher {learns if policy.allow_pretraining else refuses}"
+        features["allow_pretraining"] = "teacher pretraining on the server's labeled data"
     if config.student is not None:
-        figures = "leave" if "evaluate" in policy.effective_requests else "stay in student.json"
-        measures = f"comes here and is measured on own test rows; the figures {figures}"
-        refuses = f"does not come here: allow_student_evaluation = true in {POLICY_FILE} lets it be measured"
-        yield f"  student: it {measures if policy.allow_student_evaluation else refuses}"
+        sharing = "sent" if "evaluate" in policy.effective_requests else "kept in student.json"
+        features["allow_student_evaluation"] = f"local student evaluation (metrics are {sharing})"
+    for key, feature in features.items():
+        allowed = getattr(policy, key)
+        state = "allowed" if allowed else f"disabled; set {key} = true in {POLICY_FILE} to allow it"
+        yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
 
 
 def start_new_budget(folder: Path, reason: str) -> str:
-    """Begin another budget for the private rows that ``client.toml`` names; return what it holds.
-
-    Raises a :class:`~fedkd.errors.FedkdError` where these rows cannot be read.
-    """
+    """Start a new privacy budget for the client's current data and describe the outcome."""
     settings, scenario = read_client_settings(folder), load_deployed_scenario(folder)
     with contextlib.chdir(folder):
         deployment = get_task(scenario).open_deployment(scenario, scenario.seeds[0])
-    rows, _ = _read_rows(folder, settings, "data.path", deployment)
+    dataset, _ = _read_private(folder, settings, "data.path", deployment)
     is_lost = budget.is_ledger_lost(folder / STATE_DIR)
-    if budget.start_new_budget(folder / STATE_DIR, settings.name, reason, rows.text):
-        if is_lost:
-            return (
-                "a new budget begins. What left before stands in no ledger and counts nowhere: "
-                "where it was of these rows, lower epsilon in policy.toml by what it cost"
-            )
-        return "a new budget begins, of which nothing is spent"
-    return (
-        "some of these rows were in a budget before: what was spent counts on. To allow more, "
-        "raise epsilon in policy.toml"
-    )
+    if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, dataset.text):
+        return Notice(
+            "An earlier privacy budget covered some of these samples, so its spending still "
+            "counts. To allow more, raise epsilon in policy.toml.",
+            code="budget_carried_over",
+        )
+    if is_lost:
+        return Notice(
+            "Started a new privacy budget. The ledger is missing, so earlier releases are not "
+            "counted. If they used these samples, subtract their cost from epsilon in policy.toml.",
+            code="ledger_lost",
+        )
+    return Notice("Started a new privacy budget with nothing spent.", code="budget_started")
 
 
-def _check_near_duplicates(
-    policy: PrivacyPolicy, config: ClientConfig, home: Path, transfer: Sequence[str]
-) -> None:
-    """Tell the operator, before anybody asks, of a transfer set that the policy does not allow."""
-    require_local_texts(policy, delivered=config.public_dir == DELIVERED_DIR)
-    if policy.max_near_duplicate_fraction is not None:
-        from fedkd.privacy.near_duplicates import check_near_duplicates  # noqa: PLC0415  # sklearn
-
-        check_near_duplicates(policy, home, transfer)
-
-
-def _read_rows(
+def _read_private(
     folder: Path, settings: ClientSettings, key: str, deployment: Deployment
 ) -> tuple[TextDataset, Sequence[str]]:
-    """Read the private rows of ``data.path`` or ``data.test``; raises :class:`DataError`."""
-    written = (settings.data.path if key == "data.path" else settings.data.test) or ""
-    file = PrivateFile(key, written, folder / written)
-    if not written or not deployment.can_read(file.path):
+    path = (settings.data.path if key == "data.path" else settings.data.test) or ""
+    file = PrivateFile(key, path, folder / path)
+    if not path or not deployment.can_read(file.path):
         raise DataError(
-            expected(
-                f"{key} of client {settings.name}",
-                written,
-                "be a csv, jsonl or parquet file that is there",
-                f"{key.removeprefix('data.')} = 'rows.csv' under [data] in client.toml",
-            )
+            f"$key of client {settings.name} is $value, which is not a readable data file.",
+            key=key,
+            value=path,
+            hint="Set it in client.toml to an existing CSV, JSONL or Parquet file.",
         )
     return deployment.read_private(file, settings)
 
 
-def _replace_files(staging_dir: Path, home: Path) -> None:
-    """Move every file from ``staging_dir`` into ``home``.
-
-    Raises :class:`DataError` where one has changed under a teacher that was trained before.
-    """
-    names = sorted(
-        file.relative_to(staging_dir) for file in staging_dir.rglob("*") if file.is_file()
-    )
-    trained = (home / "teacher.json").is_file() or any(home.glob("topics/*/metrics.json"))
+def _replace_files(staging_dir: Path, run_dir: Path) -> None:
+    """Move the staged files into place, unless that would change a trained teacher's inputs."""
+    names = sorted(f.relative_to(staging_dir) for f in staging_dir.rglob("*") if f.is_file())
+    trained = (run_dir / "teacher.json").is_file() or any(run_dir.glob("topics/*/metrics.json"))
     changed = [
         str(name)
         for name in names
-        if trained and (home / name).read_bytes() != (staging_dir / name).read_bytes()
+        if trained and (run_dir / name).read_bytes() != (staging_dir / name).read_bytes()
     ]
     if changed:
         raise DataError(
-            expected(
-                "files that changed after the teacher was trained",
-                changed,
-                "be none",
-                f"the old data and settings, or removing {home}: a new teacher is paid for again",
-            )
+            "The files $value changed after the teacher was trained.",
+            value=changed,
+            code="inputs_changed",
+            hint=f"Restore the old data and settings, or delete {run_dir} to train a new teacher, "
+            "which spends privacy budget again.",
         )
     for name in names:
-        (home / name).parent.mkdir(parents=True, exist_ok=True)
-        (staging_dir / name).replace(home / name)
+        (run_dir / name).parent.mkdir(parents=True, exist_ok=True)
+        (staging_dir / name).replace(run_dir / name)
     shutil.rmtree(staging_dir)
 
 
 def load_effective_policy(
     folder: Path, privacy: PrivacyConfig | None, name: str, num_samples: int | None
 ) -> PrivacyPolicy:
-    """Return the policy under which the client whose folder this is answers a scenario.
+    """Merge a client's ``policy.toml`` with the privacy settings that the scenario requests.
 
-    Args:
-        folder: holds the client's own ``policy.toml``.
-        privacy: what the scenario asks for.
-        name: of the client.
-        num_samples: private rows that it holds; None for a teacher that needs none.
+    ``num_samples`` is None for a pretrained teacher without private data.
 
     Raises:
-        PolicyError: a policy that does not parse, or a scenario that asks for what it forbids.
+        PolicyError: If the policy is invalid or forbids the scenario's settings.
     """
     client_policy = read_policy(folder) or PrivacyPolicy()
     scenario_policy = PrivacyPolicy() if privacy is None else privacy.for_client(-1, name)
@@ -323,71 +287,62 @@ def load_effective_policy(
 
 
 def prepare_server_dirs(folder: Path) -> list[str]:
-    """Write the run folder of every seed below ``work``; return notes for the operator.
+    """Write the server's run directory for each seed under ``work`` and return status lines.
 
-    A run folder that is there already is kept: it may hold answers. Raises a
-    :class:`~fedkd.errors.FedkdError` for a scenario that cannot be run by these clients.
+    Existing run directories are kept, since they may contain client predictions.
     """
     settings, scenario = read_server_settings(folder), load_deployed_scenario(folder)
     check_num_clients(scenario, settings.clients)
     notes = [f"scenario {scenario.name}, configuration {scenario.config_hash}"]
     work = folder.resolve() / WORK_DIR
     for seed in scenario.seeds:
-        home = RunDirectory(work / scenario.folder(seed))
-        if not home.manifest.is_file():
+        run_dir = RunDirectory(work / scenario.folder(seed))
+        if not run_dir.manifest.is_file():
             with contextlib.chdir(folder):
                 deployment = get_task(scenario).open_deployment(scenario, seed)
                 check_transfer_size(len(deployment.public.transfer))
-                warnings = deployment.prepare_server(home)
+                warnings = deployment.prepare_server(run_dir)
             notes += warnings
             public = deployment.public
-            write_scenario(home, scenario)
+            write_scenario(run_dir, scenario)
             write_server_files(
-                home,
+                run_dir,
                 replace(public, warnings=(*public.warnings, *warnings)),
                 [public.test],
                 truth={"client": np.full(len(public.test), -1, np.int64)},
-                clients={name: {"teacher": "the client's own"} for name in settings.clients},
+                clients={name: {"teacher": "chosen by the client"} for name in settings.clients},
             )
-        _name_clients(folder.resolve(), home, settings)
-        transfer = fingerprint(home.public_texts("transfer"))[:16]
-        state = "complete" if home.done else "ready"
-        notes.append(f"seed {seed}: {home.root} ({state}); transfer set fingerprint {transfer}")
+        _write_client_list(folder.resolve(), run_dir, settings)
+        transfer = fingerprint(run_dir.public_texts("transfer"))[:16]
+        state = "complete" if run_dir.done else "ready"
+        notes.append(f"seed {seed}: {run_dir.root} ({state}); transfer set fingerprint {transfer}")
     lines = (f"{name}={shlex.quote(value)}\n" for name, value in settings.shell_variables.items())
     write_text(folder / STATE_DIR / "settings.sh", "".join(lines))
     return notes
 
 
-def _name_clients(folder: Path, home: RunDirectory, settings: ServerSettings) -> None:
-    """Write into a run folder who takes part, with the keys that sign the clients' replies.
-
-    Args:
-        folder: the server's.
-        home: the run folder, which tells by this that it is of no simulation.
-        settings: names the clients and, where that was agreed on, how many rows each counts for.
-    """
+def _write_client_list(folder: Path, run_dir: RunDirectory, settings: ServerSettings) -> None:
+    """Record the clients, their public keys and sample limits, marking the run as deployed."""
     for name in settings.clients:
         key = folder / "nodes" / f"{name}.pub"
         if key.is_file():
-            write_text(home.client_key(name), key.read_text(encoding="utf-8"))
-        else:  # it was revoked
-            home.client_key(name).unlink(missing_ok=True)
-    rows = settings.max_client_samples
+            write_text(run_dir.client_key(name), key.read_text(encoding="utf-8"))
+        else:  # The key was revoked.
+            run_dir.client_key(name).unlink(missing_ok=True)
+    limits = settings.max_client_samples
     clients = {
-        name: {"num_samples": rows[name]} if name in rows else {} for name in settings.clients
+        name: {"num_samples": limits[name]} if name in limits else {} for name in settings.clients
     }
-    memory = os.path.relpath(folder / STATE_DIR / "receipts", home.root.resolve())
-    write_json(home.deployment, {"clients": clients, "memory": memory})
+    receipts = os.path.relpath(folder / STATE_DIR / "receipts", run_dir.root.resolve())
+    write_json(run_dir.deployment, {"clients": clients, "memory": receipts})
 
 
 def check_num_clients(scenario: Scenario, clients: tuple[str, ...]) -> None:
-    """Raise :class:`DataError` unless the scenario is for as many clients as there are."""
+    """Raise :class:`DataError` if ``clients.count`` differs from the number of client names."""
     if scenario.clients.count != len(clients):
         raise DataError(
-            expected(
-                "clients.count",
-                scenario.clients.count,
-                f"equal the number of clients in the deployment, {len(clients)}",
-                f"count = {len(clients)} in the scenario",
-            )
+            f"$key is $value, but the deployment has {len(clients)} clients.",
+            key="clients.count",
+            value=scenario.clients.count,
+            hint=f"Set it to {len(clients)} in the scenario.",
         )

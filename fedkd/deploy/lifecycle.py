@@ -1,4 +1,4 @@
-"""Starts, checks and stops the one process of an operator's folder, the server's or a client's."""
+"""Check, start, monitor and stop the server or client process of a deployment directory."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from fedkd._utils.files import read_json_or_none, write_text
 from fedkd._utils.progress import LogFunction
 from fedkd.deploy.certificates import check_expiry, read_public_key
 from fedkd.deploy.daemon import Daemon
-from fedkd.deploy.layout import load_deployed_scenario, prepare_client_dirs, prepare_server_dirs
 from fedkd.deploy.probe import check_port_free, check_server
 from fedkd.deploy.serve import ONLINE_MARKER
 from fedkd.deploy.settings import (
+    SCENARIO_FILE,
     SERVER_FILE,
     STATE_DIR,
     TOKEN_FILE,
@@ -23,51 +23,54 @@ from fedkd.deploy.settings import (
     join_address,
     read_client_settings,
     read_server_settings,
+    with_default_output,
 )
-from fedkd.errors import DeployError, expected
+from fedkd.errors import DeployError
 from fedkd.run_directory import RunDirectory
+from fedkd.scenario.load import read_scenario
 
 _START_SECONDS = 180.0
 SERVER_SCRIPT, CLIENT_SCRIPT = "superlink.sh", "supernode.sh"
 
 
 def check(folder: Path, log: LogFunction) -> None:
-    """Check and lay out a folder without starting or sending anything."""
+    """Validate and prepare a deployment directory without starting or sending anything."""
+    from fedkd.deploy import layout  # noqa: PLC0415  # Keeps torch out of `status` and `down`.
+
     server = is_server(folder)
     for warning in check_expiry(folder):
         log(warning)
     check_script(folder)
     check_flower_version(read_server_settings(folder) if server else read_client_settings(folder))
-    for line in prepare_server_dirs(folder) if server else prepare_client_dirs(folder):
+    prepare = layout.prepare_server_dirs if server else layout.prepare_client_dirs
+    for line in prepare(folder):
         log(line)
 
 
 def check_script(folder: Path) -> None:
-    """Raise :class:`DeployError` where this folder's script is not the one of this fedkd.
+    """Restore the start script and raise :class:`DeployError` if it is missing or modified.
 
-    It is replaced then: one that starts Flower's programs would run whatever code a run brings.
+    A script that starts Flower's stock executables would run arbitrary code from app bundles.
     """
     script = folder / (SERVER_SCRIPT if is_server(folder) else CLIENT_SCRIPT)
-    ours = resources.files("fedkd.deploy").joinpath("templates", script.name).read_text("utf-8")
-    if not script.is_file() or script.read_text("utf-8").strip() != ours.strip():
-        write_text(script, ours)
+    template = resources.files("fedkd.deploy").joinpath("templates", script.name).read_text("utf-8")
+    if not script.is_file() or script.read_text("utf-8").strip() != template.strip():
+        write_text(script, template)
         script.chmod(0o755)
         raise DeployError(
-            expected(
-                "script",
-                script.name,
-                "be that of this fedkd, which runs installed code only",
-                "the same command again: it has been written anew (settings go to environment.sh)",
-            )
+            "The start script $value did not match this fedkd version and has been replaced.",
+            key="script",
+            value=script.name,
+            hint="Run the command again. Put custom settings in environment.sh.",
         )
 
 
 def up(folder: Path, log: LogFunction) -> None:
-    """Start what belongs to this folder and return once it works.
+    """Start the directory's server or client unless it is running, and wait until it is ready.
 
-    Run again, it starts nothing twice; at the server it makes the accepted keys equal to the files
-    in ``nodes``. Raises a :class:`~fedkd.errors.FedkdError`; nothing is left running then.
+    On the server, also synchronize the registered node keys with the files in ``nodes``.
     """
+    check(folder, log)  # A running client needs this too: it serves only the last checked policy.
     if is_server(folder):
         _up_server(folder, log)
     else:
@@ -75,13 +78,13 @@ def up(folder: Path, log: LogFunction) -> None:
 
 
 def down(folder: Path, log: LogFunction) -> None:
-    """End what ``up`` has started, with all its children."""
+    """Stop the process started by :func:`up` and all its descendants."""
     daemon = get_daemon(folder)
     log(f"{daemon.name}: {'stopped' if daemon.stop() else 'was not running'}")
 
 
 def status(folder: Path, log: LogFunction) -> bool:
-    """Report what runs; return whether this folder's process does and its server answers."""
+    """Log the status and return whether the process is running and the server is reachable."""
     daemon = get_daemon(folder)
     process = daemon.process()
     log(f"{daemon.name}: {f'running (process {process.pid})' if process else 'not running'}")
@@ -94,22 +97,22 @@ def status(folder: Path, log: LogFunction) -> bool:
         for warning in check_expiry(folder):
             log(warning)
         check_server(address, folder / "ca.crt")
-        log(f"server {address}: answers")
+        log(f"server {address}: reachable")
         if server:
-            _note_nodes(folder, address, log)
+            _log_nodes(folder, address, log)
     except DeployError as error:
         log(f"server: {error}")
         return False
     finally:
         if server:
-            _note_runs(folder, log)
+            _log_runs(folder, log)
         else:
-            _note_student(folder, log)
+            _log_student_metrics(folder, log)
     return process is not None
 
 
 def get_daemon(folder: Path) -> Daemon:
-    """Return the background process of a folder."""
+    """Return the background process of a deployment directory."""
     # No format check once it has run: `down` must still stop a process after an upgrade.
     server = (
         (folder / SERVER_FILE).is_file() if (folder / STATE_DIR).is_dir() else is_server(folder)
@@ -118,53 +121,46 @@ def get_daemon(folder: Path) -> Daemon:
 
 
 def local_address(folder: Path) -> str:
-    """Return where the server is reached on its own machine."""
-    settings = read_server_settings(folder)
-    return join_address("::1" if ":" in settings.host else "127.0.0.1", settings.port)
+    """Return the server's loopback address as ``HOST:PORT``."""
+    return read_server_settings(folder).shell_variables["executor"]
 
 
 def reconcile_nodes(folder: Path, control: SuperLinkControl, log: LogFunction) -> None:
-    """Make the nodes that the SuperLink lets in those with a key in ``nodes``."""
+    """Register the node keys in ``nodes`` with the SuperLink and unregister all others."""
     names = {read_public_key(file): file.stem for file in sorted((folder / "nodes").glob("*.pub"))}
-    known = set()
+    registered = set()
     for node in control.nodes():
         if node.key in names:
-            known.add(node.key)
+            registered.add(node.key)
         else:
             control.unregister(node.node_id)
-            log(f"node {node.node_id}: removed, its key is not in nodes/")
+            log(f"node {node.node_id}: removed because its key is not in nodes/")
     for key, name in names.items():
-        if key not in known:
+        if key not in registered:
             control.register(key)
             log(f"{name}: key accepted")
 
 
 def _up_server(folder: Path, log: LogFunction) -> None:
-    check(folder, log)
-    settings, daemon, address = (
-        read_server_settings(folder),
-        get_daemon(folder),
-        local_address(folder),
-    )
-    ca = folder / "ca.crt"
-    answers = _answers(address, ca)
-    if not answers:
+    settings, daemon = read_server_settings(folder), get_daemon(folder)
+    address, ca = local_address(folder), folder / "ca.crt"
+    was_running = _is_reachable(address, ca)
+    if not was_running:
         host = address.rpartition(":")[0].strip("[]")
-        check_port_free(host, settings.port, "another --port, or ending what listens there")
-        daemon.start(folder / SERVER_SCRIPT, lambda: _answers(address, ca), _START_SECONDS)
+        check_port_free(host, settings.port, "Stop the process that uses it, or change the port.")
+        daemon.start(folder / SERVER_SCRIPT, lambda: _is_reachable(address, ca), _START_SECONDS)
     with connect_control(address, ca, folder / TOKEN_FILE) as control:
         reconcile_nodes(folder, control, log)
     public_address = join_address(settings.host, settings.port)
-    state = "was running already" if answers else "started"
+    state = "already running" if was_running else "started"
     log(f"server {public_address}: {state}; log {daemon.log_file}")
 
 
 def _up_client(folder: Path, log: LogFunction) -> None:
     settings, daemon = read_client_settings(folder), get_daemon(folder)
-    check(folder, log)  # also of a client that runs: it answers under the policy that was checked
     running = daemon.process()
     if running is not None:
-        log(f"{settings.name}: was running already (process {running.pid})")
+        log(f"{settings.name}: already running (process {running.pid})")
         return
     check_server(settings.server, folder / "ca.crt")
     try:
@@ -172,15 +168,15 @@ def _up_client(folder: Path, log: LogFunction) -> None:
             folder / CLIENT_SCRIPT, lambda: daemon.log_contains(ONLINE_MARKER), _START_SECONDS
         )
     except DeployError as error:
-        raise DeployError(
-            f"Expected the server to accept node {settings.name!r}. Try `fedkd deploy up` at the "
-            "server with this client's node.pub in its folder nodes/; after a crash, wait 75 s "
-            f"until the server has marked this node offline.\n{error}"
-        ) from error
+        error.add_hint(
+            "Check that this client's node.pub is in the server's nodes/ and run `fedkd deploy up` "
+            "there. After a crash, wait 75 s for the server to mark this node offline."
+        )
+        raise
     log(f"{settings.name}: node is online at {settings.server}; log {daemon.log_file}")
 
 
-def _answers(address: str, ca: Path) -> bool:
+def _is_reachable(address: str, ca: Path) -> bool:
     try:
         check_server(address, ca)
     except DeployError:
@@ -188,36 +184,32 @@ def _answers(address: str, ca: Path) -> bool:
     return True
 
 
-def _note_nodes(folder: Path, address: str, log: LogFunction) -> None:
+def _log_nodes(folder: Path, address: str, log: LogFunction) -> None:
     names = {read_public_key(file): file.stem for file in (folder / "nodes").glob("*.pub")}
     with connect_control(address, folder / "ca.crt", folder / TOKEN_FILE) as control:
         for node in control.nodes():
-            # A run that fails early names nodes, for it has not heard the clients' names.
+            # Errors early in a run refer to node IDs, since client names are not yet known.
             name = names.get(node.key, "not in nodes/")
             log(f"  {name}: {node.status} (node-{node.node_id})")
 
 
-def _note_runs(folder: Path, log: LogFunction) -> None:
-    scenario = load_deployed_scenario(folder)
+def _log_runs(folder: Path, log: LogFunction) -> None:
+    scenario = with_default_output(read_scenario(folder / SCENARIO_FILE))
     for seed in scenario.seeds:
-        home = RunDirectory(folder / WORK_DIR / scenario.folder(seed))
-        if home.done:
-            log(f"seed {seed} complete: {home.root.resolve()} (student in student/)")
-            log(f"  for the table and report.html: fedkd report {home.root.resolve().parent}")
+        run_dir = RunDirectory(folder / WORK_DIR / scenario.folder(seed))
+        if run_dir.done:
+            log(f"seed {seed} complete: {run_dir.root.resolve()} (student in student/)")
+            log(f"  to write the report: fedkd report {run_dir.root.resolve().parent}")
         else:
-            log(f"seed {seed} not complete: {home.root.resolve()}")
+            log(f"seed {seed} not complete: {run_dir.root.resolve()}")
 
 
-def _note_student(folder: Path, log: LogFunction) -> None:
-    """Say what finished students are worth to a client, where it has measured them."""
+def _log_student_metrics(folder: Path, log: LogFunction) -> None:
     for file in sorted((folder / STATE_DIR).glob("*/*/student.json")):
-        figures = read_json_or_none(file) or {}
-        student, alone = (figures.get(name, {}) for name in ("student", "local_only"))
+        metrics = read_json_or_none(file) or {}
+        student, teacher = (metrics.get(name, {}) for name in ("student", "local_only"))
         if student.get("num_samples"):
-            beside = (
-                f", its own teacher {alone['accuracy']:.3f}" if alone.get("num_samples") else ""
-            )
-            measured = (
-                f"accuracy {student['accuracy']:.3f} on {student['num_samples']} own test rows"
-            )
-            log(f"student {file.with_name('student').resolve()}: {measured}{beside}")
+            text = f"accuracy {student['accuracy']:.3f} on {student['num_samples']} test samples"
+            if teacher.get("num_samples"):
+                text += f", local teacher {teacher['accuracy']:.3f}"
+            log(f"student {file.with_name('student').resolve()}: {text}")

@@ -1,4 +1,4 @@
-"""Checks addresses and certificates before Flower uses them, for errors that say what is wrong."""
+"""Diagnose connection and certificate problems before Flower connects."""
 
 from __future__ import annotations
 
@@ -6,23 +6,22 @@ import socket
 import ssl
 from pathlib import Path
 
+from fedkd._flower.control import unreachable_error
 from fedkd.deploy.settings import join_address, split_address
-from fedkd.errors import DeployError, expected
+from fedkd.errors import DeployError
 
 TIMEOUT = 10.0
-_EXPIRED = 10
-_NOT_YET_VALID = 9
-_WRONG_HOST = {62, 64}
+_OUTSIDE_VALIDITY, _WRONG_HOST = {9, 10}, {62, 64}  # OpenSSL verification codes.
 
 
 def check_server(address: str, ca: Path) -> None:
-    """Open a TLS connection to ``HOST:PORT``, trusting only the authority in ``ca``.
+    """Test the TLS connection to ``HOST:PORT``, trusting only the CA certificate ``ca``.
 
-    Raises :class:`DeployError` that tells apart: no such host, nobody answers, no TLS, another
-    authority, another host's certificate, an expired certificate.
+    Raises:
+        DeployError: If the connection fails. Its ``code`` identifies the cause.
     """
     host, port = split_address(address)
-    context = _context(ca)
+    context = _tls_context(ca)
     try:
         with (
             socket.create_connection((host, port), TIMEOUT) as plain,
@@ -30,23 +29,20 @@ def check_server(address: str, ca: Path) -> None:
         ):
             return
     except ssl.SSLCertVerificationError as error:
-        raise DeployError(_distrust(address, error)) from error
+        raise _certificate_error(address, error) from error
     except (ssl.SSLError, ConnectionResetError) as error:
-        raise DeployError(
-            expected("server", address, "speak TLS", "the SuperLink of superlink.sh and its port")
-        ) from error
-    except TimeoutError as error:
-        raise DeployError(_silent(address, f"within {TIMEOUT:.0f} s")) from error
+        message = "The server $value does not accept TLS connections."
+        hint = "Check that the port matches the one in server.toml."
+        raise DeployError(message, key="server", value=address, code="no_tls", hint=hint) from error
     except socket.gaierror as error:
-        raise DeployError(
-            expected("server", address, "be a host that can be found", "another name or address")
-        ) from error
+        message = "Cannot resolve the host name of the server $value."
+        raise DeployError(message, key="server", value=address, code="unknown_host") from error
     except OSError as error:
-        raise DeployError(_silent(address, "(connection refused)")) from error
+        raise unreachable_error(address, error) from error
 
 
 def check_port_free(host: str, port: int, hint: str) -> None:
-    """Raise :class:`DeployError` where something listens on the port already."""
+    """Raise :class:`DeployError` if the port is already in use."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -54,53 +50,28 @@ def check_port_free(host: str, port: int, hint: str) -> None:
             probe.bind((host, port))
         except OSError as error:
             raise DeployError(
-                expected("port", join_address(host, port), "be free", hint)
+                "The port $value is in use.", key="port", value=join_address(host, port), hint=hint
             ) from error
 
 
-def _context(ca: Path) -> ssl.SSLContext:
-    if not ca.is_file():
-        raise DeployError(
-            expected("--ca", str(ca), "be the authority's certificate", "DIR/server/ca.crt")
-        )
+def _tls_context(ca: Path) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(ca)
-    except ssl.SSLError as error:
-        raise DeployError(
-            expected("--ca", str(ca), "be a certificate in PEM form", "DIR/server/ca.crt")
-        ) from error
+    except OSError as error:  # Includes ssl.SSLError.
+        message = "Cannot read a PEM certificate from $value."
+        hint = "Pass the deployment's ca.crt with --ca."
+        raise DeployError(message, key="--ca", value=str(ca), hint=hint) from error
     return context
 
 
-def _distrust(address: str, error: ssl.SSLCertVerificationError) -> str:
-    code = error.verify_code
-    if code in (_EXPIRED, _NOT_YET_VALID):
-        return expected(
-            "certificate of server",
-            address,
-            f"be valid today ({error.verify_message})",
-            "checking the clock; once it has ended, `fedkd deploy renew` where the authority is",
-        )
-    if code in _WRONG_HOST:
-        return expected(
-            "certificate of server",
-            address,
-            f"be made for this host ({error.verify_message})",
-            "the host that was given to fedkd deploy init as --server",
-        )
-    return expected(
-        "certificate of server",
-        address,
-        f"be signed by this authority ({error.verify_message})",
-        "the ca.crt of the same fedkd deploy init as the server",
-    )
-
-
-def _silent(address: str, how: str) -> str:
-    return expected(
-        "server",
-        address,
-        f"answer {how}",
-        "fedkd deploy status at the server; its port must be open to this machine",
-    )
+def _certificate_error(address: str, error: ssl.SSLCertVerificationError) -> DeployError:
+    if error.verify_code in _OUTSIDE_VALIDITY:
+        code = "certificate_expired"
+        hint = "Check the system clock, or run `fedkd deploy renew` on the CA directory."
+    elif error.verify_code in _WRONG_HOST:
+        code, hint = "wrong_host", "Use the host that was passed to `fedkd deploy init --server`."
+    else:
+        code, hint = "wrong_ca", "Use the ca.crt of the server's deployment."
+    message = f"Cannot verify the TLS certificate of the server $value ({error.verify_message})."
+    return DeployError(message, key="server", value=address, code=code, hint=hint)

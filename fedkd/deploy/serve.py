@@ -1,4 +1,4 @@
-"""What runs at a client and beside the server: installed code only, whatever a run brings along."""
+"""Main loops of deployed clients and of the server. They never execute code sent with a run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import NoReturn
 from flwr.app import Message
 
 from fedkd._flower import executor
-from fedkd._flower.node import ClientConnection, RunConfig, connect_client
+from fedkd._flower.node import ClientConnection, connect_client
 from fedkd.deploy.settings import (
     STATE_DIR,
     check_code_version,
@@ -30,15 +30,15 @@ from fedkd.protocol.messages import Failure, refusal_content
 logger = logging.getLogger(__name__)
 
 ONLINE_MARKER = "online as node"
-_QUEUE_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 
 
 def serve(folder: Path) -> NoReturn:
-    """Answer for a client, or carry out the server's runs, until this process is ended."""
-    for number in (signal.SIGTERM, signal.SIGINT):  # Flower sends the second where a key is refused
-        signal.signal(number, lambda number, frame: sys.exit(f"ended by signal {number}"))
+    """Serve a client's requests or execute the server's runs until the process is terminated."""
+    for signum in (signal.SIGTERM, signal.SIGINT):  # Flower sends SIGINT if the key is rejected.
+        signal.signal(signum, lambda signum, frame: sys.exit(f"Terminated by signal {signum}."))
     folder = folder.resolve()
-    os.chdir(folder)  # what the scenario names lies relative to it, as it did for `check`
+    os.chdir(folder)  # Scenario paths are relative to the deployment directory.
     logger.info("fedkd %s", installed_code_version())
     if is_server(folder):
         serve_runs(folder)
@@ -47,47 +47,41 @@ def serve(folder: Path) -> NoReturn:
 
 
 def serve_client(folder: Path) -> NoReturn:
-    """Answer the requests for the client whose folder this is."""
+    """Connect to the server and handle its requests indefinitely."""
     worker = Worker(folder / STATE_DIR)
     settings = read_client_settings(folder)
     with connect_client(settings.server, folder / "ca.crt", folder / "node.key") as connection:
         logger.info("%s: %s %s", settings.name, ONLINE_MARKER, connection.node.node_id)
         while True:
             try:
-                _answer_next(connection, worker)
-            except Exception as error:  # one bad request, or an error of the server's
+                _handle_next_request(connection, worker)
+            except Exception as error:  # A bad request or a server error must not stop the client.
                 logger.warning("Request lost: %r", error)
-                time.sleep(_QUEUE_SECONDS)
+                time.sleep(_POLL_SECONDS)
 
 
-def _answer_next(connection: ClientConnection, worker: Worker) -> None:
-    """Wait for the next request and answer it."""
+def _handle_next_request(connection: ClientConnection, worker: Worker) -> None:
     received = connection.receive()
     if received is None:
         return
     message, config = received
-    node, began = connection.node.node_id, time.monotonic()
-    reply = _refuse_other_code(message, config) or worker.handle(message, node, config)
-    seconds = time.monotonic() - began
+    node, start = connection.node.node_id, time.monotonic()
+    try:
+        check_code_version(config, installed_code_version())
+    except DeployError as error:
+        reply = Message(refusal_content(Failure.from_error(error)), reply_to=message)
+    else:
+        reply = worker.handle(message, node, config)
+    seconds = time.monotonic() - start
     connection.send(reply, seconds)
     logger.info("%s %.2f s", message.metadata.message_type, seconds)
 
 
-def _refuse_other_code(message: Message, config: RunConfig) -> Message | None:
-    try:
-        check_code_version(config, installed_code_version())
-    except DeployError as error:
-        return Message(refusal_content(Failure.from_error(error)), reply_to=message)
-    return None
-
-
 def serve_runs(folder: Path) -> NoReturn:
-    """Carry out each run that is submitted to the server whose folder this is."""
-    threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
-    server, context = (
-        read_server_settings(folder).shell_variables["executor"],
-        forkserver_context("server"),
-    )
+    """Poll the SuperLink for submitted runs and execute each in a new process."""
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
+    server = read_server_settings(folder).shell_variables["executor"]
+    context = forkserver_context("server")
     ca, secret = (folder / "ca.crt").read_bytes(), (folder / "executor.secret").read_bytes()
     queue, code = executor.RunQueue(server, ca, secret), installed_code_version()
     while True:
@@ -97,13 +91,12 @@ def serve_runs(folder: Path) -> NoReturn:
                 context.Process(
                     target=serve_run, args=(server, ca, token, code), daemon=True
                 ).start()
-        except Exception as error:  # of the server's: it may be starting, or busy
+        except Exception as error:  # The SuperLink may be starting or busy.
             logger.warning("The SuperLink did not respond: %r", error)
-        time.sleep(_QUEUE_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
-def _end_with(parent: int) -> None:
-    """End this process soon after its parent, the server itself."""
+def _exit_with_parent(parent: int) -> None:
     while os.getppid() == parent:
-        time.sleep(_QUEUE_SECONDS)
+        time.sleep(_POLL_SECONDS)
     os.kill(os.getpid(), signal.SIGTERM)

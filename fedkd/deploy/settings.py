@@ -1,4 +1,4 @@
-"""What an operator writes down: ``server.toml`` and ``client.toml``."""
+"""Read and validate the deployment settings in ``server.toml`` and ``client.toml``."""
 
 from __future__ import annotations
 
@@ -13,137 +13,136 @@ from typing import Self, TypeVar
 from pydantic import Field, model_validator
 
 from fedkd.engines.apps import code_hash
-from fedkd.errors import DeployError, expected, one_of
+from fedkd.errors import DeployError, ScenarioError, closest
 from fedkd.format_version import check_version, read_marker
 from fedkd.scenario.base import BaseConfig, PositiveInt
 from fedkd.scenario.client import ClientName, ClientSettings, Port
+from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import validate_file
 
 SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"
-STATE_DIR = "state"  # below an operator's folder: what is laid out there
-WORK_DIR = "work"  # below the server's: results
-TOKEN_FILE = "control.token"  # whoever has it starts and stops runs
+SCENARIO_FILE = "scenario.toml"
+STATE_DIR = "state"  # Prepared data, ledgers and PID files.
+WORK_DIR = "work"  # The server's results.
+TOKEN_FILE = "control.token"  # Authorizes starting and stopping runs.
 SettingsT = TypeVar("SettingsT", bound=BaseConfig)
 
 
 class ServerSettings(BaseConfig):
-    """The server of a deployment."""
+    """Settings of a deployed server, read from ``server.toml``."""
 
-    host: str = Field(description="name or address by which the clients reach the server")
-    port: Port = 8443
-    clients: tuple[ClientName, ...] = Field(min_length=1)
-    flower: str | None = Field(None, description="release of Flower that all machines need")
+    host: str = Field(description="Host name or IP address at which clients reach the server.")
+    port: Port = Field(8443, description="TCP port that the server listens on.")
+    clients: tuple[ClientName, ...] = Field(min_length=1, description="Names of all clients.")
+    flower: str | None = Field(None, description="Flower version required on every machine.")
     max_client_samples: dict[ClientName, PositiveInt] = Field(
-        default_factory=dict, description="private rows that a client counts for at most"
+        default_factory=dict,
+        description="Cap on each client's self-reported training set size, which sets its weight.",
     )
 
     @model_validator(mode="after")
-    def _check_rows(self) -> Self:
+    def _check_client_names(self) -> Self:
         for name in self.max_client_samples.keys() - set(self.clients):
-            raise ValueError(
-                expected("max_client_samples", name, "name a client", one_of(name, self.clients))
+            raise ScenarioError(
+                "$key contains $value, which is not listed in `clients`.",
+                key="max_client_samples",
+                value=name,
+                suggestion=closest(name, self.clients),
             )
         return self
 
     @property
     def shell_variables(self) -> dict[str, str]:
-        """What ``superlink.sh`` takes from here: a server for this machine only stays on it."""
+        """Variables for ``superlink.sh``. A localhost server binds only to loopback."""
         loopback = "::1" if ":" in self.host else "127.0.0.1"
-        everywhere = "::" if ":" in self.host else "0.0.0.0"
+        wildcard = "::" if ":" in self.host else "0.0.0.0"
         local = self.host in ("localhost", loopback)
         return {
-            "bind": loopback if local else everywhere,
+            "bind": loopback if local else wildcard,
             "port": str(self.port),
             "executor": join_address(loopback, self.port),
         }
 
 
 def read_server_settings(folder: Path) -> ServerSettings:
-    """Read ``server.toml``; raises :class:`DeployError` naming file, key and remedy."""
+    """Read ``server.toml``. Raise :class:`DeployError` if it is missing or invalid."""
     return _read(folder / SERVER_FILE, ServerSettings)
 
 
 def read_client_settings(folder: Path) -> ClientSettings:
-    """Read ``client.toml``; raises :class:`DeployError` naming file, key and remedy."""
+    """Read ``client.toml``. Raise :class:`DeployError` if it is missing or invalid."""
     return _read(folder / CLIENT_FILE, ClientSettings)
 
 
+def with_default_output(scenario: Scenario) -> Scenario:
+    """Return a copy of the scenario with ``run.output_dir`` reset to ``runs``."""
+    run = scenario.run.model_copy(update={"output_dir": "runs"})
+    return scenario.model_copy(update={"run": run})
+
+
 def flower_version() -> str:
-    """Return the release of Flower that is installed here, such as ``1.41``."""
+    """Return the major and minor version of the installed Flower, such as ``1.41``."""
     return ".".join(metadata.version("flwr").split(".")[:2])
 
 
 def check_flower_version(settings: ServerSettings | ClientSettings) -> None:
-    """Raise :class:`DeployError` where this machine has another Flower than the deployment."""
+    """Raise :class:`DeployError` if the deployment requires a different Flower version."""
     if settings.flower not in (None, flower_version()):
         raise DeployError(
-            expected(
-                "release of Flower on this machine",
-                flower_version(),
-                f"equal {settings.flower}, as on the other machines",
-                f"pip install 'flwr=={settings.flower}.*', or `flower` in the settings of all",
-            )
+            f"The deployment requires Flower $value, but {flower_version()} is installed.",
+            key="flower",
+            value=settings.flower,
+            hint=f"Run `pip install 'flwr=={settings.flower}.*'` or change `flower` everywhere.",
         )
 
 
-@cache  # nodes compare it with that of every message
+@cache  # Clients check the version of every message.
 def installed_code_version() -> str:
-    """Return version and digest of the fedkd that is installed here, such as ``0.1.0+2f9c…``."""
+    """Return the version and source hash of the installed fedkd, such as ``0.1.0+2f9c…``."""
     return f"{metadata.version('fedkd')}+{code_hash()[:12]}"
 
 
 def check_code_version(config: Mapping[str, object], code: str) -> None:
-    """Raise :class:`DeployError` where a run was sent by another fedkd than ``code``, ours."""
+    """Raise :class:`DeployError` unless the run was submitted with fedkd version ``code``."""
     if config.get("code") != code:
         raise DeployError(
-            expected(
-                "fedkd that sent this run",
-                config.get("code"),
-                f"equal {code}, this machine's",
-                "the same release of fedkd on every machine, then fedkd deploy down and up",
-            )
+            f"The run was submitted with fedkd $value, but this machine runs {code}.",
+            value=config.get("code"),
+            code="version_mismatch",
+            hint="Install the same fedkd on every machine, then run `fedkd deploy down` and `up`.",
         )
 
 
 def check_model_section(settings: ClientSettings, table: str) -> None:
-    """Raise :class:`DeployError` where ``client.toml`` has a table of the other family."""
-    others = {"teacher": {"topics"}, "topics": {"teacher", "adversary"}}[table]
-    others &= settings.model_fields_set
-    if others:
+    """Raise :class:`DeployError` if ``client.toml`` has a table meant for a different task."""
+    unexpected = {"teacher": {"topics"}, "topics": {"teacher", "adversary"}}[table]
+    unexpected &= settings.model_fields_set
+    if unexpected:
+        message = "The table $key in client.toml does not apply to this scenario's task."
         raise DeployError(
-            expected(
-                "table of client.toml",
-                f"[{others.pop()}]",
-                f"be [{table}] for this scenario",
-                "the keys that `fedkd schema` lists",
-            )
+            message, key=min(unexpected), hint=f"Configure the model under [{table}]."
         )
 
 
 def is_server(folder: Path) -> bool:
-    """Whether a folder is the server's (True) or a client's (False); else :class:`DeployError`."""
+    """Return True for a server directory and False for a client directory; raise for any other."""
     _check_format(folder)
     if (folder / SERVER_FILE).is_file():
         return True
     if (folder / CLIENT_FILE).is_file():
         return False
-    raise DeployError(
-        expected(
-            "folder",
-            str(folder),
-            f"hold {SERVER_FILE} or {CLIENT_FILE}",
-            "the folder 'server' or one below 'clients' that `fedkd deploy init` has made",
-        )
-    )
+    message = f"The directory $value contains neither {SERVER_FILE} nor {CLIENT_FILE}."
+    hint = "Pass the server/ or clients/NAME/ directory created by `fedkd deploy init`."
+    raise DeployError(message, key="folder", value=str(folder), hint=hint)
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Return host and port of ``HOST:PORT`` or ``[IPV6]:PORT``; raises :class:`DeployError`."""
+    """Split ``HOST:PORT`` or ``[IPV6]:PORT``. Raise :class:`DeployError` if it is malformed."""
     match = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\]:(\d+)|([A-Za-z0-9._-]+):(\d+)", address)
     port = int(match[2] or match[4]) if match else 0
     if match is None or not 0 < port < 65536:
-        raise DeployError(expected("server", address, "read HOST:PORT", "localhost:8443"))
+        raise DeployError("$key must be HOST:PORT, but got $value.", key="server", value=address)
     return match[1] or match[3], port
 
 
@@ -156,8 +155,8 @@ def _check_format(folder: Path) -> None:
     """Refuse a deployment directory that an incompatible version of fedkd created."""
     if (folder / STATE_DIR).is_dir() or (folder / "environment.sh").is_file():
         hint = (
-            "`fedkd deploy init` in a new directory. The privacy budget spent here still counts: "
-            "subtract it from the limits in the new policy.toml"
+            "Run `fedkd deploy init` in a new directory. The privacy budget spent here still "
+            "counts: subtract it from the limits in the new policy.toml."
         )
         check_version(read_marker(folder), folder, DeployError, hint)
 
@@ -168,7 +167,8 @@ def _read(file: Path, kind: type[SettingsT]) -> SettingsT:
         text = file.read_text(encoding="utf-8")
         values = tomllib.loads(text)
     except FileNotFoundError as error:
-        raise DeployError(expected("settings", str(file), "exist", "fedkd deploy init")) from error
+        hint = "Create a deployment with `fedkd deploy init`."
+        raise DeployError(f"Cannot find {file}.", code="missing_settings", hint=hint) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise DeployError(f"Expected {file} to be TOML: {error}. Try mending that line.") from error
+        raise DeployError(f"{file} is not valid TOML: {error}.", code="invalid_toml") from error
     return validate_file(kind, values, str(file), text, error_type=DeployError)

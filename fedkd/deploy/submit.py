@@ -1,10 +1,11 @@
-"""The remote engine: starts a run on a SuperLink and follows the run until it ends."""
+"""The remote backend: submit runs to a SuperLink and stream their logs."""
 
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path, PurePosixPath
@@ -13,26 +14,25 @@ import httpx
 import tomli_w
 
 from fedkd._flower.bundle import build_bundle
-from fedkd._flower.control import SuperLinkControl, connect_control
+from fedkd._flower.control import SuperLinkControl, connect_control, unreachable_error
 from fedkd._utils.progress import LogFunction
-from fedkd.deploy.layout import with_default_output
 from fedkd.deploy.probe import check_server
-from fedkd.deploy.settings import installed_code_version, split_address
-from fedkd.errors import DeployError, QuorumError, expected
+from fedkd.deploy.settings import installed_code_version, split_address, with_default_output
+from fedkd.errors import DeployError, QuorumError
 from fedkd.scenario.config import Scenario
 from fedkd.task import get_task
 
 COMPLETED = "finished:completed"
 POLL_SECONDS = 3.0
 _LOG_SECONDS = 10.0
-# A SuperLink starts a run at once; where its executor has died it never does, and does not say so.
+# If the executor has died, runs stay pending forever without an error.
 _PENDING_SECONDS = 180.0
-UNRESPONSIVE_TIMEOUT, RETRY_SECONDS = 30.0, 1.0  # how long a silent server is asked, and how often
+UNRESPONSIVE_TIMEOUT, RETRY_SECONDS = 30.0, 1.0
 
 
 @dataclass(frozen=True)
 class SubmittedRun:
-    """A run that was completed. ``folder`` lies below the server operator's folder."""
+    """A completed remote run. ``folder`` is relative to the server's deployment directory."""
 
     seed: int
     run: int
@@ -42,20 +42,18 @@ class SubmittedRun:
 def run_remote(
     scenario: Scenario, server: str, ca: Path, token: Path, *, log: LogFunction = lambda line: None
 ) -> tuple[SubmittedRun, ...]:
-    """Run every seed on a SuperLink and return where the results lie there.
-
-    A command that is stopped stops its run.
+    """Run every seed on a deployed server. Interrupting this call stops the current run.
 
     Args:
-        scenario: what to run; the server's folder must hold the same.
-        server: the SuperLink's ``HOST:PORT``.
-        ca: certificate of the authority that signed the server's.
-        token: file with the deployment's token.
-        log: takes the lines of the log.
+        scenario: Scenario to run. It must match the one in the server's directory.
+        server: Address of the SuperLink as ``HOST:PORT``.
+        ca: CA certificate used to verify the server.
+        token: File that contains the deployment's control token.
+        log: Called with each line of the run's log.
 
     Raises:
-        DeployError: the server cannot be reached over TLS, or a run does not complete.
-        QuorumError: too few nodes are online.
+        DeployError: If the server is unreachable over TLS or a run fails.
+        QuorumError: If too few clients are online.
     """
     get_task(scenario).check(scenario, deployed=True)
     check_server(server, ca)
@@ -71,26 +69,23 @@ def run_remote(
             try:
                 follow_run(control, run, folder, log)
             except httpx.TransportError as error:
-                remedy = "the same command once it does: it goes on from what was accepted"
-                raise DeployError(
-                    expected("server", server, f"answer ({error})", remedy)
-                ) from error
+                failure = unreachable_error(server, error)
+                failure.add_hint("Then repeat this command to resume the run.")
+                raise failure from error
             runs.append(SubmittedRun(seed, run, PurePosixPath("work", folder)))
     return tuple(runs)
 
 
 def result_locations(submitted: tuple[SubmittedRun, ...], server: str) -> list[str]:
-    """Return the lines that say where the results are and how to copy them."""
+    """Return lines that explain how to find and copy the results on the server."""
     host, _ = split_address(server)
     base = submitted[0].folder.parent
-    lines = [f"On {host}, in the server's folder (that of superlink.sh):"]
-    for run in submitted:
-        lines.append(f"  seed {run.seed}   {run.folder}/   student {run.folder}/student/")
     return [
-        *lines,
-        f"Table and page   fedkd report {base}   (there)",
-        f"Copy             scp -r USER@{host}:FOLDER/{base} .",
-        "`fedkd deploy status FOLDER` there prints the whole paths.",
+        f"Results are on {host}, in the server's deployment directory (DIR):",
+        *(f"  seed {r.seed}   {r.folder}/   student {r.folder}/student/" for r in submitted),
+        f"Report   fedkd report {base}   (on the server)",
+        f"Copy     scp -r USER@{host}:DIR/{base} .",
+        "Run `fedkd deploy status DIR` on the server for absolute paths.",
     ]
 
 
@@ -100,17 +95,15 @@ def require_nodes(control: SuperLinkControl, quorum: int) -> None:
     online = sum(node.status == "online" for node in nodes)
     if online < quorum:
         raise QuorumError(
-            expected(
-                "nodes online",
-                online,
-                f"be at least quorum={quorum} ({len(nodes)} are registered)",
-                "fedkd deploy up at the missing clients, or a smaller clients.quorum",
-            )
+            f"Only {online} of {len(nodes)} registered clients are online, but $key is $value.",
+            key="clients.quorum",
+            value=quorum,
+            hint="Run `fedkd deploy up` on the missing clients, or lower the quorum.",
         )
 
 
 def build_app_bundle() -> bytes:
-    """Return a Flower app bundle without code: each machine carries out what is installed."""
+    """Build a Flower app bundle without code, since each machine runs its installed fedkd."""
     app = {
         "publisher": "fedkd",
         "components": {"serverapp": "server.app:app", "clientapp": "clients.app:app"},
@@ -122,31 +115,26 @@ def build_app_bundle() -> bytes:
 
 
 def follow_run(control: SuperLinkControl, run: int, folder: str, log: LogFunction) -> None:
-    """Wait until a run has ended, passing on what it prints.
-
-    Args:
-        control: of its server.
-        run: its number there; it is stopped where this is interrupted.
-        folder: where its results go, for errors.
-        log: takes the lines of its log.
+    """Stream a run's log until it finishes. Stop the run if this call is interrupted.
 
     Raises:
-        DeployError: it did not complete.
-        httpx.TransportError: the server has been out of reach for half a minute.
+        DeployError: If the run does not start or does not complete.
+        httpx.TransportError: If the server is unreachable for 30 seconds.
     """
-    reader = threading.Thread(target=_read, args=(control.stream_logs(run), log), daemon=True)
+    reader = threading.Thread(
+        target=_forward_log, args=(control.stream_logs(run), log), daemon=True
+    )
     reader.start()
-    last_start = time.monotonic() + _PENDING_SECONDS
+    deadline = time.monotonic() + _PENDING_SECONDS
     try:
         while not (status := _status(control, run)).startswith("finished"):
-            if status == "pending" and time.monotonic() > last_start:
-                raise DeployError(
-                    expected("run", run, "start", "fedkd deploy down and up at the server")
-                )
-            # The log ends with the run; where it has broken off, the status is all there is.
+            if status == "pending" and time.monotonic() > deadline:
+                hint = "Restart the server with `fedkd deploy down` and `fedkd deploy up`."
+                raise DeployError("Run $value did not start.", key="run", value=run, hint=hint)
+            # The log stream ends with the run. If it broke early, fall back to polling.
             reader.join(POLL_SECONDS) if reader.is_alive() else time.sleep(POLL_SECONDS)
         reader.join(_LOG_SECONDS)
-    except httpx.TransportError:  # there is nobody to stop the run
+    except httpx.TransportError:  # A stop request would not reach the server either.
         raise
     except BaseException:
         control.stop(run)
@@ -161,25 +149,23 @@ def follow_run(control: SuperLinkControl, run: int, folder: str, log: LogFunctio
 
 
 def _status(control: SuperLinkControl, run: int) -> str:
-    """Return the status of a run; a server that is out of reach for a moment is asked again."""
-    last_try = time.monotonic() + UNRESPONSIVE_TIMEOUT
+    """Return the status of a run, retrying after transient network errors."""
+    deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT
     while True:
         try:
             return control.status(run)
         except httpx.TransportError:
-            if time.monotonic() > last_try:
+            if time.monotonic() > deadline:
                 raise
             time.sleep(RETRY_SECONDS)
 
 
-def _read(log: Iterator[str], on_line: LogFunction) -> None:
-    """Pass the log on, tracebacks left out: the line that ends one says enough."""
-    inside = False
-    try:
-        for line in (line for piece in log for line in piece.splitlines()):
+def _forward_log(log: Iterator[str], on_line: LogFunction) -> None:
+    """Forward log lines, reducing each traceback to its final line."""
+    in_traceback = False
+    with suppress(httpx.HTTPError):  # Status polling reports the failure.
+        for line in (line for chunk in log for line in chunk.splitlines()):
             starts = line.startswith("Traceback (most recent call last)")
-            inside = starts or (inside and line[:1].isspace())
-            if line.strip() and not inside:
+            in_traceback = starts or (in_traceback and line[:1].isspace())
+            if line.strip() and not in_traceback:
                 on_line(f"  {line.rstrip()}")
-    except httpx.HTTPError:
-        return  # the run's status says what has happened

@@ -1,8 +1,8 @@
 """Flower's SuperLink with access control: ``python3 -P -m fedkd.deploy.superlink TOKEN NODES …``.
 
-Flower asks nobody who may start runs or let in nodes. Here a request passes if it comes from a node
-with a client's key, from the executor on this machine, or with the deployment's token; so whatever
-else a later Flower serves is closed. What follows are options of ``flower-superlink``.
+Flower does not authenticate requests to start runs or register nodes. Here, a request must carry
+a client's key or the control token, or come from the local executor, so endpoints added by future
+Flower versions are closed by default. Remaining arguments are ``flower-superlink`` options.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import ipaddress
 import re
 import sys
 import time
+from contextlib import suppress
 from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
@@ -33,10 +34,10 @@ from fedkd._flower.superlink import (
 from fedkd.deploy.certificates import read_public_key
 from fedkd.errors import DeployError
 
-_KEYS_SECONDS = 1.0
-_MAX_PIECES = 8  # in which a question for messages may come; it is a few bytes long
-_LONGEST_WAIT = 60
-# Where messages are asked for, with the header that names who asks, and where they are sent to it.
+_KEY_CACHE_SECONDS = 1.0
+_MAX_BODY_CHUNKS = 8  # A legitimate pull is only a few bytes long.
+_MAX_WAIT_SECONDS = 60
+# _PULLS maps a path to the header that identifies the caller, _PUSHES to the pull path it wakes.
 _PULLS = {f"{FLEET_PREFIX}pull-messages": NODE_KEY, f"{RUNTIME_PREFIX}pull-messages": RUN_TOKEN}
 _PUSHES = {
     f"{RUNTIME_PREFIX}push-messages": f"{FLEET_PREFIX}pull-messages",
@@ -45,12 +46,10 @@ _PUSHES = {
 
 
 class AccessControl:
-    """ASGI application that answers 403 in place of another to whoever may not ask it.
+    """ASGI middleware that rejects unauthorized requests with HTTP 403.
 
-    Args:
-        app: the application behind it.
-        token: opens every path that is not for nodes.
-        nodes: folder with the clients' public keys; one that is removed is refused within a second.
+    ``token`` grants access to every path outside the Fleet API. ``nodes`` is the directory of the
+    clients' public keys; deleting a key revokes it within a second.
     """
 
     def __init__(self, app: ASGIApp, token: str, nodes: Path) -> None:
@@ -58,29 +57,28 @@ class AccessControl:
         self.nodes = nodes
         self._bearer = f"Bearer {token}".encode()
         self._keys: set[bytes] = set()
-        self._read_at = -_KEYS_SECONDS
+        self._read_at = -_KEY_CACHE_SECONDS
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass a request on, or refuse it before its body is read."""
-        reason = None if scope["type"] == "lifespan" else self._refusal(scope)
-        answer = self.app if reason is None else JSONResponse({"detail": reason}, 403)
-        await answer(scope, receive, send)
+        """Forward a request, or reject it before reading its body."""
+        reason = None if scope["type"] == "lifespan" else self._rejection_reason(scope)
+        handler = self.app if reason is None else JSONResponse({"detail": reason}, 403)
+        await handler(scope, receive, send)
 
-    def _refusal(self, scope: Scope) -> str | None:
-        """Return why a request is refused, or None."""
+    def _rejection_reason(self, scope: Scope) -> str | None:
         headers = Headers(scope=scope)
         if scope["path"].startswith(FLEET_PREFIX):
-            known = self._is_client(headers.getlist(NODE_KEY))
-            return None if known else "This node's key is not in the server's folder nodes/."
+            valid = self._is_client(headers.getlist(NODE_KEY))
+            return None if valid else "This node's key is not in the server's nodes/ directory."
         if scope["path"].startswith(RUNTIME_PREFIX) and _is_local(scope):
-            return None  # the executor: it proves itself to Flower by a secret of its own
+            return None  # Flower authenticates the executor with a separate secret.
         bearers = [value.encode() for value in headers.getlist("authorization")]
-        known = len(bearers) == 1 and hmac.compare_digest(bearers[0], self._bearer)
-        return None if known else "This needs the token of the deployment."
+        valid = len(bearers) == 1 and hmac.compare_digest(bearers[0], self._bearer)
+        return None if valid else "This request requires the deployment's control token."
 
     def _is_client(self, keys: list[str]) -> bool:
-        """Whether a node names one key and it is a client's; Flower checks its signature."""
-        if time.monotonic() - self._read_at > _KEYS_SECONDS:
+        """Check that exactly one key is given and authorized. Flower verifies the signature."""
+        if time.monotonic() - self._read_at > _KEY_CACHE_SECONDS:
             files = sorted(self.nodes.glob("*.pub"))
             self._keys = _readable_keys(tuple((file, file.stat().st_mtime_ns) for file in files))
             self._read_at = time.monotonic()
@@ -91,74 +89,74 @@ class AccessControl:
 
 
 class LongPolling:
-    """ASGI application that keeps a question for messages until there may be some.
+    """ASGI middleware that keeps a request for messages open until some may be available.
 
-    For as long as whoever asks would wait, by ``Prefer: wait=SECONDS`` (RFC 7240), and only where
-    it has had everything that was sent before.
+    It waits at most ``Prefer: wait=SECONDS`` (RFC 7240), and only if nothing has been pushed since
+    the caller's last pull.
     """
 
     def __init__(self, app: ASGIApp) -> None:
         self.app = app
-        self._sent = dict.fromkeys(_PULLS, 0)  # how often anything was sent that a path tells of
-        self._news = {path: asyncio.Event() for path in _PULLS}
-        # What had been sent when each asked last, and how long it may be kept until more is.
-        self._told: dict[tuple[str, str | None], tuple[int, int]] = {}
+        self._pushes = dict.fromkeys(_PULLS, 0)
+        self._push_events = {path: asyncio.Event() for path in _PULLS}
+        # Per caller: the push count at its last pull, and the maximum wait for its next one.
+        self._last_pull: dict[tuple[str, str | None], tuple[int, int]] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request, later where it is one for messages and there is none."""
+        """Handle a request, delaying pulls for which no message is available."""
         path = scope.get("path", "")
         if path in _PULLS:
-            await self._answer(path, scope, receive, send)
+            await self._handle_pull(path, scope, receive, send)
             return
         await self.app(scope, receive, send)
         if path in _PUSHES:
-            reader = _PUSHES[path]
-            self._sent[reader] += 1
-            self._news[reader].set()
-            self._news[reader] = asyncio.Event()
+            pull_path = _PUSHES[path]
+            self._pushes[pull_path] += 1
+            self._push_events[pull_path].set()
+            self._push_events[pull_path] = asyncio.Event()
 
-    async def _answer(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
-        question = [await receive()]
-        while question[-1].get("more_body") and len(question) < _MAX_PIECES:
-            question.append(await receive())
-        asker = (path, Headers(scope=scope).get(_PULLS[path]))
-        told, patience = self._told.get(asker, (-1, 0))
-        seconds = 0 if question[-1].get("more_body") else min(_seconds(scope), patience)
-        if told == self._sent[path] and seconds and await self._has_left(path, receive, seconds):
-            return  # a message for it would be lost
-        sent, status, size = self._sent[path], 0, 0
+    async def _handle_pull(self, path: str, scope: Scope, receive: Receive, send: Send) -> None:
+        chunks = [await receive()]
+        while chunks[-1].get("more_body") and len(chunks) < _MAX_BODY_CHUNKS:
+            chunks.append(await receive())
+        caller = (path, Headers(scope=scope).get(_PULLS[path]))
+        seen, max_wait = self._last_pull.get(caller, (-1, 0))
+        seconds = 0 if chunks[-1].get("more_body") else min(_requested_wait(scope), max_wait)
+        if seen == self._pushes[path] and seconds and await self._wait(path, receive, seconds):
+            return  # A message pulled for a disconnected caller would be lost.
+        pushes, status, size = self._pushes[path], 0, 0
 
-        async def repeat() -> Message:
-            return question.pop(0) if question else await receive()
+        async def replay() -> Message:
+            return chunks.pop(0) if chunks else await receive()
 
-        async def note(message: Message) -> None:
+        async def record_response(message: Message) -> None:
             nonlocal status, size
             status, size = message.get("status", status), size + len(message.get("body", b""))
             await send(message)
 
-        await self.app(scope, repeat, note)
-        if status == HTTPStatus.OK:  # whoever asked is who it says
-            # A node is told of one message at a time: another may be there already.
-            self._told[asker] = sent, 1 if size and path.startswith(FLEET_PREFIX) else _LONGEST_WAIT
+        await self.app(scope, replay, record_response)
+        if status == HTTPStatus.OK:  # Flower has authenticated the caller.
+            # A node pulls one message at a time, so another may already be queued.
+            may_have_more = size and path.startswith(FLEET_PREFIX)
+            self._last_pull[caller] = pushes, 1 if may_have_more else _MAX_WAIT_SECONDS
 
-    async def _has_left(self, path: str, receive: Receive, seconds: int) -> bool:
-        """Wait for news; return whether the asker has gone meanwhile."""
-        left = asyncio.ensure_future(receive())
-        news = asyncio.ensure_future(self._news[path].wait())
-        await asyncio.wait({left, news}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        news.cancel()
-        return not left.cancel()
+    async def _wait(self, path: str, receive: Receive, seconds: int) -> bool:
+        """Wait for a push or the timeout, and return whether the caller disconnected."""
+        closed = asyncio.ensure_future(receive())
+        pushed = asyncio.ensure_future(self._push_events[path].wait())
+        await asyncio.wait({closed, pushed}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        pushed.cancel()
+        return not closed.cancel()
 
 
 def main() -> None:
-    """Serve until the process is ended."""
+    """Run the SuperLink until the process is terminated."""
     token_file, nodes = Path(sys.argv.pop(1)), Path(sys.argv.pop(1))
     token = token_file.read_text(encoding="ascii").strip()
     serve_superlink(lambda app: AccessControl(LongPolling(app), token, nodes))
 
 
-def _seconds(scope: Scope) -> int:
-    """Return for how long whoever asks would wait."""
+def _requested_wait(scope: Scope) -> int:
     wait = re.fullmatch(r"wait=(\d{1,2})", Headers(scope=scope).get("prefer", ""))
     return 0 if wait is None else int(wait[1])
 
@@ -170,13 +168,11 @@ def _is_local(scope: Scope) -> bool:
 
 @lru_cache(maxsize=1)
 def _readable_keys(files: tuple[tuple[Path, int], ...]) -> set[bytes]:
-    """Return the keys in files, read anew once one of them changes."""
+    """Read the valid public keys. The modification times serve to invalidate the cache."""
     keys = set()
     for file, _ in files:
-        try:
+        with suppress(DeployError):  # `fedkd deploy up` reports invalid keys.
             keys.add(read_public_key(file))
-        except DeployError:
-            continue  # `fedkd deploy up` names it
     return keys
 
 

@@ -1,7 +1,4 @@
-"""Processes with the apps in them, forked from one that has imported them already.
-
-The parts of this module that answer and run are called in those processes.
-"""
+"""Worker processes for the ClientApp and ServerApp, started from a preloaded fork server."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ from fedkd._flower import executor
 from fedkd._flower.node import RunConfig
 from fedkd.deploy.settings import WORK_DIR, check_code_version
 from fedkd.engines.apps import app_module_name, client_app, server_app
-from fedkd.errors import DeployError, expected
+from fedkd.errors import DeployError
 from fedkd.logs import configure_logging
 from fedkd.protocol.messages import max_reply_bytes
 from fedkd.run_directory import RunDirectory
@@ -33,14 +30,15 @@ from fedkd.run_directory import RunDirectory
 logger = logging.getLogger(__name__)
 
 MAX_LIFETIME_SECONDS = 3600.0
-MAX_MEMORY_GROWTH = 0.25  # of the machine's memory, since the first reply
-_RAISED, _CRASHED = 2, 8  # Flower's numbers for what went wrong
+MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
+_RAISED, _CRASHED = 2, 8  # Flower's error codes.
 
 
 def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
-    """Return what forks processes that have ``app`` ("clients" or "server") imported."""
-    os.environ["PYTHONSAFEPATH"] = "1"  # no code from the current folder
-    multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # open to all users
+    """Start a fork server that preloads ``app`` ("clients" or "server") and return its context."""
+    os.environ["PYTHONSAFEPATH"] = "1"  # Never import from the working directory.
+    # Abstract sockets are accessible to every user on the machine.
+    multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([app_module_name(f"{app}.app")])
     ensure_running()
@@ -48,60 +46,58 @@ def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
 
 
 class Worker:
-    """The warm process that answers for a client; it keeps models and caches between requests.
+    """A long-lived process that handles a client's requests and keeps its models in memory.
 
-    One that has died, is an hour old or has grown by a quarter of the machine's memory since its
-    first reply gives way to a new one before the next request. A large model that the first reply
-    needed may stay.
+    It is restarted before a request if it has died, is an hour old, or has grown by a quarter of
+    system memory since its first reply. A large model loaded for the first reply does not count.
     """
 
     def __init__(self, data: Path) -> None:
-        """Start it for the client whose agreed configurations lie in ``data``."""
+        """Start the worker for the client's state directory ``data``."""
         self._data = str(data)
         self._context = forkserver_context("clients")
-        self._settled: float | None = None
+        self._base_memory: float | None = None
         self._start()
 
     def handle(self, message: Message, node: int, config: RunConfig) -> Message:
-        """Return the client's reply to a request, an error where the process dies meanwhile."""
-        if self._is_worn():
+        """Return the reply to a request, or an error message if the process dies."""
+        if self._needs_restart():
             self.stop()
             self._start()
         try:
             self._pipe.send((message, node, config))
             reply: Message = self._pipe.recv()
         except (EOFError, OSError):
-            self.stop()  # now: for a moment the dead process still counts as alive
+            self.stop()  # Restart now, since a dead process briefly still appears to be alive.
             self._start()
             return Message(Error(_CRASHED, "the client's process died"), reply_to=message)
-        if self._settled is None:
-            self._settled = self._memory()
+        if self._base_memory is None:
+            self._base_memory = self._memory_fraction()
         return reply
 
     def stop(self) -> None:
-        """End the process."""
+        """Kill the worker process."""
         self._pipe.close()
         self._process.kill()
         self._process.join()
 
     def _start(self) -> None:
-        self._pipe, end = self._context.Pipe()
+        self._pipe, child_pipe = self._context.Pipe()
         self._process: BaseProcess = self._context.Process(
-            target=handle_requests, args=(end, self._data), daemon=True
+            target=handle_requests, args=(child_pipe, self._data), daemon=True
         )
         self._process.start()
-        self._began, self._settled = time.monotonic(), None
-        end.close()
+        self._started_at, self._base_memory = time.monotonic(), None
+        child_pipe.close()
 
-    def _is_worn(self) -> bool:
-        memory = self._memory()
+    def _needs_restart(self) -> bool:
+        memory = self._memory_fraction()
         if memory is None or not self._process.is_alive():
             return True
-        grown = self._settled is not None and memory > self._settled + MAX_MEMORY_GROWTH
-        return grown or time.monotonic() - self._began > MAX_LIFETIME_SECONDS
+        grown = self._base_memory is not None and memory > self._base_memory + MAX_MEMORY_GROWTH
+        return grown or time.monotonic() - self._started_at > MAX_LIFETIME_SECONDS
 
-    def _memory(self) -> float | None:
-        """Return the share of the machine's memory that the process holds; None without one."""
+    def _memory_fraction(self) -> float | None:
         try:
             return psutil.Process(self._process.pid).memory_percent() / 100
         except psutil.Error:
@@ -109,8 +105,8 @@ class Worker:
 
 
 def handle_requests(pipe: Connection, data: str) -> None:
-    """Answer what comes through ``pipe`` until its other end is gone."""
-    _end_with_parent()
+    """Run the ClientApp on each request from ``pipe`` until the pipe is closed."""
+    _exit_with_parent()
     configure_logging()
     app = client_app()
     while True:
@@ -122,36 +118,37 @@ def handle_requests(pipe: Connection, data: str) -> None:
         context = Context(run, node, {"data-dir": data}, RecordDict(), config)
         try:
             reply = app(message, context)
-        except Exception as error:  # of an unknown request; the client's own are refusals
+        except Exception as error:  # Unknown request type; handlers return errors as refusals.
             logger.error("Request %s failed: %r", message.metadata.message_type, error)
             reply = Message(Error(_RAISED, type(error).__name__), reply_to=message)
         pipe.send(reply)
 
 
 def serve_run(server: str, ca: bytes, token: str, code: str) -> None:
-    """Carry out one run at the server with the installed app, which is of fedkd ``code``."""
-    _end_with_parent()
+    """Execute one run with the installed ServerApp, whose fedkd version is ``code``."""
+    _exit_with_parent()
     configure_logging()
     executor.execute_run(server, ca, token, partial(run_server_app, code), max_reply_bytes)
 
 
 def run_server_app(code: str, grid: Grid, context: Context) -> None:
-    """Run the installed ServerApp where the run names this code and a folder that is laid out.
-
-    Raises :class:`~fedkd.errors.DeployError` for any other run.
-    """
+    """Run the installed ServerApp after validating the submitted version and run directory."""
     check_code_version(context.run_config, code)
     config = context.run_config
-    named = str(config.get("run-folder", ""))
-    folder, runs = Path(WORK_DIR, named).resolve(), Path(WORK_DIR, "runs").resolve()
+    requested = str(config.get("run-folder", ""))
+    folder, runs = Path(WORK_DIR, requested).resolve(), Path(WORK_DIR, "runs").resolve()
     if not folder.is_relative_to(runs) or folder.name != str(config.get("seed")):
-        relation = "lie in runs/ and end with the seed"
-        raise DeployError(expected("run-folder", named, relation, "fedkd run --backend remote"))
+        raise DeployError(
+            "The run directory $value must be inside runs/ and end with the seed.",
+            key="run-folder",
+            value=requested,
+            hint="Submit runs with `fedkd run --backend remote`.",
+        )
     if not RunDirectory(folder).scenario.is_file():
         raise DeployError(
             "The server has not prepared the run $value.",
             key="run-folder",
-            value=named,
+            value=requested,
             code="not_prepared",
             hint="Submit the same scenario file as in the server's directory, or run "
             "`fedkd deploy check` there with yours.",
@@ -160,8 +157,8 @@ def run_server_app(code: str, grid: Grid, context: Context) -> None:
     server_app()(grid, context)
 
 
-def _end_with_parent() -> None:
-    """End this process when the one that asked for it is gone, in mid-answer too."""
+def _exit_with_parent() -> None:
+    """Exit as soon as the parent process does, even in the middle of a request."""
     parent = multiprocessing.parent_process()
     assert parent is not None
 

@@ -1,6 +1,6 @@
-"""Where clients run: in this process, on Ray, or on a Ray cluster."""
+"""Simulation engines that run clients in this process, in worker processes or on Ray."""
 
 import os
 
-# Ray would start itself anew for any call after its end.
+# Otherwise, any Ray call after shutdown would start a new Ray instance.
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")

@@ -1,7 +1,7 @@
-"""The two Flower apps, ``clients`` and ``server``: fedkd loads them by name and never imports them.
+"""Load the ``clients`` and ``server`` Flower apps by module name.
 
-In a checkout they are packages beside ``fedkd``. An installed wheel carries them inside it, as
-``fedkd._apps.clients`` and ``fedkd._apps.server``, where no ``server`` of a user's can shadow them.
+In a checkout they are top-level packages. A wheel installs them as ``fedkd._apps.clients`` and
+``fedkd._apps.server``, so that a user's ``server`` module cannot shadow them.
 """
 
 from __future__ import annotations
@@ -18,35 +18,35 @@ from fedkd._utils.files import BUNDLED_DIR, bundled_path
 
 
 def app_module_name(name: str) -> str:
-    """Return what a module of the apps is called here, from its name in a checkout."""
+    """Map an app module's name in a checkout to its importable name in this installation."""
     return f"fedkd.{BUNDLED_DIR.name}.{name}" if BUNDLED_DIR.is_dir() else name
 
 
 def import_app_module(name: str) -> ModuleType:
-    """Import a module of the apps by its name in a checkout, such as ``"clients.app"``."""
+    """Import an app module by its name in a checkout, such as ``"clients.app"``."""
     return import_module(app_module_name(name))
 
 
 def client_app() -> ClientApp:
-    """Return the app that every client runs."""
+    """Return fedkd's Flower ClientApp."""
     app: ClientApp = import_app_module("clients.app").app
     return app
 
 
 def server_app() -> ServerApp:
-    """Return the app that the server runs."""
+    """Return fedkd's Flower ServerApp."""
     app: ServerApp = import_app_module("server.app").app
     return app
 
 
 @cache
 def code_hash() -> str:
-    """Return the sha256 over the source files of fedkd and both apps, ordered by name."""
-    digest = hashlib.sha256()
+    """Return the SHA-256 hash of the source files of fedkd and both apps."""
+    hasher = hashlib.sha256()
     for package in (BUNDLED_DIR.parent, bundled_path("clients"), bundled_path("server")):
         for file in sorted(package.rglob("*.py")):
             name = file.relative_to(package.parent).as_posix()
             if not name.startswith(f"fedkd/{BUNDLED_DIR.name}/"):
-                digest.update(f"{name}\0".encode())
-                digest.update(hashlib.sha256(file.read_bytes()).digest())
-    return digest.hexdigest()
+                hasher.update(f"{name}\0".encode())
+                hasher.update(hashlib.sha256(file.read_bytes()).digest())
+    return hasher.hexdigest()

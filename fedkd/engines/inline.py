@@ -1,4 +1,4 @@
-"""The inline engine: a Grid that calls the unmodified ClientApp, here or in workers."""
+"""The inline engine: a Flower grid that calls the ClientApp directly or in worker processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _CLIENT_EXCEPTION = 2
 
 
 class SimulationGrid(Grid):
-    """What the grids of simulations have in common: they make messages without a SuperLink."""
+    """Base class for Flower grids that work without a SuperLink."""
 
     def create_message(
         self,
@@ -36,17 +36,16 @@ class SimulationGrid(Grid):
         group_id: str,
         ttl: float | None = None,
     ) -> Message:
-        """Return a message to one node."""
+        """Create a message addressed to one node."""
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
 
 class InlineGrid(SimulationGrid):
-    """Runs every client in this process, one after the other, or side by side in workers.
+    """A Flower grid that simulates all clients on this machine.
 
-    Contents cross as the bytes that Flower would send, so neither side can reach into the other's
-    memory and the bytes counted here are those of the wire. ``tap`` sees each content:
-    (direction 'down' or 'up', message, bytes). An ``app`` runs in this process; without one the
-    installed app does, in the workers of the run where it has some.
+    Messages are serialized in Flower's wire format, so the two sides share no objects and byte
+    counts match a deployment. ``on_message`` receives the direction ("down" or "up"), the message
+    and its bytes. A custom ``app`` runs in this process; the default uses the worker pool, if any.
     """
 
     def __init__(
@@ -57,10 +56,10 @@ class InlineGrid(SimulationGrid):
         on_message: MessageHook | None = None,
     ) -> None:
         self._app = app
-        self._tap = on_message
+        self._on_message = on_message
         self._run: Run | None = None
         self._replies: dict[str, Message] = {}
-        self._sent = 0
+        self._num_sent = 0
         set_identity(_SERVER_NODE, _RUN_ID)
         self._contexts = {
             _FIRST_NODE + index: Context(
@@ -81,20 +80,20 @@ class InlineGrid(SimulationGrid):
     def run(self) -> Run:
         """Return the run this grid belongs to."""
         if self._run is None:
-            raise RuntimeError("The inline grid was given no run")
+            raise RuntimeError("Call set_run() before accessing the grid's run.")
         return self._run
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the nodes, one a client."""
+        """Return one node ID per client."""
         return list(self._contexts)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Hand each message to its client and keep the replies."""
-        identifiers = []
+        """Deliver the messages and store the replies for :meth:`pull_messages`."""
+        message_ids = []
         for message, reply, _ in self._deliver(messages):
-            identifiers.append(message.metadata.message_id)
-            self._replies[identifiers[-1]] = reply
-        return identifiers
+            message_ids.append(message.metadata.message_id)
+            self._replies[message_ids[-1]] = reply
+        return message_ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """Return the replies to these messages."""
@@ -103,53 +102,44 @@ class InlineGrid(SimulationGrid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Send the messages and return the replies that came within ``timeout`` seconds.
-
-        Clients take turns here, so each has the whole time to itself.
-        """
-        answers = self._deliver(messages)
-        return [reply for _, reply, seconds in answers if timeout is None or seconds <= timeout]
+        """Send messages and return the replies that each took at most ``timeout`` seconds."""
+        results = self._deliver(messages)
+        return [reply for _, reply, seconds in results if timeout is None or seconds <= timeout]
 
     def _deliver(self, messages: Iterable[Message]) -> Iterator[tuple[Message, Message, float]]:
-        """Yield each message, its client's reply and the seconds that this took, in order."""
+        """Yield each message with its reply and processing time in seconds, in order."""
         sent: deque[Message] = deque()
 
         def tasks() -> Iterator[tuple[Message, Context]]:
             for message in messages:
-                self._sent += 1
-                set_message_id(message, f"message-{self._sent}")
-                message.content = self._cross("down", message)
+                self._num_sent += 1
+                set_message_id(message, f"message-{self._num_sent}")
+                message.content = self._transmit("down", message)
                 sent.append(message)
                 yield message, self._contexts[message.metadata.dst_node_id]
 
         if self._app is None:
-            answers = parallel_starmap(handle_message, tasks())
+            results = parallel_starmap(handle_message, tasks())
         else:
-            answers = (handle_message(*task, self._app) for task in tasks())
-        for reply, seconds in answers:
+            results = (handle_message(*task, self._app) for task in tasks())
+        for reply, seconds in results:
             message = sent.popleft()
             if reply.has_content():
-                reply.content = self._cross("up", reply)
+                reply.content = self._transmit("up", reply)
             set_message_id(reply, f"{message.metadata.message_id}-reply")
             yield message, reply, seconds
 
-    def _cross(self, direction: str, message: Message) -> RecordDict:
+    def _transmit(self, direction: str, message: Message) -> RecordDict:
         data = encode_content(message.content)
-        if self._tap is not None:
-            self._tap(direction, message, data)
+        if self._on_message is not None:
+            self._on_message(direction, message, data)
         return decode_content(data)
 
 
 def handle_message(
     message: Message, context: Context, app: ClientApp | None = None
 ) -> tuple[Message, float]:
-    """Return a client's reply and the seconds that it took; any fault of its becomes an error.
-
-    Args:
-        message: the request.
-        context: of the client's node.
-        app: what the client runs; the installed one when absent.
-    """
+    """Run the ClientApp and return its reply and duration. Exceptions become error replies."""
     start = time.monotonic()
     set_identity(context.node_id, _RUN_ID)
     try:

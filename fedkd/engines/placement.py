@@ -1,4 +1,4 @@
-"""How many clients run at once, and on which devices."""
+"""Plan the concurrency and device placement of simulated clients."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pathlib import Path
 import joblib  # type: ignore[import-untyped]
 import torch
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.scenario.config import Backend, ResourcesConfig
 
 _GB = 1e9
 _EPSILON = 1e-9
-_GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # Nvidia's, AMD's, that of Windows below
+_GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
 
 
 @dataclass(frozen=True)
 class MachineResources:
-    """What this machine has: cores, GPUs by name, and bytes of memory."""
+    """A machine's number of CPU cores, GPU names and memory in bytes."""
 
     cores: int
     gpus: tuple[str, ...]
@@ -29,14 +29,14 @@ class MachineResources:
 
 @dataclass(frozen=True)
 class Placement:
-    """Where clients run. ``concurrency`` is None where a Ray cluster elsewhere decides."""
+    """The number of concurrent clients (None on an external Ray cluster) and a summary line."""
 
     concurrency: int | None
     description: str
 
 
 def detect_resources() -> MachineResources:
-    """Return what this process may use, container limits of cores included."""
+    """Detect the resources available to this process, respecting container CPU limits."""
     count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
     return MachineResources(
         cores=joblib.cpu_count(),
@@ -53,40 +53,37 @@ def plan_placement(
     *,
     workers: int = 1,
 ) -> Placement:
-    """Return where clients run and how many do at once.
+    """Determine the number of concurrent clients and their devices.
 
-    Args:
-        backend: the scenario's ``run.backend``.
-        num_clients: how many there are.
-        resources: what one of them may use (backend 'ray').
-        machine: what there is; this machine when absent.
-        workers: how many processes they share (backend 'inline').
+    The Ray backend uses the per-client ``resources`` and the inline backend uses ``workers``.
 
     Raises:
-        ScenarioError: one client asks for more than there is.
+        ScenarioError: If a single client requires more resources than the machine has.
     """
     if backend == "remote":
-        return Placement(num_clients, "every client on its own machine")
+        return Placement(num_clients, "one machine per client")
     if backend == "ray":
         check_resources(resources)
         if resources.address is not None:
-            where = f"the Ray cluster at {resources.address}"
-            return Placement(None, f"as many clients at once as fit on {where}")
+            return Placement(None, f"as many clients as fit on the Ray cluster {resources.address}")
     machine = machine or detect_resources()
     if backend == "inline":
         device = f"GPU 0 ({machine.gpus[0]})" if machine.gpus else "the CPU"
-        at_once = min(num_clients, workers)
-        turns = "one client after the other" if at_once == 1 else f"{at_once} clients at once"
-        return Placement(at_once, f"{turns}, on {device}")
-    at_once = min(num_clients, max_concurrent_clients(resources, machine), _flower_threads())
+        concurrency = min(num_clients, workers)
+        schedule = "one client at a time" if concurrency == 1 else f"{concurrency} clients at once"
+        return Placement(concurrency, f"{schedule}, on {device}")
+    # Flower dispatches messages to its actors from a thread pool of Python's default size.
+    flower_threads = min(32, (os.cpu_count() or 1) + 4)
+    concurrency = min(num_clients, max_concurrent_clients(resources, machine), flower_threads)
     cores = f"{resources.num_cpus:g} core{'s' if resources.num_cpus > 1 else ''} each"
+    device = _describe_devices(resources, machine)
     return Placement(
-        at_once, f"{at_once} of {num_clients} clients at once, {cores}, {_on(resources, machine)}"
+        concurrency, f"{concurrency} of {num_clients} clients at once, {cores}, {device}"
     )
 
 
 def max_concurrent_clients(resources: ResourcesConfig, machine: MachineResources) -> int:
-    """Return how many clients this machine holds at once; at least one, or an error."""
+    """Return the number of clients that fit on a machine; raise if not even one does."""
     demands = [
         ("num_cpus", resources.num_cpus, machine.cores, "cores"),
         ("num_gpus", resources.num_gpus, len(machine.gpus), "GPUs"),
@@ -95,12 +92,10 @@ def max_concurrent_clients(resources: ResourcesConfig, machine: MachineResources
     for name, amount, available, unit in demands:
         if amount > available:
             raise ScenarioError(
-                expected(
-                    f"run.resources.{name}",
-                    amount,
-                    f"be at most the {available:g} {unit} here",
-                    f"{name} = {available:g}, or the address of a Ray cluster",
-                )
+                f"$key is $value, but this machine has {available:g} {unit}.",
+                key=f"run.resources.{name}",
+                value=amount,
+                hint="Lower it, or set `run.resources.address` to use a Ray cluster.",
             )
     return min(
         math.floor(available / amount + _EPSILON) for _, amount, available, _ in demands if amount
@@ -108,27 +103,16 @@ def max_concurrent_clients(resources: ResourcesConfig, machine: MachineResources
 
 
 def check_resources(resources: ResourcesConfig) -> None:
-    """Raise :class:`ScenarioError` for an amount that Ray cannot give to one client."""
+    """Raise :class:`ScenarioError` for fractional CPU or GPU counts above 1, which Ray rejects."""
     for name, value in (("num_cpus", resources.num_cpus), ("num_gpus", resources.num_gpus)):
         if value > 1 and value != int(value):
-            raise ScenarioError(
-                expected(
-                    f"run.resources.{name}",
-                    value,
-                    "be whole where it is above 1",
-                    f"{name} = {math.ceil(value)}",
-                )
-            )
+            message = "$key is $value, but Ray requires values above 1 to be whole numbers."
+            raise ScenarioError(message, key=f"run.resources.{name}", value=value)
 
 
-def _on(resources: ResourcesConfig, machine: MachineResources) -> str:
+def _describe_devices(resources: ResourcesConfig, machine: MachineResources) -> str:
     if not resources.num_gpus:
         return "on the CPU"
     names = ", ".join(dict.fromkeys(machine.gpus))
     count = len(machine.gpus)
     return f"{resources.num_gpus:g} GPU each, on {count} GPU{'s' if count > 1 else ''} ({names})"
-
-
-def _flower_threads() -> int:
-    # Flower hands messages to its actors from a thread pool of Python's default size.
-    return min(32, (os.cpu_count() or 1) + 4)

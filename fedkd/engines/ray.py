@@ -1,9 +1,8 @@
-"""The Ray engine: Flower's Simulation Engine, lent to the ServerApp of each seed.
+"""The Ray engine: one Flower simulation whose grid is shared by all seeds.
 
-Flower runs the ServerApp in a thread that nobody can interrupt, and Ray only once a run. So the
-simulation has a thread of its own, its ServerApp does nothing but lend the grid, and the
-scenario's ServerApp runs in the main thread, as on the inline engine: Ctrl-C reaches it, an error
-ends it, and one Ray serves all seeds.
+Flower runs the ServerApp in an uninterruptible thread and restarts Ray for every run. The
+simulation therefore runs in a background thread with a stub ServerApp that only exposes its grid.
+The real ServerApp runs in the main thread, so Ctrl-C and exceptions work as usual.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from fedkd.engines.ray_cluster import (
     Cluster,
     check_cluster,
     client_resources,
-    defer_interrupts,
+    ignore_interrupts,
     open_cluster,
 )
 from fedkd.engines.ray_worker import (
@@ -41,7 +40,7 @@ from fedkd.engines.ray_worker import (
     RayClientApp,
     code_location,
 )
-from fedkd.errors import EngineError, expected
+from fedkd.errors import EngineError
 from fedkd.models import MODELS
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ResourcesConfig
@@ -53,18 +52,16 @@ SHUTDOWN_TIMEOUT = 20.0
 _POLL_SECONDS = 0.05
 _RAY_FAILED = 0
 _APP_NOT_FOUND = 1
-_DEATHS = ("ActorDied", "ActorUnavailable", "OutOfMemory", "WorkerCrashed")
+_CRASH_ERRORS = ("ActorDied", "ActorUnavailable", "OutOfMemory", "WorkerCrashed")
+_RETRY_HINT = "Run the command again, or use --backend inline."
 
 
 class RayGrid(SimulationGrid):
-    """Flower's grid, which stops where a process of Ray has died instead of asking it for ever.
-
-    ``running`` raises where the simulation is gone.
-    """
+    """A wrapper for Flower's grid that raises instead of hanging if a Ray process dies."""
 
     def __init__(self, grid: Grid, check_running: Callable[[], None]) -> None:
         self._grid = grid
-        self._running = check_running
+        self._check_running = check_running
 
     def set_run(self, run: Run) -> None:
         """Set the run this grid belongs to."""
@@ -76,17 +73,17 @@ class RayGrid(SimulationGrid):
         return self._grid.run
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the nodes, one a client, as soon as the simulation has made them."""
-        self._running()
+        """Return the IDs of the client nodes that the simulation has created so far."""
+        self._check_running()
         return self._grid.get_node_ids()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Hand the messages to the simulation."""
+        """Send messages to the simulated clients."""
         return self._grid.push_messages(messages)
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the replies so far; raises :class:`EngineError` where Ray failed."""
-        self._running()
+        """Return the available replies. Raise :class:`EngineError` if Ray has failed."""
+        self._check_running()
         replies = list(self._grid.pull_messages(message_ids))
         for reply in replies:
             if reply.has_error():
@@ -96,26 +93,25 @@ class RayGrid(SimulationGrid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Send the messages and return the replies.
+        """Send messages and return the replies.
 
-        It gives up when no reply has come for ``timeout`` seconds, so a request's time does not
-        count while it waits for a free actor. No more than 256 messages are under way at once,
-        because Flower searches all of them for every node.
+        The timeout restarts with each reply, so waiting for a free actor does not count. At most
+        256 messages are in flight, because Flower scans all of them for every node.
         """
         waiting = deque(messages)
-        under_way: set[str] = set()
+        in_flight: set[str] = set()
         replies: list[Message] = []
-        last = time.monotonic()
-        while waiting or under_way:
-            count = min(MAX_IN_FLIGHT - len(under_way), len(waiting))
-            under_way.update(self.push_messages([waiting.popleft() for _ in range(count)]))
-            arrived = list(self.pull_messages(under_way))
-            under_way.difference_update(r.metadata.reply_to_message_id for r in arrived)
+        last_reply = time.monotonic()
+        while waiting or in_flight:
+            count = min(MAX_IN_FLIGHT - len(in_flight), len(waiting))
+            in_flight.update(self.push_messages([waiting.popleft() for _ in range(count)]))
+            arrived = list(self.pull_messages(in_flight))
+            in_flight.difference_update(r.metadata.reply_to_message_id for r in arrived)
             replies += arrived
             now = time.monotonic()
             if arrived:
-                last = now
-            elif timeout is not None and now - last > timeout:
+                last_reply = now
+            elif timeout is not None and now - last_reply > timeout:
                 break
             else:
                 time.sleep(_POLL_SECONDS)
@@ -126,11 +122,7 @@ class RayGrid(SimulationGrid):
 def open_ray(
     num_clients: int, resources: ResourcesConfig, client_app: ClientApp | None = None
 ) -> Iterator[GridFactory]:
-    """Start the simulation; what it yields returns the grid for a seed's run folder.
-
-    ``client_app`` stands in for the clients' app (for tests). At the end no process is left,
-    whatever ended it.
-    """
+    """Start the simulation and yield a factory for each seed's grid. Clean up Ray on exit."""
     slots = plan_placement("ray", num_clients, resources).concurrency
     disable_telemetry()
     origin = DriverInfo(code_location(), code_hash(), str(Path.cwd()))
@@ -150,10 +142,7 @@ def open_ray(
 
 
 def sort_clients_by_cost(folder: RunDirectory) -> tuple[int, ...]:
-    """Return the clients by the cost of their teachers, the dearest first.
-
-    Flower serves its nodes in order, so the last actor to finish is not left with a large client.
-    """
+    """Return client indices by descending training cost, so that slow clients start first."""
     clients = list(read_json(folder.manifest)["clients"].values())
 
     def cost(index: int) -> tuple[int, int]:
@@ -167,38 +156,37 @@ def sort_clients_by_cost(folder: RunDirectory) -> tuple[int, ...]:
 def _simulation(
     cluster: Cluster, app: RayClientApp, num_clients: int, resources: dict[str, float]
 ) -> Iterator[RayGrid]:
-    lent: Queue[Grid] = Queue()
+    grids: Queue[Grid] = Queue()
     done = threading.Event()
     failures: list[BaseException] = []
-    lender = ServerApp()
+    stub = ServerApp()
 
-    @lender.main()
-    def lend(grid: Grid, context: Context) -> None:
-        lent.put(grid)
+    @stub.main()
+    def expose_grid(grid: Grid, context: Context) -> None:
+        grids.put(grid)
         done.wait()
 
     def simulate() -> None:
         try:
             run_simulation(
-                lender, app, num_clients, backend_config={"client_resources": dict(resources)}
+                stub, app, num_clients, backend_config={"client_resources": dict(resources)}
             )
         except BaseException as error:
             failures.append(error)
 
     thread = threading.Thread(target=simulate, name="flower-simulation", daemon=True)
 
-    def running() -> None:
+    def check_running() -> None:
         if not thread.is_alive():
-            reason = str(failures[0].__cause__ or failures[0]) if failures else "it ended"
-            raise EngineError(
-                expected("Ray", reason, "go on", "the same command again, or backend = 'inline'")
-            )
+            reason = str(failures[0].__cause__ or failures[0]) if failures else "no error reported"
+            message = f"The Ray simulation stopped unexpectedly ({reason})."
+            raise EngineError(message, code="ray_stopped", hint=_RETRY_HINT)
 
     thread.start()
     try:
-        yield RayGrid(_wait_for(lent, running), running)
+        yield RayGrid(_wait_for_grid(grids, check_running), check_running)
     finally:
-        with defer_interrupts():
+        with ignore_interrupts():
             cluster.track_processes()
             done.set()
             thread.join(IDLE_SECONDS)
@@ -207,30 +195,29 @@ def _simulation(
                 thread.join(SHUTDOWN_TIMEOUT)
 
 
-def _wait_for(lent: Queue[Grid], running: Callable[[], None]) -> Grid:
-    end = time.monotonic() + STARTUP_TIMEOUT
-    while time.monotonic() < end:
+def _wait_for_grid(grids: Queue[Grid], check_running: Callable[[], None]) -> Grid:
+    deadline = time.monotonic() + STARTUP_TIMEOUT
+    while time.monotonic() < deadline:
         try:
-            return lent.get(timeout=0.2)
+            return grids.get(timeout=0.2)
         except Empty:
-            running()
-    raise EngineError(expected("Ray", "no answer", "start", "backend = 'inline'"))
+            check_running()
+    raise EngineError("Ray did not start in time.", code="ray_timeout", hint=_RETRY_HINT)
 
 
 def _raise_if_fatal(code: int, reason: str) -> None:
     if CODE_MISMATCH_PREFIX in reason:
         other = reason.rpartition(CODE_MISMATCH_PREFIX)[2].split()[0].strip("'>")
-        raise EngineError(
-            expected("fedkd of an actor", other, f"be that of {ROOT}", "the same version on both")
-        )
+        message = f"A Ray actor loaded fedkd from {other}, which differs from the code in {ROOT}."
+        raise EngineError(message, code="version_mismatch", hint="Install the same fedkd on both.")
     if code not in (_RAY_FAILED, _APP_NOT_FOUND):
         return
-    if any(name in reason for name in _DEATHS):
+    if any(name in reason for name in _CRASH_ERRORS):
         raise EngineError(
-            "Expected the process of a client to live, but it died (often for want of memory). "
-            "Try fewer clients at once, by a larger run.resources.memory_gb or cpus; "
-            "the same command goes on from here."
+            "A client process died, possibly because it ran out of memory.",
+            code="worker_died",
+            hint="Raise `run.resources.memory_gb` or `num_cpus` to run fewer clients at once, "
+            "then run the command again to resume.",
         )
-    raise EngineError(
-        expected("Ray", reason.strip()[-300:], "run the client's app", "backend = 'inline'")
-    )
+    message = "Ray could not run the ClientApp: $value."
+    raise EngineError(message, value=reason.strip()[-300:], code="ray_failed", hint=_RETRY_HINT)

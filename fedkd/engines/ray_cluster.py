@@ -1,4 +1,4 @@
-"""Starts a private Ray or connects to the user's cluster, and leaves no process behind."""
+"""Start a private Ray instance or connect to an existing cluster, and clean up afterward."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import tempfile
 import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import chdir, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,36 +25,36 @@ from ray.exceptions import RayError
 
 from fedkd._utils.processes import wait_for_exit
 from fedkd.engines.ray_worker import ROOT
-from fedkd.errors import EngineError, ScenarioError, expected
+from fedkd.errors import EngineError, ScenarioError
 from fedkd.scenario.config import ResourcesConfig
 
-import psutil  # isort: skip  # Ray brings its own copy, and makes it importable
+import psutil  # isort: skip  # Importing Ray puts its vendored copy on the path.
 
 CONNECT_TIMEOUT = 5.0
 CLUSTER_TIMEOUT = 12.0
 EXIT_TIMEOUT = 5.0
-_LONGEST_FOLDER = 32  # a Unix socket's path has 107 characters, and Ray's own part is long
+_MAX_TEMP_DIR_LENGTH = 32  # Unix socket paths are limited to 107 bytes, and Ray adds many.
 _GB = 1e9
 _CLIENT_ACTOR = "ClientAppActor"
-_PRIVATE = {
+_ENVIRONMENT = {
     "FLWR_TELEMETRY_ENABLED": "0",
     "FLWR_DISABLE_UPDATE_CHECK": "1",
     "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_ADDRESS": "local",
-    # Without a share of a GPU a client must not see one.
+    # Hide the GPUs from clients that have not reserved one.
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "1",
 }
 
 
 @dataclass
 class Cluster:
-    """A Ray that this process is connected to.
+    """A connection to Ray.
 
     Attributes:
-        folder: for the temporary files of this process.
-        is_private: whether this process started it, and not the user.
-        processes: those that must end with this one.
+        folder: Directory for temporary files.
+        is_private: Whether this process started the Ray instance.
+        processes: Ray processes to terminate at shutdown.
     """
 
     folder: Path
@@ -62,48 +62,46 @@ class Cluster:
     processes: list[psutil.Process] = field(default_factory=list)
 
     def stop_clients(self) -> None:
-        """End the actors at once, whatever they are doing; disconnecting would wait for them."""
+        """Kill the client actors, since disconnecting would wait for them to finish."""
         if not self.is_private:
             _kill_actors()
             return
-        for process in self._family():
+        for process in self._ray_processes():
             with suppress(psutil.Error):
                 if _CLIENT_ACTOR in "".join(process.cmdline()[:1]):
                     process.kill()
 
     def track_processes(self) -> None:
-        """Note our processes now: later, orphaned, they could not be told from others."""
-        self.processes = list({*self.processes, *self._family()})
+        """Record the Ray processes now, since they cannot be identified once orphaned."""
+        self.processes = list({*self.processes, *self._ray_processes()})
 
     def shutdown(self) -> None:
-        """Disconnect, wait for our processes to leave, and end those that do not."""
+        """Disconnect, wait for the Ray processes to exit, and kill any that remain."""
         ray.shutdown()
-        stubborn = wait_for_exit(self.processes, EXIT_TIMEOUT)
-        for process in stubborn:
+        remaining = wait_for_exit(self.processes, EXIT_TIMEOUT)
+        for process in remaining:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        wait_for_exit(stubborn, EXIT_TIMEOUT)
+        wait_for_exit(remaining, EXIT_TIMEOUT)
 
-    def _family(self) -> list[psutil.Process]:
-        family = []
+    def _ray_processes(self) -> list[psutil.Process]:
+        processes = []
         for child in psutil.Process().children():
             with suppress(psutil.NoSuchProcess):
-                if any(str(self.folder) in word for word in child.cmdline()):
-                    family += [child, *child.children(recursive=True)]
-        return family if self.is_private else []
+                if any(str(self.folder) in argument for argument in child.cmdline()):
+                    processes += [child, *child.children(recursive=True)]
+        return processes if self.is_private else []
 
 
 @contextmanager
 def open_cluster(resources: ResourcesConfig, slots: int | None) -> Iterator[Cluster]:
-    """Start a Ray with ``slots`` places for a client each, or connect to ``resources.address``.
-
-    Raises :class:`EngineError` where the address does not answer as Ray does.
-    """
-    folder = Path(tempfile.mkdtemp(prefix="fedkd-ray-", dir=_short_folder()))
-    before = dict(os.environ)
+    """Start Ray for ``slots`` concurrent clients, or connect to ``resources.address``."""
+    temp_dir = None if len(tempfile.gettempdir()) <= _MAX_TEMP_DIR_LENGTH else "/tmp"
+    folder = Path(tempfile.mkdtemp(prefix="fedkd-ray-", dir=temp_dir))
+    saved_environment = dict(os.environ)
     cluster = Cluster(folder, is_private=resources.address is None)
     try:
-        os.environ.update(_PRIVATE, RAY_TMPDIR=str(folder), FLWR_HOME=str(folder / "flwr"))
+        os.environ.update(_ENVIRONMENT, RAY_TMPDIR=str(folder), FLWR_HOME=str(folder / "flwr"))
         with _quiet_logs():
             if resources.address is None:
                 _start(folder, slots or 1, resources)
@@ -112,16 +110,16 @@ def open_cluster(resources: ResourcesConfig, slots: int | None) -> Iterator[Clus
             cluster.track_processes()
             yield cluster
     finally:
-        with defer_interrupts():
+        with ignore_interrupts():
             cluster.track_processes()
             cluster.shutdown()
             shutil.rmtree(folder, ignore_errors=True)
             os.environ.clear()
-            os.environ.update(before)
+            os.environ.update(saved_environment)
 
 
 def client_resources(resources: ResourcesConfig) -> dict[str, float]:
-    """Return what Ray reserves for each actor; on our own Ray a client takes one place."""
+    """Return the resources to reserve per actor. On a private instance, one CPU is one slot."""
     if resources.address is None:
         return {"num_cpus": 1, "num_gpus": resources.num_gpus}
     amounts: dict[str, float] = {"num_cpus": resources.num_cpus, "num_gpus": resources.num_gpus}
@@ -131,12 +129,11 @@ def client_resources(resources: ResourcesConfig) -> dict[str, float]:
 
 
 def check_cluster(resources: ResourcesConfig) -> None:
-    """Raise :class:`ScenarioError` where no node of the cluster can hold one client.
+    """Raise :class:`ScenarioError` if no node fits a client, or if memory is the bottleneck.
 
-    Also where memory is the scarcest resource: Flower counts places by cores and GPUs alone, and
-    the actors without memory would never start.
+    Flower sizes its actor pool by CPUs and GPUs only, so actors without memory would never start.
     """
-    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]  # Ray's
+    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]  # type: ignore[no-untyped-call]
     demands = {
         "CPU": resources.num_cpus,
         "GPU": resources.num_gpus,
@@ -144,37 +141,33 @@ def check_cluster(resources: ResourcesConfig) -> None:
     }
     keys = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory_gb"}
     for name, amount in demands.items():
-        most = max((node.get(name, 0.0) for node in nodes), default=0.0)
-        if amount > most:
-            available = most / _GB if name == "memory" else most
+        capacity = max((node.get(name, 0.0) for node in nodes), default=0.0)
+        if amount > capacity:
+            available = capacity / _GB if name == "memory" else capacity
             raise ScenarioError(
-                expected(
-                    f"run.resources.{keys[name]}",
-                    getattr(resources, keys[name]),
-                    f"be at most {available:g}, the most that a node of the cluster has",
-                    f"{keys[name]} = {available:g}",
-                )
+                f"$key is $value, but the largest node of the Ray cluster has {available:g}.",
+                key=f"run.resources.{keys[name]}",
+                value=getattr(resources, keys[name]),
+                hint=f"Set it to at most {available:g}.",
             )
     for node in nodes:
-        places = min(node.get(n, 0.0) // demands[n] for n in ("CPU", "GPU") if demands[n])
-        if resources.memory_gb and places * demands["memory"] > node.get("memory", 0.0):
+        slots = min(node.get(n, 0.0) // demands[n] for n in ("CPU", "GPU") if demands[n])
+        if resources.memory_gb and slots * demands["memory"] > node.get("memory", 0.0):
             raise ScenarioError(
-                expected(
-                    "run.resources.memory_gb",
-                    resources.memory_gb,
-                    f"fit {places:g} times into a node that has room for {places:g} by cores",
-                    "a larger num_cpus for each client",
-                )
+                f"$key is $value, too much for a node that would run {slots:g} clients at once.",
+                key="run.resources.memory_gb",
+                value=resources.memory_gb,
+                hint="Raise `run.resources.num_cpus` so that fewer clients share a node.",
             )
 
 
 @contextmanager
-def defer_interrupts() -> Iterator[None]:
-    """Let Ctrl-C wait until the block is done, and Ray's last words with it."""
+def ignore_interrupts() -> Iterator[None]:
+    """Ignore Ctrl-C and discard standard output, so that Ray shuts down fully and quietly."""
     main = threading.current_thread() is threading.main_thread()
     previous = signal.signal(signal.SIGINT, signal.SIG_IGN) if main else None
     try:
-        with Path(os.devnull).open("w") as nowhere, redirect_stdout(nowhere):
+        with Path(os.devnull).open("w") as devnull, redirect_stdout(devnull):
             yield
     finally:
         if main:
@@ -182,7 +175,7 @@ def defer_interrupts() -> Iterator[None]:
 
 
 def _kill_actors() -> None:
-    # Flower keeps its handles to itself.
+    # Flower does not expose its actor handles.
     handles = [item for item in gc.get_objects() if type(item) is ActorHandle]
     for handle in handles:
         if _CLIENT_ACTOR in repr(handle) and ray.is_initialized():
@@ -191,8 +184,7 @@ def _kill_actors() -> None:
 
 
 def _start(folder: Path, slots: int, resources: ResourcesConfig) -> None:
-    path = os.pathsep.join([str(ROOT), *(entry for entry in sys.path if entry)])
-    os.environ["PYTHONPATH"] = path
+    os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), *filter(None, sys.path)])
     arguments: dict[str, Any] = {"num_cpus": slots, "_temp_dir": str(folder)}
     if not resources.num_gpus:
         arguments["num_gpus"] = 0
@@ -201,69 +193,47 @@ def _start(folder: Path, slots: int, resources: ResourcesConfig) -> None:
 
 def _connect(folder: Path, address: str) -> None:
     _check_address(address)
-    path = os.pathsep.join([str(ROOT), *(entry for entry in sys.path if entry)])
+    path = os.pathsep.join([str(ROOT), *filter(None, sys.path)])
     try:
         _init(folder, address=address, runtime_env={"env_vars": {"PYTHONPATH": path}})
     except (RuntimeError, ValueError, ConnectionError) as error:
-        raise EngineError(f"{_no_ray(address)} Ray says: {error}") from error
+        raise _address_error(address, f"Ray cannot connect to it ({error})", "not_ray") from error
 
 
 def _check_address(address: str) -> None:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or "/" in address:
-        raise EngineError(
-            expected("run.resources.address", address, "read host:port", "127.0.0.1:6379")
-        )
+        raise _address_error(address, "it must have the form HOST:PORT", "invalid_address")
     try:
         socket.create_connection((host, int(port)), timeout=CONNECT_TIMEOUT).close()
     except OSError as error:
-        raise EngineError(
-            expected(
-                "run.resources.address",
-                address,
-                f"answer ({error})",
-                "starting it with `ray start --head`, or leaving address out",
-            )
-        ) from error
-    # ray.init would try for minutes, and cannot be interrupted while it does.
-    ask = [sys.executable, "-m", "ray.scripts.scripts", "health-check", "--address", address]
+        raise _address_error(address, f"it is unreachable ({error})", "unreachable") from error
+    # ray.init would retry for minutes and cannot be interrupted.
+    command = [sys.executable, "-m", "ray.scripts.scripts", "health-check", "--address", address]
     try:
-        answer = subprocess.run(ask, capture_output=True, timeout=CLUSTER_TIMEOUT, check=False)
-    except subprocess.TimeoutExpired as error:
-        raise _no_ray(address) from error
-    if answer.returncode:
-        raise _no_ray(address)
+        subprocess.run(command, capture_output=True, timeout=CLUSTER_TIMEOUT, check=True)
+    except subprocess.SubprocessError as error:
+        raise _address_error(address, "no Ray cluster responds there", "not_ray") from error
 
 
-def _no_ray(address: str) -> EngineError:
-    return EngineError(
-        expected("run.resources.address", address, "be a Ray cluster", "host:port of `ray start`")
-    )
+def _address_error(address: str, problem: str, code: str) -> EngineError:
+    message = f"$key is $value, but {problem}."
+    hint = "Use the address printed by `ray start --head`, or remove the key to run Ray locally."
+    return EngineError(message, key="run.resources.address", value=address, code=code, hint=hint)
 
 
 def _init(folder: Path, **arguments: Any) -> None:
-    # Ray puts the working directory first on the actors' path, before the folder of this code.
-    directory = Path.cwd()
-    neutral = folder / "empty"
-    neutral.mkdir()
-    os.chdir(neutral)
+    # Ray puts the working directory first on the actors' import path, which could shadow fedkd.
+    empty_dir = folder / "empty"
+    empty_dir.mkdir()
     quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": "CRITICAL"}
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", FutureWarning)
-            ray.init(include_dashboard=False, **quiet, **arguments)
-    finally:
-        os.chdir(directory)
-
-
-def _short_folder() -> str:
-    usual = tempfile.gettempdir()
-    return usual if len(usual) <= _LONGEST_FOLDER else "/tmp"
+    with chdir(empty_dir), warnings.catch_warnings(action="ignore", category=FutureWarning):
+        ray.init(include_dashboard=False, **quiet, **arguments)
 
 
 @contextmanager
 def _quiet_logs() -> Iterator[None]:
-    # Failures come back as errors; Flower and Ray would print their tracebacks as well.
+    # Failures are raised as errors, so tracebacks logged by Flower and Ray are redundant.
     loggers = [logging.getLogger(name) for name in ("flwr", "ray")]
     levels = [logger.level for logger in loggers]
     for logger in loggers:

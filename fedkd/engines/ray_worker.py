@@ -1,4 +1,4 @@
-"""The clients' app as Ray's actors run it: the same app, found in the same files."""
+"""Run the ClientApp inside Ray actors and verify that they use the driver's code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _PARTITION = "partition-id"
 
 @dataclass(frozen=True)
 class DriverInfo:
-    """Where a run was started: the code's place and digest, and the working directory."""
+    """The code location, source hash and working directory of the Ray driver."""
 
     location: str
     code_hash: str
@@ -31,20 +31,17 @@ class DriverInfo:
 
 @dataclass
 class Assignment:
-    """What the clients are to do: the run configuration, and which client each node stands for.
-
-    ``order[i]`` is the client of Flower's i-th node.
-    """
+    """The run configuration and node mapping: ``order[i]`` is the client on Flower's node i."""
 
     config: dict[str, bool | float | int | str] = field(default_factory=dict)
     order: tuple[int, ...] = ()
 
 
 class RayClientApp(ClientApp):
-    """Calls the clients' app, or ``app`` instead, with the assignment in its context.
+    """A ClientApp wrapper that injects the run configuration and the client index.
 
-    Flower's simulation gives clients no run configuration. Ray pickles this object anew for each
-    message, so whatever ``assignment`` holds when a message goes out reaches the actor with it.
+    Flower's simulation gives clients no run configuration. Ray pickles this object for every
+    message, so actors always receive the current ``assignment``.
     """
 
     def __init__(self, origin: DriverInfo, app: ClientApp | None, assignment: Assignment) -> None:
@@ -54,29 +51,24 @@ class RayClientApp(ClientApp):
         self.assignment = assignment
 
     def __call__(self, message: Message, context: Context) -> Message:
-        """Run the app for one message and release the GPU memory that it leaves unused."""
+        """Handle one message, then release cached GPU memory."""
         check_same_code(self.origin)
         app = self.app or client_app()
         node = int(str(context.node_config[_PARTITION]))
         config = {**context.node_config, _PARTITION: self.assignment.order[node]}
+        run_config = dict(self.assignment.config)
+        context = Context(context.run_id, context.node_id, config, context.state, run_config)
         try:
-            return app(
-                message,
-                Context(
-                    run_id=context.run_id,
-                    node_id=context.node_id,
-                    node_config=config,
-                    state=context.state,
-                    run_config=dict(self.assignment.config),
-                ),
-            )
+            return app(message, context)
         finally:
-            _release_gpu()
+            torch = sys.modules.get("torch")
+            if torch is not None and torch.cuda.is_initialized():
+                torch.cuda.empty_cache()
 
 
 @cache
 def check_same_code(origin: DriverInfo) -> None:
-    """Take over the run's working directory; raises where this process found other code."""
+    """Verify that this actor runs the driver's code, and adopt the driver's working directory."""
     if code_location() != origin.location and code_hash() != origin.code_hash:
         raise RuntimeError(f"{CODE_MISMATCH_PREFIX} {code_location()}")
     if Path(origin.working_dir).is_dir():
@@ -84,11 +76,5 @@ def check_same_code(origin: DriverInfo) -> None:
 
 
 def code_location() -> str:
-    """Return host and folder that this process has its code from."""
+    """Return the location of the imported fedkd package as ``HOST:DIRECTORY``."""
     return f"{platform.node()}:{ROOT}"
-
-
-def _release_gpu() -> None:
-    torch = sys.modules.get("torch")
-    if torch is not None and torch.cuda.is_initialized():
-        torch.cuda.empty_cache()

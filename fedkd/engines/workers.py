@@ -1,7 +1,6 @@
-"""Processes that work side by side for one run, as many as ``run.num_workers`` says.
+"""A pool of ``run.num_workers`` processes for the independent tasks of a run.
 
-Whoever has several things to do that share nothing hands them to :func:`parallel_starmap`. Each computes on
-one thread and draws from generators of its own, so the results are the same for any number.
+Each task is single-threaded and separately seeded, so results do not depend on the pool size.
 """
 
 from __future__ import annotations
@@ -30,35 +29,32 @@ _current: WorkerPool | None = None
 
 
 class WorkerPool:
-    """Processes that each call one function after the other.
-
-    They are no children of :mod:`multiprocessing`, which would import the user's script once more.
-    """
+    """A process pool that, unlike :mod:`multiprocessing`, does not reimport the user's script."""
 
     def __init__(self, count: int, plugins: Sequence[str]) -> None:
         self._idle: SimpleQueue[Connection] = SimpleQueue()
         self._processes: list[subprocess.Popen[bytes]] = []
-        # Modules are looked for where this process does it, and nowhere else.
-        places = os.pathsep.join(place or str(Path.cwd()) for place in sys.path)
-        variables = {**os.environ, "PYTHONPATH": places, "PYTHONSAFEPATH": "1"}
+        # Give the workers exactly this process's import path.
+        python_path = os.pathsep.join(entry or str(Path.cwd()) for entry in sys.path)
+        env = {**os.environ, "PYTHONPATH": python_path, "PYTHONSAFEPATH": "1"}
         for _ in range(count):
-            ours, theirs = Pipe()
-            command = [sys.executable, "-m", __name__, str(theirs.fileno()), *plugins]
+            parent_pipe, child_pipe = Pipe()
+            command = [sys.executable, "-m", __name__, str(child_pipe.fileno()), *plugins]
             self._processes.append(
-                subprocess.Popen(command, pass_fds=[theirs.fileno()], env=variables)
+                subprocess.Popen(command, pass_fds=[child_pipe.fileno()], env=env)
             )
-            theirs.close()
-            self._idle.put(ours)
+            child_pipe.close()
+            self._idle.put(parent_pipe)
 
     def starmap(
         self, function: Callable[..., Result], tasks: Iterable[tuple[Any, ...]]
     ) -> Iterator[Result]:
-        """Yield what :func:`parallel_starmap` yields."""
+        """Yield ``function(*task)`` for each task, in order."""
         with ThreadPoolExecutor(len(self._processes)) as threads:
             try:
                 yield from threads.map(lambda task: self._call(function, task), tasks)
             except KeyboardInterrupt:
-                self.stop()  # or the threads would wait for work that takes minutes
+                self.stop()  # Otherwise, the threads would wait for long-running tasks.
                 raise
 
     def _call(self, function: Callable[..., Result], arguments: tuple[Any, ...]) -> Result:
@@ -66,19 +62,20 @@ class WorkerPool:
         try:
             pipe.send((function, arguments))
             result, error = pipe.recv()
-        except (EOFError, OSError) as lost:
+        except (EOFError, OSError) as cause:
             raise EngineError(
-                "Expected every process of run.num_workers to stay alive; one has ended, perhaps for "
-                "want of memory. Try the same command again, or a smaller run.num_workers"
-            ) from lost
+                "A worker process died, possibly because it ran out of memory.",
+                code="worker_died",
+                hint="Run the command again to resume, or lower `run.num_workers`.",
+            ) from cause
         finally:
             self._idle.put(pipe)
         if error is not None:
             raise error
-        return result  # type: ignore[no-any-return]  # what the function returned
+        return result  # type: ignore[no-any-return]
 
     def stop(self) -> None:
-        """End the processes."""
+        """Kill the worker processes."""
         for process in self._processes:
             process.kill()
             process.wait()
@@ -86,34 +83,26 @@ class WorkerPool:
 
 @contextmanager
 def worker_pool(count: int, plugins: Sequence[str] = ()) -> Iterator[None]:
-    """Let :func:`parallel_starmap` use so many processes inside the block; for one it needs none.
-
-    ``plugins`` are files of code that the scenario names, by whole paths.
-    """
-    global _current  # noqa: PLW0603  # a process carries out one run at a time
+    """Run :func:`parallel_starmap` on ``count`` processes, which load the ``plugins`` files."""
+    global _current  # noqa: PLW0603  # A process executes one run at a time.
     if count == 1:
         yield
         return
-    before, _current = _current, WorkerPool(count, plugins)
+    previous, _current = _current, WorkerPool(count, plugins)
     try:
         yield
     finally:
         _current.stop()
-        _current = before
+        _current = previous
 
 
 def parallel_starmap(
     function: Callable[..., Result], tasks: Iterable[tuple[Any, ...]]
 ) -> Iterator[Result]:
-    """Yield what a function returns for the arguments of each task, in their order.
+    """Yield ``function(*task)`` for each task in order, using the worker pool if one is active.
 
-    Args:
-        function: one of a module. Where there are workers it is called in their processes.
-        tasks: arguments that can be pickled, of calls that do not depend on each other.
-
-    Raises:
-        EngineError: a process has ended.
-        Exception: whatever the function raises.
+    The function and arguments must be picklable, and the tasks independent. Exceptions propagate
+    to the caller; :class:`EngineError` is raised if a worker dies.
     """
     if _current is None:
         return (function(*task) for task in tasks)
@@ -121,9 +110,9 @@ def parallel_starmap(
 
 
 def worker_loop(pipe: Connection) -> None:
-    """Call the functions that come through a pipe until its other end is gone."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # who asked for the work ends this process too
-    threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
+    """Execute the function calls received through a pipe until it is closed."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C and kills its workers.
+    threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     while True:
         try:
             function, arguments = pipe.recv()
@@ -132,12 +121,12 @@ def worker_loop(pipe: Connection) -> None:
         result, error = None, None
         try:
             result = function(*arguments)
-        except Exception as raised:  # once more where the call came from
+        except Exception as raised:  # Re-raised in the parent.
             error = raised
         pipe.send((result, error))
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     while os.getppid() == parent:
         time.sleep(1)
     os._exit(1)
@@ -145,5 +134,5 @@ def _end_with(parent: int) -> None:
 
 if __name__ == "__main__":
     load_plugins(sys.argv[2:])
-    with disable_progress():  # the run's own process shows how far all of them are
+    with disable_progress():  # The parent displays the overall progress.
         worker_loop(Connection(int(sys.argv[1])))

@@ -1,1 +1,1 @@
-"""One scenario on this machine: laid out, run, resumed, and its results found again."""
+"""Prepare, run, resume and inspect simulated experiments."""

@@ -1,4 +1,4 @@
-"""Which runs lie below a folder, how far each is, and what it came to."""
+"""Find the runs in a results directory and summarize their progress."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fedkd._utils.files import file_lock, read_json_or_none, suggest_path
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.format_version import FORMAT_VERSION, read_marker
 from fedkd.report.formatting import MINUS, format_number, join_words
@@ -22,15 +22,15 @@ RunState = Literal["running", "stopped", "done", "incompatible"]
 
 @dataclass(frozen=True)
 class RunInfo:
-    """A configuration's results.
+    """The status of one scenario configuration across its seeds.
 
     Attributes:
-        folder: of the configuration.
-        scenario: its name.
-        settings: its keys that can change a result, flat.
-        state: whether a process works there, or all seeds that were asked for are finished.
-        completed_seeds: the seeds that are.
-        missing_seeds: those that were begun or asked for and are not.
+        folder: Configuration directory.
+        scenario: Scenario name.
+        settings: Settings that can affect the results, by dotted key.
+        state: Whether the run is running, stopped early, done or from an incompatible version.
+        completed_seeds: Seeds that have finished.
+        missing_seeds: Seeds that were requested or started but have not finished.
     """
 
     folder: Path
@@ -41,60 +41,54 @@ class RunInfo:
     missing_seeds: tuple[int, ...]
 
     def describe(self) -> str:
-        """Return the scenario, the state and the seeds in words."""
-        seeds = "seeds" if len(self.completed_seeds) > 1 else "seed"
-        finished = (
-            f"{seeds} {join_words(self.completed_seeds)}"
-            if self.completed_seeds
-            else "no seed is finished"
-        )
+        """Summarize the scenario name, state and seeds in one line."""
+        seeds = self.completed_seeds
+        noun = "seeds" if len(seeds) > 1 else "seed"
+        finished = f"{noun} {join_words(seeds)}" if seeds else "no completed seeds"
         missing = f"; missing: {join_words(self.missing_seeds)}" if self.missing_seeds else ""
         return f"{self.scenario}: {self.state}, {finished}{missing}"
 
     def best(self) -> tuple[str, str] | None:
-        """Return the best method and its figure; None where none was measured or can be read."""
+        """Return the best method and its formatted metric, or None if unavailable."""
         if not self.completed_seeds:
             return None
         summary = read_json_or_none(self.folder / "summary.json")
-        with suppress(KeyError, TypeError, ValueError, AttributeError):  # damaged or stale
+        with suppress(KeyError, TypeError, ValueError, AttributeError):  # Corrupt or stale summary.
             if summary["seeds"] == list(self.completed_seeds):
                 return _best_text(summary["best"])
-        with suppress(Exception):  # what is damaged is told by `fedkd show`
-            return _best_text(
-                best_to_dict(task_from_results(self.folder).load_metrics(self.folder))
-            )
+        with suppress(Exception):  # `fedkd show` reports corrupt results.
+            metrics = task_from_results(self.folder).load_metrics(self.folder)
+            return _best_text(best_to_dict(metrics))
         return None
 
 
 def _best_text(best: Mapping[str, Any] | None) -> tuple[str, str] | None:
-    """Return ``best`` of a summary as a method and, say, "SemD 0.025 ± 0.003"."""
+    """Format a summary's best entry as a method name and text such as "SemD 0.025 ± 0.003"."""
     if best is None:
         return None
     low, high = best["interval"] or (best["mean"],) * 2
     spread = f" ± {format_number((high - low) / 2)}" if best["interval"] else ""
-    figure = f"{best['title']} {format_number(best['mean'])}{spread}"
-    return str(best["method"]), figure.replace(MINUS, "-")
+    metric = f"{best['title']} {format_number(best['mean'])}{spread}"
+    return str(best["method"]), metric.replace(MINUS, "-")
 
 
 def list_runs(folder: Path) -> tuple[RunInfo, ...]:
-    """Return every run below a folder of results such as ``runs``, the latest last.
-
-    ``folder`` may also be that of one scenario or configuration.
-
-    Raises:
-        DataError: there is no such folder.
-    """
+    """Return the runs in a results, scenario or configuration directory, oldest first."""
     if not folder.is_dir():
-        similar = None if folder.exists() else suggest_path(folder)
-        remedy = repr(similar) if similar else "the folder that `fedkd run` was called from"
-        raise DataError(expected("folder", str(folder), "hold results", remedy))
+        raise DataError(
+            "There is no results directory $value.",
+            key="folder",
+            value=str(folder),
+            suggestion=None if folder.exists() else suggest_path(folder),
+            hint="By default, `fedkd run` writes to runs/ in its working directory.",
+        )
     candidates = {seed.root.parent for seed in started_seeds(folder) if seed.root != folder}
-    runs = [run for found in candidates if (run := read_run(found)) is not None]
-    return tuple(sorted(runs, key=lambda run: (_changed(run), run.folder)))
+    runs = [run for path in candidates if (run := read_run(path)) is not None]
+    return tuple(sorted(runs, key=lambda run: (_last_start_time(run), run.folder)))
 
 
 def read_run(folder: Path) -> RunInfo | None:
-    """Return the run of a configuration's folder; None for a folder of anything else."""
+    """Read the status of a configuration directory, or return None if it is not one."""
     seeds = {int(file.parent.name): file for file in _scenario_files(folder)}
     if not seeds:
         return None
@@ -102,29 +96,31 @@ def read_run(folder: Path) -> RunInfo | None:
         return RunInfo(folder, folder.parent.name, {}, "incompatible", (), tuple(sorted(seeds)))
     scenarios = [read_scenario_values(file) for file in seeds.values()]
     lists = [values.get("seeds") for values in scenarios]
-    asked = {s for seeds in lists if isinstance(seeds, list) for s in seeds if isinstance(s, int)}
+    wanted_seeds = {
+        s for seeds in lists if isinstance(seeds, list) for s in seeds if isinstance(s, int)
+    }
     finished = sorted(seed for seed in seeds if RunDirectory(folder / str(seed)).done)
-    missing = sorted((asked | set(seeds)) - set(finished))
+    missing = sorted((wanted_seeds | set(seeds)) - set(finished))
     state: RunState = "running" if is_running(folder) else "stopped" if missing else "done"
-    known = next(filter(None, scenarios), {})
-    name = str(known.get("name", folder.parent.name))
-    settings = flatten_settings(known)
+    scenario = next(filter(None, scenarios), {})
+    name = str(scenario.get("name", folder.parent.name))
+    settings = flatten_settings(scenario)
     return RunInfo(folder, name, settings, state, tuple(finished), tuple(missing))
 
 
 def distinguishing_settings(runs: Sequence[RunInfo]) -> dict[Path, str]:
-    """Return by folder in which settings runs of one scenario differ, as ``--set`` has them."""
-    told: dict[Path, str] = {}
+    """Map each run to the ``KEY=VALUE`` settings that vary among the runs of its scenario."""
+    differences: dict[Path, str] = {}
     for name in dict.fromkeys(run.scenario for run in runs):
-        alike = [run for run in runs if run.scenario == name and run.state != "incompatible"]
-        settings = diff_settings([run.settings for run in alike])
-        for place, run in enumerate(alike):
-            told[run.folder] = " ".join(f"{s.key}={s.values[place]}" for s in settings)
-    return told
+        group = [run for run in runs if run.scenario == name and run.state != "incompatible"]
+        settings = diff_settings([run.settings for run in group])
+        for index, run in enumerate(group):
+            differences[run.folder] = " ".join(f"{s.key}={s.values[index]}" for s in settings)
+    return differences
 
 
 def is_running(folder: Path) -> bool:
-    """Whether a process works on a configuration's results; its lock dies with it."""
+    """Return whether a process currently holds the lock on a configuration directory."""
     lock = lock_file(folder)
     if not lock.is_file():
         return False
@@ -133,7 +129,7 @@ def is_running(folder: Path) -> bool:
             return False
     except BlockingIOError:
         return True
-    except OSError:  # somebody else's results, which cannot be locked by us
+    except OSError:  # The lock file may belong to another user.
         return False
 
 
@@ -141,6 +137,5 @@ def _scenario_files(folder: Path) -> Iterator[Path]:
     return (file for file in folder.glob("*/scenario.toml") if file.parent.name.isdecimal())
 
 
-def _changed(run: RunInfo) -> float:
-    """Return when the latest seed was begun."""
+def _last_start_time(run: RunInfo) -> float:
     return max(file.stat().st_mtime for file in _scenario_files(run.folder))

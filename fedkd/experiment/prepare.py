@@ -1,4 +1,4 @@
-"""Laying out a simulated federation on disk: public texts, and a folder for each client."""
+"""Write a simulated federation to disk: the public datasets and one directory per client."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SHARED_TEXTS_DIR = "../../public"
 
 
 def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
-    """Make the run folder of one seed and deal the rows, unless that is done already."""
+    """Create a seed's run directory and partition the data, unless it is already prepared."""
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
     if not folder.scenario.is_file():
@@ -42,16 +42,16 @@ def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
 def write_federation(
     scenario: Scenario, seed: int, federation: Federation, folder: RunDirectory
 ) -> None:
-    """Write the folder of every simulated client, then the server's files."""
+    """Write the directory of every simulated client, then the server's files."""
     names = [client.name for client in federation.clients]
     attacks = attacks_by_client(scenario.adversary, names)
     for index, client in enumerate(federation.clients):
-        home = folder.client(index)
-        home.mkdir(parents=True, exist_ok=True)
-        for name, rows in (("private", client.train), ("test", client.test)):
-            columns = {"text": rows.text, "label": rows.label.tolist()}
-            if len(rows) or name == "private":  # of many clients few have test rows of their own
-                write_rows(home / f"{name}.jsonl", columns)
+        client_dir = folder.client(index)
+        client_dir.mkdir(parents=True, exist_ok=True)
+        for name, split in (("private", client.train), ("test", client.test)):
+            columns = {"text": split.text, "label": split.label.tolist()}
+            if len(split) or name == "private":  # Avoid many empty files in large federations.
+                write_rows(client_dir / f"{name}.jsonl", columns)
         config = build_client_config(
             scenario,
             seed,
@@ -61,9 +61,9 @@ def write_federation(
             texts=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
         )
-        with_attack(config, attacks.get(client.name), scenario.labels, federation).write(home)
+        with_attack(config, attacks.get(client.name), scenario.labels, federation).write(client_dir)
     tests = [client.test for client in federation.clients]
-    owner = np.repeat(np.arange(len(tests)), [len(rows) for rows in tests])
+    owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])
     write_server_files(
         folder,
         federation,
@@ -96,8 +96,8 @@ def write_server_files(
     ``clients`` and ``inputs`` go into the :class:`~fedkd.run_directory.Manifest`.
     """
     write_rows(folder.public / "transfer.jsonl", {"text": data.transfer.text})
-    write_rows(folder.public / "test.jsonl", {"text": [t for rows in tests for t in rows.text]})
-    labels = np.concatenate([rows.label for rows in tests])
+    write_rows(folder.public / "test.jsonl", {"text": [t for split in tests for t in split.text]})
+    labels = np.concatenate([split.label for split in tests])
     write_arrays(folder.test_labels, {"test": labels, "transfer": data.transfer.label, **truth})
     size = len(data.transfer)
     manifest = Manifest(
@@ -117,18 +117,10 @@ def build_client_config(
     plugins: tuple[str, ...],
     deployed: bool = False,
 ) -> ClientConfig:
-    """Return the configuration of a client that takes part in a scenario with one seed.
+    """Build a client's configuration for one seed of a scenario.
 
-    Args:
-        scenario: settles how answers are encoded, delivered and disturbed.
-        seed: of the run.
-        name: of the client.
-        class_names: the common label list.
-        teacher: the client's model.
-        texts: folder of the public texts, relative to the client's own, unless the server delivers
-            them.
-        plugins: files of code that the client may import.
-        deployed: whether the client is a real one, with a secret of its own.
+    ``texts`` is the directory of the public datasets, relative to the client's directory. It is
+    ignored if the server delivers them. A ``deployed`` client derives its noise from a secret.
     """
     return ClientConfig(
         name=name,
@@ -157,19 +149,12 @@ def with_attack(
     labels_config: LabelsConfig,
     source: Federation | PublicSets,
 ) -> ClientConfig:
-    """Return the configuration of a client that makes this attack, and the cost that it reads.
+    """Add an attack (None for an honest client) to a client's configuration.
 
-    A teacher that learns by transport reads the ground cost too.
-
-    Args:
-        config: as an honest client has it.
-        attack: None for an honest client.
-        labels_config: the scenario's table, which says what the ground cost is.
-        source: the data's own positions of the labels.
+    The ground cost is added too if the attack or the teacher's optimal transport loss needs it.
     """
-    if config.teacher.settings.get("loss") != "transport" and (
-        attack is None or attack.kind != "farthest"
-    ):
+    needs_cost = config.teacher.settings.get("loss") == "transport"
+    if not needs_cost and (attack is None or attack.kind != "farthest"):
         return replace(config, adversary=attack)
     spaces = build_label_spaces(labels_config, (), source)
     cost = tuple(map(tuple, spaces[labels_config.geometry].cost.tolist()))
@@ -177,12 +162,12 @@ def with_attack(
 
 
 def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:
-    labels = len(federation.class_names)
+    num_classes = len(federation.class_names)
     return {
         client.name: {
             "num_samples": len(client.train),
             "num_test": len(client.test),
-            "label_counts": np.bincount(client.train.label, minlength=labels).tolist(),
+            "label_counts": np.bincount(client.train.label, minlength=num_classes).tolist(),
             "teacher": scenario.teacher.for_client(index, client.name).model,
         }
         for index, client in enumerate(federation.clients)
@@ -190,7 +175,7 @@ def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, 
 
 
 def environment_info() -> dict[str, object]:
-    """Return what the figures were measured with."""
+    """Return the platform and package versions, for reproducibility."""
     return {
         "python": platform.python_version(),
         "system": platform.system(),
@@ -200,7 +185,7 @@ def environment_info() -> dict[str, object]:
 
 
 def _fine_labels(federation: Federation) -> dict[str, Int64Array]:
-    """Return the transfer rows' domains as numbers, if every row has one."""
+    """Encode the transfer samples' domains as integer labels, if every sample has a domain."""
     domains = federation.transfer.domain
     if not domains or "" in domains:
         return {}

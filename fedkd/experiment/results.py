@@ -1,4 +1,4 @@
-"""Finds students, reports and ledgers among results, and labels texts with a student."""
+"""Locate the students, reports and ledgers in a results directory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd._utils.files import read_json, read_json_or_none
-from fedkd.errors import ModelError, expected, one_of
+from fedkd.errors import ModelError, closest
 from fedkd.models.serialization import check_model_format
 from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.task import task_from_student
@@ -15,17 +15,17 @@ MAX_WARNINGS = 20
 
 
 def predict_texts(run: Path, texts: Sequence[str], method: str | None = None) -> list[str]:
-    """Return what a method's student says of each text, in lines for the terminal.
-
-    ``run`` is a student's folder, a seed's, a configuration's (its first seed) or a scenario's
-    (its newest configuration). Raises :class:`ModelError` where there is no such student.
-    """
+    """Return a student's predictions for texts, formatted for the terminal."""
     student = find_student_dir(run, method)
     return task_from_student(student).format_predictions(student, texts)
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:
-    """Return the folder of a student."""
+    """Locate a method's student. Raise :class:`ModelError` if there is none.
+
+    ``run`` is the directory of a student, a seed, a configuration (its first seed is used) or a
+    scenario (its newest configuration is used).
+    """
     if (run / "fedkd.json").is_file():
         check_model_format(run)
         return run
@@ -34,30 +34,32 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     if (folder / "fedkd.json").is_file():
         return folder
     methods = sorted(read_json(seed.result)["hashes"]["student"])
-    relation = "be a student of this run"
-    raise ModelError(expected("method", method, relation, one_of(str(method), methods)))
+    raise ModelError(
+        "This run has no student for the method $value.",
+        key="method",
+        value=method,
+        suggestion=closest(str(method), methods),
+        hint=f"Available methods: {', '.join(methods)}.",
+    )
 
 
 def find_config_dir(run: Path) -> Path:
-    """Return the directory of a configuration, which holds its report.
-
-    ``run`` is that folder, one below it, or the scenario's above, of which the newest is taken.
-    """
+    """Return the configuration directory for a seed, configuration or scenario (newest run)."""
     return completed_seeds(run)[0].root.parent
 
 
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
-    """Return once what looked odd in the data of any of these seeds, or went wrong; not all."""
-    layouts = [read_json_or_none(seed.manifest) or {} for seed in seeds]
-    texts = [text for layout in layouts for text in layout.get("warnings", ())]
+    """Return the distinct data and runtime warnings of the seeds, up to ``MAX_WARNINGS``."""
+    manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
+    texts = [text for manifest in manifests for text in manifest.get("warnings", ())]
     texts += [text for seed in seeds for text in seed.warnings()]
     distinct = tuple(dict.fromkeys(texts))
     more = len(distinct) - MAX_WARNINGS
-    return (*distinct[:MAX_WARNINGS], *([f"and {more} more, in the report"] if more > 0 else []))
+    return (*distinct[:MAX_WARNINGS], *([f"and {more} more in the report"] if more > 0 else []))
 
 
 def find_ledger_dirs(run: Path) -> list[Path]:
-    """Return the folders with a ledger below ``run``: itself, or every seed's under it."""
+    """Return ``run`` if it contains a ledger, or else the seed directories under it that do."""
     for seed in started_seeds(run):
         seed.check_format()
     if (run / "ledger.jsonl").is_file():

@@ -1,4 +1,4 @@
-"""Runs a scenario on this machine: every seed on the chosen engine, then references and report."""
+"""Simulate a scenario: run each seed, train the baselines and write the report."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from fedkd.task import check_output_dir, check_resumable, get_task
 
 @dataclass(frozen=True)
 class RunResults:
-    """Where the results of a scenario lie.
+    """The output locations of a completed run.
 
     Attributes:
-        folder: that of the configuration, with ``summary.json``.
-        seeds: one folder a seed, with students, ledger and figures (``result.json``).
-        report: the page ``report.html``.
+        folder: Configuration directory, which contains ``summary.json``.
+        seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
+        report: Path of ``report.html``.
     """
 
     folder: Path
@@ -46,20 +46,17 @@ def run_scenario(
     on_message: MessageHook | None = None,
     client_app: ClientApp | None = None,
 ) -> RunResults:
-    """Run every seed that is not done yet, then write ``summary.json`` and ``report.html``.
+    """Run all unfinished seeds, then write ``summary.json`` and ``report.html``.
 
     Args:
-        scenario: what to run.
-        fresh: discard earlier results of the same configuration.
-        log: is given a line for every seed.
-        on_message: sees every message that crosses the boundary (inline engine; for tests).
-        client_app: stands in for the clients' app (for tests).
-
-    Returns:
-        The folder of the configuration, of each seed, and the page.
+        scenario: Scenario to run.
+        fresh: Whether to delete existing results of this configuration instead of resuming.
+        log: Called with a progress line for each seed.
+        on_message: Test hook that observes all messages (inline backend only).
+        client_app: Replacement for the ClientApp, for tests.
 
     Raises:
-        FedkdError: what the user can mend; the same call then goes on from what is complete.
+        FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
     """
     task = get_task(scenario)
     task.check(scenario)
@@ -79,34 +76,32 @@ def _run_seeds(
     on_message: MessageHook | None,
     client_app: ClientApp | None,
 ) -> RunResults:
-    """Run what :func:`run_scenario` has checked; the arguments are the same."""
     task, base = get_task(scenario), scenario.folder()
     folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
     with ExitStack() as engines:
         grid_for: GridFactory | None = None
         for seed, folder in zip(scenario.seeds, folders, strict=True):
-            wanted = scenario.run.baselines
-            if folder.done and (not wanted or task.has_baselines(scenario, folder)):
-                log(f"seed {seed}: complete already")
+            if folder.done and (not scenario.run.baselines or task.has_baselines(scenario, folder)):
+                log(f"seed {seed}: already complete")
                 continue
             log(f"seed {seed}: {folder.root}")
-            before = read_scenario_values(folder.scenario).get("run", {})
-            if folder.done and before.get("baselines") is False:
-                log("         it ran without run.baselines; --fresh measures the teachers too")
+            previous = read_scenario_values(folder.scenario).get("run", {})
+            if folder.done and previous.get("baselines") is False:
+                log("         ran without run.baselines; use --fresh to evaluate the teachers too")
             prepare_run(scenario, seed)
             if not folder.done:
                 grid_for = grid_for or engines.enter_context(
                     open_engine(scenario, on_message, client_app)
                 )
                 run_seed(scenario, seed, grid_for)
-            if wanted:
+            if scenario.run.baselines:
                 with folder.stage("baselines"):
                     task.add_baselines(scenario, seed, folder)
     return RunResults(base, tuple(folders), task.write_report(base))
 
 
 def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
-    """Run one seed: the clients on the grid, the ServerApp in this thread."""
+    """Run the ServerApp for one seed in this thread, with the clients on the given grid."""
     folder = prepare_run(scenario, seed)
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
@@ -117,7 +112,7 @@ def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDir
 def open_engine(
     scenario: Scenario, on_message: MessageHook | None = None, client_app: ClientApp | None = None
 ) -> Iterator[GridFactory]:
-    """Start the scenario's engine and yield what gives the grid of a seed."""
+    """Start the scenario's simulation engine and yield a factory for each seed's grid."""
     if scenario.run.backend == "ray":
         from fedkd.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
 
@@ -131,13 +126,13 @@ def open_engine(
 
 
 def copy_baselines(source: Scenario, target: Scenario, seed: int) -> None:
-    """Copy the reference students of another scenario, if it has trained them already.
+    """Reuse the baselines of ``source`` for ``target`` if they have already been trained.
 
-    They depend on data, clients, student and seed alone, which both scenarios must have in common.
+    Both scenarios must have the same data, clients and student.
     """
-    ready, wanted = RunDirectory(source.folder(seed)), RunDirectory(target.folder(seed))
-    complete = get_task(source).has_baselines(source, ready) and ready.baselines.is_dir()
-    if ready.root != wanted.root and complete and not wanted.baselines.is_dir():
-        partial = wanted.baselines.with_name(".bounds.partial")  # a stopped copy is none
-        shutil.copytree(ready.baselines, partial, dirs_exist_ok=True)
-        partial.rename(wanted.baselines)
+    source_dir, target_dir = RunDirectory(source.folder(seed)), RunDirectory(target.folder(seed))
+    complete = get_task(source).has_baselines(source, source_dir) and source_dir.baselines.is_dir()
+    if source_dir.root != target_dir.root and complete and not target_dir.baselines.is_dir():
+        partial = target_dir.baselines.with_name(".baselines.partial")  # Makes the copy atomic.
+        shutil.copytree(source_dir.baselines, partial, dirs_exist_ok=True)
+        partial.rename(target_dir.baselines)

@@ -1,4 +1,4 @@
-"""A first scenario for somebody's own data: every line that matters, with a reason beside it."""
+"""Generate a commented starter scenario for a user's dataset."""
 
 from __future__ import annotations
 
@@ -14,31 +14,27 @@ from fedkd.report.parts import render_template
 
 SCHEMA_FILE = "fedkd-schema.json"
 DEFAULT_NUM_CLIENTS = 4
-_ORDERS = (
+_ORDINAL_SCALES = (
     ("negative", "neutral", "positive"),
     ("low", "medium", "high"),
     ("awful", "bad", "good", "great"),
     ("bad", "ok", "good"),
     ("never", "rarely", "sometimes", "often", "always"),
 )
-_ORDERED = ("stars", "rating", "score", "grade", "level", "severity", "priority")
+_ORDINAL_COLUMNS = ("stars", "rating", "score", "grade", "level", "severity", "priority")
 _AMOUNT = re.compile(r"(\d+)\s+([^\W\d]+?)s?")  # "1 star", "2 stars"
 _MAX_TRANSFER = 2000
-_FEW_ROWS = 1000
+_SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
-_LINE = 100
+_LINE_WIDTH = 100
 
 
 def scaffold_scenario(
     name: str, source: str, profile: DataProfile, num_clients: int | None = None
 ) -> str:
-    """Return a scenario for a source, as TOML with comments.
+    """Return a commented TOML scenario for the dataset at ``source``.
 
-    Args:
-        name: of the scenario.
-        source: path of the data, from the directory that `fedkd run` will be called from.
-        profile: what the data hold.
-        num_clients: how many; one for each domain, or up to four, when absent.
+    ``source`` is relative to the directory in which `fedkd run` will be called.
     """
     return render_template(
         "scenario.toml.jinja",
@@ -46,20 +42,20 @@ def scaffold_scenario(
         name=name,
         source=source,
         profile=profile,
-        summary=f"{profile.num_samples:,} rows; labels: {describe_labels(profile)}",
-        is_small=profile.num_samples < _FEW_ROWS,
+        summary=f"{profile.num_samples:,} samples; classes: {describe_labels(profile)}",
+        is_small=profile.num_samples < _SMALL_DATASET_SIZE,
         class_names=sort_class_names(profile.class_counts),
         suggest_ordinal=2 < len(profile.class_counts) <= _MAX_SHOWN,
         order=infer_label_order(profile),
         num_clients=num_clients or default_num_clients(profile),
-        transfer_size=_transfer_rows(profile),
-        quote=_text,
+        transfer_size=_transfer_size(profile),
+        quote=_quote,
         comment=_comment,
     )
 
 
 def describe_labels(profile: DataProfile) -> str:
-    """Return the labels in order with their rows, the first of many."""
+    """List the first classes with their sample counts."""
     names = sort_class_names(profile.class_counts)
     shown = [f"{sanitize(name)} ({profile.class_counts[name]:,})" for name in names[:_MAX_SHOWN]]
     more = [f"and {len(names) - _MAX_SHOWN} more"] if len(names) > _MAX_SHOWN else []
@@ -67,48 +63,48 @@ def describe_labels(profile: DataProfile) -> str:
 
 
 def default_num_clients(profile: DataProfile) -> int:
-    """Return a client for each domain, or four; fewer where each would hold next to nothing."""
-    private = profile.num_samples - _transfer_rows(profile)
-    most = max(2, private // (5 * len(profile.class_counts)))
-    return len(profile.domain_counts) or min(DEFAULT_NUM_CLIENTS, most)
+    """Return the number of domains, or else two to four depending on the dataset size."""
+    private = profile.num_samples - _transfer_size(profile)
+    max_clients = max(2, private // (5 * len(profile.class_counts)))
+    return len(profile.domain_counts) or min(DEFAULT_NUM_CLIENTS, max_clients)
 
 
-def _transfer_rows(profile: DataProfile) -> int:
+def _transfer_size(profile: DataProfile) -> int:
     return max(1, min(_MAX_TRANSFER, profile.num_samples // 3))
 
 
 def infer_label_order(profile: DataProfile) -> Sequence[tuple[str, str]] | None:
-    """Return each label with its place on a line; None where labels seem to have no order.
+    """Return (class name, position) pairs if the classes appear to be ordinal, or else None.
 
-    Numbers are an order where the column is called so ("stars"), or where they do not count from 0
-    as numbers of classes do. So are amounts of one thing, such as "1 star" and "2 stars".
+    Numeric labels are ordinal unless they look like class indices (0, 1, ...) and the column name
+    does not suggest a rating. Quantities ("1 star") and common scales ("low") are also ordinal.
     """
     names = sort_class_names(profile.class_counts)
     if len(names) < 3:
         return None
     if all_numeric(names):
-        counted = names == tuple(map(str, range(len(names))))
-        if counted and profile.label.lower() not in _ORDERED:
+        are_indices = names == tuple(map(str, range(len(names))))
+        if are_indices and profile.label.lower() not in _ORDINAL_COLUMNS:
             return None
         return [(name, str(Decimal(name))) for name in names]
     amounts = [m.groups() for name in names if (m := _AMOUNT.fullmatch(name.lower()))]
-    if len(amounts) == len(names) and len({thing for _, thing in amounts}) == 1:
-        line = [(name, str(int(number))) for name, (number, _) in zip(names, amounts, strict=True)]
-        return sorted(line, key=lambda place: int(place[1]))
-    known = {name.lower(): name for name in names}
-    for order in _ORDERS:
-        if set(known) <= set(order):
-            places = [word for word in order if word in known]
-            return [(known[word], str(place)) for place, word in enumerate(places)]
+    if len(amounts) == len(names) and len({unit for _, unit in amounts}) == 1:
+        pairs = [(name, str(int(count))) for name, (count, _) in zip(names, amounts, strict=True)]
+        return sorted(pairs, key=lambda pair: int(pair[1]))
+    by_lowercase = {name.lower(): name for name in names}
+    for order in _ORDINAL_SCALES:
+        if set(by_lowercase) <= set(order):
+            levels = [word for word in order if word in by_lowercase]
+            return [(by_lowercase[word], str(index)) for index, word in enumerate(levels)]
     return None
 
 
 def _comment(text: str) -> str:
-    """Return a comment on one line, the end of a long one cut."""
+    """Format a one-line TOML comment, truncating long text."""
     line = f"# {sanitize(' '.join(text.split()))}"
-    return line if len(line) <= _LINE else f"{line[: _LINE - 1]}…"
+    return line if len(line) <= _LINE_WIDTH else f"{line[: _LINE_WIDTH - 1]}…"
 
 
-def _text(value: str) -> str:
-    """Return a TOML string; JSON escapes what TOML does, but for one sign."""
+def _quote(value: str) -> str:
+    """Quote a TOML string. JSON escapes the same characters, except DEL."""
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,4 +1,4 @@
-"""The keys of finished runs' scenarios, flat, so that runs can be told apart by them."""
+"""Flatten and diff the scenario settings of runs."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from typing import Any
 from fedkd._utils.files import read_text_or_none
 
 _ABSENT = "absent"
-_SAME_RESULTS = ("name", "seeds", "run", "sweep")  # tables and keys that change no figure
+_IGNORED_KEYS = ("name", "seeds", "run", "sweep")  # These do not affect the metrics.
 
 
 @dataclass(frozen=True)
 class SettingDiff:
-    """A key of the scenario in which runs differ, with its value in each of them."""
+    """A scenario key that differs between runs, with its value in each run."""
 
     key: str
     values: tuple[str, ...]
 
 
 def read_scenario_values(file: Path) -> dict[str, Any]:
-    """Return what a ``scenario.toml`` holds; nothing where it is missing or damaged."""
+    """Parse a ``scenario.toml``, returning an empty dict if it is missing or corrupt."""
     try:
         return tomllib.loads(read_text_or_none(file) or "")
     except tomllib.TOMLDecodeError:
@@ -32,20 +32,20 @@ def read_scenario_values(file: Path) -> dict[str, Any]:
 
 
 def flatten_settings(scenario: Mapping[str, Any]) -> dict[str, str]:
-    """Return the keys that can change a result as ``fedkd run --set`` takes them."""
-    keys = flatten_keys({k: v for k, v in scenario.items() if k not in _SAME_RESULTS})
+    """Return the settings that can affect results, as dotted keys with JSON-encoded values."""
+    keys = flatten_keys({k: v for k, v in scenario.items() if k not in _IGNORED_KEYS})
     return {key: json.dumps(value, ensure_ascii=False, default=str) for key, value in keys}
 
 
 def diff_settings(scenarios: Sequence[Mapping[str, str]]) -> tuple[SettingDiff, ...]:
-    """Return every key that does not say the same in all scenarios, which are flat."""
+    """Return the keys whose values differ between flattened scenarios."""
     keys = dict.fromkeys(key for scenario in scenarios for key in scenario)
     values = {key: tuple(scenario.get(key, _ABSENT) for scenario in scenarios) for key in keys}
-    return tuple(SettingDiff(key, own) for key, own in values.items() if len(set(own)) > 1)
+    return tuple(SettingDiff(key, row) for key, row in values.items() if len(set(row)) > 1)
 
 
 def flatten_keys(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield every value of nested tables with its whole key, such as ``method.0.weights``."""
+    """Yield each leaf of nested tables with its dotted key, such as ``method.0.weights``."""
     items: Sequence[tuple[object, Any]] = ()
     if isinstance(value, dict):
         items = tuple(value.items())

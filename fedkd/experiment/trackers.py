@@ -1,7 +1,7 @@
-"""Finished runs as records of MLflow, TensorBoard and Weights & Biases: files, and no network.
+"""Export completed runs to local MLflow, TensorBoard and Weights & Biases files.
 
-Each student of each seed is one record, with the scenario's keys, its measures, and its loss epoch
-by epoch; exported again, it is the same one. The packages are extras, which no run needs.
+Each student and seed becomes one tracker run with its settings, metrics and validation losses.
+Exporting again creates no duplicates. The trackers are optional dependencies, used offline.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -20,19 +20,19 @@ from fedkd.experiment.settings import flatten_settings, read_scenario_values
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.summary import Summary
 
-_LONGEST_VALUE = 500  # of a parameter in MLflow's tables
+_MAX_PARAM_LENGTH = 500
 
 
 @dataclass(frozen=True)
 class StudentRecord:
-    """One student of one seed, as trackers keep it.
+    """The data logged to an experiment tracker for one student and seed.
 
     Attributes:
-        name: the student's and the seed's.
-        group: scenario and configuration.
-        settings: the scenario's keys as text, method and seed among them.
-        metrics: its figures, by the names in ``summary.json``.
-        losses: held-out loss of each epoch; empty where it was not written down.
+        name: Run name, built from the student's name and the seed.
+        group: Scenario name and configuration hash.
+        settings: Flattened scenario settings, including the student and seed.
+        metrics: Test metrics, named as in ``summary.json``.
+        losses: Validation loss per epoch, or empty if it was not recorded.
     """
 
     name: str
@@ -43,24 +43,23 @@ class StudentRecord:
 
 
 def student_records(folder: Path, metrics: Summary) -> tuple[StudentRecord, ...]:
-    """Return every student of every finished seed in a configuration's folder."""
-    return tuple(_records(folder, metrics))
-
-
-def _records(folder: Path, metrics: Summary) -> Iterator[StudentRecord]:
-    for place, result in enumerate(load_results(folder)):
+    """Return a record for each student and completed seed in a configuration directory."""
+    records = []
+    for index, result in enumerate(load_results(folder)):
         settings = flatten_settings(read_scenario_values(result.folder.scenario))
         for model in metrics.models:
             if not model.is_method:
                 continue
-            values = {name: measured.values[place] for name, measured in model.metrics.items()}
-            yield StudentRecord(
+            values = {name: metric.values[index] for name, metric in model.metrics.items()}
+            record = StudentRecord(
                 name=f"{slugify(model.name)}-seed-{result.seed}",
                 group=f"{metrics.scenario}/{folder.name}",
                 settings={**settings, "student": model.name, "seed": str(result.seed)},
                 metrics={name: value for name, value in values.items() if value is not None},
                 losses=_losses(result, model.name),
             )
+            records.append(record)
+    return tuple(records)
 
 
 def _losses(result: SeedResult, student: str) -> tuple[float, ...]:
@@ -69,13 +68,13 @@ def _losses(result: SeedResult, student: str) -> tuple[float, ...]:
 
 
 def write_tensorboard(records: Sequence[StudentRecord], folder: Path) -> str:
-    """Write event files, a folder a student; return how they are looked at."""
+    """Write one TensorBoard event directory per record and return the command to view them."""
     import_optional("tensorboard", "tensorboard")
-    from torch.utils.tensorboard import SummaryWriter  # noqa: PLC0415  # an extra
+    from torch.utils.tensorboard import SummaryWriter  # noqa: PLC0415  # Optional dependency.
 
     for record in records:
-        for older in (folder / record.name).glob("events.*"):
-            older.unlink()
+        for stale in (folder / record.name).glob("events.*"):
+            stale.unlink()
         with SummaryWriter(str(folder / record.name)) as writer:
             for epoch, loss in enumerate(record.losses):
                 writer.add_scalar("val_loss", loss, epoch)
@@ -84,25 +83,25 @@ def write_tensorboard(records: Sequence[StudentRecord], folder: Path) -> str:
 
 
 def write_mlflow(records: Sequence[StudentRecord], folder: Path) -> str:
-    """Write MLflow's database, an experiment a configuration; return how it is looked at."""
+    """Write one MLflow experiment per configuration and return the command to view it."""
     os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")
     mlflow = import_optional("mlflow", "mlflow")
-    import_optional("alembic", "mlflow")  # without it MLflow has no database
+    import_optional("alembic", "mlflow")  # Required by MLflow's SQL store.
     logging.getLogger("mlflow").setLevel(logging.WARNING)
     folder.mkdir(parents=True, exist_ok=True)
     store = f"sqlite:///{folder / 'mlflow.db'}"
     client = mlflow.MlflowClient(tracking_uri=store)
     for record in records:
-        known = client.get_experiment_by_name(record.group)
-        experiment = known.experiment_id if known else client.create_experiment(record.group)
+        existing = client.get_experiment_by_name(record.group)
+        experiment = existing.experiment_id if existing else client.create_experiment(record.group)
         if client.search_runs([experiment], f"run_name = '{record.name}'"):
-            continue  # the same configuration and seed give the same figures
+            continue  # Already exported, and runs are deterministic.
         run = client.create_run(experiment, run_name=record.name).info.run_id
         entities, now = mlflow.entities, int(1000 * time.time())
         losses = enumerate(record.losses)
         client.log_batch(
             run,
-            params=[entities.Param(k, v[:_LONGEST_VALUE]) for k, v in record.settings.items()],
+            params=[entities.Param(k, v[:_MAX_PARAM_LENGTH]) for k, v in record.settings.items()],
             metrics=[
                 *(entities.Metric(name, value, now, 0) for name, value in record.metrics.items()),
                 *(entities.Metric("val_loss", loss, now, epoch) for epoch, loss in losses),
@@ -113,7 +112,7 @@ def write_mlflow(records: Sequence[StudentRecord], folder: Path) -> str:
 
 
 def write_wandb(records: Sequence[StudentRecord], folder: Path) -> str:
-    """Write offline runs of Weights & Biases; return how they are sent, which only users do."""
+    """Write offline Weights & Biases runs and return the command to upload them."""
     os.environ.setdefault("WANDB_ERROR_REPORTING", "false")
     wandb = import_optional("wandb", "wandb")
     folder.mkdir(parents=True, exist_ok=True)

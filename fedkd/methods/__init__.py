@@ -1,23 +1,17 @@
-"""Distillation methods: one file each, found by name."""
+"""Distillation methods and their registry."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Targets
 from fedkd.registry import Registry
 from fedkd.run_directory import check_student_names
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import MethodSpec
 
-__all__ = [
-    "METHODS",
-    "Method",
-    "Targets",
-    "needs_bias",
-    "parse_methods",
-]
+__all__ = ["METHODS", "Method", "Targets", "needs_bias", "parse_methods"]
 
 
 METHODS = Registry(
@@ -43,30 +37,30 @@ METHODS = Registry(
 
 
 def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
-    """Return the methods a scenario lists, in order.
-
-    Raises :class:`ScenarioError` for an unknown name, key or value, and for two methods with the
-    same key.
-    """
+    """Validate a scenario's ``[[method]]`` tables and return the methods in order."""
     methods: list[Method] = []
-    for number, spec in enumerate(specs):
-        path = f"method.{number}"
+    for index, spec in enumerate(specs):
+        path = f"method.{index}"
         if spec.name == "topics":
-            remedy = "a [topics] table, on backend inline or ray"
-            raise ScenarioError(expected(f"{path}.name", spec.name, "be a known method", remedy))
+            raise ScenarioError(
+                "$key is $value, which requires a [topics] table.",
+                key=f"{path}.name",
+                value=spec.name,
+                hint="Add the table or choose a classification method.",
+            )
         methods.append(METHODS.parse(spec.model_dump(), path))
     check_student_names([method.key for method in methods])
     return tuple(methods)
 
 
 def aggregation_key_path(method: Method, index: int, key: str) -> str:
-    """Return the path of a key of ``[aggregation]`` as it holds for one method, by its number."""
-    own = method.aggregation is not None and key in method.aggregation.model_fields_set
-    return f"method.{index}.aggregation.{key}" if own else f"aggregation.{key}"
+    """Return the path of the aggregation key in effect for a method, for error messages."""
+    overridden = method.aggregation is not None and key in method.aggregation.model_fields_set
+    return f"method.{index}.aggregation.{key}" if overridden else f"aggregation.{key}"
 
 
 def needs_bias(methods: Sequence[Method], settings: AggregationConfig) -> bool:
-    """Return whether any method weighs or corrects the teachers by their answer to random text."""
+    """Return whether any method needs bias vectors (teacher predictions on random text)."""
     return any(
         method.weights == "bias"
         or settings.for_method(method.aggregation).prior_correction == "bias"

@@ -1,6 +1,6 @@
-"""What a distillation method is: a way to make targets, and a loss against them.
+"""Base class of distillation methods, which define the student's targets and loss.
 
-A method is one class. This one can be pasted as it stands into a file, ``majority.py``::
+To add a method, subclass :class:`Method`. For example, save this as ``majority.py``::
 
     from typing import Annotated, Literal
 
@@ -20,17 +20,18 @@ A method is one class. This one can be pasted as it stands into a file, ``majori
         smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.1
 
         def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-            shares = []
+            num_classes, chunks = predictions.num_classes, []
             for probs, weights in self.iter_chunks(predictions):
-                votes = np.eye(predictions.num_classes)[probs.argmax(axis=2)]  # (teachers, rows, labels)
-                shares.append(weighted_sum(weights, votes))
-            return Targets((1 - self.smoothing) * concat_chunks(shares) + self.smoothing / predictions.num_classes)
+                votes = np.eye(num_classes)[probs.argmax(axis=2)]  # one-hot, shaped like probs
+                chunks.append(weighted_sum(weights, votes))
+            fractions = concat_chunks(chunks)
+            return Targets((1 - self.smoothing) * fractions + self.smoothing / num_classes)
 
         def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
             errors = torch.softmax(logits, dim=1) - targets.probs[indices]
-            return errors.square().sum(dim=1).mean()  # Brier's score
+            return errors.square().sum(dim=1).mean()  # Brier score
 
-Without ``loss`` it would be cross-entropy to the targets. A scenario uses it with ::
+``loss`` is optional and defaults to cross-entropy. Use the method in a scenario with ::
 
     plugins = ["majority.py"]
 
@@ -55,7 +56,7 @@ from torch.nn import functional
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.errors import expected
+from fedkd.errors import ArgumentError
 from fedkd.models.base import Classifier
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
@@ -67,17 +68,20 @@ from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.transport.ground_cost import LabelSpace
 
+WEIGHTS_DESCRIPTION = (
+    "Weighting of the teachers' predictions: equal (`uniform`), by training set size (`size`), "
+    "or by a per-sample confidence score (all other values)."
+)
+
 
 @dataclass(frozen=True)
 class Targets:
-    """What a student learns from, row i for transfer row i.
-
-    A method whose loss reads more than one distribution a row extends this class.
+    """The student's training targets on the transfer set. Subclass it if a loss needs more data.
 
     Attributes:
-        probs: what all teachers answer together, (rows, labels) float32.
-        layout: how many outputs of the student stand for a label.
-        notes: what the user should know about these targets.
+        probs: Aggregated teacher probabilities, float32, shape (num_samples, num_classes).
+        layout: Mapping from the student's outputs to classes.
+        notes: Warnings raised while building the targets.
     """
 
     probs: Tensor
@@ -86,11 +90,11 @@ class Targets:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What to tell the user once the student is trained."""
+        """Warnings to report after the student is trained."""
         return self.notes
 
     def to(self, device: torch.device) -> Self:
-        """Return the same targets with their tensors where the student's logits are."""
+        """Return a copy with all tensor fields moved to ``device``."""
         values: dict[str, Any] = {f.name: getattr(self, f.name) for f in fields(self)}
         for name, value in values.items():
             values[name] = value.to(device) if isinstance(value, torch.Tensor) else value
@@ -98,49 +102,50 @@ class Targets:
 
 
 class Method(BaseConfig):
-    """One ``[[method]]`` of a scenario, validated; its fields are the keys of that table.
-
-    ``normalize_weights = false`` is what KNOT's published code does.
-    """
+    """A distillation method. Its fields are the keys of a scenario's ``[[method]]`` table."""
 
     name: str
-    weights: WeightingScheme = Field("size", description="how much each teacher counts on a row")
-    normalize_weights: bool = Field(True, description="make a row's weights sum to one")
+    weights: WeightingScheme = Field("size", description=WEIGHTS_DESCRIPTION)
+    normalize_weights: bool = Field(
+        True,
+        description="Normalize the teacher weights to sum to 1 on each sample. KNOT's reference "
+        "implementation does not.",
+    )
     display_name: str | None = Field(
-        None, description="name in results, instead of one made from keys"
+        None, description="Name of this method in results. By default, derived from its settings."
     )
     aggregation: AggregationConfig | None = Field(
-        None, description="keys of [aggregation] that differ for this method"
+        None, description="Overrides of the `[aggregation]` settings for this method."
     )
 
     @abstractmethod
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-        """Return the targets of every transfer row.
+        """Build the student's targets for the whole transfer set.
 
         Args:
-            predictions: the teachers' answers, to be read in blocks: they may be larger than memory.
-            space: the labels and the ground cost between them, in :attr:`label_geometry`.
+            predictions: Teacher predictions. Read them in chunks, as they may not fit in memory.
+            space: Class names and the ground cost, built with :attr:`label_geometry`.
         """
 
     def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array | None:
-        """Return what all teachers together answer, (rows, labels): the consensus in the targets.
+        """Return the teacher ensemble's probabilities, shape (num_samples, num_classes).
 
-        It is asked for the test set, where clients release probabilities and answer no follow-up
-        question. None for a method that needs more, unless it replaces this.
+        This is also called on the test set, where clients only release probabilities. By default it
+        therefore returns None if the method needs anything else.
         """
         if self.release_kinds != ("probabilities",) or self.follow_up_queries(predictions, space):
             return None
-        # What is measured and sent down as a digest has to be probabilities.
+        # Evaluation and co-distillation need normalized probabilities.
         method = self.model_copy(update={"normalize_weights": True})
         return method.build_targets(predictions, space).probs.numpy()
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the scalar loss of a batch: cross-entropy, unless a method has its own.
+        """Compute the scalar loss of a batch. The default is cross-entropy to ``targets.probs``.
 
         Args:
-            logits: the student's outputs, (batch, outputs), float32 or float64.
-            targets: what :meth:`build_targets` returned, on the device of the logits.
-            indices: which transfer rows the batch holds, (batch,) int64, on the CPU.
+            logits: Student outputs, float32 or float64, shape (batch_size, num_outputs).
+            targets: Result of :meth:`build_targets`, on the device of ``logits``.
+            indices: Transfer set indices of the batch, int64 on the CPU, shape (batch_size,).
         """
         check_logits(logits, targets)
         return cross_entropy(logits, targets.probs[indices])
@@ -148,114 +153,113 @@ class Method(BaseConfig):
     def iter_chunks(
         self, predictions: TeacherPredictions
     ) -> Iterator[tuple[Float32Array, Float32Array]]:
-        """Yield probabilities (teachers, rows, labels) and weights (teachers, rows), in order."""
+        """Yield ``(probs, weights)`` chunks. See :func:`fedkd.aggregation.chunks.iter_chunks`."""
         return iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
 
     @property
     def key(self) -> str:
-        """The name under which results are kept, unique within a scenario."""
+        """Name of this method in results, unique within a scenario."""
         if self.display_name or self.aggregation is None:
             return self.display_name or self.default_key
-        differences = self.aggregation.model_dump(exclude_unset=True).items()
-        return "/".join((self.default_key, *(f"{key}-{value}" for key, value in differences)))
+        overrides = self.aggregation.model_dump(exclude_unset=True).items()
+        return "/".join((self.default_key, *(f"{key}-{value}" for key, value in overrides)))
 
     @property
     def default_key(self) -> str:
-        """The name and the weights, if those are not the default."""
+        """Default result name: the method name and any non-default weighting scheme."""
         return self.name if self.weights == "size" else f"{self.name}/{self.weights}"
 
     @property
     def label_geometry(self) -> Geometry | None:
-        """The geometry of the ground cost that it needs; None takes the scenario's."""
+        """Ground cost geometry for this method, or None to use ``labels.geometry``."""
         return None
 
     @property
     def uses_ground_cost(self) -> bool:
-        """Whether it matters to it how far apart labels are, as it does to transport."""
+        """Whether the method uses the ground cost between classes."""
         return self.label_geometry is not None
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
-        """The settings among which held-out transfer rows choose; usually itself alone."""
+        """Hyperparameter variants to compare on a validation split of the transfer set."""
         return (self,)
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """Why the weighted mean Σ_k w_k p_k does not suffice; None where it does."""
-        return "it reads the answer of each teacher"
+        """The reason secure aggregation is unsupported, or None if a weighted mean suffices."""
+        return "it needs each teacher's individual predictions"
 
     @property
     def min_components(self) -> int:
-        """How many principal axes the server looks for in the embeddings that teachers send."""
+        """Number of principal components that the server extracts from teacher embeddings."""
         return 1
 
     @property
     def uses_teacher_mean(self) -> bool:
-        """Whether the teachers' mean is what it learns from; a robust center can replace that."""
+        """Whether the targets are a mean of the teachers, which robust aggregation can replace."""
         return True
 
     @property
     def one_output_per_class(self) -> bool:
-        """Whether its student is like any classifier, and can begin as one that was trained."""
+        """Whether the student has one output per class, as warm starting requires."""
         return True
 
     @property
     def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """The kinds of release that it needs from every teacher, probabilities first."""
+        """Kinds of output that each teacher must release, starting with probabilities."""
         return ("probabilities",)
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """What :meth:`follow_up_queries` will ask, as far as it is known before any answer."""
+        """Kind and settings of each of the :meth:`follow_up_queries`, known before the run."""
         return ()
 
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Return what else to ask the clients, once their probabilities are in the intake."""
+        """Return additional queries to send after the teachers' probabilities have arrived."""
         return ()
 
     def auxiliary_module(
         self, predictions: TeacherPredictions, space: LabelSpace, student: Classifier
     ) -> nn.Module | None:
-        """Return what is trained along with the student and thrown away; usually nothing.
+        """Return an optional loss module that is trained with the student and then discarded.
 
-        The module maps the input of the student's last layer (batch, width) and row numbers
-        (batch,) to a scalar that is added to the loss.
+        The module maps the input of the student's last layer, shape (batch_size, hidden_size), and
+        the batch's transfer set indices to a scalar that is added to the loss.
         """
         return None
 
     @property
     def pretrain_auxiliary(self) -> bool:
-        """Whether the auxiliary module is trained first, by itself, and the loss after it."""
+        """Whether to train in two stages, first on the auxiliary loss, then on the main loss."""
         return False
 
 
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:
-    """Return consecutive blocks (rows, ...) as one float32 tensor."""
-    return torch.from_numpy(np.concatenate([block.astype(np.float32) for block in chunks]))
+    """Concatenate arrays along the first axis into one float32 tensor."""
+    return torch.from_numpy(np.concatenate([chunk.astype(np.float32) for chunk in chunks]))
 
 
 def check_logits(logits: Tensor, targets: Targets) -> None:
-    """Raise ValueError unless ``logits`` are float32 or float64 (batch, outputs)."""
-    outputs = targets.layout.num_outputs(targets.probs.shape[1])
-    if logits.dim() != 2 or logits.shape[1] != outputs:
-        raise ValueError(
-            expected(
-                "logits.shape",
-                tuple(logits.shape),
-                f"be (batch, {outputs})",
-                "a student with as many outputs",
-            )
+    """Raise ``ValueError`` unless ``logits`` has a valid shape and dtype for ``targets``."""
+    num_outputs = targets.layout.num_outputs(targets.probs.shape[1])
+    if logits.dim() != 2 or logits.shape[1] != num_outputs:
+        raise ArgumentError(
+            f"$key must be (batch_size, {num_outputs}), got $value.",
+            key="logits.shape",
+            value=tuple(logits.shape),
         )
     if logits.dtype not in (torch.float32, torch.float64):
-        raise ValueError(
-            expected("logits.dtype", str(logits.dtype), "be float32 or float64", "logits.float()")
+        raise ArgumentError(
+            "$key must be float32 or float64, got $value.",
+            key="logits.dtype",
+            value=str(logits.dtype),
         )
 
 
 def cross_entropy(logits: Tensor, probs: Tensor) -> Tensor:
-    """Return the batch mean of −Σ_c p_c log s_c; 0 for an empty batch."""
+    """Return the mean cross-entropy to the soft labels ``probs``, or 0 for an empty batch."""
     if not len(logits):
         return logits.sum()
     return functional.cross_entropy(logits, probs.to(logits.dtype))

@@ -1,4 +1,4 @@
-"""The methods that optimal transport is compared with; none reads the ground cost."""
+"""Baseline distillation methods that do not use a ground cost."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedkd.aggregation.chunks import weighted_sum
 from fedkd.aggregation.means import geometric_mean, mixture
-from fedkd.errors import expected
+from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Targets, check_logits, concat_chunks, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -20,29 +20,29 @@ from fedkd.transport.ground_cost import LabelSpace
 
 
 class CrossEntropy(Method):
-    """−Σ_c p̄_c log s_c with p̄ = Σ_k w_k p_k (Guha et al. 2019, with weights)."""
+    """Cross-entropy to the weighted mean of the teachers' probabilities (Guha et al., 2019)."""
 
     name: Literal["cross-entropy"] = "cross-entropy"
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """None: the mixture is all it reads."""
+        """Always None, because the weighted mean of the teachers suffices."""
         return None
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-        """Return the mixture of the teachers."""
+        """Use the weighted mean of the teachers' probabilities as targets."""
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
         return Targets(torch.from_numpy(probs))
 
 
 @dataclass(frozen=True, kw_only=True)
 class DivergenceTargets(Targets):
-    """The sums over teachers of which the symmetric divergence is made, all float32.
+    """Precomputed float32 sums over teachers k for the symmetric KL divergence.
 
     Attributes:
-        log_probs: Σ_k w_k log p_k, (rows, labels).
-        total_weight: Σ_k w_k, (rows, 1).
-        constant: Σ_k w_k Σ_c p_kc log p_kc, (rows,).
+        log_probs: Σ_k w_k log p_k, shape (num_samples, num_classes).
+        total_weight: Σ_k w_k, shape (num_samples, 1).
+        constant: Σ_k w_k Σ_c p_kc log p_kc, shape (num_samples,).
     """
 
     log_probs: Tensor
@@ -51,27 +51,27 @@ class DivergenceTargets(Targets):
 
 
 class SymmetricKL(Method):
-    """Σ_k w_k ½ Σ_c (s_c − p_kc)(log s_c − log p_kc), the entropy baseline of Bhardwaj et al.
+    """Symmetric KL divergence to each teacher, the entropy baseline of Bhardwaj et al. (2022).
 
-    The sum over teachers is taken once, in the targets: with W = Σ_k w_k and L = Σ_k w_k log p_k
-    it is ½ (Σ_c (W s_c − p̄_c) log s_c − s_c L_c + Σ_k w_k p_kc log p_kc).
+    The loss is Σ_k w_k ½ Σ_c (s_c − p_kc)(log s_c − log p_kc) for student s and teachers p_k. It
+    is expanded so that the sums over teachers are computed once, in :class:`DivergenceTargets`.
     """
 
     name: Literal["symmetric-kl"] = "symmetric-kl"
 
     @property
     def uses_teacher_mean(self) -> bool:
-        """It is as near as possible to each teacher."""
+        """Always False, because the loss compares the student with each teacher."""
         return False
 
     def build_targets(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> DivergenceTargets:
-        """Return the mixture and the other sums over teachers."""
-        blocks = []
+        """Precompute the weighted sums over teachers that the loss needs."""
+        chunks = []
         for probs, weights in self.iter_chunks(predictions):
             logs = np.log(probs)
-            blocks.append(
+            chunks.append(
                 (
                     weighted_sum(weights, probs),
                     weighted_sum(weights, logs),
@@ -79,7 +79,7 @@ class SymmetricKL(Method):
                     weighted_sum(weights, probs * logs).sum(axis=1),
                 )
             )
-        mean, log_probs, total, constant = map(concat_chunks, zip(*blocks, strict=True))
+        mean, log_probs, total, constant = map(concat_chunks, zip(*chunks, strict=True))
         return DivergenceTargets(
             probs=mean, log_probs=log_probs, total_weight=total, constant=constant
         )
@@ -92,39 +92,35 @@ class SymmetricKL(Method):
             return logits.sum()
         log_student = torch.log_softmax(logits, dim=1)
         student = log_student.exp()
-        divergence = (
-            targets.total_weight[indices] * student - targets.probs[indices]
-        ) * log_student
-        divergence = divergence - student * targets.log_probs[indices]
+        difference = targets.total_weight[indices] * student - targets.probs[indices]
+        divergence = difference * log_student - student * targets.log_probs[indices]
         return (divergence.sum() + targets.constant[indices].sum()) / (2 * len(logits))
 
 
 class AveragingMethod(Method):
-    """A method against one average of the teachers, for which their weights must sum to one."""
+    """Base class for methods that average the teachers and therefore need normalized weights."""
 
     @model_validator(mode="after")
     def _check_weights_sum_to_one(self) -> Self:
         if not self.normalize_weights:
-            raise ValueError(
-                expected(
-                    "normalize_weights",
-                    False,
-                    f"be true for {self.name!r}",
-                    "normalize_weights = true, or name = 'cross-entropy'",
-                )
+            raise ScenarioError(
+                f"$key must be true for the method {self.name!r}.",
+                key="normalize_weights",
+                value=False,
+                hint="Remove the key, or use the method 'cross-entropy'.",
             )
         return self
 
 
 class LogitAverage(AveragingMethod):
-    """T² · cross-entropy at temperature T to softmax(Σ_k w_k log p_k / T) (Lin et al. 2020).
+    """FedDF: distillation from the weighted mean of the teachers' logits (Lin et al., 2020).
 
-    At T = 1 the target is the normalized geometric mean Π_k p_k^{w_k}. Equal to FedDF's
-    T² KL(target ‖ student) up to the target's entropy, which has no gradient.
+    The loss is T² times the cross-entropy at temperature T to softmax(Σ_k w_k log p_k / T). It
+    differs from the paper's T² KL(target ‖ student) only by a constant.
     """
 
     name: Literal["logit-average"] = "logit-average"
-    temperature: PositiveFloat = Field(1.0, description="T of targets and student")
+    temperature: PositiveFloat = Field(1.0, description="Softmax temperature for distillation.")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         """Return the geometric mean of the teachers at temperature T."""
@@ -140,14 +136,16 @@ class LogitAverage(AveragingMethod):
 
 
 class SharpenedAverage(AveragingMethod):
-    """Cross-entropy to softmax(Σ_k w_k p_k / T), entropy reduction (Itahara et al. 2021)."""
+    """DS-FL: cross-entropy to a sharpened mean softmax(Σ_k w_k p_k / T) (Itahara et al., 2021)."""
 
     name: Literal["sharpened-average"] = "sharpened-average"
-    temperature: PositiveFloat = Field(0.1, description="T of the targets; smaller is sharper")
+    temperature: PositiveFloat = Field(
+        0.1, description="Temperature of entropy reduction aggregation (ERA). Lower is sharper."
+    )
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """None: the mixture is all it reads."""
+        """Always None, because the weighted mean of the teachers suffices."""
         return None
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:

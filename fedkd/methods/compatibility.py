@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method
 from fedkd.scenario.adversaries import AdversaryConfig
 from fedkd.scenario.aggregation import AggregationConfig
@@ -17,23 +17,22 @@ Setting = Literal[
 ]
 # How each setting is described in error messages.
 _SETTINGS: Mapping[Setting, str] = {
-    "secure aggregation": "secure_aggregation",
-    "noisy-probabilities": "noise on every answer",
-    "noisy-labels": "a mechanism that releases labels alone",
-    "each teacher": "a method that learns from each teacher",
-    "topics": "[topics]",
+    "secure aggregation": "secure aggregation",
+    "noisy-probabilities": "a privacy mechanism that adds noise to predictions",
+    "noisy-labels": "a privacy mechanism that only releases labels",
+    "each teacher": "a method that uses each teacher's individual predictions",
+    "topics": "topic models",
 }
 
 
 @dataclass(frozen=True)
 class CompatibilityRule:
-    """Some values of a key, and why they do not go together with some settings.
+    """The settings that conflict with certain values of a key.
 
     Attributes:
-        key: in ``[aggregation]``, or "adversary".
-        values: that the obstacles are about. Empty for all but the default.
-        conflicts: a few words for each setting in which these values mean nothing or give
-            something away.
+        key: A key of ``[aggregation]``, or "adversary".
+        values: Values that the rule applies to. If empty, it applies whenever the option is on.
+        conflicts: The reason for the conflict with each setting, shown in error messages.
     """
 
     key: str
@@ -41,104 +40,97 @@ class CompatibilityRule:
     conflicts: Mapping[Setting, str]
 
 
-_ONE_SUM = "the server sees one sum"
-_ALONE = "it would leave a client alone"
-_NO_LABELS = "words are no labels"
-_NOT_COVERED = "the noise covers labels alone"
-_FOR_THE_MEAN = "there is no mean to replace"
+_SUM_ONLY = "the server only sees the sum of the predictions"
+_REVEALS_CLIENT = "it would reveal an individual client's statistics"
+_NO_CLASSES = "it only applies to classification"
+_UNPROTECTED = "the mechanism does not protect the additional statistics"
+_NO_MEAN = "the method has no mean to replace"
 COMPATIBILITY_RULES = (
-    CompatibilityRule("prior_correction", ("mean-prediction",), {"topics": _NO_LABELS}),
+    CompatibilityRule("prior_correction", ("mean-prediction",), {"topics": _NO_CLASSES}),
     CompatibilityRule(
         "prior_correction",
         ("bias",),
-        {"secure aggregation": _ALONE, "noisy-labels": _NOT_COVERED, "topics": _NO_LABELS},
+        {
+            "secure aggregation": _REVEALS_CLIENT,
+            "noisy-labels": _UNPROTECTED,
+            "topics": _NO_CLASSES,
+        },
     ),
-    CompatibilityRule("prior_strength", ("tuned",), {"topics": _NO_LABELS}),
+    CompatibilityRule("prior_strength", ("tuned",), {"topics": _NO_CLASSES}),
     CompatibilityRule(
         "abstain",
         ("density-ratio",),
         {
-            "secure aggregation": _ALONE,
-            "noisy-probabilities": "no noise covers the ratios",
-            "noisy-labels": _NOT_COVERED,
-            "topics": "weights = 'likelihood' does it",
+            "secure aggregation": _REVEALS_CLIENT,
+            "noisy-probabilities": _UNPROTECTED,
+            "noisy-labels": _UNPROTECTED,
+            "topics": "they use `weights = 'likelihood'` instead",
         },
     ),
     CompatibilityRule(
         "robust",
         ("median", "trimmed-mean", "geometric-median"),
-        {"secure aggregation": _ONE_SUM, "each teacher": _FOR_THE_MEAN, "topics": _NO_LABELS},
+        {"secure aggregation": _SUM_ONLY, "each teacher": _NO_MEAN, "topics": _NO_CLASSES},
     ),
     CompatibilityRule(
-        "robust", ("agreement", "expguard"), {"secure aggregation": _ONE_SUM, "topics": _NO_LABELS}
+        "robust",
+        ("agreement", "expguard"),
+        {"secure aggregation": _SUM_ONLY, "topics": _NO_CLASSES},
     ),
-    CompatibilityRule("max_client_weight", (), {"secure aggregation": "clients weigh themselves"}),
-    CompatibilityRule("adversary", (), {"topics": _NO_LABELS}),
+    CompatibilityRule("max_client_weight", (), {"secure aggregation": _SUM_ONLY}),
+    CompatibilityRule("adversary", (), {"topics": _NO_CLASSES}),
 )
 
 
 def check_compatibility(
     methods: Sequence[Method],
-    targets: AggregationConfig,
+    aggregation: AggregationConfig,
     privacy: PrivacyConfig | None,
     adversaries: Sequence[AdversaryConfig],
     *,
     topics: bool = False,
 ) -> None:
-    """Refuse what a scenario asks for and cannot have; a default that means nothing is left alone.
-
-    Args:
-        methods: those of the scenario, none for topic models.
-        targets: its ``[aggregation]``.
-        privacy: its ``[privacy]``.
-        adversaries: its ``[[adversary]]``.
-        topics: whether the clients have topic models.
-    Raises:
-        ScenarioError: naming the key and why.
-    """
+    """Raise :class:`ScenarioError` if an explicitly set option violates a compatibility rule."""
     common = _privacy_settings(privacy)
     if topics:
         common.add("topics")
-    asked = _asked(targets) | ({"adversary": len(adversaries)} if adversaries else {})
-    _refuse(asked, common, "aggregation")
-    for number, method in enumerate(methods):
-        own = method.aggregation or AggregationConfig()
-        settings: set[Setting] = set()
-        if not method.uses_teacher_mean:
-            settings.add("each teacher")
-        _refuse(_asked(own), common | settings, f"method.{number}.aggregation")
-        rest = asked.keys() - own.model_fields_set
-        _refuse(
-            {key: asked[key] for key in rest},
-            settings,
-            "aggregation",
-            f"method.{number}.aggregation",
-        )
+    options = _enabled_options(aggregation) | (
+        {"adversary": len(adversaries)} if adversaries else {}
+    )
+    _check_rules(options, common, "aggregation")
+    for index, method in enumerate(methods):
+        overrides = method.aggregation or AggregationConfig()
+        settings: set[Setting] = set() if method.uses_teacher_mean else {"each teacher"}
+        path = f"method.{index}.aggregation"
+        _check_rules(_enabled_options(overrides), common | settings, path)
+        inherited = {key: options[key] for key in options.keys() - overrides.model_fields_set}
+        _check_rules(inherited, settings, "aggregation", path)
 
 
-def _asked(table: AggregationConfig) -> dict[str, Any]:
-    """Return what a table asks for by key, without keys that ask for nothing."""
+def _enabled_options(table: AggregationConfig) -> dict[str, Any]:
+    """Return the explicitly set options, except those set to "none", 0 or 1."""
     values = table.model_dump(exclude_unset=True)
     return {key: value for key, value in values.items() if value not in ("none", 0, 1)}
 
 
-def _refuse(
-    asked: Mapping[str, Any], settings: set[Setting], table: str, exempted: str | None = None
+def _check_rules(
+    options: Mapping[str, Any], settings: set[Setting], table: str, override: str | None = None
 ) -> None:
-    """Raise for the first obstacle; ``exempted`` is the method's table that could go without."""
-    for feature in COMPATIBILITY_RULES:
-        value = asked.get(feature.key)
-        if value is None or (feature.values and value not in feature.values):
+    """Raise on the first conflict, suggesting an opt-out in the table ``override`` if given."""
+    for rule in COMPATIBILITY_RULES:
+        value = options.get(rule.key)
+        if value is None or (rule.values and value not in rule.values):
             continue
-        for setting in sorted(settings & set(feature.conflicts)):
-            key = feature.key if feature.key == "adversary" else f"{table}.{feature.key}"
-            relation = f"be absent with {_SETTINGS[setting]}: {feature.conflicts[setting]}"
-            remedy = f"{exempted}.{feature.key} = 'none'" if exempted else f"removing {feature.key}"
-            raise ScenarioError(expected(key, value, relation, remedy))
+        for setting in sorted(settings & set(rule.conflicts)):
+            raise ScenarioError(
+                f"$key cannot be $value with {_SETTINGS[setting]}: {rule.conflicts[setting]}.",
+                key=rule.key if rule.key == "adversary" else f"{table}.{rule.key}",
+                value=value,
+                hint=f"Set `{override}.{rule.key} = 'none'`." if override else "Remove it.",
+            )
 
 
 def _privacy_settings(privacy: PrivacyConfig | None) -> set[Setting]:
-    """Return what the scenario's mechanisms, overrides included, amount to."""
     if privacy is None:
         return set()
     specs = [privacy.mechanism, *(override.mechanism for override in privacy.override)]

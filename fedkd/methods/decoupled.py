@@ -12,12 +12,12 @@ from fedkd.methods.kd import SoftTargets, soft_cross_entropy
 
 @dataclass(frozen=True, kw_only=True)
 class SubclassTargets(SoftTargets):
-    """The consensus on the labels, and its division among each label's subclasses.
+    """Soft class targets and their split into subclasses.
 
     Attributes:
-        subclasses: q = p̄^τ ⊗ r / heads, (rows, heads, labels, S) float32. Summed over heads and
-            subclasses it is p̄^τ; a row counts only the heads whose teachers answered for it.
-        weight: λ of the subclass term.
+        subclasses: Subclass targets q, shape (num_samples, num_heads, num_classes, num_subclasses).
+            They sum to ``soft_probs`` over heads and subclasses. Missing teachers' heads are 0.
+        weight: Weight λ of the subclass loss.
     """
 
     subclasses: Tensor
@@ -25,68 +25,58 @@ class SubclassTargets(SoftTargets):
 
 
 def subclass_balance(soft: Tensor, subclasses: Tensor, temperature: float) -> float:
-    """Return the factor ≤ 1 that keeps subclasses from teaching more than the labels do.
+    """Return a factor in [0, 1] that keeps the subclass loss from dominating the class loss.
 
-    What a term can teach is what it falls by from a student that ignores its input to one that is
-    right: the mutual information of rows and labels at τ, times τ², and that of rows and
-    subclasses given the label. Teachers that are sure of their labels get 1. Unsure ones say
-    little of labels at a high τ, while their scores are scaled to say as much as ever of
-    subclasses: unbalanced, these then take the student over.
+    The factor is τ² I(sample; class) / I(sample; subclass | class), capped at 1. Each mutual
+    information is the amount by which training can reduce that loss. Low-confidence teachers
+    carry little class information at a high τ, while their standardized subclass scores stay
+    informative, so without this factor the student would mostly learn subclasses.
 
     Args:
-        soft: label distributions at τ, (rows, labels).
-        subclasses: how they are divided among subclasses, (rows, heads, labels, S).
-        temperature: τ.
+        soft: Class probabilities at temperature τ, shape (num_samples, num_classes).
+        subclasses: Subclass targets, shape (num_samples, num_heads, num_classes, num_subclasses).
+        temperature: Distillation temperature τ.
     """
     soft, subclasses = soft.double(), subclasses.double()
-    of_labels = temperature**2 * (entropy(soft.mean(dim=0)) - entropy(soft) / len(soft))
+    class_info = temperature**2 * (entropy(soft.mean(dim=0)) - entropy(soft) / len(soft))
     marginal, joint = [
         entropy(masses) - entropy(masses.sum(dim=-1))
         for masses in (subclasses.mean(dim=0), subclasses)
     ]
-    of_subclasses = marginal - joint / len(subclasses)
-    return float(min(1.0, max(0.0, float(of_labels)) / max(float(of_subclasses), 1e-12)))
+    subclass_info = marginal - joint / len(subclasses)
+    return float(min(1.0, max(0.0, float(class_info)) / max(float(subclass_info), 1e-12)))
 
 
 def entropy(masses: Tensor) -> Tensor:
-    """Return −Σ m log m over all of a tensor, 0 log 0 being 0."""
+    """Return the entropy −Σ m log m summed over all elements, with 0 log 0 = 0."""
     return -torch.xlogy(masses, masses).sum()
 
 
 def decoupled_loss(
     outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
 ) -> Tensor:
-    """Return the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_h Σ_c Σ_s q_hcs log softmax_s(f_hc).
+    """Compute the sum of a class distillation loss and a within-class subclass loss.
 
-    With a_hc = log Σ_s exp f_hcs and a their mean over the H heads.
+    This is the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_hcs q_hcs log softmax_s(f_hc), where the
+    class logits a are logsumexp_s f averaged over heads.
 
     Args:
-        outputs: the student's f, (batch, heads, labels, S).
-        targets: p is its ``soft``, q its ``subclasses``, λ its ``weight``.
-        indices: which transfer rows the batch holds, (batch,) int64.
-        temperature: τ.
+        outputs: Student logits f, shape (batch_size, num_heads, num_classes, num_subclasses).
+        targets: Class targets p, subclass targets q and loss weight λ.
+        indices: Transfer set indices of the batch, shape (batch_size,).
+        temperature: Distillation temperature τ.
     """
     p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
-    label_scores = outputs.logsumexp(dim=3)
-    inside = (q * (label_scores.unsqueeze(3) - outputs)).sum()
-    log_labels = torch.log_softmax(label_scores.mean(dim=1) / temperature, dim=1)
-    return (targets.weight * inside - temperature**2 * (p * log_labels).sum()) / len(outputs)
+    class_logits = outputs.logsumexp(dim=3)
+    within = (q * (class_logits.unsqueeze(3) - outputs)).sum()
+    log_probs = torch.log_softmax(class_logits.mean(dim=1) / temperature, dim=1)
+    return (targets.weight * within - temperature**2 * (p * log_probs).sum()) / len(outputs)
 
 
 def label_head_loss(
-    labels: Tensor, outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
+    logits: Tensor, outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
 ) -> Tensor:
-    """Return the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_h Σ_c Σ_s q_hcs log softmax_s(f_hc).
-
-    That is :func:`decoupled_loss` with logits a of the labels' own instead of sums over f.
-
-    Args:
-        labels: the student's a, (batch, labels).
-        outputs: the student's f, (batch, heads, labels, S).
-        targets: as there.
-        indices: as there.
-        temperature: τ.
-    """
+    """Compute :func:`decoupled_loss` with the class ``logits`` of a separate output head."""
     q = targets.subclasses[indices].to(outputs)
-    inside = -(q * torch.log_softmax(outputs, dim=3)).sum() / len(outputs)
-    return soft_cross_entropy(labels, targets, indices, temperature) + targets.weight * inside
+    within = -(q * torch.log_softmax(outputs, dim=3)).sum() / len(outputs)
+    return soft_cross_entropy(logits, targets, indices, temperature) + targets.weight * within

@@ -1,4 +1,4 @@
-"""DKD and DIST: refinements of distillation that read nothing but logits."""
+"""The logit-based distillation methods DKD and DIST."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ from fedkd.transport.ground_cost import LabelSpace
 
 LossWeight = Annotated[float, Field(ge=0)]
 EPS = 1e-8
-# Variance of probabilities below which a correlation says little: a deviation of a thousandth.
+# Correlations are unreliable if probabilities have a standard deviation below 1e-3.
 MIN_VARIANCE = 1e-6
 
 
 class TemperatureMethod(ConsensusMethod):
-    """A method against the consensus at one given temperature."""
+    """Base class for methods that distill from the consensus at a fixed temperature."""
 
-    temperature: PositiveFloat = Field(4.0, description="τ of targets and student")
+    temperature: PositiveFloat = Field(4.0, description="Softmax temperature for distillation.")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SoftTargets:
-        """Return the consensus, and the same softened."""
+        """Return the teachers' consensus and its temperature-softened version."""
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature)
 
 
 class DKD(TemperatureMethod):
-    """Decoupled distillation (Zhao et al., CVPR 2022): τ² (α TCKD + β NCKD).
+    """Decoupled knowledge distillation (Zhao et al., CVPR 2022).
 
-    TCKD is the divergence of (target, rest), NCKD that among the rest; the target is the
-    consensus' most likely label, as no label is known. With two labels there is one label in the
-    rest, NCKD is 0 and this is plain distillation, whatever β is. One label teaches nothing.
+    The loss is τ² (α TCKD + β NCKD). TCKD compares the target class with all others combined, and
+    NCKD compares the non-target classes. The transfer set is unlabeled, so the target class is the
+    argmax of the consensus. With two classes NCKD is 0 and DKD reduces to standard distillation.
     """
 
     name: Literal["dkd"] = "dkd"
-    alpha: LossWeight = Field(1.0, description="α, the target against the rest")
-    beta: LossWeight = Field(8.0, description="β, among the rest")
+    alpha: LossWeight = Field(1.0, description="Weight of the target-class loss (TCKD).")
+    beta: LossWeight = Field(8.0, description="Weight of the non-target-class loss (NCKD).")
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the batch mean of both parts, times τ²."""
+        """Return the batch mean of the DKD loss, τ² (α TCKD + β NCKD)."""
         assert isinstance(targets, SoftTargets)
         check_logits(logits, targets)
         if not len(logits) or logits.shape[1] < 2:
@@ -62,23 +62,23 @@ class DKD(TemperatureMethod):
 
 
 class DIST(TemperatureMethod):
-    """DIST (Huang et al., NeurIPS 2022): τ² (β (1 − r of rows) + γ (1 − r of columns)).
+    """Correlation-based knowledge distillation (Huang et al., NeurIPS 2022).
 
-    r is Pearson's correlation of student and consensus, over the labels of a row and over the
-    rows of a batch. With two labels a row's correlation is +1 or −1 unless the answers are all but
-    equal, so its gradient is next to 0 there and only the batch term teaches.
+    The loss is τ² (β (1 − r_inter) + γ (1 − r_intra)), with the Pearson correlations of student
+    and consensus across classes (inter) and across the batch (intra). With two classes r_inter is
+    almost always ±1, so only the intra-class term has a useful gradient.
     """
 
     name: Literal["dist"] = "dist"
     inter_class_weight: LossWeight = Field(
-        1.0, description="β, correlation over the labels of a row"
+        1.0, description="Weight of the student-teacher correlation loss across classes."
     )
     intra_class_weight: LossWeight = Field(
-        1.0, description="γ, correlation over the rows of a batch"
+        1.0, description="Weight of the student-teacher correlation loss across a batch's samples."
     )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the loss of a batch; its rows are compared with each other."""
+        """Return the weighted sum of the inter-class and intra-class correlation losses."""
         assert isinstance(targets, SoftTargets)
         check_logits(logits, targets)
         if not len(logits):
@@ -91,11 +91,11 @@ class DIST(TemperatureMethod):
 
 
 def pearson(first: Tensor, second: Tensor) -> Tensor:
-    """Return the correlation of each row of ``first`` (n, m) with that of ``second``, (n,).
+    """Return the row-wise Pearson correlation of two (n, m) matrices, shape (n,).
 
-    The least variance is added to both variances and to the covariance. A student that starts with
-    equal answers has no variance: without it its first gradients are up to 1e8 times the later
-    ones, and Adam's memory of them all but stops the training. Equal rows still correlate by 1.
+    ``MIN_VARIANCE`` is added to the variances and the covariance, so identical rows still give 1.
+    Without it, a student with uniform initial predictions gets gradients up to 1e8 times larger
+    than later ones, which inflates Adam's second moment and stalls training.
     """
     first = first - first.mean(dim=1, keepdim=True)
     second = second - second.mean(dim=1, keepdim=True)

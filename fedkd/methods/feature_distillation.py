@@ -1,15 +1,13 @@
-"""Distillation from embeddings: what LELP is to be compared with where clients release them.
+"""Feature-based distillation from teacher embeddings, used as baselines for LELP.
 
-All of them add to plain distillation a term on the student's last hidden layer: the mean over the
-teachers of one auxiliary module each, which are thrown away after training. Embeddings are centred
-and brought to a mean square of 1 per teacher, so that one ``feature_weight`` suits teachers of every
-scale. A client sends embeddings as they are: with the probabilities, the weights of its last layer
-can be solved for.
+Each method adds a loss on the student's last hidden layer, averaged over teachers, to standard
+distillation. Embeddings are standardized per teacher, so ``feature_weight`` is scale-independent.
+Clients release unprojected embeddings, from which, together with the probabilities, the server
+can recover the weights of a teacher's last layer.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from typing import Literal
 
 import numpy as np
@@ -27,142 +25,132 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.protocol.release import ReleaseKind
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.training.embeddings import last_layer
 from fedkd.transport.ground_cost import LabelSpace
 
 FULL_EMBEDDINGS = SubclassConfig(1, 1.0, "pca", null_projection=False, rotation="none")
 
 
 class FeatureMethod(TemperatureMethod):
-    """Plain distillation at one temperature, and ``feature_weight`` times a term on embeddings."""
+    """Base class for methods that add a loss on embeddings to standard distillation."""
 
-    feature_weight: LossWeight = Field(1.0, description="weight of the term on embeddings")
+    feature_weight: LossWeight = Field(1.0, description="Weight of the loss on teacher embeddings.")
 
     @property
     def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """Probabilities and embeddings."""
+        """Teachers must release probabilities and embeddings."""
         return ("probabilities", "embeddings")
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """Embeddings, with what the teacher's head reads."""
+        """A single query for embeddings without null-space projection."""
         return (("embeddings", FULL_EMBEDDINGS),)
 
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Return the question for embeddings; whole ones do not depend on the membership in it."""
-        uniform = np.full(
-            (predictions.num_samples, predictions.num_classes),
-            1 / predictions.num_classes,
-            np.float16,
-        )
+        """Return the embedding query. Its class memberships are unused, so they are uniform."""
+        shape = (predictions.num_samples, predictions.num_classes)
+        uniform = np.full(shape, 1 / predictions.num_classes, np.float16)
         return (FollowUpQuery("embeddings", FULL_EMBEDDINGS, uniform),)
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the part that plain distillation has."""
+        """Return the distillation loss on logits. The auxiliary module adds the feature loss."""
         check_logits(logits, targets)
         return soft_cross_entropy(logits, targets, indices, self.temperature)
 
     def auxiliary_module(
         self, predictions: TeacherPredictions, space: LabelSpace, student: Classifier
     ) -> nn.Module:
-        """Return the term on embeddings."""
-        (question,) = self.follow_up_queries(predictions, space)
+        """Build the feature loss, averaged over the teachers that sent embeddings."""
+        (query,) = self.follow_up_queries(predictions, space)
         teachers = [
-            standardize(predictions.read_follow_up(p, question.name)) for p in predictions.clients
+            standardize(predictions.read_follow_up(c, query.name)) for c in predictions.clients
         ]
-        width = feature_losses.get_embedding_dim(student)
-        terms = [self.feature_loss(width, rows) for rows in teachers if bool(rows.isfinite().any())]
+        dim = last_layer(student).in_features
+        terms = [
+            self.feature_loss(dim, teacher) for teacher in teachers if teacher.isfinite().any()
+        ]
         return feature_losses.MeanOverTeachers(terms, self.feature_weight)
 
-    @abstractmethod
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Return the term for one teacher's embeddings (rows, D), NaN where there are none."""
+        """Build the loss for one teacher's embeddings (NaN if missing). The default is MSE."""
+        return feature_losses.HintLoss(student_dim, teacher)
 
 
 class EmbeddingDistillation(FeatureMethod):
-    """γ ‖g(h) − h_k‖² / D beside plain distillation, on the last layer, with a linear g.
+    """Distillation plus a linear regression from student to teacher embeddings.
 
-    With few labels the embedding's label direction is most of its variance and is known already;
-    the rest comes along at the price of a coefficient that has to be balanced by hand.
+    With few classes, most of the embedding variance repeats the class probabilities, so
+    ``feature_weight`` needs tuning.
     """
 
     name: Literal["embedding-distillation"] = "embedding-distillation"
 
-    def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Return the regression of one teacher."""
-        return feature_losses.HintLoss(student_dim, teacher)
-
 
 class FitNet(FeatureMethod):
-    """FitNets (Romero et al., ICLR 2015) with the last hidden layers as hints.
+    """FitNets with the last hidden layer as the hint layer (Romero et al., ICLR 2015).
 
-    First the hints alone (‖g(h) − h_k‖² / D), then plain distillation alone. What two labels do
-    not ask for may be forgotten again in the second stage.
+    The student first regresses the teacher embeddings and is then trained by standard
+    distillation. It may forget class-irrelevant features in the second stage.
     """
 
     name: Literal["fitnet"] = "fitnet"
 
     @property
     def pretrain_auxiliary(self) -> bool:
-        """Hints, then labels."""
+        """Always True, because hint training precedes distillation."""
         return True
-
-    def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Return the regression of one teacher."""
-        return feature_losses.HintLoss(student_dim, teacher)
 
 
 class VID(FeatureMethod):
-    """Variational information distillation (Ahn et al., CVPR 2019), equation 5.
+    """Variational information distillation (Ahn et al., CVPR 2019, equation 5).
 
-    ½ ((g(h) − h_k)² / σ² + log σ²), the mean over channels, with a σ² learned for each. Few labels
-    make many channels follow the label alone: their σ² falls, and they say what is known already.
+    Regresses the teacher embeddings with a learned variance per channel. With few classes, many
+    channels only encode the class. They get a low variance but add no information.
     """
 
     name: Literal["vid"] = "vid"
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Return the regression of one teacher, with a variance for each channel."""
+        """Build the Gaussian negative log-likelihood loss for one teacher's embeddings."""
         return feature_losses.VIDLoss(student_dim, teacher)
 
 
 class RKD(FeatureMethod):
-    """Relational distillation (Park et al., CVPR 2019): distances and angles inside a batch.
+    """Relational knowledge distillation of distances and angles (Park et al., CVPR 2019).
 
-    With few labels most distances tell only whether two rows share a label. Angles cost a cube of
-    the batch in time and memory.
+    With few classes, distances mostly encode whether two samples share a class. The time and
+    memory of the angle loss are cubic in the batch size.
     """
 
     name: Literal["rkd"] = "rkd"
-    distance_weight: LossWeight = Field(25.0, description="weight of distances between two rows")
-    angle_weight: LossWeight = Field(50.0, description="weight of angles between three rows")
+    distance_weight: LossWeight = Field(25.0, description="Weight of the pairwise distance loss.")
+    angle_weight: LossWeight = Field(50.0, description="Weight of the triplet angle loss.")
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Return the relations of one teacher's rows; nothing is learned."""
+        """Build the distance and angle loss for one teacher's embeddings."""
         return feature_losses.RKDLoss(teacher, self.distance_weight, self.angle_weight)
 
 
 class CRD(FeatureMethod):
-    """Contrastive distillation (Tian et al., ICLR 2020), equations 11 to 19, in 128 dimensions.
+    """Contrastive representation distillation (Tian et al., ICLR 2020, equations 11 to 19).
 
-    A row's student and teacher are told apart from other rows by noise-contrastive estimation at
-    temperature 0.07, both ways. Instead of a memory of 16,384 drawn rows the negatives of a
-    student are 512 fixed rows of the teacher, those of a teacher the rest of the batch. With few
-    labels many negatives share the label of their row and are pushed away all the same; the method
-    leans on augmented views, which text does not have.
+    Fixed and in-batch negatives replace the paper's 16,384 memory bank negatives (see
+    :class:`~fedkd.methods.feature_losses.CRDLoss`). With few classes, many negatives share the
+    anchor's class. The paper also relies on data augmentation, which is not used for text.
     """
 
     name: Literal["crd"] = "crd"
-    feature_weight: LossWeight = Field(0.8, description="weight of the contrast")
+    feature_weight: LossWeight = Field(0.8, description="Weight of the contrastive loss.")
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Return the contrast with one teacher."""
+        """Build the contrastive loss for one teacher's embeddings."""
         return feature_losses.CRDLoss(student_dim, teacher)
 
 
 def standardize(embeddings: GenericArray) -> Tensor:
-    """Return embeddings (rows, D) float32 with mean 0 a column and mean square 1 over all."""
+    """Center each column and scale to an overall mean square of 1, ignoring rows with NaN."""
     values = np.asarray(embeddings, np.float64)
     present = ~np.isnan(values).any(axis=1)
     if present.any():

@@ -1,4 +1,8 @@
-"""The terms on embeddings that :mod:`fedkd.methods.feature_distillation` trains students with."""
+"""Loss modules for feature-based distillation.
+
+Each maps student features h, shape (batch_size, hidden_size), and transfer set indices to a scalar.
+Samples whose teacher embedding t is missing (NaN) are skipped.
+"""
 
 from __future__ import annotations
 
@@ -10,20 +14,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd.models.base import Classifier
-from fedkd.training.embeddings import last_layer
-
 INITIAL_VARIANCE, MIN_VARIANCE = 5.0, 1e-5
 PROJECTION_DIM, NUM_NEGATIVES, TEMPERATURE = 128, 512, 0.07
 
 
-def get_embedding_dim(student: Classifier) -> int:
-    """Return the width of what the student's last layer reads."""
-    return last_layer(student).in_features
-
-
 class MeanOverTeachers(nn.Module):
-    """The mean of terms of (hidden, rows), times a share; 0 where there are none."""
+    """The mean of per-teacher feature losses, scaled by ``weight``."""
 
     def __init__(self, terms: Sequence[nn.Module], weight: float) -> None:
         super().__init__()
@@ -31,15 +27,13 @@ class MeanOverTeachers(nn.Module):
         self.weight = weight
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return a scalar of the student's last hidden layer (batch, width)."""
-        total = hidden.new_zeros(())
-        for term in self.terms:
-            total = total + term(hidden, indices)
+        """Return the scaled mean loss, or 0 if there are no teachers."""
+        total = sum((term(hidden, indices) for term in self.terms), hidden.new_zeros(()))
         return total * (self.weight / max(1, len(self.terms)))
 
 
 class HintLoss(nn.Module):
-    """(1/D) Σ_d (g(h) − h_k)², the mean over the rows that the teacher delivered."""
+    """Mean squared error between linearly projected student features and teacher embeddings."""
 
     teacher: Tensor
 
@@ -49,27 +43,27 @@ class HintLoss(nn.Module):
         self.register_buffer("teacher", teacher, persistent=False)
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return the mean squared error."""
+        """Project the student features and return their regression loss."""
         student, teacher = select_available(hidden, self.teacher, indices)
         return self.error(self.projection(student), teacher)
 
-    def error(self, mapped: Tensor, teacher: Tensor) -> Tensor:
-        """Return how far mapped student rows (rows, D) are from the teacher's."""
-        return (mapped - teacher).square().sum() / max(1, teacher.numel())
+    def error(self, projected: Tensor, teacher: Tensor) -> Tensor:
+        """Return the mean squared error of the projected student features."""
+        return (projected - teacher).square().sum() / max(1, teacher.numel())
 
 
 class VIDLoss(HintLoss):
-    """½ ((g(h) − h_k)² / σ² + log σ²), σ² = softplus(a) + 1e-5 a channel, at first 5."""
+    """Regression loss ½ ((g(h) − t)² / σ² + log σ²) with a learned variance σ² per channel."""
 
     def __init__(self, student_dim: int, teacher: Tensor) -> None:
         super().__init__(student_dim, teacher)
         initial = float(np.log(np.expm1(INITIAL_VARIANCE - MIN_VARIANCE)))
         self.raw_variance = nn.Parameter(torch.full((teacher.shape[1],), initial))
 
-    def error(self, mapped: Tensor, teacher: Tensor) -> Tensor:
-        """Return the negative log-likelihood of a Gaussian, but for its constant."""
+    def error(self, projected: Tensor, teacher: Tensor) -> Tensor:
+        """Return the Gaussian negative log-likelihood, up to a constant."""
         variance = F.softplus(self.raw_variance) + MIN_VARIANCE
-        errors = (mapped - teacher).square() / variance + variance.log()
+        errors = (projected - teacher).square() / variance + variance.log()
         return errors.sum() / (2 * max(1, teacher.numel()))
 
 
@@ -84,7 +78,7 @@ class RKDLoss(nn.Module):
         self.distance_weight, self.angle_weight = distance_weight, angle_weight
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return both terms for the rows that the teacher delivered."""
+        """Return the weighted sum of the distance and angle losses."""
         student, teacher = select_available(hidden, self.teacher, indices)
         if not len(student):
             return hidden.sum() * 0
@@ -99,38 +93,38 @@ class RKDLoss(nn.Module):
 
 
 def pairwise_distances(points: Tensor) -> Tensor:
-    """Return ‖x_i − x_j‖ (n, n) over the mean of those that are not 0."""
+    """Return the (n, n) Euclidean distance matrix, divided by its mean nonzero entry."""
     squares = (points[:, None] - points[None]).square().sum(dim=2)
     positive = squares > 0
-    # The root has no gradient at 0, so it is taken of 1 there and multiplied away.
+    # sqrt is not differentiable at 0, so zeros are replaced with 1 and masked out afterward.
     lengths = torch.where(positive, squares, 1.0).sqrt() * positive
     return lengths / (lengths.sum() / positive.sum().clamp_min(1)).clamp_min(1e-12)
 
 
 def triplet_angles(points: Tensor) -> Tensor:
-    """Return the cosine at x_j between x_i and x_k, (j, i, k)."""
+    """Return the cosine of the angle at x_j between x_i and x_k, indexed as [j, i, k]."""
     directions = F.normalize(points[None] - points[:, None], dim=2)
     return torch.bmm(directions, directions.transpose(1, 2))
 
 
 def select_available(hidden: Tensor, teacher: Tensor, indices: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the student's and the teacher's rows (n, ·) of a batch where the latter has them."""
+    """Return the student and teacher features of the samples that have a teacher embedding."""
     embeddings = teacher[indices.to(teacher.device)].to(hidden.dtype)
     present = embeddings[:, 0].isfinite()
     return hidden[present], embeddings[present]
 
 
 class CRDLoss(nn.Module):
-    """−log h(t_i, s_i) − Σ_j log(1 − h(t_j, s_i)), and the same the other way round.
+    """Symmetric noise-contrastive loss, −log h(t_i, s_i) − Σ_j log(1 − h(t_j, s_i)) per direction.
 
-    h(t, s) = e^{t·s/0.07} / (e^{t·s/0.07} + m/M) with m negatives among M rows (Tian et al., ICLR
-    2020, equation 19); s and t are linear maps to unit vectors in 128 dimensions. A student is set
-    against at most 512 rows of the teacher spread evenly over all, a teacher against the other
-    students of the batch.
+    The critic is h(t, s) = e^{t·s/0.07} / (e^{t·s/0.07} + m/M) for m negatives out of M samples
+    (Tian et al., ICLR 2020, equation 19), where s and t are normalized 128-dimensional projections.
+    Student anchors use up to 512 evenly spaced teacher embeddings as negatives. Teacher anchors
+    use the other student embeddings in the batch.
     """
 
     teacher: Tensor
-    negatives: Tensor  # rows of the teacher, (m,)
+    negatives: Tensor  # indices into `teacher`
 
     def __init__(self, student_dim: int, teacher: Tensor) -> None:
         super().__init__()
@@ -143,7 +137,7 @@ class CRDLoss(nn.Module):
         self.population = len(present)
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return the mean over the batch's rows that the teacher delivered."""
+        """Return the sum of the student-anchored and teacher-anchored contrastive losses."""
         indices = indices.to(self.teacher.device)
         embeddings = self.teacher[indices].to(hidden.dtype)
         present = embeddings[:, 0].isfinite()
@@ -155,21 +149,19 @@ class CRDLoss(nn.Module):
         negatives = F.normalize(self.teacher_projection(others), dim=1)
         pairs = (students * teachers).sum(dim=1)
         indices = indices[present]
-        of_students = self.nce_loss(
-            pairs, students @ negatives.T, indices[:, None] == self.negatives[None]
-        )
-        of_teachers = self.nce_loss(pairs, teachers @ students.T, indices[:, None] == indices[None])
-        return of_students + of_teachers
+        is_anchor = indices[:, None] == self.negatives[None]
+        loss = self.nce_loss(pairs, students @ negatives.T, is_anchor)
+        return loss + self.nce_loss(pairs, teachers @ students.T, indices[:, None] == indices[None])
 
-    def nce_loss(self, pairs: Tensor, others: Tensor, same: Tensor) -> Tensor:
-        """Return the mean loss of telling pairs from negatives.
+    def nce_loss(self, positive: Tensor, negative: Tensor, same: Tensor) -> Tensor:
+        """Return the mean noise-contrastive estimation loss.
 
         Args:
-            pairs: cosine of each row's student and teacher, (n,).
-            others: cosines with the negatives, (n, m).
-            same: where a negative is the row itself and does not count, (n, m) bool.
+            positive: Cosine similarity of each positive pair, shape (n,).
+            negative: Cosine similarities to the negatives, shape (n, m).
+            same: Mask of negatives to ignore because they are the anchor's sample, shape (n, m).
         """
-        count = max(1, others.shape[1] - 1)
-        level = log(count / self.population)
-        losses = F.logsigmoid(level - others / TEMPERATURE).masked_fill(same, 0.0).sum(dim=1)
-        return -(F.logsigmoid(pairs / TEMPERATURE - level) + losses).mean()
+        count = max(1, negative.shape[1] - 1)
+        offset = log(count / self.population)
+        losses = F.logsigmoid(offset - negative / TEMPERATURE).masked_fill(same, 0.0).sum(dim=1)
+        return -(F.logsigmoid(positive / TEMPERATURE - offset) + losses).mean()

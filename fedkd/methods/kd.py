@@ -1,4 +1,4 @@
-"""Knowledge distillation at a temperature, and what all methods with a soft consensus share."""
+"""Standard knowledge distillation and the base class for consensus-based methods."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
+from fedkd.methods.base import WEIGHTS_DESCRIPTION, Method, Targets, check_logits, cross_entropy
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -23,78 +23,71 @@ TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)
 
 @dataclass(frozen=True, kw_only=True)
 class SoftTargets(Targets):
-    """The consensus p̄ and the same at a temperature.
-
-    Attributes:
-        soft_probs: softmax(log p̄ / τ), (rows, labels) float32.
-    """
+    """Targets that add ``soft_probs``, the consensus p̄ at temperature τ: softmax(log p̄ / τ)."""
 
     soft_probs: Tensor
 
     @classmethod
     def from_consensus(cls, consensus: FloatArray, temperature: float) -> SoftTargets:
-        """Return the targets that a consensus (rows, labels) and τ make."""
+        """Build targets from consensus probabilities of shape (num_samples, num_classes)."""
         probs = torch.from_numpy(consensus).float()
         return SoftTargets(probs=probs, soft_probs=torch.softmax(probs.log() / temperature, dim=1))
 
 
 class ConsensusMethod(AveragingMethod):
-    """A method against one distribution p̄ that all teachers make together.
+    """Base class for methods that average the teachers into one distribution, the consensus p̄."""
 
-    ``class_targets``: ``logits`` p̄ = softmax(Σ_k w_k log p_k) or ``mean`` Σ_k w_k p_k.
-    """
-
-    weights: WeightingScheme = Field("uniform", description="how much each teacher counts on a row")
+    weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
     class_targets: Literal["logits", "mean"] = Field(
-        "logits", description="how the teachers' label probabilities become one"
+        "logits", description="Average the teachers' logits (`logits`) or probabilities (`mean`)."
     )
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """None where p̄ is the mean and no further release is needed."""
+        """None if the method averages probabilities and sends no follow-up queries."""
         if self.class_targets != "mean":
-            return f"class_targets {self.class_targets!r} reads each teacher"
-        return "it asks each teacher for more" if self.planned_follow_ups else None
+            return f"`class_targets = {self.class_targets!r}` needs each teacher's predictions"
+        return "it needs additional outputs from each teacher" if self.planned_follow_ups else None
 
     def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array:
-        """Return p̄, which needs no follow-up question."""
+        """Return the consensus, which does not depend on follow-up queries."""
         return self.consensus(predictions)
 
     def consensus(self, predictions: TeacherPredictions) -> Float32Array:
-        """Return p̄ (rows, labels), strictly positive."""
+        """Return the teachers' strictly positive average, shape (num_samples, num_classes)."""
         mean = mixture if self.class_targets == "mean" else geometric_mean
         return mean(predictions, self.weights)
 
 
 class KD(ConsensusMethod):
-    """τ² · cross-entropy at temperature τ to the softened consensus (Hinton et al. 2015).
+    """Standard knowledge distillation with a softmax temperature (Hinton et al., 2015).
 
-    Without ``temperature`` τ is chosen among 1, 2, 4 and 8 by the cross-entropy of the student's
-    answer (at τ = 1) to p̄ on held-out transfer rows: no label is looked at. Compare other methods
-    with this one as tuned; at τ = 1 alone it flatters them.
+    If ``temperature`` is unset, it is selected without labels by the student's cross-entropy (at
+    τ = 1) to the consensus on a validation split of the transfer set. Use this tuned version as a
+    baseline, since a fixed τ = 1 overstates the gains of other methods.
     """
 
     name: Literal["kd"] = "kd"
     temperature: PositiveFloat | None = Field(
-        None, description="τ; tuned without labels when absent"
+        None, description="Softmax temperature for distillation. If unset, tuned over 1, 2, 4, 8."
     )
 
     @property
     def default_key(self) -> str:
-        """``kd``, then the temperature and weights where they are given."""
+        """Default result name: ``kd`` and any non-default temperature and weighting scheme."""
         temperature = None if self.temperature is None else f"{self.temperature:g}"
         scheme = None if self.weights == "uniform" else self.weights
         return "/".join(("kd", *(part for part in (temperature, scheme) if part)))
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
-        """This method at each temperature where none is given."""
+        """One variant per value in ``TEMPERATURE_GRID``, unless the temperature is set."""
         if self.temperature is not None:
             return (self,)
         return tuple(self.model_copy(update={"temperature": value}) for value in TEMPERATURE_GRID)
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SoftTargets:
-        """Return the consensus, and the same softened."""
+        """Return the teachers' consensus and its temperature-softened version."""
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature or 1.0)
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
@@ -106,13 +99,6 @@ class KD(ConsensusMethod):
 def soft_cross_entropy(
     logits: Tensor, targets: Targets, indices: Tensor, temperature: float
 ) -> Tensor:
-    """Return τ² times the cross-entropy of softmax(logits/τ) to the softened consensus.
-
-    Args:
-        logits: the student's, (batch, labels).
-        targets: :class:`SoftTargets` of the transfer set.
-        indices: which transfer rows the batch holds, (batch,) int64.
-        temperature: τ.
-    """
+    """Return τ² times the cross-entropy of softmax(logits / τ) to the batch's soft targets."""
     assert isinstance(targets, SoftTargets)
     return temperature**2 * cross_entropy(logits / temperature, targets.soft_probs[indices])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from tempfile import TemporaryFile
 from typing import Annotated, Literal, Self
@@ -16,7 +16,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation import barycenter
 from fedkd.aggregation.means import mixture
-from fedkd.errors import expected
+from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
@@ -24,114 +24,93 @@ from fedkd.scenario.config import Geometry, Solver
 from fedkd.transport.ground_cost import LabelSpace
 from fedkd.transport.solver import EntropicTransport, Transport, build_transport
 
-MAX_IN_MEMORY_FLOATS = (
-    2**26
-)  # float32 numbers, 256 MiB: more of the teachers' answers than that stay on disk
-
-
-@dataclass(frozen=True)
-class TeacherBatch:
-    """The distributions to which a batch is transported.
-
-    Attributes:
-        prepared: distributions as the transport prepared them, (n, teachers, width) float32.
-        weights: what each of them counts, (n, teachers) float32.
-        indices: which of the n rows belong to the batch, (batch,) int64.
-    """
-
-    prepared: Tensor
-    weights: Tensor
-    indices: Tensor
+MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
 
 
 @dataclass(frozen=True, kw_only=True)
 class TransportTargets(Targets):
-    """Targets from which the student is a transport cost away.
+    """Targets for an optimal transport loss.
 
     Attributes:
-        transport: closed form or solver under the ground cost.
-        teachers: returns the distributions for the transfer rows of a batch.
+        transport: Solver that computes the transport cost.
+        teachers: The ``prepared`` and ``weights`` arguments of :meth:`Transport.total_cost`. They
+            are stored in a tuple so that :meth:`to` keeps them on the CPU.
     """
 
     transport: Transport
-    teachers: Callable[[Tensor], TeacherBatch]
+    teachers: tuple[Tensor, Tensor]
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The notes, and how many solves of the loss stopped before their tolerance."""
-        tally = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
-        if tally is None or not tally.unconverged:
+        """The notes, plus a warning if any Sinkhorn solve did not converge during training."""
+        stats = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
+        if stats is None or not stats.unconverged:
             return self.notes
-        return (
-            *self.notes,
-            f"{tally.unconverged} of {tally.solved} transport solves stopped before the tolerance",
+        text = (
+            f"{stats.unconverged} of {stats.solved} transport solves did not converge. "
+            "Increase `max_iter` or `relative_reg`."
         )
+        return (*self.notes, Notice(text, code="sinkhorn_not_converged", count=stats.unconverged))
 
 
 class KNOT(Method):
-    """Move the student's label distribution s to the teachers' p_k, paying the ground cost.
+    """Distillation with an optimal transport loss between classes (Bhardwaj et al., 2022).
 
-    ``objective``:
+    For student probabilities s and teacher probabilities p_k, ``objective`` selects the loss:
 
-    - ``sum``: (1/B) Σ_x Σ_k w_k OT(s, p_k), as the published code does it
-    - ``mixture``: (1/B) Σ_x OT(s, Σ_k w_k p_k), as the paper's abstract states it (default)
-    - ``barycenter``: cross-entropy to the teachers' Wasserstein barycenter, debiased for any cost
+    - ``sum``: Σ_k w_k OT(s, p_k), as in the reference implementation
+    - ``mixture``: OT(s, Σ_k w_k p_k), as in the paper's abstract (default)
+    - ``barycenter``: cross-entropy to the teachers' debiased Wasserstein barycenter
 
-    ``ce_weight`` is the weight λ of an added −Σ p̄ log s, which keeps a gradient where s_c → 0.
+    ``ce_weight`` adds a cross-entropy term, whose gradient does not vanish as s_c → 0.
     """
 
     name: Literal["knot"] = "knot"
     objective: Literal["sum", "mixture", "barycenter"] = Field(
-        "mixture", description="transport to each teacher, to their mixture, or to their barycenter"
+        "mixture",
+        description="Minimize the transport cost to each teacher (`sum`) or to their weighted mean "
+        "(`mixture`), or the cross-entropy to their Wasserstein barycenter (`barycenter`).",
     )
-    geometry: Geometry | None = Field(None, description="replaces labels.geometry")
+    geometry: Geometry | None = Field(None, description="Per-method override of `labels.geometry`.")
     relative_reg: PositiveFloat = Field(
-        0.05, description="regularization, a share of the largest cost"
+        0.05, description="Entropic regularization, as a fraction of the largest ground cost."
     )
-    max_iter: PositiveInt = Field(200, description="most steps of one solve")
+    max_iter: PositiveInt = Field(200, description="Maximum number of Sinkhorn iterations.")
     tolerance: PositiveFloat = Field(
-        1e-2, description="L1 error of a marginal at which a solve stops"
+        1e-2, description="Sinkhorn stops when the L1 error of the marginals is below this value."
     )
-    solver: Solver = Field("auto", description="auto takes a closed form where the cost has one")
+    solver: Solver = Field(
+        "auto", description="Transport solver. `auto` uses a closed form if any, else Sinkhorn."
+    )
     debias: bool = Field(
-        False, description="subtract what Sinkhorn charges for staying where one is"
+        False, description="Use the Sinkhorn divergence, which removes the entropic bias."
     )
     reach: PositiveFloat | None = Field(
-        None, description="mass moves this far, a share of the largest cost; what is beyond is lost"
+        None,
+        description="Use unbalanced optimal transport with this marginal penalty, as a fraction of "
+        "the largest ground cost. Mass that would move farther is discarded.",
     )
     ce_weight: Annotated[float, Field(ge=0)] = Field(
-        0.0, description="share of cross-entropy added"
+        0.0, description="Weight of a cross-entropy term added to the transport loss."
     )
 
     @model_validator(mode="after")
     def _check_objective(self) -> Self:
         if self.objective != "sum" and not self.normalize_weights:
-            raise ValueError(
-                expected(
-                    "normalize_weights",
-                    False,
-                    f"be true for objective = {self.objective!r}, which mixes distributions",
-                    "objective = 'sum'",
-                )
-            )
+            message = "$key can only be false with `objective = 'sum'`."
+            raise ScenarioError(message, key="normalize_weights", value=False)
         if self.objective == "barycenter" and self.solver != "auto":
-            raise ValueError(
-                expected(
-                    "solver",
-                    self.solver,
-                    "be 'auto' for objective = 'barycenter', which has its own",
-                    "dropping it",
-                )
-            )
-        special = "debias" if self.debias else "reach" if self.reach is not None else None
-        if special and (self.objective == "barycenter" or self.solver == "geomloss_compat"):
-            relation = "be absent for objective = 'barycenter' and for geomloss_compat"
-            raise ValueError(expected(special, getattr(self, special), relation, "removing it"))
+            message = "$key must be 'auto' with `objective = 'barycenter'`, but it is $value."
+            raise ScenarioError(message, key="solver", value=self.solver)
+        key = "debias" if self.debias else "reach" if self.reach is not None else None
+        if key and (self.objective == "barycenter" or self.solver == "geomloss_compat"):
+            message = "$key cannot be used with the barycenter objective or geomloss_compat solver."
+            raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
         return self
 
     @property
     def default_key(self) -> str:
-        """``knot/<objective>/<weights>``, then what of geometry and transport is set."""
+        """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (
             self.geometry,
             "geomloss" if self.solver == "geomloss_compat" else None,
@@ -142,36 +121,33 @@ class KNOT(Method):
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """None for the mixture; the other objectives need each teacher's distribution."""
+        """None for the mixture objective, the only one that just needs the weighted mean."""
         if self.objective == "mixture":
             return None
-        return f"objective {self.objective!r} transports to, or from, each teacher"
+        return f"`objective = {self.objective!r}` needs each teacher's predictions"
 
     @property
     def uses_teacher_mean(self) -> bool:
-        """Whether it transports to the mixture."""
+        """Whether the objective is the transport cost to the teachers' weighted mean."""
         return self.objective == "mixture"
 
     @property
     def label_geometry(self) -> Geometry | None:
-        """The geometry named here, if any."""
+        """This method's override of ``labels.geometry``, if any."""
         return self.geometry
 
     @property
     def uses_ground_cost(self) -> bool:
-        """Always: it is what transport costs."""
+        """Always True, because the ground cost defines the transport loss."""
         return True
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-        """Return the mixture or the barycenter, and with the mixture what transport leads to."""
+        """Compute barycenters, or prepare the teacher distributions for the transport loss."""
         if self.geometry is not None and space.geometry != self.geometry:
-            raise ValueError(
-                expected(
-                    "space.geometry",
-                    space.geometry,
-                    f"equal {self.geometry!r}",
-                    "build_label_space(..., geometry=method.label_geometry)",
-                )
+            raise ArgumentError(
+                f"$key must match the method's geometry {self.geometry!r}, got $value.",
+                key="space.geometry",
+                value=space.geometry,
             )
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
@@ -191,23 +167,20 @@ class KNOT(Method):
         else:
             prepared, weights = self._prepare_teachers(predictions, transport)
         return TransportTargets(
-            probs=torch.from_numpy(probs),
-            transport=transport,
-            teachers=lambda rows: TeacherBatch(prepared, weights, rows),
+            probs=torch.from_numpy(probs), transport=transport, teachers=(prepared, weights)
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of the objective.
 
-        Its gradient in s is the dual potential f (envelope theorem, Cuturi and Doucet 2014): no
-        step of a solver is unrolled.
+        The gradient with respect to the student's probabilities is the dual potential (envelope
+        theorem, Cuturi and Doucet, 2014), so solver iterations are not unrolled.
         """
         check_logits(logits, targets)
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, targets.probs[indices])
-        student, batch = torch.softmax(logits, dim=1), targets.teachers(indices)
-        total = targets.transport.total_cost(student, batch.prepared, batch.weights, batch.indices)
-        loss = total / len(logits)
+        student = torch.softmax(logits, dim=1)
+        loss = targets.transport.total_cost(student, *targets.teachers, indices) / len(logits)
         if self.ce_weight:
             loss = loss + self.ce_weight * cross_entropy(logits, targets.probs[indices])
         return loss
@@ -215,34 +188,33 @@ class KNOT(Method):
     def _prepare_teachers(
         self, predictions: TeacherPredictions, transport: Transport
     ) -> tuple[Tensor, Tensor]:
-        """Return each teacher's prepared distributions and weights, row by row."""
+        """Return the prepared distributions and their weights, indexed as [sample, teacher]."""
         prepared: Float32Array | None = None
         weights = np.empty((predictions.num_samples, len(predictions.clients)), np.float32)
         start = 0
-        for probs, shares in self.iter_chunks(predictions):
-            block = transport.prepare(torch.from_numpy(probs)).numpy().transpose(1, 0, 2)
+        for probs, chunk_weights in self.iter_chunks(predictions):
+            chunk = transport.prepare(torch.from_numpy(probs)).numpy().transpose(1, 0, 2)
             if prepared is None:
-                prepared = _allocate(predictions, block.shape[1:])
-            rows = slice(start, start + len(block))
-            prepared[rows], weights[rows], start = block, shares.T, rows.stop
+                prepared = _allocate(predictions, chunk.shape[1:])
+            rows = slice(start, start + len(chunk))
+            prepared[rows], weights[rows], start = chunk, chunk_weights.T, rows.stop
         assert prepared is not None
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 
     def _barycenters(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = self.relative_reg * (float(cost.max()) or 1.0)
-        probs, unconverged = barycenter.cached_barycenters(predictions, self.weights, cost, epsilon)
-        notes = (f"{unconverged} of {predictions.num_samples} barycenters had not settled",)
-        return Targets(probs, notes=notes if unconverged else ())
+        with rescope_error_key("epsilon", "relative_reg"):
+            probs, count = barycenter.cached_barycenters(predictions, self.weights, cost, epsilon)
+        text = f"{count} of {predictions.num_samples} Wasserstein barycenters did not converge."
+        notice = Notice(text, code="barycenter_not_converged", count=count)
+        return Targets(probs, notes=(notice,) if count else ())
 
 
 def _allocate(predictions: TeacherPredictions, shape: Sequence[int]) -> Float32Array:
-    """Return space for such an array a row: in memory, or in a file without a name if it is much.
-
-    The system reads of that file what a batch needs, and drops it with the array.
-    """
-    whole = (predictions.num_samples, *shape)
-    if math.prod(whole) <= MAX_IN_MEMORY_FLOATS:
-        return np.empty(whole, np.float32)
+    """Allocate an array of shape (num_samples, *shape), backed by a temporary file if large."""
+    full_shape = (predictions.num_samples, *shape)
+    if math.prod(full_shape) <= MAX_IN_MEMORY_FLOATS:
+        return np.empty(full_shape, np.float32)
     with TemporaryFile(dir=predictions.folder) as file:
-        return np.memmap(file, np.float32, "w+", shape=whole)
+        return np.memmap(file, np.float32, "w+", shape=full_shape)

@@ -1,4 +1,4 @@
-"""LELP: subclasses from a teacher's embeddings, for tasks of few labels (Loo et al. 2024)."""
+"""LELP: distillation with pseudo-subclasses for tasks with few classes (Loo et al., 2024)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import BoolArray, Float64Array
-from fedkd.errors import expected
+from fedkd.errors import Notice, ScenarioError
 from fedkd.methods.base import Method, Targets, check_logits, concat_chunks
 from fedkd.methods.decoupled import (
     SubclassTargets,
@@ -39,121 +39,117 @@ SUBCLASS_WEIGHT_GRID = (1.0, 0.3, 0.1, 0.0)
 
 
 class LELP(ConsensusMethod):
-    """Each label is split into S subclasses along what a teacher's embeddings show inside it.
+    """Distillation with pseudo-subclasses derived from teacher embeddings (Loo et al., 2024).
 
-    Targets are q = p̄ ⊗ r with r = softmax(z / β), z the scores along the principal axes of a
-    label's rows after the directions that the head reads are taken out (arXiv 2409.20449,
-    sections 3.1 and 3.2). The paper has one teacher. Subclasses of different teachers do not
-    correspond, so the student gets one head per teacher. With ``split_at = "client"`` each client
-    computes r and sends it; with ``"server"`` clients send embeddings and the server computes r.
+    The targets are q = p̄ ⊗ r with consensus p̄ and r = softmax(z / β), where z are per-class PCA
+    scores of the embeddings after null-space projection (arXiv 2409.20449, sections 3.1 and 3.2).
+    The paper uses one teacher. Subclasses of different teachers are not aligned, so the student has
+    one head per teacher.
 
-    ``objective`` ``decoupled`` is τ² KL(p̄^τ ‖ softmax(a/τ)) + λ Σ_c p̄_c^τ KL(r_c ‖ softmax_s f_c)
-    with a = logsumexp_s f; ``joint`` is the paper's τ² KL(q ‖ softmax(f/τ)). With several heads
-    a and the second term are means over them. λ is ``subclass_weight`` times
-    :func:`~fedkd.methods.decoupled.subclass_balance`, unless ``balanced`` is off. The student
-    answers with softmax(a), for ``joint`` with a = τ logsumexp_s(f/τ): a student that learned its
-    targets exactly answers with p̄ either way.
+    For student outputs f, the ``decoupled`` objective is τ² KL(p̄^τ ‖ softmax(a/τ)) +
+    λ Σ_c p̄_c^τ KL(r_c ‖ softmax_s f_c) with a = logsumexp_s f. Both a and the second term are
+    averaged over heads. The ``joint`` objective is the paper's τ² KL(q ‖ softmax(f/τ)), with
+    a = τ logsumexp_s(f/τ). The student predicts softmax(a), which equals p̄ at a perfect fit.
 
-    ``label_head`` ``none`` sums subclasses to labels, as above: the student is a mixture, which is
-    more than plain distillation can teach where labels hide real classes, and less where they hide
-    none. With ``separate`` a comes from outputs of its own, and subclasses teach the hidden layer alone;
-    a student without one then is that of plain distillation. ``tuned`` takes the better of the two
-    on held-out transfer rows, as ``kd`` takes its temperature: no label is looked at.
+    Summing subclass outputs makes the student a mixture model, which helps if the classes have real
+    subclasses and hurts otherwise. With ``label_head = "separate"``, subclasses only train the
+    hidden layers, so a linear student gets standard distillation. Options set to ``"tuned"`` are
+    selected without labels on a validation split of the transfer set.
 
-    ``splitter`` ``learned`` is subclass distillation (Müller et al., arXiv 2002.03936): the
-    teachers were trained with S outputs a label (``[teacher] num_subclasses``) and send those. With
-    ``objective = "joint"`` the loss is the paper's, τ² KL(softmax(z/τ) ‖ softmax(f/τ)) over all
-    subclasses, whatever β they were sent at. It retrains every teacher for each S, and says no more
-    than LELP on few labels unless classes hide in them.
+    ``splitter = "learned"`` is subclass distillation (Müller et al., arXiv 2002.03936): teachers
+    are trained with ``teacher.num_subclasses`` outputs per class and release those. With the joint
+    objective, the loss is that paper's τ² KL(softmax(z/τ) ‖ softmax(f/τ)) for any β. Changing the
+    number of subclasses retrains all teachers, and it only beats LELP if real subclasses exist.
     """
 
     name: Literal["lelp"] = "lelp"
     split_at: Literal["client", "server"] = Field(
         "client",
-        description="where subclasses are computed: clients send subclass probabilities (client) "
-        "or embeddings (server)",
+        description="Compute subclasses on the clients, which send subclass probabilities "
+        "(`client`), or on the server, which receives embeddings (`server`).",
     )
     objective: Literal["decoupled", "joint"] = Field(
-        "decoupled", description="labels and subclasses as two terms, or as one distribution"
+        "decoupled", description="Use separate class and subclass losses, or a single joint loss."
     )
     label_head: Literal["none", "separate", "tuned"] = Field(
         "tuned",
-        description="outputs of the labels' own beside their subclasses; 'tuned' chooses without "
-        "labels, and objective = 'joint' has none",
+        description="Predict classes by summing subclass outputs (`none`), with a separate output "
+        "head (`separate`), or select by validation (`tuned`). The joint objective needs `none`.",
     )
-    num_subclasses: PositiveInt = Field(5, description="S, subclasses of a label")
-    beta: PositiveFloat = Field(0.25, description="temperature of the subclasses; joint: about τ/4")
-    temperature: PositiveFloat = Field(4.0, description="τ of labels")
+    num_subclasses: PositiveInt = Field(5, description="Number of pseudo-subclasses per class.")
+    beta: PositiveFloat = Field(
+        0.25, description="Subclass softmax temperature. For a joint loss, try `temperature` / 4."
+    )
+    temperature: PositiveFloat = Field(4.0, description="Softmax temperature of the class targets.")
     subclass_weight: Annotated[float, Field(ge=0)] | Literal["tuned"] = Field(
-        1.0, description="λ of the subclass term; 'tuned' chooses it without labels"
+        1.0, description="Weight of the subclass loss, or `tuned` to select it by validation."
     )
-    balanced: bool = Field(True, description="less of it where teachers say little of labels")
-    splitter: Splitter | Literal["oracle"] = Field("pca", description="how rows are split")
-    null_projection: bool = Field(True, description="take out what the teacher's head reads")
-    rotation: Rotation = Field("random", description="turn the axes so that none matters more")
+    balanced: bool = Field(
+        True, description="Scale down the subclass loss if the teachers have low confidence."
+    )
+    splitter: Splitter | Literal["oracle"] = Field(
+        "pca", description="Algorithm that splits classes into subclasses. The paper uses `pca`."
+    )
+    null_projection: bool = Field(
+        True, description="Project embeddings onto the null space of the teacher's output layer."
+    )
+    rotation: Rotation = Field(
+        "random", description="Rotation of the PCA axes. `random` evens out their variances."
+    )
 
     @model_validator(mode="before")
     @classmethod
-    def _sum_joint_subclasses(cls, settings: dict[str, Any]) -> dict[str, Any]:
+    def _default_label_head(cls, settings: dict[str, Any]) -> dict[str, Any]:
         joint = settings.get("objective") == "joint"
         return {"label_head": "none"} | settings if joint else settings
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
         if self.label_head != "none" and self.objective == "joint":
-            raise ValueError(
-                expected(
-                    "label_head",
-                    self.label_head,
-                    "be 'none' for objective = 'joint', which has labels and subclasses in one",
-                    "objective = 'decoupled'",
-                )
+            raise ScenarioError(
+                "$key must be 'none' with `objective = 'joint'`, but it is $value.",
+                key="label_head",
+                value=self.label_head,
             )
         if self.splitter in ("oracle", "learned") and self.split_at != "client":
-            relation = f"be 'client' for splitter = {self.splitter!r}"
-            raise ValueError(expected("split_at", self.split_at, relation, "split_at = 'client'"))
+            message = f"$key must be 'client' with `splitter = {self.splitter!r}`, not $value."
+            raise ScenarioError(message, key="split_at", value=self.split_at)
         return self
 
     @property
     def default_key(self) -> str:
-        """``lelp/<split_at>/<objective>``, then what differs from the defaults."""
-        usual_head = "none" if self.objective == "joint" else "tuned"
+        """Default result name: ``lelp/<split_at>/<objective>`` and any non-default options."""
+        default_head = "none" if self.objective == "joint" else "tuned"
         extras = (
             self.splitter if self.splitter != "pca" else None,
             self.weights if self.weights != "uniform" else None,
             self.class_targets if self.class_targets != "logits" else None,
             "tuned" if self.subclass_weight == "tuned" else None,
-            None if self.label_head == usual_head else f"label-head-{self.label_head}",
+            None if self.label_head == default_head else f"label-head-{self.label_head}",
         )
         return "/".join(("lelp", self.split_at, self.objective, *(e for e in extras if e)))
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
-        """This method with each share and label head that are tuned, as ``kd``'s temperature is."""
-        shares = (
-            SUBCLASS_WEIGHT_GRID if self.subclass_weight == "tuned" else (self.subclass_weight,)
-        )
+        """The grid over ``subclass_weight`` and ``label_head``, if they are set to "tuned"."""
+        grid = SUBCLASS_WEIGHT_GRID if self.subclass_weight == "tuned" else (self.subclass_weight,)
         heads = ("none", "separate") if self.label_head == "tuned" else (self.label_head,)
-        if len(shares) * len(heads) == 1:
-            return (self,)
-        choices = [
-            {"subclass_weight": share, "label_head": head} for head in heads for share in shares
-        ]
+        choices = [{"subclass_weight": w, "label_head": head} for head in heads for w in grid]
         return tuple(self.model_copy(update=choice) for choice in choices)
 
     @property
     def one_output_per_class(self) -> bool:
-        """False: its student has outputs for subclasses."""
+        """Always False, because the student has one output per subclass."""
         return False
 
     @property
     def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """Probabilities, then subclass probabilities or embeddings."""
+        """Teachers must release probabilities, then subclass probabilities or embeddings."""
         return ("probabilities", *(kind for kind, _ in self.planned_follow_ups))
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """The follow-up request; none for the oracle splitter."""
+        """One query for subclasses or embeddings. The oracle splitter needs none."""
         if self.splitter == "oracle":
             return ()
         if self.split_at == "server":  # clients only apply the null projection
@@ -162,13 +158,13 @@ class LELP(ConsensusMethod):
 
     @property
     def min_components(self) -> int:
-        """One for each subclass, where the server splits along them."""
+        """One principal component per subclass if the server runs PCA, otherwise 1."""
         return self.num_subclasses if (self.split_at, self.splitter) == ("server", "pca") else 1
 
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Return the follow-up request, which carries the consensus on the labels."""
+        """Return the follow-up query, which sends the consensus as soft class memberships."""
         if not self.planned_follow_ups:
             return ()
         membership = self.consensus(predictions).astype(np.float16)
@@ -177,29 +173,30 @@ class LELP(ConsensusMethod):
         )
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SubclassTargets:
-        """Return the consensus on the labels, and its division among subclasses."""
+        """Compute the consensus and split each class's probability among its subclasses."""
         consensus = self.consensus(predictions).astype(np.float64)
         conditional, notes = self._conditionals(predictions, space, consensus)
         flat = conditional.reshape(*conditional.shape[:2], -1)
         present: BoolArray = np.logical_and.reduce(np.isfinite(flat), axis=2)
         head_weights = present / np.maximum(present.sum(axis=1, keepdims=True), 1)
-        labels = SoftTargets.from_consensus(consensus, self.temperature)
-        shares = head_weights[:, :, None, None]
+        soft = SoftTargets.from_consensus(consensus, self.temperature)
+        scale = head_weights[:, :, None, None]
         if self._tempers_subclasses:
             conditional = tempered_subclasses(consensus, conditional, self.beta, self.temperature)
         else:
-            shares = labels.soft_probs.double().numpy()[:, None, :, None] * shares
-        masses = np.where(present[:, :, None, None], conditional, 0.0) * shares
+            scale = soft.soft_probs.double().numpy()[:, None, :, None] * scale
+        masses = np.where(present[:, :, None, None], conditional, 0.0) * scale
         incomplete = int((~present).any(axis=1).sum())
         if incomplete:
-            notes = (*notes, f"{incomplete} rows lack the subclasses of a teacher")
+            text = f"{incomplete} samples are missing the subclasses of at least one teacher."
+            notes = (*notes, Notice(text, code="missing_subclasses", count=incomplete))
         subclasses = concat_chunks([masses])
         weight = 1.0 if self.subclass_weight == "tuned" else self.subclass_weight
         if self.balanced:
-            weight *= subclass_balance(labels.soft_probs, subclasses, self.temperature)
+            weight *= subclass_balance(soft.soft_probs, subclasses, self.temperature)
         return SubclassTargets(
-            probs=labels.probs,
-            soft_probs=labels.soft_probs,
+            probs=soft.probs,
+            soft_probs=soft.soft_probs,
             subclasses=subclasses,
             weight=float(np.float32(weight)),
             layout=OutputLayout(
@@ -212,18 +209,15 @@ class LELP(ConsensusMethod):
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the batch mean of the objective, of outputs (batch, heads · labels · S).
-
-        Cross-entropies stand for the divergences: they differ by what no student can change.
-        """
+        """Return the mean loss, with cross-entropy in place of KL (they differ by a constant)."""
         assert isinstance(targets, SubclassTargets)
         check_logits(logits, targets)
         if not len(logits):
             return logits.sum()
         outputs, temperature = targets.layout.subclass_logits(logits), self.temperature
         if targets.layout.label_head:
-            labels = targets.layout.class_logits(logits)
-            return label_head_loss(labels, outputs, targets, indices, temperature)
+            class_logits = targets.layout.class_logits(logits)
+            return label_head_loss(class_logits, outputs, targets, indices, temperature)
         if self.objective == "decoupled":
             return decoupled_loss(outputs, targets, indices, temperature)
         log_student = torch.log_softmax((outputs / temperature).flatten(2), dim=2)
@@ -233,29 +227,28 @@ class LELP(ConsensusMethod):
     def _conditionals(
         self, predictions: TeacherPredictions, space: LabelSpace, consensus: Float64Array
     ) -> tuple[Float64Array, tuple[str, ...]]:
-        """Return r (rows, heads, labels, S), NaN where a teacher gave none, and notes."""
+        """Return p(subclass | class) per sample and head (NaN if missing), and any warnings."""
         if self.splitter == "oracle":
             return oracle_subclasses(predictions, consensus)
-        (question,) = self.follow_up_queries(predictions, space)
+        (query,) = self.follow_up_queries(predictions, space)
         if self.split_at == "server":
-            return split_embeddings(predictions, question, consensus, self._split), ()
-        answers = read_follow_ups(predictions, question)
-        return np.stack(answers, axis=1), missing_subclass_warnings(predictions, answers)
+            return split_embeddings(predictions, query, consensus, self._split), ()
+        replies = read_follow_ups(predictions, query)
+        return np.stack(replies, axis=1), missing_subclass_warnings(predictions, replies)
 
     @property
     def _tempers_subclasses(self) -> bool:
-        """Whether τ softens labels and subclasses together, as in subclass distillation."""
+        """Whether τ softens classes and subclasses together, as in subclass distillation."""
         return self.objective == "joint" and self.splitter == "learned"
 
     @property
     def _sum_temperature(self) -> float:
-        """The temperature at which the subclasses of a label add up to p̄."""
-        product = self.objective == "joint" and not self._tempers_subclasses
-        return self.temperature if product else 1.0
+        """Temperature at which subclass probabilities sum to the class probabilities."""
+        factorized = self.objective == "joint" and not self._tempers_subclasses
+        return self.temperature if factorized else 1.0
 
     @property
     def _split(self) -> SubclassConfig:
-        """How rows are split, whoever does it."""
         return SubclassConfig(
             self.num_subclasses,
             self.beta,

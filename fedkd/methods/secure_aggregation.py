@@ -1,4 +1,4 @@
-"""Which methods need only the weighted mean of the teachers, so that a secure aggregation serves them."""
+"""Validation and adaptation of distillation methods for secure aggregation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.secure_aggregation.masking import MIN_CLIENTS
@@ -16,11 +16,11 @@ from fedkd.scenario.privacy import PrivacyConfig
 
 @dataclass(frozen=True)
 class SecureAggregationPlan:
-    """What each client does to its own answers before they are masked.
+    """Preprocessing that each client applies to its predictions before masking them.
 
     Attributes:
-        weights: how it weighs them.
-        prior_strength: how much of its teacher's prior it takes out, from 0 to 1.
+        weights: Weighting scheme.
+        prior_strength: Strength of the class prior correction, from 0 to 1.
     """
 
     weights: WeightingScheme
@@ -29,94 +29,72 @@ class SecureAggregationPlan:
 
 def plan_secure_aggregation(
     methods: Sequence[Method],
-    targets: AggregationConfig,
+    config: AggregationConfig,
     privacy: PrivacyConfig | None,
     num_clients: int,
 ) -> SecureAggregationPlan | None:
-    """Return the one secure aggregation that serves all methods; None where single answers are seen.
+    """Plan one secure aggregation for all methods, or return None if it is disabled.
 
-    Args:
-        methods: those of the scenario.
-        targets: its ``[aggregation]``. A strength that is to be tuned is left to the server, which can
-            tune it on the sum alone.
-        privacy: its ``[privacy]``.
-        num_clients: how many there are.
+    A "tuned" prior correction is applied by the server to the aggregate, not by the clients.
+
     Raises:
-        ScenarioError: a combination that would need, or give away, the answers of single clients.
+        ScenarioError: If the settings would require or reveal individual clients' predictions.
     """
     if privacy is None or not privacy.secure_aggregation:
         return None
-    for number, method in enumerate(methods):
-        reason = method.secure_aggregation_conflict
-        if reason is not None:
+    scheme = methods[0].weights
+    for index, method in enumerate(methods):
+        if (reason := method.secure_aggregation_conflict) is not None:
             raise ScenarioError(
-                expected(
-                    "privacy.secure_aggregation",
-                    True,
-                    f"suit {method.key!r}: {reason}",
-                    "knot with objective = 'mixture', cross-entropy, sharpened-average, "
-                    "kd with class_targets = 'mean', or secure_aggregation = false",
-                )
+                f"The method {method.key!r} does not support $key: {reason}.",
+                key="privacy.secure_aggregation",
+                value=True,
+                hint="Use cross-entropy, sharpened-average, knot with `objective = 'mixture'` or "
+                "kd with `class_targets = 'mean'`, or disable secure aggregation.",
             )
         if not method.normalize_weights:
+            key = f"method.{index}.normalize_weights"
+            raise ScenarioError("$key must be true with secure aggregation.", key=key, value=False)
+    for index, method in enumerate(methods):
+        if method.weights != scheme:
             raise ScenarioError(
-                expected(
-                    f"method.{number}.normalize_weights",
-                    False,
-                    f"be true for {method.key!r} with secure_aggregation",
-                    "normalize_weights = true",
-                )
+                "$key is $value, but secure aggregation requires the same weights for all methods, "
+                "because differently weighted sums can reveal individual predictions.",
+                key=f"method.{index}.weights",
+                value=method.weights,
+                hint=f"Set `weights = {scheme!r}` for every method.",
             )
-    schemes = [method.weights for method in methods]
-    other = next((n for n, scheme in enumerate(schemes) if scheme != schemes[0]), None)
-    if other is not None:
-        raise ScenarioError(
-            expected(
-                f"method.{other}.weights",
-                schemes[other],
-                f"be {schemes[0]!r}, as before, with secure_aggregation: several sums over the same "
-                "answers can be solved for single ones",
-                f"weights = {schemes[0]!r} everywhere",
-            )
-        )
     if num_clients < MIN_CLIENTS:
         raise ScenarioError(
-            expected(
-                "clients.count",
-                num_clients,
-                f"be at least {MIN_CLIENTS} with secure_aggregation, for of two each knows the other",
-                "more clients",
-            )
+            f"$key is $value, but secure aggregation requires at least {MIN_CLIENTS} clients. "
+            "With two, each could recover the other's predictions from the sum.",
+            key="clients.count",
+            value=num_clients,
         )
-    if schemes[0] == "bias" and get_mechanism(privacy).spends_per_release:
+    if scheme == "bias" and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
-            expected(
-                "method.0.weights",
-                "bias",
-                "be others where every answer is noised, for no noise covers "
-                "the bias vector in a secure aggregation",
-                "weights = 'norm'",
-            )
+            "$key cannot be $value with secure aggregation of noisy predictions, because the "
+            "privacy mechanism does not protect the bias vector.",
+            key="method.0.weights",
+            value="bias",
+            hint="Set `weights = 'norm'`.",
         )
-    strengths = {_client_strength(targets.for_method(m.aggregation)) for m in methods}
+    strengths = {_client_strength(config.for_method(m.aggregation)) for m in methods}
     if len(strengths) > 1:
         raise ScenarioError(
-            expected(
-                "aggregation.prior_strength",
-                sorted(strengths),
-                "be alike for all methods with secure_aggregation, for clients correct their answers once",
-                "no targets under [[method]], or prior_strength = 'tuned'",
-            )
+            "$key differs between methods ($value), but with secure aggregation clients apply the "
+            "prior correction only once.",
+            key="aggregation.prior_strength",
+            value=sorted(strengths),
+            hint="Remove the per-method overrides, or set `prior_strength = 'tuned'`.",
         )
-    plan = SecureAggregationPlan(schemes[0], strengths.pop())
+    plan = SecureAggregationPlan(scheme, strengths.pop())
     if plan.prior_strength and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
-            expected(
-                "aggregation.prior_strength",
-                plan.prior_strength,
-                "be 'tuned' where every answer is noised: no noise covers a client's mean",
-                "prior_strength = 'tuned'",
-            )
+            "$key must be 'tuned', not $value, with secure aggregation of noisy predictions, "
+            "because the privacy mechanism does not protect a client's mean prediction.",
+            key="aggregation.prior_strength",
+            value=plan.prior_strength,
         )
     return plan
 
@@ -127,16 +105,16 @@ def _client_strength(aggregation: AggregationConfig) -> float:
 
 
 def adapt_to_secure_aggregation(
-    methods: Sequence[Method], targets: AggregationConfig, plan: SecureAggregationPlan
+    methods: Sequence[Method], config: AggregationConfig, plan: SecureAggregationPlan
 ) -> tuple[Method, ...]:
-    """Return the methods as they read a sum, in which the clients' weights and corrections are."""
-    done = {"prior_correction": "none"} if plan.prior_strength else {}
+    """Return copies of the methods without the weighting and correction that clients applied."""
+    update = {"prior_correction": "none"} if plan.prior_strength else {}
     return tuple(
         method.model_copy(
             update={
                 "weights": "uniform",
                 "display_name": method.key,
-                "aggregation": targets.for_method(method.aggregation).model_copy(update=done),
+                "aggregation": config.for_method(method.aggregation).model_copy(update=update),
             }
         )
         for method in methods

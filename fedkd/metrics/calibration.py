@@ -1,4 +1,7 @@
-"""Calibration: whether a label that is given 80 % is right in 80 % of cases."""
+"""Calibration metrics: negative log-likelihood, reliability diagrams and ECE.
+
+All functions take ``probs`` of shape (num_samples, num_classes) and ``y_true`` (num_samples,).
+"""
 
 from __future__ import annotations
 
@@ -15,13 +18,13 @@ PROB_FLOOR = 1e-12
 
 @dataclass(frozen=True)
 class CalibrationCurve:
-    """Confidence in the most probable label against its accuracy, in bins of equal width.
+    """Top-1 confidence and accuracy in equal-width confidence bins.
 
     Attributes:
-        edges: borders of the bins (lower, upper], (bins + 1,).
-        counts: number of predictions in each bin, (bins,).
-        confidence: their mean largest probability, NaN in an empty bin, (bins,).
-        accuracy: share of them that are right, NaN in an empty bin, (bins,).
+        edges: Edges of the bins (lower, upper], shape (num_bins + 1,).
+        counts: Number of predictions per bin, shape (num_bins,).
+        confidence: Mean confidence per bin, or NaN if it is empty, shape (num_bins,).
+        accuracy: Accuracy per bin, or NaN if it is empty, shape (num_bins,).
     """
 
     edges: Float64Array
@@ -31,10 +34,7 @@ class CalibrationCurve:
 
 
 def negative_log_likelihood(probs: Float64Array, y_true: Int64Array) -> float:
-    """Return the mean over rows of −ln max(s_y, 1e-12), in nats; lower is better.
-
-    ``probs`` s (n, labels) are the predictions, ``y_true`` y (n,) the true labels.
-    """
+    """Compute the mean negative log-likelihood in nats, with probabilities floored at 1e-12."""
     check_predictions(probs, y_true)
     return float(np.mean(-np.log(np.maximum(probs[np.arange(len(y_true)), y_true], PROB_FLOOR))))
 
@@ -47,24 +47,21 @@ def calibration_curve(
     edges = np.linspace(0.0, 1.0, num_bins + 1)
     confidence = probs.max(axis=1)
     correct = (probs.argmax(axis=1) == y_true).astype(np.float64)
-    place = np.searchsorted(edges[1:-1], confidence, side="left")
-    rows = np.bincount(place, minlength=num_bins)
+    bins = np.searchsorted(edges[1:-1], confidence, side="left")
+    counts = np.bincount(bins, minlength=num_bins)
     with np.errstate(invalid="ignore"):
         return CalibrationCurve(
             edges=edges,
-            counts=rows,
-            confidence=np.bincount(place, confidence, minlength=num_bins) / rows,
-            accuracy=np.bincount(place, correct, minlength=num_bins) / rows,
+            counts=counts,
+            confidence=np.bincount(bins, confidence, minlength=num_bins) / counts,
+            accuracy=np.bincount(bins, correct, minlength=num_bins) / counts,
         )
 
 
 def expected_calibration_error(
     probs: Float64Array, y_true: Int64Array, num_bins: int = NUM_BINS
 ) -> float:
-    """Return ECE = Σ_b (n_b / n) |accuracy_b − confidence_b| (Guo et al., ICML 2017, equation 3).
-
-    The n rows of ``probs`` (n, labels) and ``y_true`` (n,) lie in the bins of :func:`calibration_curve`.
-    """
+    """Compute ECE = Σ_b (n_b / n) |accuracy_b − confidence_b| (Guo et al., ICML 2017, eq. 3)."""
     diagram = calibration_curve(probs, y_true, num_bins)
     present = diagram.counts > 0
     gap = np.abs(diagram.accuracy[present] - diagram.confidence[present])

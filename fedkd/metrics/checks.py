@@ -1,59 +1,43 @@
-"""Checks of predictions and labels that every measure makes first."""
+"""Input validation shared by all metrics."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.protocol.release import SIMPLEX_TOLERANCE
 
 _TOLERANCE = SIMPLEX_TOLERANCE["float16"]
 
 
 def check_not_empty(num_samples: int) -> None:
-    """Raise :class:`DataError` for a test set without rows, on which no measure is defined."""
+    """Raise :class:`DataError` if the test set is empty."""
     if num_samples == 0:
-        raise DataError(expected("test rows", 0, "be at least 1", "a larger data.test_size"))
+        raise DataError("The test set is empty. Increase `data.test_size`.", code="empty_test_set")
 
 
 def check_predictions(probs: Float64Array, y_true: Int64Array) -> None:
-    """Raise :class:`DataError` unless ``probs`` (n, labels) and ``y_true`` (n,) can be measured.
+    """Raise :class:`DataError` unless the predictions and labels are non-empty and valid.
 
-    n ≥ 1, one probability vector a row (finite, on the simplex within what float16 loses), and
-    every true label among the columns.
+    Args:
+        probs: Probabilities that sum to 1 within float16 error, shape (num_samples, num_classes).
+        y_true: Class indices, shape (num_samples,).
     """
     if probs.ndim != 2 or y_true.shape != probs.shape[:1]:
-        raise DataError(
-            expected(
-                "shapes of probs and truth",
-                (probs.shape, y_true.shape),
-                "be (n, labels) and (n,)",
-                "one row of probabilities for each true label",
-            )
-        )
+        message = f"$key must be 2-D with one row per label, got shapes $value and {y_true.shape}."
+        raise DataError(message, key="probs", value=probs.shape, code="shape_mismatch")
     check_not_empty(len(y_true))
-    if not np.isfinite(probs).all():
-        bad = int((~np.isfinite(probs)).sum())
-        raise DataError(
-            expected("probs: count of non-finite values", bad, "equal 0", "a smaller learning rate")
+    if count := int((~np.isfinite(probs)).sum()):
+        message = "$key has $value non-finite values. Try a lower learning rate."
+        raise DataError(message, key="probs", value=count, code="not_finite")
+    deviation = float(np.abs(probs.sum(axis=1) - 1).max())
+    if probs.min() < 0 or deviation > _TOLERANCE:
+        message = (
+            f"Each row of $key must be non-negative and sum to 1 (tolerance {_TOLERANCE}); the "
+            f"smallest value is {probs.min():g} and the largest deviation is {deviation:g}."
         )
-    off = float(np.abs(probs.sum(axis=1) - 1).max())
-    if probs.min() < 0 or off > _TOLERANCE:
-        raise DataError(
-            expected(
-                "probs: smallest value and largest |sum - 1|",
-                (float(probs.min()), off),
-                f"lie on the simplex within {_TOLERANCE}",
-                "a softmax",
-            )
-        )
+        raise DataError(message, key="probs", code="not_normalized", hint="Apply a softmax.")
     if y_true.min() < 0 or y_true.max() >= probs.shape[1]:
-        raise DataError(
-            expected(
-                "truth: smallest and largest label",
-                (int(y_true.min()), int(y_true.max())),
-                f"lie in 0..{probs.shape[1] - 1}",
-                "test rows whose label is known",
-            )
-        )
+        message = f"$key must be between 0 and {probs.shape[1] - 1}, but its range is $value."
+        raise DataError(message, key="y_true", value=(int(y_true.min()), int(y_true.max())))

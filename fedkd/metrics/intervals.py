@@ -1,4 +1,4 @@
-"""95 % intervals of a measure, and of its difference from a baseline: over seeds and test rows."""
+"""Confidence intervals and paired significance tests across seeds."""
 
 from __future__ import annotations
 
@@ -9,25 +9,23 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy import special
 
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 
 CONFIDENCE_LEVEL = 0.95
-NORMAL_QUANTILE = 1.959963984540054  # of (1 + LEVEL) / 2
-# Two figures that differ by less than this share of them differ by rounding.
-ROUNDING_TOLERANCE = 1e-12
+NORMAL_QUANTILE = 1.959963984540054  # at (1 + CONFIDENCE_LEVEL) / 2
+ROUNDING_TOLERANCE = 1e-12  # smaller relative differences are treated as ties
 
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean over seeds with its 95 % Student-t interval, mean ± half width.
+    """A mean across seeds with its 95% Student's t confidence interval.
 
     Attributes:
-        mean: over the seeds.
-        half_width: t₀.₉₇₅(n − 1) · s / √n, with s the standard deviation of the n seeds; None for
-            one seed.
-        num_seeds: their number n.
-        bootstrap_error: half width of the interval for the sampling of the test rows, where it is known.
-            Seeds share most test rows, so more seeds make it no smaller.
+        mean: Mean across seeds.
+        half_width: t₀.₉₇₅(n − 1) · s / √n for the sample standard deviation s, or None if n is 1.
+        num_seeds: Number of seeds, n.
+        bootstrap_error: Half-width of the test-set confidence interval, if known. More seeds do
+            not reduce it, because they share most test samples.
     """
 
     mean: float
@@ -37,7 +35,7 @@ class Interval:
 
     @property
     def bounds(self) -> tuple[float, float] | None:
-        """The interval's ends, or None for one seed."""
+        """The lower and upper bounds, or None for a single seed."""
         if self.half_width is None:
             return None
         return self.mean - self.half_width, self.mean + self.half_width
@@ -45,12 +43,12 @@ class Interval:
 
 @dataclass(frozen=True)
 class PairedDifference:
-    """The difference from a baseline, seed by seed.
+    """The difference between a metric and a baseline, paired by seed.
 
     Attributes:
-        interval: mean difference and its interval, as of a paired t-test.
-        num_lower: number of seeds on which the value is below the baseline's.
-        num_higher: number of seeds on which it is above.
+        interval: Mean difference and its paired t-test confidence interval.
+        num_lower: Number of seeds for which the metric is below the baseline.
+        num_higher: Number of seeds for which the metric is above the baseline.
     """
 
     interval: Interval
@@ -59,10 +57,9 @@ class PairedDifference:
 
     @property
     def excludes_zero(self) -> bool:
-        """Whether both intervals, over seeds and over test rows, lie on one side of zero.
+        """Whether both the across-seed and the test-set confidence intervals exclude zero.
 
-        Never so for one seed, nor where all differences are equal: a deviation of 0 over few seeds
-        tells nothing of how far the next one will deviate.
+        False for a single seed or identical differences, which give no usable variance estimate.
         """
         half_width = self.interval.half_width or 0.0
         return half_width > 0 and abs(self.interval.mean) > max(
@@ -71,7 +68,7 @@ class PairedDifference:
 
     @property
     def p_value(self) -> float:
-        """The larger p of the t-test over seeds and of the test rows; 1 without a verdict."""
+        """The larger of the t-test and bootstrap p-values, or 1 without a variance estimate."""
         mean, seeds = abs(self.interval.mean), self.interval.num_seeds
         if not self.interval.half_width:
             return 1.0
@@ -83,10 +80,12 @@ class PairedDifference:
 
 
 def confidence_interval(values: Sequence[float]) -> Interval:
-    """Return the mean of one value a seed and its interval; raise :class:`DataError` for none."""
+    """Compute the mean and 95% confidence interval of one value per seed."""
     count = len(values)
     if count == 0:
-        raise DataError(expected("seeds", 0, "be at least 1", "`fedkd run` first"))
+        raise DataError(
+            "There are no completed seeds. Run `fedkd run` first.", key="seeds", value=0
+        )
     mean = math.fsum(values) / count
     if count == 1:
         return Interval(mean, None, 1)
@@ -97,10 +96,9 @@ def confidence_interval(values: Sequence[float]) -> Interval:
 
 
 def holm_correction(p_values: Sequence[float]) -> list[float]:
-    """Return p-values that hold for all comparisons together (Holm, Scand. J. Stat. 6(2), 1979).
+    """Adjust p-values for multiple comparisons (Holm, Scand. J. Stat. 6(2), 1979).
 
-    Whoever names the best of N methods has compared N of them: uncorrected, five seeds and twelve
-    equal methods give a "gain" in one of eight cases.
+    Without it, twelve equally good methods on five seeds show a spurious gain one time in eight.
     """
     p = np.asarray(p_values, np.float64)
     order = np.argsort(p, kind="stable")
@@ -110,21 +108,20 @@ def holm_correction(p_values: Sequence[float]) -> list[float]:
 
 
 def paired_difference(values: Sequence[float], baseline: Sequence[float]) -> PairedDifference:
-    """Return how much ``values`` exceed ``baseline``, each with one value for the same seeds."""
+    """Compute the paired difference ``values - baseline``, given one value of each per seed."""
     if len(values) != len(baseline):
-        raise DataError(
-            expected("seeds", (len(values), len(baseline)), "be equally many", "the same seeds")
-        )
+        message = "A paired comparison needs the same number of seeds on both sides, got $value."
+        raise DataError(message, key="seeds", value=(len(values), len(baseline)))
     differences = [
         0.0 if math.isclose(a, b, rel_tol=ROUNDING_TOLERANCE) else a - b
         for a, b in zip(values, baseline, strict=True)
     ]
-    found = confidence_interval(differences)
+    interval = confidence_interval(differences)
     rounding = ROUNDING_TOLERANCE * max(map(abs, (*values, *baseline)))
-    if found.half_width and max(differences) - min(differences) < rounding:
-        found = replace(found, half_width=0.0)
+    if interval.half_width and max(differences) - min(differences) < rounding:
+        interval = replace(interval, half_width=0.0)
     return PairedDifference(
-        found,
+        interval,
         num_lower=sum(d < 0 for d in differences),
         num_higher=sum(d > 0 for d in differences),
     )

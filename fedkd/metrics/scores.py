@@ -1,4 +1,4 @@
-"""The six measures of every classifier, on all test rows and on those of each client."""
+"""Classification metrics for the whole test set, per client and per class."""
 
 from __future__ import annotations
 
@@ -16,16 +16,15 @@ from fedkd.metrics.semantics import semantic_distance, wasserstein_error
 
 @dataclass(frozen=True)
 class Scores:
-    """Measures of one set of predictions.
+    """Evaluation metrics of one classifier.
 
     Attributes:
-        accuracy: share of rows whose most probable label is the true one.
-        macro_f1: mean over labels of F1.
-        semantic_distance: see :func:`~fedkd.metrics.semantics.semantic_distance`; None where labels
-            have no coordinates.
-        w1: see :func:`~fedkd.metrics.semantics.wasserstein_error`.
-        nll: negative log-likelihood, in nats.
-        ece: expected calibration error, with 15 bins.
+        accuracy: Top-1 accuracy.
+        macro_f1: Unweighted mean of the per-class F1 scores.
+        semantic_distance: KNOT's Semantic Distance, or None if the classes have no coordinates.
+        w1: Mean 1-Wasserstein distance to the true label under the ground cost.
+        nll: Negative log-likelihood, in nats.
+        ece: Expected calibration error with 15 bins.
     """
 
     accuracy: float
@@ -42,7 +41,7 @@ BASELINE_METHOD = "cross-entropy"
 
 
 def get_baseline_method(methods: Sequence[str]) -> str:
-    """Return the method that others are compared with; where it did not run, the first."""
+    """Return the method to compare the others with: cross-entropy if present, else the first."""
     return BASELINE_METHOD if BASELINE_METHOD in methods else next(iter(methods), "")
 
 
@@ -52,16 +51,16 @@ def compute_scores(
     cost: Float64Array,
     coordinates: Float64Array | None,
 ) -> Scores:
-    """Measure predictions; of equally probable labels the first counts as predicted.
+    """Compute all metrics. Argmax ties go to the lowest class index.
 
     Args:
-        probs: predicted probabilities, (n, labels).
-        y_true: true labels, (n,).
-        cost: ground cost of ``w1``, (labels, labels).
-        coordinates: points of the Semantic Distance, (labels, d), or None.
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+        cost: Ground cost for ``w1``, shape (num_classes, num_classes).
+        coordinates: Optional class coordinates for ``semantic_distance``, shape (num_classes, dim).
 
     Raises:
-        DataError: there is no row, a true label is unknown, or shapes disagree.
+        DataError: If there are no samples, a label is out of range, or the shapes do not match.
     """
     probs = np.asarray(probs, dtype=np.float64)
     y_true = np.asarray(y_true, dtype=np.int64)
@@ -88,81 +87,63 @@ def score_by_client(
     cost: Float64Array,
     coordinates: Float64Array | None,
 ) -> dict[str, Any]:
-    """Return the measures of all rows by name, and under "clients" those of each client's own rows.
+    """Apply :func:`compute_scores` to all samples and, under the key "clients", to each client's.
 
-    Args:
-        probs: predicted probabilities, (n, labels).
-        y_true: true labels, (n,).
-        owner: number of the client that each row belongs to, (n,).
-        clients: their names; one that is "" is left out.
-        cost: as :func:`compute_scores` takes it.
-        coordinates: as :func:`compute_scores` takes them.
+    ``owner`` gives each sample's index into ``clients``. Clients named "" are skipped.
     """
     by_client = {}
     for index, client in enumerate(clients):
-        rows = owner == index
-        if client and rows.any():
-            by_client[client] = asdict(compute_scores(probs[rows], y_true[rows], cost, coordinates))
+        mask = owner == index
+        if client and mask.any():
+            by_client[client] = asdict(compute_scores(probs[mask], y_true[mask], cost, coordinates))
     return asdict(compute_scores(probs, y_true, cost, coordinates)) | {"clients": by_client}
 
 
 def distillation_gap(
     ensemble: FloatArray, student: FloatArray, y_true: Int64Array
 ) -> dict[str, float]:
-    """Return accuracy and macro-F1 of the ensemble that made the targets, minus the student's.
+    """Return the teacher ensemble's accuracy and macro-F1 minus the student's.
 
-    Keys are those of ``GAPS``; below 0 the student is the better one.
-
-    Args:
-        ensemble: its probabilities on the test rows, (n, labels).
-        student: those of the student, (n, labels).
-        y_true: true labels, (n,).
+    ``ensemble`` and ``student`` are test-set probabilities of shape (num_samples, num_classes).
     """
-    teacher, learned = ensemble.argmax(axis=1), student.argmax(axis=1)
-    gaps = (measure(y_true, teacher) - measure(y_true, learned) for measure in (accuracy, macro_f1))
+    y_ensemble, y_student = ensemble.argmax(axis=1), student.argmax(axis=1)
+    gaps = (
+        metric(y_true, y_ensemble) - metric(y_true, y_student) for metric in (accuracy, macro_f1)
+    )
     return dict(zip(GAP_METRICS, gaps, strict=True))
 
 
 def accuracy(y_true: Int64Array, y_pred: Int64Array) -> float:
-    """Return the share of rows where the predicted label is the true one; both (n,)."""
+    """Compute the fraction of correctly predicted labels."""
     check_not_empty(len(y_true))
     return float(np.mean(y_true == y_pred))
 
 
 def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
-    """Return the mean over labels of F1 = 2 TP / (2 TP + FP + FN); both (n,), labels from 0.
+    """Compute the mean over classes of F1 = 2 TP / (2 TP + FP + FN).
 
-    As in scikit-learn's ``f1_score(average="macro")``, a label counts if truth or prediction holds
-    it, and counts 0 if only one of them does.
+    As in scikit-learn, the mean covers the classes that occur in ``y_true`` or ``y_pred``.
     """
     check_not_empty(len(y_true))
-    labels = int(max(y_true.max(), y_pred.max())) + 1
-    hits = np.bincount(y_true[y_true == y_pred], minlength=labels)
-    occurs = np.bincount(y_true, minlength=labels) + np.bincount(y_pred, minlength=labels)
-    present = occurs > 0
-    return float(np.mean(2 * hits[present] / occurs[present]))
+    num_classes = int(max(y_true.max(), y_pred.max())) + 1
+    true_positives = np.bincount(y_true[y_true == y_pred], minlength=num_classes)
+    counts = np.bincount(y_true, minlength=num_classes) + np.bincount(y_pred, minlength=num_classes)
+    present = counts > 0
+    return float(np.mean(2 * true_positives[present] / counts[present]))
 
 
 def per_class_scores(
     y_true: Int64Array, y_pred: Int64Array, names: Sequence[str]
 ) -> dict[str, dict[str, float]]:
-    """Return precision, recall, F1 and support of each label by its name.
-
-    As in scikit-learn's ``classification_report``, a share of nothing is 0.
-
-    Args:
-        y_true: true labels, (n,).
-        y_pred: predicted labels, (n,).
-        names: of all labels, in order.
-    """
-    hits, support, answered = (
+    """Compute precision, recall, F1 and support by class name. Undefined ratios are 0."""
+    true_positives, support, predicted = (
         np.bincount(labels, minlength=len(names))
         for labels in (y_true[y_true == y_pred], y_true, y_pred)
     )
     columns = {
-        "precision": hits / np.maximum(answered, 1),
-        "recall": hits / np.maximum(support, 1),
-        "f1": 2 * hits / np.maximum(answered + support, 1),
+        "precision": true_positives / np.maximum(predicted, 1),
+        "recall": true_positives / np.maximum(support, 1),
+        "f1": 2 * true_positives / np.maximum(predicted + support, 1),
     }
     return {
         name: {key: float(column[label]) for key, column in columns.items()}

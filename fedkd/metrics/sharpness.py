@@ -1,8 +1,8 @@
-"""The sharpness control: how much of a gain comes from being surer alone.
+"""The entropy-matched control, which isolates gains that are only due to higher confidence.
 
-Transport trains surer students than cross-entropy does, and some scores reward that by itself. So
-the cross-entropy student's probabilities are raised to the power γ at which their mean entropy
-equals that of the student it is held against.
+Optimal transport losses train more confident students than cross-entropy, and some metrics reward
+confidence itself. The control raises the cross-entropy student's probabilities to the power γ that
+matches the mean entropy of the student it is compared with.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
-from fedkd.errors import expected
+from fedkd.errors import ArgumentError
 
-# Begins the name of such a row, before that of the student it is held against.
-CONTROL_PREFIX = "entropy-matched/"
+CONTROL_PREFIX = "entropy-matched/"  # followed by the name of the matched student in results
 MIN_POWER, MAX_POWER = 1e-3, 1e3
 MAX_ITERATIONS = 60
 TOLERANCE = 1e-6
@@ -26,10 +25,10 @@ class SharpenedPredictions:
     """Predictions raised to a power, p^γ / Σ p^γ.
 
     Attributes:
-        probs: the sharpened probabilities, (rows, labels).
-        power: γ.
-        entropy: their mean entropy, in nats.
-        converged: whether that is the entropy that was asked for.
+        probs: Sharpened probabilities, shape (num_samples, num_classes).
+        power: The exponent γ.
+        entropy: Mean entropy of ``probs``, in nats.
+        converged: Whether the target entropy was reached.
     """
 
     probs: Float64Array
@@ -39,19 +38,19 @@ class SharpenedPredictions:
 
 
 def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
-    """Return ``probs`` (rows, labels) raised to the power that gives them this mean entropy (nats).
+    """Sharpen or flatten ``probs`` (num_samples, num_classes) to a mean entropy in nats.
 
-    The entropy falls with the power, so bisection finds it between 1e-3 and 1e3; where it lies
-    outside, the closest end is returned.
+    Entropy decreases with the exponent, which is found by bisection and clamped to [1e-3, 1e3].
 
     Raises:
-        ValueError: there are no rows, or the entropy is not finite.
+        ValueError: If ``probs`` is empty or not 2-D, or ``entropy`` is not finite.
     """
     probs = np.asarray(probs, np.float64)
     if probs.ndim != 2 or not len(probs):
-        raise ValueError(expected("probs.shape", probs.shape, "be (rows, labels)", "some rows"))
+        message = "$key must be a non-empty 2-D array, got shape $value."
+        raise ArgumentError(message, key="probs", value=probs.shape)
     if not np.isfinite(entropy):
-        raise ValueError(expected("entropy", entropy, "be finite", "mean_entropy(probs)"))
+        raise ArgumentError("$key must be finite, got $value.", key="entropy", value=entropy)
     low, high = np.log(MIN_POWER), np.log(MAX_POWER)
     for _ in range(MAX_ITERATIONS):
         middle = (low + high) / 2
@@ -66,14 +65,14 @@ def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
 
 
 def sharpen(probs: Float64Array, power: float) -> Float64Array:
-    """Return p^γ/Σ of every row; a zero stays zero."""
+    """Raise probabilities to ``power`` and renormalize each row. Zeros stay zero."""
     with np.errstate(divide="ignore"):
         logs: Float64Array = power * np.log(probs)
     return softmax(logs)
 
 
 def mean_entropy(probs: Float64Array) -> float:
-    """Return the mean over rows of −Σ p log p, in nats, with 0 log 0 = 0."""
+    """Compute the mean entropy −Σ p log p of the rows in nats, with 0 log 0 = 0."""
     return float(
         -np.where(probs > 0, probs * np.log(np.where(probs > 0, probs, 1)), 0).sum(1).mean()
     )

@@ -1,4 +1,4 @@
-"""Kinds of model, one file each and found by name, and the one loop that trains them."""
+"""Registry of model types and validation of teacher and student settings."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.registry import Registry
 from fedkd.scenario.config import ModelSpec, TeacherSpec
@@ -26,7 +26,7 @@ __all__ = [
     "parse_teachers",
 ]
 
-# Clients are processes of their own already, and tokenizers would warn of every fork.
+# Clients already run in parallel processes, and tokenizers would warn on every fork.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
 MODELS = Registry(
@@ -49,59 +49,58 @@ MODELS = Registry(
 
 
 def parse_teacher(spec: ModelSpec, path: str) -> ModelConfig:
-    """Return the model that a table describes, every setting given or at its default.
+    """Validate a model table and fill in its defaults.
 
-    Keys that only other kinds have are left out: what is common to all teachers may meet an
-    override of another kind.
+    Keys that only apply to other model types are ignored, because an override that switches the
+    model type inherits them from ``[teacher]``.
 
     Args:
-        spec: a ``[student]`` table, or that of one client's teacher.
-        path: how errors name the table, such as ``"student"``.
+        spec: The ``[student]`` table or the settings of one client's teacher.
+        path: Key path of the table for error messages, such as ``"student"``.
 
     Raises:
-        ScenarioError: an unknown kind, key or value, or settings that do not fit together.
+        ScenarioError: If the model type or a key is unknown, or a value is invalid.
     """
     return MODELS.parse(filter_settings(spec.settings), path)
 
 
 def parse_model(spec: ModelSpec, path: str) -> TrainableModel:
-    """Return a model that is to be trained; raises as :func:`parse_teacher`, and for all others."""
+    """Validate a model table like :func:`parse_teacher`, but require a trainable model."""
     model = parse_teacher(spec, path)
     if not isinstance(model, TrainableModel):
-        relation = "be a kind that is trained, not one that exists already"
-        raise ScenarioError(expected(f"{path}.model", model.model, relation, "model = 'bow'"))
+        message = "$key must be a trainable model such as 'bow', but $value is inference-only."
+        raise ScenarioError(message, key=f"{path}.model", value=model.model)
     return model
 
 
 def parse_teachers(teacher: TeacherSpec, clients: Sequence[str]) -> tuple[ModelConfig, ...]:
-    """Return the model of each client, in their order; raises as :func:`parse_teacher` does."""
+    """Return the validated teacher configuration of each client, with overrides applied."""
     models = []
     for index, name in enumerate(clients):
         path = "teacher"
-        for number, override in enumerate(teacher.override):
+        for position, override in enumerate(teacher.override):
             if override.applies_to(index, name):
-                path = f"teacher.override.{number}"
+                path = f"teacher.override.{position}"
         models.append(parse_teacher(teacher.for_client(index, name), path))
     return tuple(models)
 
 
 def is_pretrained(kind: str) -> bool:
-    """Whether a kind of teacher exists already, by its name; unknown kinds do not."""
-    found = MODELS.find(kind)
-    return found is not None and not issubclass(found, TrainableModel)
+    """Return whether ``kind`` names a registered teacher type that fedkd does not train."""
+    config_class = MODELS.find(kind)
+    return config_class is not None and not issubclass(config_class, TrainableModel)
 
 
 def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
-    """Check the student, and every teacher's table by itself, before clients are known.
+    """Validate the student, teacher and teacher override tables before the clients are known.
 
     Raises:
-        ScenarioError: an unknown kind, key or value, with its path: ``teacher.override.1.hidden_sizes``;
-            or a key of another kind than those that the table describes.
+        ScenarioError: If a model type, key or value is invalid.
     """
     parse_model(student, "student")
     tables = {"teacher": teacher.settings} | {
-        f"teacher.override.{number}": {"model": teacher.model} | override.settings
-        for number, override in enumerate(teacher.override)
+        f"teacher.override.{position}": {"model": teacher.model} | override.settings
+        for position, override in enumerate(teacher.override)
     }
     for path, table in tables.items():
         MODELS.check(filter_settings(table), path)
@@ -112,13 +111,7 @@ def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
 
 
 def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> None:
-    """Raise :class:`ScenarioError` for a key that none of these kinds has, though others have it.
-
-    Args:
-        table: keys and values as written.
-        path: how errors name the table.
-        kinds: names of the kinds that it holds for, all of them known.
-    """
+    """Raise :class:`ScenarioError` for a key that only applies to model types not in ``kinds``."""
     classes = filter(None, map(MODELS.find, sorted(kinds)))
     keys = {key: None for kind in classes for key in kind.model_fields}
     for key in table.keys() - keys:
@@ -135,7 +128,7 @@ def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> N
 
 
 def filter_settings(table: dict[str, Any]) -> dict[str, Any]:
-    """Return a table without the keys that only other kinds have than the one it names."""
+    """Drop the keys that only apply to model types other than ``table["model"]``."""
     kind = MODELS.find(table["model"])
     if kind is None or table.keys() <= kind.model_fields.keys():
         return table

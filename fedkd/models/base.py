@@ -1,7 +1,7 @@
-"""What a kind of model is: its settings, and how a classifier is built and loaded by them.
+"""Base classes and protocols for models.
 
-A kind is one class, and a classifier that it builds. These can be pasted as they stand into a file,
-``letters.py``::
+A model type consists of a configuration class and the classifier that it builds. For example, save
+this plugin as ``letters.py``::
 
     from typing import Literal
 
@@ -18,7 +18,7 @@ A kind is one class, and a classifier that it builds. These can be pasted as the
 
     class Letters(TrainableModel):
         model: Literal["letters"] = "letters"
-        alphabet: str = Field("etaoinshrdlu", description="letters that are counted")
+        alphabet: str = Field("etaoinshrdlu", description="Letters to count.")
 
         def build(self, num_classes, *, seed, public_texts, fit_texts, cache_dir=None):
             with fork_rng(seed):
@@ -45,11 +45,11 @@ A kind is one class, and a classifier that it builds. These can be pasted as the
             return self.module(inputs.batch(as_indices(indices))["vectors"])
 
         def save(self, folder, class_names):
-            names, values = check_class_names(class_names, self.num_classes), {"alphabet": self.alphabet}
-            write_metadata(folder, ModelMetadata("letters", names, values))
+            names = check_class_names(class_names, self.num_classes)
+            write_metadata(folder, ModelMetadata("letters", names, {"alphabet": self.alphabet}))
             write_weights(folder, self.module.state_dict())
 
-and a scenario uses it with ::
+Then select it in a scenario::
 
     plugins = ["letters.py"]
 
@@ -64,61 +64,57 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import (
-    Annotated,
-    Any,
-    ClassVar,
-    Literal,
-    Protocol,
-    Self,
-    runtime_checkable,
-)
+from typing import Annotated, Any, ClassVar, Literal, Protocol, Self, runtime_checkable
 
 from pydantic import Field, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.errors import expected
+from fedkd.errors import ScenarioError
 from fedkd.models.inputs import Inputs
 from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
-Epochs = Annotated[int, Field(ge=1, description="most passes over the training rows")]
-LearningRate = Annotated[float, Field(gt=0, description="AdamW step size")]
-BatchSize = Annotated[int, Field(ge=1, description="rows of one step")]
-Patience = Annotated[int, Field(ge=1, description="epochs without gain before stopping")]
+Epochs = Annotated[int, Field(ge=1, description="Maximum number of training epochs.")]
+LearningRate = Annotated[float, Field(gt=0, description="Learning rate of the AdamW optimizer.")]
+WeightDecay = Annotated[float, Field(ge=0, description="Weight decay of the AdamW optimizer.")]
+BatchSize = Annotated[int, Field(ge=1, description="Number of samples per optimizer step.")]
+Patience = Annotated[
+    int, Field(ge=1, description="Stop early after this many epochs with no lower validation loss.")
+]
+ValidationFraction = Annotated[
+    Fraction, Field(description="Fraction of the training samples held out for early stopping.")
+]
+MaxLength = Annotated[int, Field(ge=1, description="Texts are truncated to this many tokens.")]
 Precision = Literal["float32", "bfloat16"]
 
 
 class Classifier(Protocol):
-    """A classifier of texts, trained or not: features, made once, and a torch module on them."""
+    """A text classifier, consisting of a featurizer and a PyTorch module."""
 
     @property
     def num_classes(self) -> int:
-        """Number of its outputs, one for each label."""
+        """Number of output logits."""
 
     @property
     def module(self) -> nn.Module:
-        """The weights that training changes."""
+        """The PyTorch module with the trainable parameters."""
 
     def featurize(self, texts: Sequence[str]) -> Any:
-        """Return the texts featurized, as :class:`~fedkd.models.inputs.Inputs` of its own kind.
-
-        A classifier with the same features may read them too, such as another student.
-        """
+        """Convert texts to model inputs, which classifiers with the same featurizer can share."""
 
     def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
-        """Return logits (batch, labels) of the row numbers (batch,) int64 of ``inputs``."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Write weights (safetensors), label names and a README; :meth:`Model.load` reads them."""
+        """Save the weights, class names and a model card for :meth:`TrainableModel.load`."""
 
 
 class ModelConfig(BaseConfig):
-    """A kind of model with its settings: what a ``[teacher]`` or ``[student]`` table describes.
+    """Base class for the validated settings of a ``[teacher]`` or ``[student]`` table.
 
     Attributes:
-        relative_cost: how dear it is beside other kinds; Ray begins with the dearest teachers.
-        text_inputs: whether people can read the inputs, so that reports may show some.
+        relative_cost: Rank by compute cost. Ray schedules the most expensive teachers first.
+        text_inputs: Whether the inputs are human-readable, so that reports can show examples.
     """
 
     relative_cost: ClassVar[int] = 0
@@ -128,22 +124,22 @@ class ModelConfig(BaseConfig):
 
     @property
     def feature_dim(self) -> int | None:
-        """Width of what the last layer reads, where the settings tell."""
+        """Input size of the output layer, or None if the settings do not determine it."""
         return None
 
     def check_files(self) -> None:
-        """Raise :class:`~fedkd.errors.ModelError` where a file that the model needs is missing."""
+        """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""
 
 
 @dataclass(frozen=True)
 class StepConfig:
-    """How a large model takes its steps.
+    """Settings for gradient accumulation, gradient clipping and learning rate warmup.
 
     Attributes:
-        num_microbatches: in how many parts a batch is read, whose gradients are added up.
-        max_grad_norm: largest Euclidean norm of a step's gradient. None: any.
-        warmup_ratio: share of the steps over which the step size rises in a line, to fall to 0 in
-            another. None: it stays.
+        num_microbatches: Number of microbatches over which a batch's gradient is accumulated.
+        max_grad_norm: Maximum L2 norm of the gradient, or None to disable clipping.
+        warmup_ratio: Fraction of steps with linear warmup, followed by linear decay to 0. None
+            keeps the learning rate constant.
     """
 
     num_microbatches: int = 1
@@ -151,27 +147,25 @@ class StepConfig:
     warmup_ratio: float | None = None
 
     def lr_scale(self, step: int, steps: int) -> float:
-        """Return the share of the step size that the ``step``-th of all steps has, from 0 on."""
+        """Return the learning rate multiplier at the zero-based ``step`` out of ``steps``."""
         if self.warmup_ratio is None:
             return 1.0
-        rising = round(self.warmup_ratio * steps)
-        return (step + 1) / (rising + 1) if step < rising else (steps - step) / (steps - rising)
+        warmup = round(self.warmup_ratio * steps)
+        return (step + 1) / (warmup + 1) if step < warmup else (steps - step) / (steps - warmup)
 
 
 class TrainableModel(ModelConfig):
-    """A kind of model that is trained here.
+    """Base class for models that fedkd trains, with their shared hyperparameters.
 
-    The settings here are those of training, which all such kinds share. A kind sets ``model`` to
-    its name, adds settings of its own, and gives the shared ones the defaults that suit it.
+    A subclass sets ``model`` to its name, adds settings and may override the defaults.
 
     Attributes:
-        cosine_decay: whether the step size falls to 0 over the epochs, as it does over ``max_steps``.
-        needs_smoke_test: whether files or texts may keep it from answering, so that one who checks a
-            scenario builds it and lets it answer a few texts.
-        is_portable: whether its weights and the settings are all that another machine needs to have the
-            same classifier; see :mod:`fedkd.models.safe_load`.
-        vocab_weight_names: names of the weights with a row for each feature that its texts have, where
-            these are no part of the settings.
+        cosine_decay: Whether to use a cosine learning rate schedule even without ``max_steps``.
+        needs_smoke_test: Whether checking a scenario should build the model and run a few
+            predictions, to detect unusable files or inputs.
+        is_portable: Whether another machine can rebuild the classifier from only its settings and
+            weights; see :mod:`fedkd.models.safe_load`.
+        vocab_weight_names: Tensors whose first dimension depends on the training vocabulary.
     """
 
     cosine_decay: ClassVar[bool] = False
@@ -181,43 +175,37 @@ class TrainableModel(ModelConfig):
 
     epochs: Epochs = 60
     learning_rate: LearningRate = 0.001
-    weight_decay: Annotated[float, Field(ge=0)] = Field(0.01, description="AdamW decay")
+    weight_decay: WeightDecay = 0.01
     batch_size: BatchSize = 64
     patience: Patience = 5
-    validation_fraction: Fraction = Field(
-        0.12, description="share of rows that decides when to stop"
-    )
+    validation_fraction: ValidationFraction = 0.12
     max_steps: PositiveInt | None = Field(
-        None, description="so many steps on all rows, the rate falling as a cosine, instead"
+        None,
+        description="Train for exactly this many steps with a cosine learning rate schedule, "
+        "instead of using `epochs` and early stopping.",
     )
     num_subclasses: Annotated[int, Field(ge=2)] | None = Field(
-        None, description="subclasses of each label that a teacher learns with its labels"
+        None, description="Subclasses per class that a teacher learns, for subclass distillation."
     )
     loss: Literal["cross-entropy", "transport"] = Field(
         "cross-entropy",
-        description="what a teacher learns by; transport is what its answer costs to become the "
-        "label, for labels in an order",
+        description="Training loss of a teacher. 'transport' is the optimal transport cost from "
+        "the prediction to the true class, which suits ordinal classes.",
     )
     balance_classes: bool = Field(
-        False, description="a teacher's labels weigh alike, however many rows each has"
+        False, description="Weight a teacher's training loss by inverse class frequency."
     )
 
     @model_validator(mode="after")
     def _check_loss(self) -> Self:
-        if self.num_subclasses is not None and (
-            self.loss != "cross-entropy" or self.balance_classes
-        ):
-            relation = (
-                "be absent beside loss and balance_classes, which subclasses are not learned by"
-            )
-            raise ValueError(
-                expected("num_subclasses", self.num_subclasses, relation, "one of them")
-            )
+        if self.num_subclasses and (self.loss != "cross-entropy" or self.balance_classes):
+            message = "$key cannot be combined with `balance_classes` or `loss = 'transport'`."
+            raise ScenarioError(message, key="num_subclasses", value=self.num_subclasses)
         return self
 
     @property
     def step_config(self) -> StepConfig:
-        """How it takes its steps."""
+        """Gradient accumulation, clipping and warmup settings."""
         return StepConfig()
 
     @abstractmethod
@@ -230,34 +218,34 @@ class TrainableModel(ModelConfig):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> Classifier:
-        """Return an untrained classifier.
+        """Build an untrained classifier.
 
         Args:
-            num_classes: number of its outputs.
-            seed: what its initial weights are drawn from.
-            public_texts: the transfer set, for what must not be learned from private rows.
-            fit_texts: the rows that it will be trained on, for statistics such as an idf.
-            cache_dir: folder for what is dear to compute again, such as embeddings.
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            public_texts: The transfer set, for components that must not be fit on private data.
+            fit_texts: Training texts, for feature statistics such as IDF weights.
+            cache_dir: Directory for caching expensive results such as embeddings.
 
         Raises:
-            ModelError: a file is missing, or there is no text where some is needed.
+            ModelError: If a model file is missing or the required texts are empty.
         """
 
     @classmethod
     @abstractmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
-        """Return the classifier that :meth:`Classifier.save` wrote, in evaluation mode."""
+        """Load a classifier saved by :meth:`Classifier.save`, in evaluation mode."""
 
 
 @dataclass(frozen=True)
 class DenseNetwork:
-    """A classifier as linear layers on dense rows, which is what DP-SGD can train.
+    """A classifier expressed as linear layers on dense features, as DP-SGD requires.
 
     Attributes:
-        layers: the network; training changes its weights.
-        features: gives its input (batch, columns) float32 for row numbers (batch,) int64.
-        learning_rate: step size of noisy SGD that suits it.
-        copy_back: gives the classifier the trained weights where ``layers`` does not share them.
+        layers: The network to train.
+        features: Maps inputs and indices to float32 features, shape (batch_size, num_features).
+        learning_rate: Default DP-SGD learning rate for this network.
+        copy_back: Copies the trained weights to the classifier if ``layers`` does not share them.
     """
 
     layers: nn.Sequential
@@ -274,32 +262,28 @@ class DenseClassifier(Classifier, Protocol):
         """Return the linear layers of the classifier."""
 
 
-# What an exported graph tells of itself: the names of its labels as a JSON list, where texts are
-# cut, whether they have to be lower-cased, and whether it can read a text of no tokens; and how its
-# output is called.
-CLASS_NAMES_KEY, MAX_TOKENS_KEY, LOWERCASE_KEY, EMPTY_INPUT_KEY = (
-    "labels",
-    "max_length",
-    "lower_case",
-    "empty",
-)
+# Metadata keys of an exported ONNX model.
+CLASS_NAMES_KEY = "labels"  # a JSON list
+MAX_TOKENS_KEY = "max_length"
+LOWERCASE_KEY = "lower_case"  # present if the caller must lowercase the texts
+EMPTY_INPUT_KEY = "empty"  # present if the model accepts an all-zero attention mask
 OUTPUT_NAME = "probabilities"
 
 
 @dataclass(frozen=True)
 class ExportSpec:
-    """A classifier as one network on tensors, and how texts become these: what an export needs.
+    """The module and preprocessing needed to export a classifier to ONNX.
 
     Attributes:
-        module: gives logits (rows, outputs) of the inputs, in their order.
-        example_inputs: an example of each by name, with two rows or more.
-        input_description: what a row is, in words.
-        snippet: Python that makes the dict ``example_inputs`` for the exported graph.
-        probe_texts: texts on which the graph is compared with the classifier. None: any prose.
-        num_dynamic_axes: how many leading axes of the inputs may have any length: rows, then tokens.
-        tokenizer: that of transformers, where the inputs are tokens.
-        preprocessor: makes an ONNX model from texts to the inputs, where a graph can do that too.
-        metadata: what a reader of the graph has to know besides.
+        module: Maps the positional input tensors to logits, shape (batch_size, num_outputs).
+        example_inputs: Example tensors by input name, with a batch size of at least 2.
+        input_description: Human-readable description of the inputs.
+        snippet: Example Python code that builds the ``inputs`` dict for the exported model.
+        probe_texts: Inputs for verifying the export, or None to use generic texts.
+        num_dynamic_axes: 1 for a dynamic batch axis, or 2 for a dynamic sequence axis as well.
+        tokenizer: The Transformers tokenizer, if the inputs are token IDs.
+        preprocessor: Builds an ONNX model that converts raw texts to the input tensors.
+        metadata: Additional metadata to store in the ONNX file.
     """
 
     module: nn.Module
@@ -315,7 +299,7 @@ class ExportSpec:
 
 @runtime_checkable
 class ExportableClassifier(Classifier, Protocol):
-    """A classifier that other programs can use, as an ONNX graph."""
+    """A classifier that can be exported to ONNX."""
 
     def export_spec(self) -> ExportSpec:
-        """Return the classifier as a network on tensors; it shares the weights."""
+        """Return the ONNX export specification, which may share the classifier's weights."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.serialization import METADATA_FILE, read_metadata
@@ -12,18 +12,16 @@ from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 
 
 def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
-    """Return a saved classifier, ready to predict.
-
-    One that was trained on subclasses answers for the labels that they belong to.
+    """Load a saved classifier for inference. Subclass outputs are marginalized to classes.
 
     Args:
-        folder: what :meth:`Classifier.save` wrote; its ``fedkd.json`` names the kind of model.
-        cache_dir: folder for the embeddings of texts, for a model with a sentence encoder.
+        folder: Directory written by :meth:`Classifier.save`.
+        cache_dir: Directory for caching sentence embeddings.
 
     Raises:
-        ModelError: a file is missing or damaged, or the kind of model is unknown.
+        ModelError: If a file is missing or corrupt, or the model type is unknown.
     """
-    classifier, subclasses = _kind(folder).load(folder, cache_dir), read_layout(folder)
+    classifier, subclasses = _model_class(folder).load(folder, cache_dir), read_layout(folder)
     if subclasses is None:
         return classifier
     names, layout = subclasses
@@ -31,18 +29,20 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
 
 
 def load_class_names(folder: Path) -> tuple[str, ...]:
-    """Return the label names of a saved classifier, in the order of its probabilities."""
+    """Return the class names of a saved classifier, in output order."""
     metadata, subclasses = read_metadata(folder), read_layout(folder)
     return metadata.class_names if subclasses is None else subclasses[0]
 
 
-def _kind(folder: Path) -> type[TrainableModel]:
+def _model_class(folder: Path) -> type[TrainableModel]:
     name = read_metadata(folder).kind
     kind = MODELS.find(name)
     if kind is None or not issubclass(kind, TrainableModel):
         kinds = (other for other in MODELS.names() if not is_pretrained(other))
-        relation = f"be one of {', '.join(kinds)}"
         raise ModelError(
-            expected(f"{METADATA_FILE}: kind", name, relation, "a newer fedkd, or --plugin FILE")
+            f"The model type $value in {METADATA_FILE} is not one of {', '.join(kinds)}.",
+            key="kind",
+            value=name,
+            hint="Upgrade fedkd, or load the model's plugin with `--plugin FILE`.",
         )
     return kind

@@ -1,4 +1,4 @@
-"""What keeps a computation the same bit for bit: one thread, and no global generator."""
+"""Thread, random state and device helpers for bitwise reproducible computation."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from threadpoolctl import ThreadpoolController
 
 @contextmanager
 def single_thread() -> Iterator[None]:
-    """Run torch and the BLAS and OpenMP libraries on one thread; restore their counts after.
+    """Temporarily limit PyTorch, BLAS and OpenMP to one thread.
 
-    Sums then have one order, whatever the number of cores. Thread counts belong to the process:
-    do not enter this from two threads at once.
+    This makes the order of floating-point sums independent of the core count. The limits are
+    process-wide, so do not enter this context from two threads at once.
     """
     threads = torch.get_num_threads()
-    with _libraries(len(sys.modules)).limit(limits=1):
+    with _thread_pools(len(sys.modules)).limit(limits=1):
         torch.set_num_threads(1)
         try:
             yield
@@ -28,20 +28,16 @@ def single_thread() -> Iterator[None]:
 
 
 @lru_cache(maxsize=1)
-def _libraries(modules: int) -> ThreadpoolController:
-    """Return the BLAS and OpenMP libraries, looked for anew once more modules are imported.
-
-    That takes milliseconds, as much as a light client's answer.
-    """
+def _thread_pools(num_modules: int) -> ThreadpoolController:
+    """Cache the slow scan for thread pools until the number of imported modules changes."""
     return ThreadpoolController()
 
 
 @contextmanager
 def fork_rng(seed: int, device: torch.device | None = None) -> Iterator[None]:
-    """Seed torch's default generators inside the block and put their state back after it.
+    """Seed PyTorch's global CPU generator, and that of ``device``, and restore them on exit.
 
-    For code that takes no generator: dropout, and the initial weights of transformers' modules.
-    ``device`` is the GPU whose generator is needed besides the CPU's.
+    Use this for code that accepts no generator, such as dropout and weight initialization.
     """
     devices = [device] if device is not None and device.type == "cuda" else []
     with torch.random.fork_rng(devices=devices):
@@ -52,5 +48,5 @@ def fork_rng(seed: int, device: torch.device | None = None) -> Iterator[None]:
 
 
 def default_device() -> torch.device:
-    """Return the GPU where there is one, else the CPU."""
+    """Return the first CUDA device if available, otherwise the CPU."""
     return torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")

@@ -1,4 +1,4 @@
-"""Texts made ready for a model once, and cut into batches."""
+"""Containers for featurized datasets, and batch samplers."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ BATCHES_PER_BUCKET = 32
 
 @runtime_checkable
 class Inputs(Protocol):
-    """Featurized texts: sparse rows, embeddings or token ids."""
+    """A featurized dataset of sparse features, embeddings or token IDs."""
 
     @property
     def lengths(self) -> Int64Array | None:
-        """Tokens of each row (n,) where a batch is padded to its longest row, else None."""
+        """Number of tokens in each sample, or None if batches need no padding."""
 
     def __len__(self) -> int: ...
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the module's keyword arguments for ``indices`` (batch,), on the CPU."""
+        """Return the samples at ``indices`` as CPU tensors, keyed by ``forward`` argument name."""
 
 
 @dataclass(frozen=True)
 class VectorInputs:
-    """Rows that are vectors already, (n, D) float32: given so, or embeddings of texts."""
+    """Dense float32 features or embeddings, shape (num_samples, num_features)."""
 
     values: Float32Array
 
@@ -41,39 +41,39 @@ class VectorInputs:
         return len(self.values)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return ``vectors`` (batch, D)."""
+        """Return the samples at ``indices`` under the key ``vectors``."""
         return {"vectors": torch.from_numpy(self.values[indices])}
 
 
 @dataclass(frozen=True)
 class Subset:
-    """Some rows of featurized texts, numbered anew from 0."""
+    """A view of a featurized dataset at the given indices."""
 
     source: Inputs
     indices: Int64Array
 
     @property
     def lengths(self) -> Int64Array | None:
-        """Tokens of each row, where there are any."""
+        """Number of tokens in each sample, or None if batches need no padding."""
         return None if self.source.lengths is None else self.source.lengths[self.indices]
 
     def __len__(self) -> int:
         return len(self.indices)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the module's keyword arguments for ``indices`` (batch,) of the subset."""
+        """Return a batch, with ``indices`` relative to the subset."""
         return self.source.batch(self.indices[indices])
 
 
 def as_indices(indices: Tensor | IntegerArray | Sequence[int]) -> Int64Array:
-    """Return row numbers as an int64 numpy array (batch,)."""
+    """Convert sample indices to an int64 NumPy array."""
     values = indices.cpu().numpy() if isinstance(indices, torch.Tensor) else np.asarray(indices)
     return values.astype(np.int64, copy=False)
 
 
 @dataclass(frozen=True)
 class RaggedIndex:
-    """Rows of different lengths laid end to end: row i is ``start[i]:start[i + 1]``."""
+    """Index of concatenated variable-length rows: row i spans ``offsets[i]:offsets[i + 1]``."""
 
     offsets: Int64Array
 
@@ -82,39 +82,33 @@ class RaggedIndex:
 
     @property
     def sizes(self) -> Int64Array:
-        """Length of each row (n,)."""
+        """Length of each row."""
         return np.diff(self.offsets)
 
     def gather(self, indices: Int64Array) -> tuple[Int64Array, Int64Array]:
-        """Return the flat positions of ``indices`` and where each row begins among them."""
+        """Return the flat positions of the selected rows and each row's offset within them."""
         sizes = self.offsets[indices + 1] - self.offsets[indices]
-        begins = np.zeros(len(indices), np.int64)
-        np.cumsum(sizes[:-1], out=begins[1:])
-        flat = np.repeat(self.offsets[indices] - begins, sizes) + np.arange(int(sizes.sum()))
-        return flat, begins
+        offsets = np.zeros(len(indices), np.int64)
+        np.cumsum(sizes[:-1], out=offsets[1:])
+        flat = np.repeat(self.offsets[indices] - offsets, sizes) + np.arange(int(sizes.sum()))
+        return flat, offsets
 
 
 def training_batches(
     indices: Int64Array, lengths: Int64Array | None, batch_size: int, generator: np.random.Generator
 ) -> Iterator[Int64Array]:
-    """Yield shuffled batches of row numbers; where there are lengths, those of a batch are alike.
+    """Yield shuffled batches of ``indices`` for one epoch.
 
-    Rows are shuffled, sorted by length inside pools of 32 batches, cut, and the batches are
-    shuffled: little padding, and still another order every epoch.
-
-    Args:
-        indices: numbers of the rows to train on, (n,).
-        lengths: tokens of every row of the set, or None where rows need no padding.
-        batch_size: rows of a batch.
-        generator: draws the order.
+    If the sequence ``lengths`` of the full dataset are given, samples are sorted by length within
+    random buckets of 32 batches. This reduces padding but still varies the batches between epochs.
     """
     shuffled = generator.permutation(indices)
     if lengths is None:
-        yield from _cut(shuffled, batch_size)
+        yield from _split(shuffled, batch_size)
         return
-    pools = _cut(shuffled, batch_size * BATCHES_PER_BUCKET)
+    pools = _split(shuffled, batch_size * BATCHES_PER_BUCKET)
     sorted_pools = [pool[np.argsort(lengths[pool], kind="stable")] for pool in pools]
-    batches = [batch for pool in sorted_pools for batch in _cut(pool, batch_size)]
+    batches = [batch for pool in sorted_pools for batch in _split(pool, batch_size)]
     for index in generator.permutation(len(batches)):
         yield batches[index]
 
@@ -122,18 +116,15 @@ def training_batches(
 def eval_batches(
     indices: Int64Array, lengths: Int64Array | None, batch_size: int
 ) -> Iterator[Int64Array]:
-    """Yield ``indices`` in batches, longest rows first where there are lengths.
-
-    Longest first, so that a batch too large for the memory fails at once.
-    """
+    """Yield batches of ``indices``, longest samples first so that memory errors occur early."""
     ordered = indices if lengths is None else indices[np.argsort(-lengths[indices], kind="stable")]
-    yield from _cut(ordered, batch_size)
+    yield from _split(ordered, batch_size)
 
 
-def _cut(indices: Int64Array, size: int) -> list[Int64Array]:
+def _split(indices: Int64Array, size: int) -> list[Int64Array]:
     return [indices[start : start + size] for start in range(0, len(indices), size)]
 
 
 def to_tensor(values: GenericArray) -> Tensor:
-    """Return a CPU tensor that shares no memory with a read-only array."""
+    """Convert an array to a CPU tensor, copying it only if it is read-only."""
     return torch.from_numpy(values if values.flags.writeable else values.copy())

@@ -1,4 +1,4 @@
-"""The folder of a saved model: ``fedkd.json`` says what it is, safetensors hold the weights."""
+"""Files of a saved model: ``fedkd.json`` metadata, safetensors weights and the model card."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from fedkd._utils.files import read_json_or_none
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 
 METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"
-# Figures of the run that made a student. Its card sums them up, and nobody needs them to use it.
+# Training artifacts, which are summarized in the model card and not needed for inference.
 HISTORY_FILE = "history.json"
 RUN_ARTIFACTS = (HISTORY_FILE, "predictions.npz")
 README_FILE = "README.md"
@@ -37,7 +37,7 @@ tags:
 
 {about}
 
-Made by fedkd. To use it:
+Trained with fedkd. Usage:
 
 ```python
 {code}
@@ -45,45 +45,43 @@ Made by fedkd. To use it:
 
 ## License
 
-To be filled in by whoever publishes this model, here and as `license` above. It depends on that of
-the data, and of the model that this one began with.
+Before publishing this model, state its license here and in the `license` field above. It depends on
+the licenses of the training data and the base model.
 """
 _CODE = """import fedkd
 
 prediction = fedkd.load_student("this folder").predict(["a text"])
-print(prediction.labels)  # the most probable label of each text
-print(prediction.probabilities)  # (texts, labels)"""
+print(prediction.labels)  # the predicted class of each text
+print(prediction.probabilities)  # shape (num_texts, num_classes)"""
+
+
+def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
+    """Return the error for a saved model whose component ``key`` is invalid."""
+    message = f"Cannot read $key of the saved model at $value: {reason}."
+    return ModelError(message, key=key, value=str(path), hint="Restore or retrain the model.")
 
 
 @dataclass(frozen=True)
 class ModelMetadata:
-    """What ``fedkd.json`` holds: the kind, the label names in order and the kind's own values."""
+    """Contents of ``fedkd.json``: model type, ordered class names and model-specific settings."""
 
     kind: str
     class_names: tuple[str, ...]
     values: Mapping[str, Any]
 
     def get_int(self, name: str) -> int:
-        """Return one of the kind's own values, or raise :class:`ModelError` if it is no integer."""
+        """Return an integer setting, or raise :class:`ModelError` if it is missing or invalid."""
         value = self.values.get(name)
         if not isinstance(value, int):
-            raise ModelError(
-                expected(f"{METADATA_FILE}: {name}", value, "be a count", "saving it anew")
-            )
+            message = f"$key in {METADATA_FILE} must be an integer, but it is $value."
+            raise ModelError(message, key=name, value=value, hint="Restore or retrain the model.")
         return value
 
 
 def write_metadata(
     folder: Path, metadata: ModelMetadata, code: str = _CODE, library: str = "fedkd"
 ) -> None:
-    """Write ``fedkd.json`` and ``README.md`` into the folder, which is made where absent.
-
-    Args:
-        folder: of the model.
-        metadata: what it is.
-        code: shows in the README how the model is used.
-        library: what that code needs.
-    """
+    """Write ``fedkd.json`` and a model card with the usage example ``code`` for ``library``."""
     folder.mkdir(parents=True, exist_ok=True)
     content = {
         VERSION_KEY: FORMAT_VERSION,
@@ -100,8 +98,8 @@ def write_metadata(
 def write_classifier_readme(
     folder: Path, kind: str, class_names: Sequence[str], code: str = _CODE, library: str = "fedkd"
 ) -> None:
-    """Write the model card of a classifier; the arguments are those of :func:`write_metadata`."""
-    about = f"Labels, in order: {', '.join(class_names)}."
+    """Write a classifier's model card, with its class names and a usage example."""
+    about = f"Classes, in output order: {', '.join(class_names)}."
     write_readme(folder, f"Text classifier ({kind})", about, code, library=library)
 
 
@@ -114,17 +112,9 @@ def write_readme(
     library: str = "fedkd",
     task: str = "text-classification",
 ) -> None:
-    """Write the model card of any saved model, with the head that the Hugging Face hub reads.
+    """Write a Hugging Face model card with ``code`` as its usage example.
 
-    :func:`update_readme` adds what is known once the model is measured.
-
-    Args:
-        folder: of the model.
-        title: what it is.
-        description: what to know before it is used.
-        code: shows how that is done.
-        library: what the code needs.
-        task: the hub's name for what the model does.
+    ``library`` and ``task`` become ``library_name`` and ``pipeline_tag`` in the front matter.
     """
     text = _README.format(title=title, about=description, code=code, library=library, task=task)
     (folder / README_FILE).write_text(text, encoding="utf-8")
@@ -133,24 +123,20 @@ def write_readme(
 def update_readme(
     folder: Path, sections: Mapping[str, str], front_matter: Mapping[str, Any]
 ) -> None:
-    """Add sections, and keys of the head, to a model card; what people wrote into it stays.
+    """Update a model card's sections and YAML front matter, preserving all other content.
 
-    Args:
-        folder: of the model.
-        sections: text by title; one of the same title is replaced, new ones stand before the
-            license.
-        front_matter: what the hub shall know, as plain values.
+    ``sections`` maps titles to text. Existing sections are replaced; new ones precede the license.
     """
-    hub = import_module("huggingface_hub")  # reads and writes the YAML of heads
+    hub = import_module("huggingface_hub")
     file = folder / README_FILE
     card = hub.ModelCard(file.read_text(encoding="utf-8"), ignore_metadata_errors=True)
     for key, value in front_matter.items():
         card.data[key] = value
-    begin, *parts = card.text.split("\n## ")
+    intro, *parts = card.text.split("\n## ")
     present = {title: text for title, _, text in (part.partition("\n") for part in parts)}
     license = {title: present.pop(title) for title in ("License",) if title in present}
-    whole = present | {title: f"\n{text.strip()}\n" for title, text in sections.items()} | license
-    card.text = begin + "".join(f"\n## {title}\n{text}" for title, text in whole.items())
+    merged = present | {title: f"\n{text.strip()}\n" for title, text in sections.items()} | license
+    card.text = intro + "".join(f"\n## {title}\n{text}" for title, text in merged.items())
     file.write_text(str(card), encoding="utf-8")
 
 
@@ -158,40 +144,32 @@ def check_model_format(folder: Path) -> None:
     """Raise :class:`ModelError` if an incompatible version of fedkd saved this model."""
     content = read_json_or_none(folder / METADATA_FILE)
     if isinstance(content, dict):  # the loader reports a missing or corrupt file
-        hint = "training it again, or the fedkd that saved it"
+        hint = "Retrain the model, or use the version of fedkd that saved it."
         check_version(content.get(VERSION_KEY), folder, ModelError, hint)
 
 
 def read_metadata(folder: Path) -> ModelMetadata:
-    """Read ``fedkd.json``, or raise :class:`ModelError` saying what is wrong with it."""
+    """Read ``fedkd.json``, or raise :class:`ModelError` if it is missing or invalid."""
     file = folder / METADATA_FILE
     if not file.is_file():
-        raise ModelError(
-            expected(
-                "folder", str(folder), f"hold {METADATA_FILE}", "a folder that a fedkd model saved"
-            )
-        )
+        message = f"$key must be a model saved by fedkd, but $value contains no {METADATA_FILE}."
+        raise ModelError(message, key="folder", value=str(folder))
     check_model_format(folder)
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
         del content[VERSION_KEY]
         kind = content.pop("kind")
-        labels = tuple(str(label) for label in content.pop("labels"))
+        class_names = tuple(str(label) for label in content.pop("labels"))
     except (ValueError, KeyError, AttributeError, TypeError) as error:
-        raise ModelError(
-            expected(
-                METADATA_FILE, str(file), f"describe a model ({error!r})", "saving the model anew"
-            )
-        ) from error
-    return ModelMetadata(str(kind), labels, content)
+        raise corrupt_model_error(METADATA_FILE, file, repr(error)) from error
+    return ModelMetadata(str(kind), class_names, content)
 
 
 def check_class_names(class_names: Sequence[str], num_classes: int) -> tuple[str, ...]:
-    """Return the label names, or raise :class:`ModelError` unless there is one per label."""
+    """Return the class names as a tuple, or raise :class:`ModelError` if their count is wrong."""
     if len(class_names) != num_classes:
-        raise ModelError(
-            expected("class_names", list(class_names), f"hold {num_classes} names", "one per label")
-        )
+        message = f"$key must have one name for each of the {num_classes} classes, got $value."
+        raise ModelError(message, key="class_names", value=list(class_names))
     return tuple(class_names)
 
 
@@ -207,6 +185,4 @@ def read_weights(folder: Path) -> dict[str, Tensor]:
     try:
         return dict(load_file(file))
     except (OSError, SafetensorError) as error:
-        raise ModelError(
-            expected("weights", str(file), f"be a safetensors file ({error})", "saving it anew")
-        ) from error
+        raise corrupt_model_error("weights", file, str(error)) from error

@@ -1,1 +1,1 @@
-"""What leaves a client, and what it costs."""
+"""Differential privacy mechanisms, accounting and secure aggregation."""

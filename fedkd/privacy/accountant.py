@@ -1,12 +1,11 @@
-"""What a sequence of releases costs: epsilon at a given delta, by two accountants.
+"""Privacy accounting and noise calibration, built on dp-accounting.
 
-Renyi differential privacy (Mironov 2017) decides and calibrates; privacy loss distributions
-(Koskela et al. 2020; Doroshenko et al. 2022) report a tighter figure where they are sound and
-cheap. Both come from dp-accounting, with two of its traps walked around: its PLD accountant counts
-a repeated randomized response once, and a PLD of thousands of Gaussians takes minutes although
-they are exactly one Gaussian.
+Rényi DP (RDP; Mironov, 2017) is used to enforce budgets and calibrate noise. Privacy loss
+distributions (PLD; Koskela et al., 2020; Doroshenko et al., 2022) give a tighter epsilon for
+reports. This module works around two problems in the library's PLD accountant: it counts repeated
+randomized responses only once, and it takes minutes to compose thousands of Gaussians.
 
-One answer with Gaussian noise as large as its sensitivity, and a hundred of them:
+One query and 100 queries to a Gaussian mechanism with noise multiplier 1:
 
 >>> round(epsilon_rdp([PrivacyEvent("gaussian", 1.0)], delta=1e-5), 2)
 4.73
@@ -16,12 +15,12 @@ One answer with Gaussian noise as large as its sensitivity, and a hundred of the
 96.1
 
 DP-SGD with noise multiplier 4, sampling rate 0.01 and 10,000 steps, for which Abadi et al. (2016)
-state 1.26; the bound has been tightened since:
+report 1.26 using a looser bound:
 
->>> round(epsilon_rdp([PrivacyEvent("sampled-gaussian", 4.0, count=10_000, rate=0.01)], delta=1e-5), 2)
+>>> round(epsilon_rdp([PrivacyEvent("sampled-gaussian", 4.0, 10_000, rate=0.01)], delta=1e-5), 2)
 1.04
 
-How much noise keeps 100 steps at rate 0.2 within an epsilon of 3:
+The noise multiplier for 100 steps at sampling rate 0.2 and epsilon 3:
 
 >>> steps = lambda noise: PrivacyEvent("sampled-gaussian", noise, count=100, rate=0.2)
 >>> round(calibrate_noise(steps, epsilon=3, delta=1e-5), 2)
@@ -39,7 +38,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import ConfigDict, Field, TypeAdapter
 
-from fedkd.errors import FedkdError, expected
+from fedkd.errors import FedkdError
 
 if TYPE_CHECKING:
     import dp_accounting as dp
@@ -48,25 +47,24 @@ EventName = Literal[
     "gaussian", "laplace", "randomized-response", "sampled-gaussian", "laplace-threshold"
 ]
 MAX_PLD_EPSILON = 40.0
-_WIDEST = 1e9
-_WHOLE_ORDERS = (*range(2, 65), 80, 96, 128, 256, 512, 1024)
-# Small budgets are best accounted for here; a whole order of a sampled Gaussian is a sum as long.
-_FAR_WHOLE_ORDERS = (1024, 2048, 4096, 8192)
-_FAR_ORDERS = tuple(2.0 ** (step / 4) for step in range(40, 97))
+_MAX_NOISE = 1e9
+_INTEGER_ORDERS = (*range(2, 65), 80, 96, 128, 256, 512, 1024)
+# Small budgets need high orders. For a subsampled Gaussian, order n costs a sum of n terms.
+_HIGH_INTEGER_ORDERS = (1024, 2048, 4096, 8192)
+_HIGH_ORDERS = tuple(2.0 ** (step / 4) for step in range(40, 97))
 
 
 @dataclass(frozen=True)
 class PrivacyEvent:
-    """A privacy event and how often it happens.
+    """One or more identical applications of a DP mechanism, as input to the accountant.
 
     Attributes:
-        name: the mechanism's distribution.
-        noise: deviation or scale in units of the query's sensitivity; for randomized responses the
-            epsilon of one answer.
-        count: how often it happens.
-        rate: Poisson sampling rate (sampled-gaussian).
-        labels: number of labels (randomized-response).
-        delta: chance that one threshold fails (laplace-threshold).
+        name: Mechanism type.
+        noise: Noise scale divided by sensitivity. For randomized response, the per-query epsilon.
+        count: Number of applications.
+        rate: Poisson sampling rate (sampled-gaussian only).
+        labels: Number of classes (randomized-response only).
+        delta: Failure probability of one thresholding step (laplace-threshold only).
     """
 
     name: EventName
@@ -78,12 +76,12 @@ class PrivacyEvent:
     __pydantic_config__: ClassVar = ConfigDict(extra="forbid")
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the event for JSON, without what means nothing to it."""
+        """Return the event as a JSON-serializable dictionary, omitting unused fields."""
         return {key: value for key, value in asdict(self).items() if value}
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> PrivacyEvent:
-        """Return the event that :meth:`values` wrote; raises ValueError for any other values."""
+        """Parse the output of :meth:`to_dict`, raising ValueError if it is invalid."""
         _EVENT.validate_python(dict(values))
         return cls(**values)
 
@@ -92,7 +90,7 @@ _EVENT = TypeAdapter(PrivacyEvent)
 
 
 def count_events(events: Iterable[PrivacyEvent]) -> Counter[PrivacyEvent]:
-    """Return how often each event happens in all, its own ``count`` put to 1."""
+    """Sum the counts of identical privacy events. The returned keys have ``count=1``."""
     counts: Counter[PrivacyEvent] = Counter()
     for event in events:
         counts[replace(event, count=1)] += event.count
@@ -100,14 +98,14 @@ def count_events(events: Iterable[PrivacyEvent]) -> Counter[PrivacyEvent]:
 
 
 def epsilon_rdp(events: Iterable[PrivacyEvent], delta: float) -> float:
-    """Return epsilon at ``delta`` of all events together, by Renyi composition; 0.0 for none."""
+    """Return the total epsilon of the events at ``delta``, using Rényi DP accounting."""
     return _compose(tuple(events), delta, _rdp)
 
 
 def epsilon_pld(events: Iterable[PrivacyEvent], delta: float) -> float | None:
-    """Return epsilon at ``delta`` by privacy loss distributions, never above the Renyi figure.
+    """Return the total epsilon at ``delta`` using PLD accounting, capped by the RDP bound.
 
-    None where that is not worth it: above an epsilon of 40 the grid of losses grows without end.
+    Returns None if the RDP bound exceeds ``MAX_PLD_EPSILON``, since the loss grid gets too large.
     """
     events = tuple(events)
     bound = epsilon_rdp(events, delta)
@@ -117,7 +115,7 @@ def epsilon_pld(events: Iterable[PrivacyEvent], delta: float) -> float | None:
 
 
 def threshold_delta(events: Iterable[PrivacyEvent]) -> float:
-    """Return the chance that any of the events' own thresholds fails."""
+    """Return the total delta spent by the thresholding events (a union bound)."""
     return math.fsum(event.count * event.delta for event in events)
 
 
@@ -127,27 +125,31 @@ def calibrate_noise(
     delta: float,
     other_events: Sequence[PrivacyEvent] = (),
 ) -> float:
-    """Return the least noise that keeps an event within a budget, to one part in ten thousand.
+    """Find the smallest noise level that satisfies a privacy budget, rounded up by at most 0.01%.
 
-    By Renyi composition and bisection, on the safe side. A calibration by privacy loss
-    distributions would try tiny noise first, whose grids do not fit a memory.
+    Bisects on the RDP bound, because PLD accounting runs out of memory at very small noise levels.
 
     Args:
-        event: what a given noise costs.
-        epsilon: the budget, above 0.
-        delta: the δ at which it holds, inside (0, 1).
-        other_events: what else will be paid for out of this budget.
+        event: Function from a noise level to the resulting privacy event.
+        epsilon: Target epsilon, greater than 0.
+        delta: Target delta, in (0, 1).
+        other_events: Other events that the same budget must cover.
 
     Raises:
-        FedkdError: the budget means nothing, or no noise is enough.
+        FedkdError: If the budget is invalid or no noise level achieves it.
     """
-    check_budget(epsilon, delta)
+    if not epsilon > 0:
+        raise FedkdError("$key must be positive, but it is $value.", key="epsilon", value=epsilon)
+    if not 0 < delta < 1:
+        raise FedkdError("$key must be in (0, 1), but it is $value.", key="delta", value=delta)
     low, high = 1e-3, 1.0
     while epsilon_rdp([event(high), *other_events], delta) > epsilon:
         low, high = high, high * 2
-        if high > _WIDEST:
+        if high > _MAX_NOISE:
             raise FedkdError(
-                expected("epsilon", epsilon, f"be reachable at delta={delta:g}", "a larger epsilon")
+                f"$key is $value, which is too small for any noise level at delta {delta:g}.",
+                key="epsilon",
+                value=epsilon,
             )
     while high / low > 1.0001:
         middle = math.sqrt(low * high)
@@ -161,32 +163,16 @@ def calibrate_noise(
 def calibrate_randomized_response(
     count: int, num_classes: int, epsilon: float, delta: float
 ) -> float:
-    """Return the largest epsilon of one randomized label that keeps all within a budget.
-
-    Args:
-        count: how many labels will be randomized.
-        num_classes: among how many each is drawn.
-        epsilon: the budget, above 0.
-        delta: the δ at which it holds.
-    """
-    inverse = calibrate_noise(
+    """Return the largest per-query epsilon at which ``count`` randomized labels are (ε, δ)-DP."""
+    return 1 / calibrate_noise(
         lambda noise: PrivacyEvent("randomized-response", 1 / noise, count, labels=num_classes),
         epsilon,
         delta,
     )
-    return 1 / inverse
-
-
-def check_budget(epsilon: float, delta: float) -> None:
-    """Raise :class:`FedkdError` unless epsilon is above 0 and delta inside (0, 1)."""
-    if not epsilon > 0:
-        raise FedkdError(expected("epsilon", epsilon, "be above 0", "epsilon = 3"))
-    if not 0 < delta < 1:
-        raise FedkdError(expected("delta", delta, "lie between 0 and 1", "delta = 1e-5"))
 
 
 def keep_probability(epsilon: float, num_classes: int) -> float:
-    """Return the chance that k-ary randomized response keeps a label, e^ε/(e^ε + k − 1)."""
+    """Return the probability e^ε/(e^ε + k − 1) that k-ary randomized response keeps a label."""
     return 1 / (1 + (num_classes - 1) * math.exp(-epsilon))
 
 
@@ -195,29 +181,29 @@ def _compose(
     delta: float,
     account: Callable[[tuple[PrivacyEvent, ...], float], float],
 ) -> float:
-    """Add up epsilon over neighboring relations, delta split evenly; usually there is one.
+    """Sum epsilon over neighboring relations (usually one), splitting delta evenly among them.
 
-    Lists of words compose by plain addition of epsilons and deltas; the rest shares what they
-    leave of delta, and nothing is bounded where they leave none.
+    Thresholding events use basic composition, and the other events share the remaining delta.
+    Epsilon is infinite if no delta remains for them.
     """
-    lists = [event for event in events if event.name == "laplace-threshold"]
-    if lists:
+    thresholded = [event for event in events if event.name == "laplace-threshold"]
+    if thresholded:
         rest = tuple(event for event in events if event.name != "laplace-threshold")
-        remaining_delta = delta - threshold_delta(lists)
+        remaining_delta = delta - threshold_delta(thresholded)
         if remaining_delta < -1e-9 * delta or (rest and remaining_delta <= 0):
             return math.inf
-        epsilon = sum(event.count / event.noise for event in lists)
+        epsilon = sum(event.count / event.noise for event in thresholded)
         return epsilon + (_compose(rest, remaining_delta, account) if rest else 0.0)
     relations: dict[bool, list[PrivacyEvent]] = {}
     for single, count in count_events(events).items():
         replaces_one = single.name == "randomized-response"
         relations.setdefault(replaces_one, []).append(replace(single, count=count))
-    share = delta / max(len(relations), 1)
-    return sum(account(tuple(_join_gaussians(group)), share) for group in relations.values())
+    sub_delta = delta / max(len(relations), 1)
+    return sum(account(tuple(_merge_gaussians(group)), sub_delta) for group in relations.values())
 
 
-def _join_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
-    """Replace all Gaussians by the one that they are together: 1/σ² = Σ count/σ²."""
+def _merge_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
+    """Merge all Gaussian events into a single equivalent one: 1/σ² = Σ count_i/σ_i²."""
     precision = sum(e.count / e.noise**2 for e in events if e.name == "gaussian")
     rest = [e for e in events if e.name != "gaussian"]
     return [*rest, PrivacyEvent("gaussian", precision**-0.5)] if precision else rest
@@ -225,38 +211,37 @@ def _join_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
 
 @lru_cache(maxsize=4096)
 def _rdp(events: tuple[PrivacyEvent, ...], delta: float) -> float:
-    """Return the smaller of Renyi composition and, where a price needs no delta, plain addition."""
-    # Of sampled Gaussians only whole orders have a closed form; the others may not converge.
+    """Return the RDP epsilon, using basic composition for pure-DP events if that is tighter."""
+    # Subsampled Gaussians have a closed form only at integer orders; others may not converge.
     sampled = any(event.name == "sampled-gaussian" for event in events)
-    epsilon, order = _renyi(events, delta, _WHOLE_ORDERS if sampled else None)
-    if order >= _WHOLE_ORDERS[-1]:
-        far = _FAR_WHOLE_ORDERS if sampled else _FAR_ORDERS
-        epsilon = min(epsilon, _renyi(events, delta, far)[0])
+    epsilon, order = _renyi(events, delta, _INTEGER_ORDERS if sampled else None)
+    if order >= _INTEGER_ORDERS[-1]:
+        high_orders = _HIGH_INTEGER_ORDERS if sampled else _HIGH_ORDERS
+        epsilon = min(epsilon, _renyi(events, delta, high_orders)[0])
     rest = tuple(event for event in events if _pure_epsilon(event) is None)
     if len(rest) == len(events):
         return epsilon
-    added = math.fsum(event.count * (_pure_epsilon(event) or 0.0) for event in events)
-    return min(epsilon, added + (_rdp(rest, delta) if rest else 0.0))
+    pure_total = math.fsum(event.count * (_pure_epsilon(event) or 0.0) for event in events)
+    return min(epsilon, pure_total + (_rdp(rest, delta) if rest else 0.0))
 
 
 def _pure_epsilon(event: PrivacyEvent) -> float | None:
-    """Return what an event costs at a delta of 0, or None where that has no end."""
-    match event.name:
-        case "laplace":
-            return 1 / event.noise
-        case "randomized-response":
-            return event.noise
-        case _:
-            return None
+    """Return an event's epsilon at delta 0, or None if it does not satisfy pure DP."""
+    if event.name == "laplace":
+        return 1 / event.noise
+    return event.noise if event.name == "randomized-response" else None
 
 
 def _renyi(
     events: tuple[PrivacyEvent, ...], delta: float, orders: Sequence[float] | None
 ) -> tuple[float, float]:
-    """Return epsilon by Renyi composition, and the best of the orders."""
-    from dp_accounting import rdp  # noqa: PLC0415  # half a second, for private clients alone
+    """Return the RDP epsilon and the optimal order."""
+    from dp_accounting import NeighboringRelation, rdp  # noqa: PLC0415  # slow import
 
-    accountant = rdp.RdpAccountant(orders, neighboring_relation=_relation(events[0]))
+    relation = NeighboringRelation.ADD_OR_REMOVE_ONE
+    if events[0].name == "randomized-response":
+        relation = NeighboringRelation.REPLACE_ONE
+    accountant = rdp.RdpAccountant(orders, neighboring_relation=relation)
     for event in events:
         accountant.compose(_dp_event(event), event.count)
     epsilon, order = accountant.get_epsilon_and_optimal_order(delta)
@@ -276,7 +261,7 @@ def _pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
 
 
 def _response_pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
-    """Compose the distributions themselves: the accountant counts this event once, as of 0.6.0."""
+    """Compose randomized response PLDs directly, since dp-accounting 0.6.0 ignores their count."""
     from dp_accounting import NeighboringRelation  # noqa: PLC0415
     from dp_accounting.pld import privacy_loss_distribution as losses  # noqa: PLC0415
 
@@ -287,17 +272,9 @@ def _response_pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
             event.labels,
             neighboring_relation=NeighboringRelation.REPLACE_ONE,
         )
-        several = single.self_compose(event.count) if event.count > 1 else single
-        total = several if total is None else total.compose(several)
+        repeated = single.self_compose(event.count) if event.count > 1 else single
+        total = repeated if total is None else total.compose(repeated)
     return float(total.get_epsilon_for_delta(delta))
-
-
-def _relation(event: PrivacyEvent) -> dp.NeighboringRelation:
-    import dp_accounting as dp  # noqa: PLC0415
-
-    if event.name == "randomized-response":
-        return dp.NeighboringRelation.REPLACE_ONE
-    return dp.NeighboringRelation.ADD_OR_REMOVE_ONE
 
 
 def _dp_event(event: PrivacyEvent) -> dp.DpEvent:
@@ -317,6 +294,6 @@ def _dp_event(event: PrivacyEvent) -> dp.DpEvent:
 
 
 def _response_noise(event: PrivacyEvent) -> float:
-    """Return the probability of a uniform label, in which dp-accounting measures the noise."""
+    """Convert epsilon to dp-accounting's noise parameter, the probability of a uniform label."""
     k = event.labels
     return (1 - keep_probability(event.noise, k)) * k / (k - 1)

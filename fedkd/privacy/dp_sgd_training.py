@@ -1,6 +1,6 @@
-"""The training loop of DP-SGD (Abadi et al., CCS 2016, Algorithm 1) for all kinds of linear layers.
+"""The DP-SGD training loop for networks of linear layers (Abadi et al., CCS 2016, Algorithm 1).
 
-:mod:`fedkd.privacy.mechanisms.dp_sgd` has the proof and the price.
+See :mod:`fedkd.privacy.mechanisms.dp_sgd` for the privacy analysis.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import logging
 import numpy as np
 import torch
 from opacus.grad_sample import GradSampleModuleFastGradientClipping
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models.base import Classifier, DenseClassifier, DenseNetwork
 from fedkd.models.inputs import Inputs
 from fedkd.privacy.accountant import PrivacyEvent
@@ -35,43 +35,47 @@ def fit_dp_sgd(
     key: NoiseKey,
     lr_scale: float = 1.0,
 ) -> None:
-    """Train ``classifier`` in place with noisy gradients.
+    """Train a classifier in place with DP-SGD.
 
-    The last weights are kept: choosing among them by held-out rows would look at the rows again.
+    There is no early stopping, since validating on private data would consume extra budget.
 
     Args:
-        classifier: untrained; what its features were fitted on must not be private.
-        inputs: its features of the private texts.
-        label: their labels, (rows,) int64.
-        event: what the training may cost: noise multiplier, sampling rate and number of steps.
-        max_grad_norm: largest Euclidean norm of a record's gradient.
-        learning_rate: step size; None takes the default of the kind of model.
-        key: what the noise and the samples are drawn from.
-        lr_scale: how much of that default is taken.
+        classifier: Model to train. Its features must not have been fitted on private data.
+        inputs: Features of the private texts.
+        label: Class indices, shape (num_samples,).
+        event: Noise multiplier, sampling rate and number of steps.
+        max_grad_norm: Maximum L2 norm of each per-sample gradient.
+        learning_rate: Learning rate, or None for the model's default times ``lr_scale``.
+        key: Source of randomness for the noise and for Poisson sampling.
+        lr_scale: Multiplier for the default learning rate.
 
     Raises:
-        ModelError: the classifier is not made of linear layers.
+        ModelError: If the classifier does not consist of linear layers.
     """
     if not isinstance(classifier, DenseClassifier):
-        kind = type(classifier).__name__
-        remedy = "model = 'bow', 'encoder', 'static' or 'mlp'"
-        raise ModelError(expected("teacher.model", kind, "be trainable with 'dp-sgd'", remedy))
+        raise ModelError(
+            "DP-SGD requires $key to be 'bow', 'encoder', 'static' or 'mlp', but got $value.",
+            key="teacher.model",
+            value=type(classifier).__name__,
+        )
     network = classifier.as_dense()
     wrapped = GradSampleModuleFastGradientClipping(
         network.layers, max_grad_norm=max_grad_norm, loss_reduction="sum", use_ghost_clipping=True
     )
     parameters = list(network.layers.parameters())
     optimizer = torch.optim.SGD(parameters, lr=learning_rate or lr_scale * network.learning_rate)
-    truth = torch.from_numpy(label)
+    targets = torch.from_numpy(label)
     network.layers.train()
-    with Progress("private teacher", event.count) as bar:
+    with Progress("DP-SGD teacher", event.count) as bar:
         for step in range(event.count):
-            chance = key.stream(f"step {step}", "dp-sgd sample").uniform((len(label),))
-            rows = np.flatnonzero(chance < event.rate)
-            _clipped_sum(wrapped, network, inputs, truth, rows)
-            _add_noise(parameters, event.noise * max_grad_norm, key, step)
-            for parameter in parameters:
+            draws = key.stream(f"step {step}", "dp-sgd sample").uniform((len(label),))
+            batch = np.flatnonzero(draws < event.rate)
+            _clipped_sum(wrapped, network, inputs, targets, batch)
+            for index, parameter in enumerate(parameters):
+                stream = key.stream(f"step {step}", f"dp-sgd noise {index}")
+                noise = torch.from_numpy(stream.normal(tuple(parameter.shape)).astype(np.float32))
                 assert parameter.grad is not None
+                parameter.grad += event.noise * max_grad_norm * noise
                 parameter.grad /= event.rate * len(label)
             optimizer.step()
             bar.advance()
@@ -85,38 +89,30 @@ def _clipped_sum(
     wrapped: GradSampleModuleFastGradientClipping,
     network: DenseNetwork,
     inputs: Inputs,
-    truth: Tensor,
+    targets: Tensor,
     indices: Int64Array,
 ) -> None:
-    """Leave in ``.grad`` the sum of the sampled rows' gradients, each at most the clipping norm.
+    """Store the sum of clipped per-sample gradients in ``.grad``.
 
-    One backward pass for the norms and a second for the weighted sum (Li et al. 2022). A record
-    whose norm is not finite counts as 0: no weight would clip it.
+    Ghost clipping (Li et al., 2022) uses one backward pass for the norms and one for the weighted
+    sum. Samples with a non-finite gradient norm cannot be clipped and contribute zero.
     """
     wrapped.zero_grad()
     if not len(indices):
         for parameter in network.layers.parameters():
             parameter.grad = torch.zeros_like(parameter)
         return
-    # Opacus hangs its hooks on the gradient of the input.
+    # Opacus's backward hooks need an input that requires gradients.
     logits = wrapped(network.features(inputs, indices).requires_grad_())
-    loss = F.cross_entropy(logits, truth[torch.from_numpy(indices)], reduction="none")
+    loss = F.cross_entropy(logits, targets[torch.from_numpy(indices)], reduction="none")
     torch.autograd.backward(loss.sum(), retain_graph=True)
     weights = wrapped.get_clipping_coef()
     finite = torch.isfinite(wrapped.get_norm_sample()).numpy()
     if not finite.all():
-        # Times 0 their gradients would still be NaN, so they leave the batch.
-        _clipped_sum(wrapped, network, inputs, truth, indices[finite])
+        # Zero times NaN is still NaN, so remove these samples from the batch.
+        _clipped_sum(wrapped, network, inputs, targets, indices[finite])
         return
     wrapped.zero_grad()
     wrapped.disable_hooks()
     torch.autograd.backward((weights * loss).sum())
     wrapped.enable_hooks()
-
-
-def _add_noise(parameters: list[nn.Parameter], deviation: float, key: NoiseKey, step: int) -> None:
-    for number, parameter in enumerate(parameters):
-        stream = key.stream(f"step {step}", f"dp-sgd noise {number}")
-        noise = torch.from_numpy(stream.normal(tuple(parameter.shape)).astype(np.float32))
-        assert parameter.grad is not None
-        parameter.grad += deviation * noise

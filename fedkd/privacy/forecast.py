@@ -1,4 +1,4 @@
-"""What a budget will come to, told before anything is spent: noise, prices, and what is left."""
+"""Estimate noise levels, privacy cost and utility before any budget is spent."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _MAX_DRAWS = 2_000_000
 
 
 def describe_noise(event: PrivacyEvent) -> str:
-    """Return how strong the noise of an event is."""
+    """Describe the noise level of a privacy event."""
     if event.name == "randomized-response":
         flipped = 1 - keep_probability(event.noise, event.labels)
         return f"a label is replaced with probability {flipped:.3g}"
@@ -24,20 +24,14 @@ def describe_noise(event: PrivacyEvent) -> str:
 
 
 def compute_epsilon(event: PrivacyEvent, delta: float, repeats: int = 1) -> float:
-    """Return epsilon at ``delta`` of an event that happens ``repeats`` times."""
+    """Return the epsilon at ``delta`` of a privacy event composed ``repeats`` times."""
     return epsilon_rdp([replace(event, count=event.count * repeats)], delta)
 
 
 def max_queries_within_budget(
     event: Callable[[int], PrivacyEvent], epsilon: float, delta: float
 ) -> int:
-    """Return how many answers a budget pays for, at most ``MAX_QUERIES``.
-
-    Args:
-        event: what a number of answers costs, with the noise that is set.
-        epsilon: the budget.
-        delta: the δ at which it holds.
-    """
+    """Return the largest n, up to ``MAX_QUERIES``, for which ``event(n)`` is (ε, δ)-DP."""
     low, high = 0, 1
     while high <= MAX_QUERIES and epsilon_rdp([event(high)], delta) <= epsilon:
         low, high = high, 2 * high
@@ -53,17 +47,17 @@ def max_queries_within_budget(
 def expected_vote_accuracy(
     mechanism: Mechanism, num_clients: int, num_samples: int, num_classes: int
 ) -> float:
-    """Return how often the mean of all clients names the label that each of them is sure of.
+    """Estimate the ensemble's accuracy after noise if every teacher is correct and fully confident.
 
-    The mechanism is applied to made-up answers for as many rows as the transfer set has, so that
-    nobody pays for it. Teachers that doubt or differ leave less; chance is 1 / ``num_classes``.
+    The estimate uses synthetic one-hot predictions, so it has no privacy cost. Uncertain or
+    disagreeing teachers score lower. Chance level is ``1 / num_classes``.
     """
     num_samples = max(1, min(num_samples, _MAX_DRAWS // (num_clients * num_classes)))
-    truth = np.arange(num_samples) % num_classes
-    answers, total = np.eye(num_classes)[truth], np.zeros((num_samples, num_classes))
+    y_true = np.arange(num_samples) % num_classes
+    probs, total = np.eye(num_classes)[y_true], np.zeros((num_samples, num_classes))
     for client in range(num_clients):
-        total += mechanism.apply(answers, NoiseKey(0, str(client)).stream("forecast", "signal"))
-    # Equal sums name nobody: half a chance of the tie would be a guess.
+        total += mechanism.apply(probs, NoiseKey(0, str(client)).stream("forecast", "signal"))
+    # Score ties as a random guess among the tied classes.
     best = total.max(axis=1, keepdims=True)
     ties = (total == best).sum(axis=1)
-    return float(np.mean((total[np.arange(num_samples), truth] == best[:, 0]) / ties))
+    return float(np.mean((total[np.arange(num_samples), y_true] == best[:, 0]) / ties))

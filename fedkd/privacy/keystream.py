@@ -1,4 +1,4 @@
-"""Noise for differential privacy: a keyed cipher's stream, not a statistical generator."""
+"""Cryptographically secure noise for differential privacy, based on a ChaCha20 keystream."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from scipy import special
 from fedkd._utils.arrays import Float64Array, UInt64Array
 from fedkd._utils.files import write_secret
 from fedkd._utils.seeds import seed_material
-from fedkd.errors import PolicyError, expected
+from fedkd.errors import PolicyError
 
 KEY_FILE = "noise.key"
 _KEY_BYTES = 32
@@ -24,15 +24,14 @@ _KEY_BYTES = 32
 
 @dataclass(frozen=True)
 class NoiseKey:
-    """What a client's noise is drawn from.
+    """The key from which a client's differential privacy noise is derived.
 
     Attributes:
-        seed: the run's seed.
-        client: the client's name.
-        secret: 32 bytes of the operating system's entropy that a deployed client keeps in
-            ``noise.key``. Empty in a simulation, so that a run can be repeated bit by bit; whoever
-            knows the seed can then subtract the noise, and the guarantee is that of the method, not
-            of that run.
+        seed: Run seed.
+        client: Client name.
+        secret: 32 random bytes that a deployed client stores in ``noise.key``. Empty in
+            simulations for reproducibility. Anyone who knows the seed can then subtract the noise,
+            so the guarantee applies to the method but not to that run.
     """
 
     seed: int
@@ -40,10 +39,10 @@ class NoiseKey:
     secret: bytes = b""
 
     def bind(self, *values: bytes) -> NoiseKey:
-        """Return the key for noise on these clean values alone.
+        """Derive a key that is specific to the values being protected.
 
-        Two releases with one noise differ by what it should hide, so no other values ever meet it.
-        A simulation's key stays as it is: a client there has one teacher and one policy for ever.
+        Reusing noise on different values would reveal their difference. Simulation keys are
+        returned unchanged, since a simulated client never replaces its teacher or policy.
         """
         if not self.secret:
             return self
@@ -51,62 +50,57 @@ class NoiseKey:
         return replace(self, secret=hmac.digest(self.secret, digest.digest(), "sha256"))
 
     def stream(self, request: str, purpose: str) -> NoiseStream:
-        """Return the noise for one purpose of a request; the same names give the same again."""
+        """Return the deterministic noise stream for a request and purpose."""
         material = seed_material(str(self.seed), self.client, request, purpose)
         return NoiseStream(hashlib.sha256(self.secret + b"\x1f" + material).digest())
 
 
 @dataclass(frozen=True)
 class NoiseStream:
-    """A ChaCha20 key stream read as numbers; every call reads it from its beginning.
+    """A sampler backed by a ChaCha20 keystream. Every call restarts the stream.
 
-    The draws are floating-point approximations of the real-valued noise that the proofs speak of
-    (Mironov 2012 shows what the difference can give away where a release keeps all its digits).
+    Samples are floating-point approximations of the real-valued noise assumed by the proofs. This
+    can leak information if values are released at full precision (Mironov, 2012).
     """
 
     key: bytes
 
     @property
     def name(self) -> str:
-        """Tells this stream from others, and nothing of its numbers."""
+        """An identifier for this stream that does not reveal its values."""
         return hashlib.sha256(b"name\x1f" + self.key).hexdigest()[:32]
 
     def uniform(self, shape: tuple[int, ...]) -> Float64Array:
-        """Return float64 numbers strictly between 0 and 1, multiples of 2^-53 plus 2^-54."""
+        """Sample uniformly from the open interval (0, 1), on a grid with spacing 2^-53."""
         count = int(np.prod(shape))
         encryptor = Cipher(ChaCha20(self.key, bytes(16)), mode=None).encryptor()
         bits = np.frombuffer(encryptor.update(bytes(8 * count)), dtype="<u8")
         return bits_to_uniform(bits).reshape(shape)
 
     def normal(self, shape: tuple[int, ...]) -> Float64Array:
-        """Return standard normal float64 numbers, by inversion."""
-        values: Float64Array = special.ndtri(self.uniform(shape))
-        return values
+        """Sample standard normal noise by inverse transform sampling."""
+        return np.asarray(special.ndtri(self.uniform(shape)))
 
     def laplace(self, shape: tuple[int, ...]) -> Float64Array:
-        """Return Laplace float64 numbers of scale 1, by inversion."""
-        centred = self.uniform(shape) - 0.5
-        values: Float64Array = -np.sign(centred) * np.log1p(-2 * np.abs(centred))
+        """Sample Laplace noise with scale 1 by inverse transform sampling."""
+        centered = self.uniform(shape) - 0.5
+        values: Float64Array = -np.sign(centered) * np.log1p(-2 * np.abs(centered))
         return values
 
 
 def bits_to_uniform(bits: UInt64Array) -> Float64Array:
-    """Return the upper 53 of each 64 bits as a number strictly between 0 and 1."""
+    """Map the upper 53 bits of each integer to the open interval (0, 1)."""
     values = ((bits >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53
-    # All 53 bits set would round up to 1, whose noise is infinite.
+    # The largest value would round up to 1 and produce infinite noise.
     return np.minimum(values, 1 - 2.0**-53)
 
 
 def load_noise_secret(folder: Path) -> bytes:
-    """Return the secret at a deployed client's root, drawn on first use.
-
-    Raises :class:`PolicyError` for a damaged one: whoever guesses it can subtract the noise.
-    """
+    """Load a deployed client's noise secret, creating it on first use."""
     file = folder / KEY_FILE
     if not file.is_file():
         write_secret(file, secrets.token_bytes(_KEY_BYTES))
     secret = file.read_bytes()
-    if len(secret) != _KEY_BYTES:
-        relation = f"hold {_KEY_BYTES} random bytes"
-        raise PolicyError(expected(KEY_FILE, "damaged", relation, "removing it: the next is new"))
+    if len(secret) != _KEY_BYTES:  # A short key could be guessed and the noise subtracted.
+        raise PolicyError("$key is corrupt.", key=KEY_FILE, hint="Delete it to generate a new key.")
     return secret

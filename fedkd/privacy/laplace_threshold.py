@@ -1,12 +1,12 @@
-"""Words with noisy document counts, and a threshold below which a word stays at home.
+"""Differentially private vocabulary selection by thresholding noisy document frequencies.
 
-Proof. With one document more, at most ``cap`` counts rise by 1, so Laplace noise of scale cap/ε
-costs ε on the words that both clients hold (Dwork et al. 2006). The other words, at most ``cap``,
-have the count 1, and each passes T = 1 + (cap/ε) ln(cap / 2δ) with probability
-½ exp(−(T − 1) ε/cap) = δ/cap: with at most δ the list shows any of them (Korolova et al., WWW 2009;
-Gopi et al., ICML 2020). A higher threshold and rounding afterwards change nothing in this.
-Sensitivity: cap in absolute sum. Event: ε, which is Laplace of 1/ε times that, and δ, once a list.
-Unit: one document, added or removed.
+The privacy unit is one added or removed document. Each released word list costs (ε, δ).
+
+Proof. Let m be ``max_words_per_doc``. Adding a document increases at most m counts by 1 (L1
+sensitivity m), so Laplace noise of scale m/ε gives ε-DP on the words common to both datasets (Dwork
+et al., 2006). At most m other words have count 1, and each exceeds T = 1 + (m/ε) ln(m / 2δ) with
+probability ½ exp(−(T − 1) ε/m) = δ/m, so the probability of releasing any is at most δ (Korolova et
+al., WWW 2009; Gopi et al., ICML 2020). A higher threshold and rounding preserve the guarantee.
 """
 
 from __future__ import annotations
@@ -23,24 +23,17 @@ UNIT = "document"
 
 
 def threshold(epsilon: float, delta: float, max_words_per_doc: int) -> float:
-    """Return the least noisy count with which a word may leave, 1 or more."""
+    """Return the minimum noisy count at which a word is released (at least 1)."""
     return max(1.0, 1 + max_words_per_doc / epsilon * math.log(max_words_per_doc / (2 * delta)))
 
 
 def event(epsilon: float, delta: float) -> PrivacyEvent:
-    """Return what one list of words costs."""
+    """Return the privacy event for releasing one word list."""
     return PrivacyEvent(NAME, 1 / epsilon, delta=delta)
 
 
 def add_noise(
     counts: Float64Array, epsilon: float, max_words_per_doc: int, stream: NoiseStream
 ) -> Float64Array:
-    """Return document counts of words with Laplace noise.
-
-    Args:
-        counts: how many documents hold each word, (words,).
-        epsilon: what the whole list may cost.
-        max_words_per_doc: most words that one document was counted for.
-        stream: what the noise is drawn from.
-    """
+    """Add Laplace noise of scale ``max_words_per_doc / epsilon`` to document frequencies."""
     return counts + max_words_per_doc / epsilon * stream.laplace(counts.shape)

@@ -1,8 +1,8 @@
-"""The ledger: one entry for every reply that leaves a client, chained so that none can be changed.
+"""The ledger: a hash-chained audit log with one entry for every reply that a client sends.
 
-The client writes its entry before the bytes go out and the server repeats it at intake. Each entry
-carries the hash of the one before it, so that a changed, dropped or exchanged line breaks the
-chain at a line that can be named.
+The client writes an entry before sending, and the server writes a matching entry on receipt. Each
+entry includes the hash of its predecessor, so editing, deleting or reordering lines breaks the
+chain at an identifiable position.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Annotated, Any, NotRequired, cast
 import numpy as np
 from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
-from typing_extensions import TypedDict  # pydantic reads no other before Python 3.12
+from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
 
 from fedkd._utils.files import append_jsonl
 from fedkd.errors import LedgerError
@@ -32,10 +32,10 @@ from fedkd.protocol.release import PrivacyCost, Release, RowRange
 
 LEDGER_FILE = "ledger.jsonl"
 CHAIN_KEYS = ("number", VERSION_KEY, "previous", "hash", RECEIPT)
-_BEGIN = "0" * 64
+_GENESIS_HASH = "0" * 64
 INCOMPATIBLE_HINT = (
-    "`fedkd ledger` of the version that wrote it. Its privacy budget is still spent: subtract it "
-    "from the limits in policy.toml before a new deployment uses the same data"
+    "Read it with `fedkd ledger` from the version that wrote it. Its privacy budget is still "
+    "spent: subtract it from the limits in policy.toml before a new deployment uses the same data."
 )
 
 
@@ -45,10 +45,7 @@ EventValues = Annotated[
 
 
 class Totals(TypedDict):
-    """What was spent and let out in all: privacy events, rows answered, bytes of replies.
-
-    ``units`` says whom the guarantees protected; see :mod:`fedkd.privacy.guarantee`.
-    """
+    """Cumulative budget usage: privacy events and units, samples released and bytes sent."""
 
     events: list[EventValues]
     units: list[Annotated[str, Field(pattern=f"^({'|'.join(PRIVACY_UNITS)})$")] | None]
@@ -57,27 +54,26 @@ class Totals(TypedDict):
 
 
 class LedgerEntry(TypedDict):
-    """One line of a ledger, in this order; ``number`` comes first, the last three at the end.
+    """The record of one client reply, stored as one line of a ledger file.
+
+    The fields from ``mechanism`` to ``epsilon_pld`` mirror
+    :class:`~fedkd.protocol.release.PrivacyCost`.
 
     Attributes:
-        client: who sent the reply.
-        request: the server's name for the question.
-        kind: kind of release, or of request where the reply is figures.
-        arrays: shape and dtype of every array by name.
-        metric_names: names of the figures.
-        set: fingerprint of the public set that a release answers for.
-        row_range: the half-open block of its rows.
-        payload_bytes: bytes of the arrays.
-        wire_bytes: bytes of the whole reply.
-        sha256: digest of what left.
-        processing: what was done to the values, in words.
-        epsilon_spent: running total of epsilon as the release itself tells it.
-        mechanism: the next seven are those of :class:`~fedkd.protocol.release.PrivacyCost`.
-        description: all of this in a sentence.
-        receipt: the client's signature, on real machines; it covers the hash, and no hash covers it.
-        run: configuration and seed, where a deployed client's runs share one ledger.
-        origin: names the noise in a release, or in the teacher behind it, there.
-        opening_totals: what a budget begins with; only the entry of no run that begins one has it.
+        request: Request ID assigned by the server.
+        kind: Release kind, or the request kind if the reply contains no arrays.
+        arrays: Shape and dtype of each array, by name.
+        set: Fingerprint of the public set that a release refers to.
+        row_range: Half-open range of sample indices in that set.
+        payload_bytes: Size of the arrays.
+        wire_bytes: Size of the serialized reply.
+        sha256: Hash of the content sent.
+        processing: Description of the transformations applied to the values.
+        epsilon_spent: Cumulative epsilon reported in the release.
+        run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
+        origin: Identifier of the noise in the release or in the teacher that produced it.
+        opening_totals: Usage carried over. Present only in an entry that starts a new budget.
+        receipt: A deployed client's signature. It covers ``hash`` and is not itself hashed.
     """
 
     client: str
@@ -114,19 +110,12 @@ _ENTRY = TypeAdapter(LedgerEntry)
 
 
 def release_entry(client: str, request: str, release: Release, size: int) -> LedgerEntry:
-    """Return the entry of a release.
-
-    Args:
-        client: who sends it.
-        request: the server's name for the question.
-        release: with its account filled in.
-        size: bytes of the whole reply on the wire.
-    """
+    """Build the ledger entry for a release whose serialized reply is ``size`` bytes long."""
     arrays = {
         name: {"shape": list(array.shape), "dtype": array.dtype.name}
         for name, array in release.arrays.items()
     }
-    return _with_words(
+    return _with_description(
         {
             "client": client,
             "request": request,
@@ -148,16 +137,8 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
 def metrics_entry(
     client: str, request: str, kind: str, names: list[str], content: bytes
 ) -> LedgerEntry:
-    """Return the entry of a reply of figures, which are exact: nothing covers them.
-
-    Args:
-        client: who sends them.
-        request: the server's name for the question.
-        kind: kind of request.
-        names: what the figures are called.
-        content: what crosses the wire.
-    """
-    return _with_words(
+    """Build the ledger entry for a metrics reply, which has no noise and no privacy guarantee."""
+    return _with_description(
         {
             "client": client,
             "request": request,
@@ -177,59 +158,52 @@ def metrics_entry(
 
 
 def new_budget_entry(client: str, reason: str, totals: Totals, number: int) -> LedgerEntry:
-    """Return the entry with which another budget begins.
-
-    Args:
-        client: whose budget it is.
-        reason: why.
-        totals: what it begins with.
-        number: of the entry.
-    """
+    """Build the ledger entry that starts a new privacy budget with ``totals`` already spent."""
     entry = metrics_entry(client, f"budget/{number}", "budget", [], b"")
-    plain = f"another budget begins: {reason}"
-    place = {"run": "", "opening_totals": totals, "number": number}
-    return cast("LedgerEntry", {**entry, "processing": reason, "description": plain, **place})
+    text = {"processing": reason, "description": f"new privacy budget: {reason}"}
+    opening = {"run": "", "opening_totals": totals, "number": number}
+    return cast("LedgerEntry", {**entry, **text, **opening})
 
 
-def _with_words(entry: dict[str, Any]) -> LedgerEntry:
+def _with_description(entry: dict[str, Any]) -> LedgerEntry:
     return cast("LedgerEntry", entry | {"description": describe_entry(entry)})
 
 
 def hash_release(release: Release) -> str:
-    """Return the sha256 of the arrays' names and bytes, in name order."""
-    digest = hashlib.sha256()
+    """Return the SHA-256 hash of a release's array names and contents, sorted by name."""
+    hasher = hashlib.sha256()
     for name in sorted(release.arrays):
-        digest.update(name.encode() + b"\0")
-        digest.update(np.ascontiguousarray(release.arrays[name]).tobytes())
-    return digest.hexdigest()
+        hasher.update(name.encode() + b"\0")
+        hasher.update(np.ascontiguousarray(release.arrays[name]).tobytes())
+    return hasher.hexdigest()
 
 
 def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what both sides must agree on: no place in a chain, and no words of a version."""
-    own = (*CHAIN_KEYS, "run", "origin", "description")
-    return {key: value for key, value in entry.items() if key not in own}
+    """Return the fields of an entry that must match between the client and server ledgers."""
+    excluded = (*CHAIN_KEYS, "run", "origin", "description")
+    return {key: value for key, value in entry.items() if key not in excluded}
 
 
 def entry_key(entry: Mapping[str, Any]) -> tuple[str, str, str]:
-    """Return client, request and digest: a reply is entered once for each."""
+    """Return the client, request ID and content hash that identify a reply in both ledgers."""
     return str(entry["client"]), str(entry["request"]), str(entry["sha256"])
 
 
 @dataclass
 class Ledger:
-    """One side's ledger file, followed as it grows: no entry is ever read twice by a process.
+    """An incrementally read ledger file with running totals.
 
     Attributes:
-        path: the file, which may be still to come.
-        spent: how often each privacy event has happened, its own ``count`` put to 1.
-        samples_released: rows answered, the same bytes once.
-        bytes_sent: bytes of all replies on the wire.
-        chunks: for a run, a kind of release and a public set, the first entry of every block of
-            rows answered. The run is None but in a deployed client's ledger.
-        hashes: of all entries, by their numbers.
-        units: whom the entries' guarantees protect; see :mod:`fedkd.privacy.guarantee`.
-        budget_start: number of the entry with which the budget began; 0 for a client's first.
-        accounted: privacy events, their ``count`` put to 1, with the origin of what they were spent on.
+        path: Ledger file, which need not exist yet.
+        spent: Number of occurrences of each privacy event. Keys have ``count=1``.
+        samples_released: Number of samples released, counting identical releases once.
+        bytes_sent: Total size of the serialized replies.
+        chunks: First entry for each released sample range, by run, release kind and public set.
+            The run is None except in a deployed client's ledger.
+        hashes: Hash of each entry, by entry number.
+        units: Privacy units of the entries; see :mod:`fedkd.privacy.guarantee`.
+        budget_start: Number of the entry that started the current budget.
+        accounted: Pairs of privacy event (with ``count=1``) and noise origin already charged.
     """
 
     path: Path
@@ -250,16 +224,16 @@ class Ledger:
 
     @property
     def head(self) -> tuple[int, str]:
-        """Number and hash of the newest entry; -1 and zeros where there is none."""
-        return next(reversed(self.hashes.items()), (-1, _BEGIN))
+        """Number and hash of the latest entry, or -1 and the genesis hash for an empty ledger."""
+        return next(reversed(self.hashes.items()), (-1, _GENESIS_HASH))
 
     def refresh(self) -> Ledger:
-        """Read what was written since; raises :class:`LedgerError` naming a changed entry."""
+        """Read newly appended entries, raising :class:`LedgerError` if the hash chain is broken."""
         stat = self.path.stat() if self.path.is_file() else None
         if self._offset and (
             stat is None or stat.st_size < self._offset or stat.st_ino != self._inode
         ):
-            vars(self).update(vars(Ledger(self.path)))  # another file in its place
+            vars(self).update(vars(Ledger(self.path)))  # The file was replaced, so start over.
         self._inode = 0 if stat is None else stat.st_ino
         if stat is None or stat.st_size == self._offset:
             return self
@@ -270,7 +244,7 @@ class Ledger:
 
     @property
     def totals(self) -> Totals:
-        """What this budget has spent so far."""
+        """Cumulative usage of the current budget."""
         return {
             "events": [event.to_dict() for event in self.events],
             "units": sorted(self.units, key=str),
@@ -279,14 +253,11 @@ class Ledger:
         }
 
     def append(self, entry: LedgerEntry, sign: EntrySigner | None = None) -> LedgerEntry:
-        """Chain an entry on and return its line; the old one where these bytes left before.
-
-        ``sign`` gives the receipt that stands in the line, on real machines.
-        """
-        known = self.refresh().find(entry)
-        if known is None:
+        """Append an entry, optionally signed, and return it. Retries return the existing entry."""
+        existing = self.refresh().find(entry)
+        if existing is None:
             number, previous = self.head
-            # An entry that begins a budget has its number: it counts on behind what was lost.
+            # A new-budget entry overrides the number in order to skip past lost entries.
             chained = {
                 "number": number + 1,
                 VERSION_KEY: FORMAT_VERSION,
@@ -295,32 +266,32 @@ class Ledger:
             }
             line = chained | {"hash": _hash(chained)}
         else:
-            line = dict(known)
+            line = dict(existing)
         if sign is not None and RECEIPT not in line:
             line[RECEIPT] = sign(
                 comparable_fields(line), int(str(line["number"])), str(line["hash"])
             )
-        if known is None:
-            self._cut_torn_line()
+        if existing is None:
+            self._truncate_partial_line()
             append_jsonl(self.path, line)
             self.refresh()
         return cast("LedgerEntry", line)
 
     def find(self, entry: LedgerEntry) -> LedgerEntry | None:
-        """Return the line of the same bytes for the same request, if they have left already."""
+        """Return the recorded entry with the same request and content, if any."""
         return self._entries.get(_identity(entry))
 
     def has_released(self, entry: LedgerEntry) -> bool:
-        """Whether the same bytes of the same origin have left for the same rows, in any run."""
+        """Return whether any run has released the same values for the same samples and noise."""
         return _release_identity(entry) in self._releases
 
     @property
     def events(self) -> tuple[PrivacyEvent, ...]:
-        """Everything spent so far, equal events added up."""
+        """All privacy events charged so far, with identical events merged."""
         return tuple(replace(event, count=count) for event, count in self.spent.items())
 
-    def _cut_torn_line(self) -> None:
-        """Take away the end of a file that a crash has cut short: its reply never left."""
+    def _truncate_partial_line(self) -> None:
+        """Remove an incomplete last line after a crash. Its reply was never sent."""
         if self.path.is_file() and self.path.stat().st_size > self._offset:
             with self.path.open("rb+") as file:
                 file.seek(self._offset)
@@ -343,39 +314,39 @@ class Ledger:
             self.spent += events
             self.accounted |= {(event, entry.get("origin")) for event in events}
         if entry["row_range"] is not None:
-            rows = (entry["row_range"][0], entry["row_range"][1])
-            self.samples_released += 0 if self.has_released(entry) else rows[1] - rows[0]
+            row_range = (entry["row_range"][0], entry["row_range"][1])
+            self.samples_released += 0 if self.has_released(entry) else row_range[1] - row_range[0]
             self._releases.add(_release_identity(entry))
             public_set = (entry.get("run"), entry["kind"], str(entry["set"]))
-            self.chunks.setdefault(public_set, {}).setdefault(rows, entry)
+            self.chunks.setdefault(public_set, {}).setdefault(row_range, entry)
 
 
 def get_ledger_path(folder: Path) -> Path:
-    """Return the ledger of a client's folder; on real machines all runs share one above theirs."""
-    own, shared = folder / LEDGER_FILE, folder.resolve().parent.parent / LEDGER_FILE
+    """Return a client's ledger path. In a deployment, all runs share a ledger two levels up."""
+    local, shared = folder / LEDGER_FILE, folder.resolve().parent.parent / LEDGER_FILE
     simulated = folder.resolve().parent.name == "clients"
-    return own if simulated or own.is_file() or not shared.is_file() else shared
+    return local if simulated or local.is_file() or not shared.is_file() else shared
 
 
 @cache
 def open_ledger(path: Path) -> Ledger:
-    """Return the ledger of this path, the same one for a whole process."""
+    """Return the process-wide :class:`Ledger` instance for a path."""
     return Ledger(path)
 
 
 def read_ledger(path: Path) -> list[LedgerEntry]:
-    """Return the entries of a file after checking its chain; raises :class:`LedgerError`."""
-    return [entry for entry, _ in _read(path, 0, -1, _BEGIN)]
+    """Read all entries of a ledger, raising :class:`LedgerError` if the hash chain is broken."""
+    return [entry for entry, _ in _read(path, 0, -1, _GENESIS_HASH)]
 
 
 def iter_entries(path: Path) -> Iterator[LedgerEntry]:
-    """Yield every whole entry of a file; its place in the chain is not checked."""
+    """Yield the well-formed entries of a ledger without verifying the hash chain."""
     with path.open("rb") as file:
         yield from filter(None, map(_parse, file))
 
 
 def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple[LedgerEntry, int]]:
-    """Yield the entries behind ``offset`` that follow entry ``number``, and where each ends."""
+    """Yield verified entries from byte ``offset`` on, each with the offset of its end."""
     if not path.is_file():
         return
     with path.open("rb") as file:
@@ -386,14 +357,12 @@ def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple
                 return
             entry = _parse(line)
             if entry is None or not _follows(entry, number, previous):
-                reply = (
-                    ""
-                    if entry is None
-                    else f" ({entry.get('request')!r} of {entry.get('client')!r})"
-                )
+                reply = f" ({entry['request']!r} from {entry['client']!r})" if entry else ""
                 raise LedgerError(
-                    f"Expected entry {number + 1} of {path.name}{reply} to continue the chain. "
-                    "Try the other side's ledger: this one was changed after it was written."
+                    f"The hash chain of {path.name} is broken at entry $value{reply}.",
+                    code="broken_chain",
+                    value=number + 1,
+                    hint="The file was modified. Consult the matching client or server ledger.",
                 )
             number, previous = entry["number"], entry["hash"]
             yield entry, offset
@@ -403,38 +372,35 @@ def _parse(line: bytes) -> LedgerEntry | None:
     """Parse a line, or return None if it is corrupt; refuse an incompatible format version."""
     try:
         value = json.loads(line)
-        if isinstance(value, dict) and "hash" in value:  # anything else is corrupt, not old
+        if isinstance(value, dict) and "hash" in value:  # Anything else is corrupt, not old.
             check_version(value.get(VERSION_KEY), LEDGER_FILE, LedgerError, INCOMPATIBLE_HINT)
         _ENTRY.validate_python(value)
-        json.dumps(value, ensure_ascii=False).encode()  # half a character cannot be printed
+        json.dumps(value, ensure_ascii=False).encode()  # Reject unpaired Unicode surrogates.
     except (ValueError, RecursionError):
         return None
     return cast("LedgerEntry", value)
 
 
 def _follows(entry: LedgerEntry, number: int, previous: str) -> bool:
-    """Whether an entry is whole and comes after that of this number and hash."""
+    """Return whether an entry has a valid hash and links to the given predecessor."""
     body = {key: value for key, value in entry.items() if key not in ("hash", RECEIPT)}
-    after = entry.get("number", -1) - number
+    gap = entry.get("number", -1) - number
     linked = entry.get("previous") == previous and (
-        after == 1 or (after > 1 and "opening_totals" in entry)
+        gap == 1 or (gap > 1 and "opening_totals" in entry)
     )
     return linked and entry.get("hash") == _hash(body)
 
 
 def _identity(entry: LedgerEntry) -> Hashable:
-    """Return what makes a reply the same as another one: a retry is entered once.
-
-    Coarse answers are often equal for other rows, which count by themselves.
-    """
-    rows = entry["kind"], entry["set"], tuple(entry["row_range"] or ())
-    return entry.get("run"), entry.get("origin"), rows, *entry_key(entry)
+    # Retries are recorded once. Include the samples, since hard labels of two chunks can be equal.
+    chunk = entry["kind"], entry["set"], tuple(entry["row_range"] or ())
+    return entry.get("run"), entry.get("origin"), chunk, *entry_key(entry)
 
 
 def _release_identity(entry: LedgerEntry) -> Hashable:
-    """Return what makes a release tell nothing new: the same noise on the same values."""
-    rows = tuple(entry["row_range"] or ())
-    return entry["kind"], entry["set"], rows, entry["sha256"], entry.get("origin")
+    # Repeating the same noise on the same values reveals nothing new.
+    row_range = tuple(entry["row_range"] or ())
+    return entry["kind"], entry["set"], row_range, entry["sha256"], entry.get("origin")
 
 
 def _hash(body: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Both sides' ledgers of a run side by side: totals and differences."""
+"""Verify a run's client and server ledgers and compare them with each other."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from fedkd._utils.files import read_jsonl
-from fedkd.errors import LedgerError, expected
+from fedkd.errors import LedgerError
 from fedkd.privacy.budget import SPENT_FILE
 from fedkd.privacy.description import mechanism_label
 from fedkd.privacy.guarantee import Guarantee, compose_guarantee, guarantees_by_client
@@ -29,19 +29,16 @@ _MAX_SHOWN = 12
 
 @dataclass(frozen=True)
 class ClientTotals:
-    """What left one client.
+    """Summary of everything that one client sent.
 
     Attributes:
-        client: its name.
-        num_replies: releases and replies of figures.
-        num_releases: those that answer for rows.
-        num_samples: rows answered, each once for every kind of release.
-        wire_bytes: bytes of all replies.
-        mechanism: what was done to the releases; several names where that changed.
-        metric_names: names of what was sent exactly.
-        guarantee: what holds for all of it, and for what the client's other runs let out where its
-            own ledger is here.
-        partial_guarantee: what holds for the releases that have any guarantee.
+        num_replies: Number of replies, including those that contain only metrics.
+        num_releases: Number of replies that contain predictions or other arrays.
+        num_samples: Number of samples released, counted once per release kind.
+        mechanism: Comma-separated names of the mechanisms applied.
+        metric_names: Names of the metrics, which are sent without noise.
+        guarantee: Overall guarantee. Includes other runs if the client's ledger is available.
+        partial_guarantee: Guarantee for the DP releases only, ignoring unprotected ones.
     """
 
     client: str
@@ -57,15 +54,15 @@ class ClientTotals:
 
 @dataclass(frozen=True)
 class LedgerComparison:
-    """The ledgers of one seed's run.
+    """The result of comparing the client and server ledgers for one seed.
 
     Attributes:
-        sides: whose ledgers there are: ``server``, ``clients`` or both.
-        totals: what left each client.
-        entries: the clients' entries, and the server's for each client whose ledger is not here.
-        absent: the clients of which only the server's entries are here.
-        lost: replies that left a client and never arrived or were rejected, as an event explains.
-        differences: a line for every other difference.
+        sides: Sides whose ledgers were found: ``server``, ``clients`` or both.
+        totals: Summary for each client.
+        entries: Client entries, plus the server's entries for clients in ``absent``.
+        absent: Clients whose own ledger is unavailable.
+        lost: Number of replies that the server lacks due to a logged failure or an unfinished run.
+        differences: One message per unexplained mismatch.
     """
 
     sides: tuple[str, ...]
@@ -77,110 +74,112 @@ class LedgerComparison:
 
 
 def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerComparison:
-    """Check the chains of all ledgers of a run and set both sides against each other.
+    """Verify the hash chains of a run's ledgers and compare client entries with the server's.
 
     Args:
-        run: a seed's folder, or a client's own, for this run or for all.
-        extra_paths: further clients' ledger files, or their folders. Of a ledger that several runs share,
-            what left in this one counts. The other clients' entries are compared with nothing.
+        run: Run directory of one seed, or a client's directory for one run or all runs.
+        extra_paths: Additional client ledgers or their directories. Only this run's entries are
+            compared. Clients without an available ledger are not checked.
 
     Raises:
-        LedgerError: there is no ledger, one of ``extra_paths`` is empty, or a chain is broken.
+        LedgerError: If no ledger is found, an extra ledger is empty, or a hash chain is broken.
     """
-    of_all_runs = (run / SPENT_FILE).is_file()
-    is_client = of_all_runs or (run / "client.json").is_file()
+    all_runs = (run / SPENT_FILE).is_file()
+    is_client = all_runs or (run / "client.json").is_file()
     files = (
         [get_ledger_path(run)] if is_client else sorted((run / "clients").glob(f"*/{LEDGER_FILE}"))
     )
     simulated = bool(files)
     name = run_name(run)
     lines = [line for file in files for line in read_ledger(file)]
-    lines += [line for path in extra_paths for line in _read_named(path)]
-    clients = [line for line in lines if of_all_runs or line.get("run", name) == name]
+    lines += [line for path in extra_paths for line in _read_extra_ledger(path)]
+    clients = [line for line in lines if all_runs or line.get("run", name) == name]
     server = [] if is_client else read_ledger(run / LEDGER_FILE)
     sides = (("server", server), ("clients", clients))
     names = tuple(name for name, entries in sides if entries)
     if not names:
         raise LedgerError(
-            expected(
-                "run", str(run), f"hold a {LEDGER_FILE} with entries", "the folder of one seed"
-            )
+            f"No {LEDGER_FILE} with entries was found in $value.",
+            key="run",
+            value=str(run),
+            hint="Pass the run directory of a single seed.",
         )
-    # Of real machines a client's ledger is here only where somebody has brought it.
-    here = {line["client"] for line in (server if simulated else lines)}
-    alone = [entry for entry in server if entry["client"] not in here]
-    both = [entry for entry in server if entry["client"] in here]
-    lost, differences = _differences(run, both, clients) if server and lines else (0, ())
-    entries = [*clients, *alone] if clients else server
+    # In a deployment, client ledgers are only available if the user supplies them.
+    available = {line["client"] for line in (server if simulated else lines)}
+    server_only = [entry for entry in server if entry["client"] not in available]
+    comparable = [entry for entry in server if entry["client"] in available]
+    lost, differences = _differences(run, comparable, clients) if server and lines else (0, ())
+    entries = [*clients, *server_only] if clients else server
     by_client: dict[str, list[LedgerEntry]] = {}
     for entry in (*clients, *server):
         by_client.setdefault(entry["client"], [])
     for entry in entries:
         by_client[entry["client"]].append(entry)
-    promises = guarantees_by_client([*lines, *alone] or server)  # of a client's other runs too
+    guarantees = guarantees_by_client([*lines, *server_only] or server)  # Includes other runs.
     totals = tuple(
-        _total(client, client_entries, promises.get(client, Guarantee()))
+        _total(client, client_entries, guarantees.get(client, Guarantee()))
         for client, client_entries in by_client.items()
     )
-    absent = tuple(dict.fromkeys(entry["client"] for entry in alone))
+    absent = tuple(dict.fromkeys(entry["client"] for entry in server_only))
     return LedgerComparison(names, totals, tuple(entries), absent, lost, differences)
 
 
-def _read_named(path: Path) -> list[LedgerEntry]:
-    """Return the lines of a ledger that somebody has named; raises :class:`LedgerError`."""
+def _read_extra_ledger(path: Path) -> list[LedgerEntry]:
     lines = read_ledger(get_ledger_path(path) if path.is_dir() else path)
     if not lines:
-        remedy = f"the client's folder state, or the {LEDGER_FILE} in it"
-        raise LedgerError(expected("--client", str(path), "be a ledger with entries", remedy))
+        raise LedgerError(
+            "$key is $value, which contains no ledger entries.",
+            key="--client",
+            value=str(path),
+            hint=f"Pass the client's `state` directory or the {LEDGER_FILE} in it.",
+        )
     return lines
 
 
 def check_ledgers_match(comparison: LedgerComparison) -> None:
-    """Raise :class:`LedgerError` naming the differences where the sides do not agree."""
+    """Raise a :class:`LedgerError` listing any mismatches between client and server ledgers."""
     differences = comparison.differences
     if differences:
         more = len(differences) - _MAX_SHOWN
         lines = [*differences[:_MAX_SHOWN], *([f"… and {more} more"] if more > 0 else [])]
-        raise LedgerError("\n  ".join(("the two sides' ledgers differ:", *lines)))
+        message = "\n  ".join(("The client and server ledgers differ:", *lines))
+        raise LedgerError(message, code="ledger_mismatch")
 
 
 def check_signatures(ledger: Path, keys: Path) -> tuple[int, int]:
-    """Return how many lines of a ledger their clients have signed, and how many bear no signature.
+    """Verify a ledger against ``keys/<client>.pub`` and count its signed and unsigned entries.
 
-    Args:
-        ledger: the file, of the server or of a client.
-        keys: folder with the clients' public keys, ``NAME.pub``.
     Raises:
-        LedgerError: a line is not what its client has signed.
-        DeployError: a key is missing.
+        LedgerError: If a signature is invalid.
+        DeployError: If a public key is missing.
     """
     lines = read_ledger(ledger)
     signed = [line for line in lines if RECEIPT in line]
     for line in signed:
-        if not _is_as_signed(line, keys / f"{line['client']}.pub"):
+        if not _has_valid_signature(line, keys / f"{line['client']}.pub"):
             raise LedgerError(
-                f"Expected line {line['number']} of {ledger.name} ({_name(line)}) to be what its "
-                "client has signed. Try the other side's ledger: this one was changed."
+                f"Entry $value of {ledger.name} ({_name(line)}) has an invalid client signature.",
+                code="invalid_signature",
+                value=line["number"],
+                hint="The file was modified. Consult the matching client or server ledger.",
             )
     return len(signed), len(lines) - len(signed)
 
 
-def _is_as_signed(line: LedgerEntry, key: Path) -> bool:
+def _has_valid_signature(line: LedgerEntry, key: Path) -> bool:
     try:
         receipt = Receipt.model_validate(line["receipt"])
     except ValidationError:
         return False
-    # The client's own line also stands where it stood when it was signed.
-    is_in_place = (receipt.number, receipt.hash) == (line["number"], line["hash"])
-    return (is_in_place or "run" not in line) and verify_receipt(
-        key, comparable_fields(line), receipt
-    )
+    # In a client's own ledger, the signature also fixes the entry's position in the chain.
+    moved = "run" in line and (receipt.number, receipt.hash) != (line["number"], line["hash"])
+    return not moved and verify_receipt(key, comparable_fields(line), receipt)
 
 
 def _differences(
     run: Path, server: Sequence[LedgerEntry], clients: Sequence[LedgerEntry]
 ) -> tuple[int, tuple[str, ...]]:
-    """Return how many replies were lost on the way, and a line for every other difference."""
+    """Return the number of lost replies and a message for each unexplained mismatch."""
     failed = {
         str(event.get("request"))
         for event in read_jsonl(run / "events.jsonl")
@@ -191,14 +190,12 @@ def _differences(
     lines, lost = [], 0
     for key, entry in server_entries.items():
         if key not in client_entries:
-            lines.append(f"{_name(entry)}: the server has what its client never recorded")
-        elif comparable_fields(client_entries[key]) != comparable_fields(entry):
-            client_facts, server_facts = (
-                comparable_fields(client_entries[key]),
-                comparable_fields(entry),
-            )
-            names = [name for name in server_facts if server_facts[name] != client_facts.get(name)]
-            lines.append(f"{_name(entry)}: the sides differ in {', '.join(names)}")
+            lines.append(f"{_name(entry)}: recorded by the server but not by the client")
+            continue
+        sent, received = comparable_fields(client_entries[key]), comparable_fields(entry)
+        if sent != received:
+            names = [name for name in received if received[name] != sent.get(name)]
+            lines.append(f"{_name(entry)}: the entries differ in {', '.join(names)}")
     finished = (run / "DONE").is_file()
     for key, entry in client_entries.items():
         if key in server_entries:
@@ -206,21 +203,19 @@ def _differences(
         if not finished or entry["request"] in failed:
             lost += 1
         else:
-            lines.append(f"{_name(entry)}: left the client, and the server has no entry")
+            lines.append(f"{_name(entry)}: recorded by the client but not by the server")
     return lost, tuple(lines)
 
 
 def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> ClientTotals:
-    blocks = {
-        (e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"] is not None
-    }
+    chunks = {(e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]}
     releases = [entry for entry in entries if entry["row_range"] is not None]
     covered = [entry for entry in releases if entry["epsilon_rdp"] is not None]
     return ClientTotals(
         client=client,
         num_replies=len(entries),
         num_releases=len(releases),
-        num_samples=sum(stop - start for _, _, (start, stop) in blocks),
+        num_samples=sum(stop - start for _, _, (start, stop) in chunks),
         wire_bytes=sum(entry["wire_bytes"] for entry in entries),
         mechanism=", ".join(map(mechanism_label, dict.fromkeys(e["mechanism"] for e in releases)))
         or "none",

@@ -3,21 +3,20 @@
 The ratios are exact unless the teacher is trained with differential privacy. In that case they get
 Gaussian noise, charged to the same privacy budget.
 
-How much likelier a public row is among the client's rows than among the public ones,
-by a logistic regression that tells them apart (FedAUX, Sattler et al. 2021): with such weights a
-mixture of teachers is the best one for a mixture of domains (Mansour et al., NeurIPS 2008). Proof:
-words and their weights come from public texts alone and a text has norm 1 at most, so one row more
-or less moves the gradient of the summed loss by at most 1, and its minimum, with the penalty
-λ‖w‖²/2, by at most 1/λ (Chaudhuri, Monteleoni & Sarwate, JMLR 2011). Gaussian noise of deviation
-σ/λ on w is a Gaussian mechanism; the ratios are post-processing. Sensitivity: 1/λ, in Euclidean
-norm.
+The ratios come from a logistic regression that separates private from public texts (FedAUX, Sattler
+et al., 2021). They give the optimal teacher weights for a mixture of domains (Mansour et al.,
+NeurIPS 2008). The privacy unit is one added or removed private sample.
 
-Event: Gaussian of σ. Unit: one private row, added or removed.
+Proof. The TF-IDF features are fitted on public texts only and have norm at most 1, so one sample
+changes the gradient of the summed loss by at most 1. With the penalty λ‖w‖²/2, the minimizer has L2
+sensitivity 1/λ (Chaudhuri et al., JMLR 2011). Adding noise with standard deviation σ/λ to w is a
+Gaussian mechanism with noise multiplier σ, and the ratios are post-processing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import numpy as np
@@ -33,23 +32,21 @@ from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.scenario.privacy import PrivacyPolicy
 
 NAME: Final = "noisy-statistic"
-LOG_RATIO_NOISE = 0.1  # deviation σ/λ; λ is 1 without noise
-# Noise adds up as 1/σ²: a statistic with four times the noise that would spend the whole budget
-# takes a sixteenth of what the training could have had.
+LOG_RATIO_NOISE = 0.1  # Standard deviation σ/λ of the noise on the weights.
+# Privacy cost composes as 1/σ², so using four times the noise that would exhaust the budget leaves
+# 15/16 of it for training.
 NOISE_FACTOR = 4.0
 DEFAULT_NOISE = 8.0
 
 
 def statistic_noise(policy: PrivacyPolicy) -> float | None:
-    """Return σ for the ratios under a policy; None where they leave as they are."""
+    """Return the noise multiplier for density ratios, or None if the policy adds no noise."""
     if get_mechanism(policy).protection != "dp-training":
         return None
     if policy.epsilon is None:
         return DEFAULT_NOISE
-    whole = calibrate_noise(
-        lambda noise: PrivacyEvent("gaussian", noise), policy.epsilon, policy.delta
-    )
-    return NOISE_FACTOR * whole
+    gaussian = partial(PrivacyEvent, "gaussian")
+    return NOISE_FACTOR * calibrate_noise(gaussian, policy.epsilon, policy.delta)
 
 
 def statistic_events(policy: PrivacyPolicy) -> tuple[PrivacyEvent, ...]:
@@ -65,26 +62,25 @@ def density_ratios(
     noise: float | None,
     stream: NoiseStream,
 ) -> Float64Array:
-    """Return how much likelier public texts are among private ones, (public + test,).
+    """Estimate private-to-public density ratios, shape (len(public) + len(test),).
 
     Args:
-        private: the client's texts.
-        public: the transfer set, over which the ratios have the mean 1.
-        test: other public texts.
-        noise: σ; None for none.
-        stream: what the noise is drawn from.
+        private: The client's private texts.
+        public: Transfer set texts. The ratios are normalized to mean 1 on these.
+        test: Additional public texts to score.
+        noise: Noise multiplier σ, or None for exact ratios.
+        stream: Source of the noise.
     """
-    if not any(map(WORD_PATTERN.search, public)):  # nothing to go by, for any client
+    if not any(map(WORD_PATTERN.search, public)):  # The vocabulary would be empty.
         return np.ones(len(public) + len(test))
-    # Both take seconds to import.
-    words = TfidfVectorizer(sublinear_tf=True).fit(public)  # rows of norm 1, or 0
-    own, known, other = map(words.transform, (private, public, test))
+    vectorizer = TfidfVectorizer(sublinear_tf=True).fit(public)  # Each row has norm 1 or 0.
+    x_private, x_public, x_test = map(vectorizer.transform, (private, public, test))
     penalty = 1.0 if noise is None else noise / LOG_RATIO_NOISE
     regression = LogisticRegression(C=1 / penalty, fit_intercept=False, tol=1e-8, max_iter=1000)
     is_private = np.repeat([1, 0], [len(private), len(public)])
-    weights = regression.fit(sparse.vstack([own, known]), is_private).coef_[0]
+    weights = regression.fit(sparse.vstack([x_private, x_public]), is_private).coef_[0]
     if noise is not None:
         weights = weights + noise / penalty * stream.normal(weights.shape)
-    scores = np.concatenate([known @ weights, other @ weights])
+    scores = np.concatenate([x_public @ weights, x_test @ weights])
     ratios = np.exp(scores - scores.max())
     return np.asarray(ratios / ratios[: len(public)].mean(), np.float64)

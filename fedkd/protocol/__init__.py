@@ -1,1 +1,1 @@
-"""What crosses the boundary, as both sides see it."""
+"""Message formats and validation shared by the clients and the server."""

@@ -1,15 +1,14 @@
-"""A client's configuration: what its operator wrote down, and nothing that the server may change."""
+"""A client's local run configuration, which the server cannot change."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
-from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
-from fedkd.errors import DataError, PolicyError, expected
+from fedkd._utils.files import read_json, read_json_or_none, read_text_or_none, write_json
+from fedkd.errors import DataError, PolicyError
 from fedkd.registry import load_plugins
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.config import Encoding, ModelSpec
@@ -19,35 +18,35 @@ from fedkd.scenario.rounds import RoundsConfig
 CLIENT_CONFIG_FILE = "client.json"
 DELIVERED_DIR = "public"
 AGREEMENT_FILE = "agreement.json"
-MIN_TRANSFER_SAMPLES = 50  # that a real client answers for
-REFUSALS_FILE = "refusals.jsonl"  # those without a reason, since the operator last looked
+MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
+REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending operator review
 
 
 @dataclass(frozen=True)
 class ClientConfig:
-    """What a client has agreed to, kept in ``client.json`` in its own folder.
+    """Settings of one client for one run, stored in its ``client.json``.
 
     Attributes:
-        name: the client's name.
-        seed: the run's seed, from which the client derives its own draws.
-        class_names: names of all labels, in the order that everybody shares.
-        teacher: the kind of teacher and its settings.
-        encoding: how its probabilities cross.
-        bias_estimator: how its bias vector is computed, from the mean answer or from the likeliest labels.
-        num_bias_inputs: random inputs behind the bias vector.
-        public_dir: folder of the public texts, relative to the client's own.
-        faults: what it does wrong on purpose, in a simulation.
-        top_k: labels of a row that the encoding "top-k" keeps.
-        secure_aggregation: no answer of its own leaves, only a masked one, as part of a sum.
-        deployed: a real client, which mixes a secret of its own into the noise that protects it. A
-            simulated one does not, so that runs can be repeated.
-        plugins: files of code that its operator named, or the scenario of a simulation.
-        adversary: how it attacks the student through its answers. None: not at all.
-        ground_cost: between labels, for the attack "farthest" and a teacher's ``loss``.
-        density_ratios: whether it has agreed to release density ratios.
-        rounds: how its teacher learns from digests. None: it takes none.
-        pretrain_teacher: whether its teacher learns labeled rows of the server's before its own.
-        student: the kind and settings of the finished student that it will measure. None: of none.
+        name: Client name.
+        seed: Run seed, from which the client derives its random streams.
+        class_names: Class names, in the order shared by all participants.
+        teacher: Model type and hyperparameters of the teacher.
+        encoding: Wire format of the class probabilities.
+        bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
+        num_bias_inputs: Number of random inputs used to estimate the bias vector.
+        public_dir: Directory of the public texts, relative to the client's directory.
+        faults: Faults to inject in a simulation.
+        top_k: Number of classes per sample kept by the "top-k" encoding.
+        secure_aggregation: Whether predictions are only released in masked form.
+        deployed: Whether the privacy noise depends on a client secret. In simulations it does not,
+            so that runs are reproducible.
+        plugins: Python files to import, chosen by the operator or by a simulated scenario.
+        adversary: Poisoning attack to apply to the predictions, if any.
+        ground_cost: Cost matrix between classes, for the "farthest" attack and the teacher's loss.
+        density_ratios: Whether the client may release density ratios.
+        rounds: Co-distillation settings. If None, the client does not train on a consensus.
+        student: Model settings of the student that the client agrees to evaluate, if any.
+        pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
     """
 
     name: str
@@ -71,7 +70,7 @@ class ClientConfig:
     pretrain_teacher: bool = False
 
     def write(self, folder: Path) -> None:
-        """Write the configuration into the client's folder."""
+        """Write ``client.json`` to the client's directory."""
         values = asdict(self) | {
             "teacher": self.teacher.settings,
             "faults": self.faults.model_dump(exclude_unset=True),
@@ -82,63 +81,56 @@ class ClientConfig:
             values["rounds"] = self.rounds.model_dump(exclude_unset=True)
         if self.student is not None:
             values["student"] = self.student.settings
-        (folder / CLIENT_CONFIG_FILE).write_text(
-            json.dumps(values, indent=1) + "\n", encoding="utf-8"
-        )
+        write_json(folder / CLIENT_CONFIG_FILE, values)
 
 
 def read_client_config(folder: Path) -> ClientConfig:
-    """Read the configuration in a client's folder, and import the plugins that it names."""
-    values: dict[str, Any] = json.loads((folder / CLIENT_CONFIG_FILE).read_text(encoding="utf-8"))
-    plugins = load_plugins(values.pop("plugins"))
-    labels = tuple(values.pop("class_names"))
+    """Read ``client.json`` from a client's directory and import its plugins."""
+    values = read_json(folder / CLIENT_CONFIG_FILE)
+    values["plugins"] = load_plugins(values["plugins"])
+    values["class_names"] = tuple(values["class_names"])
     values["ground_cost"] = tuple(map(tuple, values["ground_cost"]))
-    teacher = ModelSpec(**values.pop("teacher"))
-    faults = FaultsConfig(**values.pop("faults"))
+    values["teacher"] = ModelSpec(**values["teacher"])
+    values["faults"] = FaultsConfig(**values["faults"])
     if values["adversary"] is not None:
         values["adversary"] = AttackConfig(**values["adversary"])
     if values["rounds"] is not None:
         values["rounds"] = RoundsConfig(**values["rounds"])
     if values["student"] is not None:
         values["student"] = ModelSpec(**values["student"])
-    return ClientConfig(
-        class_names=labels,
-        teacher=teacher,
-        faults=faults,
-        plugins=plugins,
-        **values,
-    )
+    return ClientConfig(**values)
 
 
 def check_transfer_size(num_samples: int) -> None:
-    """Raise :class:`DataError` for a transfer set so small that it asks about single texts."""
+    """Raise :class:`DataError` if the transfer set is small enough to probe individual texts."""
     if num_samples < MIN_TRANSFER_SAMPLES:
-        relation = f"be at least {MIN_TRANSFER_SAMPLES} on real machines"
-        raise DataError(expected("data.transfer.max_samples", num_samples, relation, "more rows"))
+        raise DataError(
+            f"A deployment needs at least {MIN_TRANSFER_SAMPLES} transfer samples, but there are "
+            "only $value. Add data or raise $key.",
+            key="data.transfer.max_samples",
+            value=num_samples,
+        )
 
 
 def write_agreement(state: Path, policy: str | None, runs: Sequence[str]) -> None:
-    """Write down which runs a real client answers from now on, and under which policy.
+    """Record the runs that a deployed client approves and the text of its policy file.
 
-    Args:
-        state: where the client's folders of all runs lie.
-        policy: text of the file that its operator writes.
-        runs: by configuration and seed; all others are answered no more.
+    This revokes the approval of all other runs in the client's ``state`` directory.
     """
     write_json(state / AGREEMENT_FILE, {"runs": runs, "policy": policy})
 
 
 def check_agreement(state: Path, policy: Path, run: str) -> None:
-    """Raise unless a real client has agreed to a run, and its policy is still what it was then.
+    """Check that a deployed client has approved a run under its current policy.
 
     Raises:
-        DataError: the run is none of those that :func:`write_agreement` names.
-        PolicyError: the policy was changed since.
+        DataError: If the run was not recorded by :func:`write_agreement`.
+        PolicyError: If the policy file has changed since then.
     """
     agreement = read_json_or_none(state / AGREEMENT_FILE) or {"runs": []}
     if run not in agreement["runs"]:
-        agreed = "be one that this client has agreed to"
-        raise DataError(expected("run", run, agreed, "its scenario.toml and its seeds"))
+        hint = "Use the same scenario.toml and seeds as the client."
+        raise DataError("This client has not approved run $value.", key="run", value=run, hint=hint)
     if agreement["policy"] != read_text_or_none(policy):
-        relation, remedy = "be as it was when it was checked", "`fedkd deploy check` at the client"
-        raise PolicyError(expected(policy.name, "changed", relation, remedy))
+        hint = "Run `fedkd deploy check` on the client."
+        raise PolicyError("$key has changed since it was last checked.", key=policy.name, hint=hint)

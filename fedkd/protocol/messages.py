@@ -1,7 +1,7 @@
-"""Everything that crosses the boundary, as Flower records.
+"""Convert protocol messages to and from Flower records.
 
-A request is a record of plain scalars. A reply is one of four: a release (arrays and facts about
-them), figures about the whole client, a description of plain scalars, or a refusal with its reason.
+A request is a record of scalars. A reply is a release (arrays with metadata), client-level metrics,
+a description (a record of scalars) or a refusal.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
-from fedkd.errors import FedkdError, rejected
-from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind
+from fedkd.errors import FedkdError, ReleaseError
+from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, check_field, malformed
 
 Scalar = int | float | str
 Fields = Mapping[str, Scalar]
@@ -25,16 +25,16 @@ Metrics = dict[str, float]
 REQUEST = "request"
 REFUSAL = "refusal"
 METRICS = "metrics"
-ROUND = "round_number"  # field of a request, in all rounds but the first
-REFUSED = "refused"  # why a client learns nothing from a digest
+ROUND = "round_number"  # request field, omitted in the first round
+REFUSED = "refused"  # reply field with the reason for declining co-distillation
 REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
 DESCRIPTION = "description"
 ARRAYS = "release.arrays"
 METADATA = "release.metadata"
 _NO_EPSILON = "none"
-_ACCOUNT = TypeAdapter(PrivacyCost)
+_COST_ADAPTER = TypeAdapter(PrivacyCost)
 _FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
-# What numpy writes before numbers; nothing else is ever read, and no Python expression evaluated.
+# Only this numeric .npy header is accepted, so a peer can never have an expression evaluated.
 _NPY_HEADER = re.compile(
     rb"\x93NUMPY\x01\x00(?P<length>..)\{'descr': '(?P<dtype>[<|](?:f[248]|[iu][1248]))', "
     rb"'fortran_order': (?:False|True), 'shape': \((?P<shape>[0-9, ]{0,200})\), \} *\n",
@@ -43,13 +43,13 @@ _NPY_HEADER = re.compile(
 
 
 def request_content(fields: Fields) -> RecordDict:
-    """Return a request: plain scalars by name."""
+    """Build a request from named scalar fields."""
     return RecordDict({REQUEST: ConfigRecord(dict(fields))})
 
 
 def parse_request(content: RecordDict) -> dict[str, Scalar]:
-    """Return the scalars of a request."""
-    return _scalars(_config(content, REQUEST))
+    """Return the scalar fields of a request."""
+    return _scalars(content.config_records[REQUEST])
 
 
 def max_reply_bytes(content: RecordDict) -> float:
@@ -62,7 +62,7 @@ class Failure:
     """The description of a failed request, as sent in a refusal and logged in ``events.jsonl``.
 
     Attributes:
-        reason: The explanation for people.
+        reason: The human-readable explanation.
         error: The name of the exception class, such as ``"BudgetError"``.
         key: The error's key. Its ``value`` field is never sent.
         code: The error's code.
@@ -90,7 +90,7 @@ def read_refusal(content: RecordDict) -> Failure | None:
     """Return the refusal in a reply, or None if the client did not refuse."""
     if REFUSAL not in content.config_records:
         return None
-    fields = {name: str(value) for name, value in _config(content, REFUSAL).items()}
+    fields = {name: str(value) for name, value in content.config_records[REFUSAL].items()}
     reason = fields.get("reason", "no reason given")
     return Failure(reason, fields.get("error"), fields.get("key"), fields.get("code"))
 
@@ -102,48 +102,59 @@ def refusal_reason(content: RecordDict) -> str | None:
 
 
 def check_reply(content: RecordDict) -> None:
-    """Check what holds for every reply that is no refusal, before anything of it is read.
+    """Validate the structure of an untrusted reply (other than a refusal) before parsing it.
 
-    It is figures, a description or a release, with plain names, finite numbers and printable texts,
-    and an array has as many bytes as its header says, so that none is allocated in vain. Raises
-    :class:`~fedkd.errors.ReleaseError` naming the first thing that is otherwise.
+    Names must be identifiers, numbers finite and strings printable. Each array must have the size
+    declared in its header, so that a peer cannot force a large allocation.
+
+    Raises:
+        ReleaseError: On the first violation.
     """
-    forms: tuple[dict[str, type], ...] = (
+    layouts: tuple[dict[str, type], ...] = (
         {METRICS: MetricRecord},
         {DESCRIPTION: ConfigRecord},
         {ARRAYS: ArrayRecord, METADATA: ConfigRecord},
     )
-    if {name: type(record) for name, record in content.items()} not in forms:
-        raise rejected("records", sorted(content)[:5], "be figures, a description or a release")
+    if {name: type(record) for name, record in content.items()} not in layouts:
+        message = "A reply must contain metrics, a description or a release, got records $value."
+        raise ReleaseError(message, key="records", value=sorted(content)[:5])
     for record in content.values():
         for name, value in record.items():
             if not _FIELD.fullmatch(name):
-                raise rejected("name", name[:100], "be a plain word")
+                raise ReleaseError(
+                    "$value is not a valid field name.", key="name", value=name[:100]
+                )
             if isinstance(value, Array):
                 _check_array(name, value)
             elif isinstance(value, bool) or not isinstance(value, int | float | str):
-                raise rejected(name, type(value).__name__, "be a number or a text")
+                kind = type(value).__name__
+                raise ReleaseError(
+                    "$key must be a number or string, got $value.", key=name, value=kind
+                )
             elif isinstance(value, str) and not value.isprintable():
-                raise rejected(name, value[:100], "be printable")
+                raise ReleaseError("$key is not printable: $value.", key=name, value=value[:100])
             elif isinstance(value, float) and not math.isfinite(value):
-                raise rejected(name, value, "be finite")
+                raise ReleaseError("$key must be finite, got $value.", key=name, value=value)
 
 
 def _check_array(name: str, array: Array) -> None:
-    """Raise unless the bytes of an array are those that its header and its record announce."""
+    """Check that an array's data, .npy header and Flower metadata are consistent."""
     header = _NPY_HEADER.match(array.data)
     if header is None or header.end() != 10 + int.from_bytes(header["length"], "little"):
-        raise rejected(name, "other bytes", "be an array of numbers as numpy writes it")
+        raise ReleaseError("$key is not a numeric array in .npy format.", key=name)
     dtype = np.dtype(header["dtype"].decode())
     shape = tuple(map(int, re.findall(rb"\d+", header["shape"])))
-    due = (dtype.name, shape, math.prod(shape) * dtype.itemsize)
-    form = (array.dtype, array.shape, len(array.data) - header.end())
-    if form != due:
-        raise rejected(f"{name}: dtype, shape and bytes", form, f"equal {due}, as in its header")
+    declared = (dtype.name, shape, math.prod(shape) * dtype.itemsize)
+    actual = (array.dtype, array.shape, len(array.data) - header.end())
+    if actual != declared:
+        message = (
+            f"$key has dtype, shape and byte count $value, but its header declares {declared}."
+        )
+        raise ReleaseError(message, key=name, value=actual)
 
 
 def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
-    """Return what travels beside the arrays of a release, tied to the request that it answers."""
+    """Return the metadata sent with a release, including the ID of the matching request."""
     epsilon = _NO_EPSILON if release.epsilon_spent is None else repr(release.epsilon_spent)
     return {
         "kind": release.kind,
@@ -153,114 +164,97 @@ def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
         "stop": release.row_range[1],
         "mechanism": release.mechanism,
         "epsilon_spent": epsilon,
-        "privacy_cost": _account_text(release.privacy_cost),
+        "privacy_cost": _serialize_cost(release.privacy_cost),
         "schema": release.schema,
         "request_id": request_id,
     }
 
 
 def release_content(release: Release, request_id: str) -> RecordDict:
-    """Return a release as Flower records."""
-    facts = release_metadata(release, request_id)
+    """Convert a release to Flower records."""
+    metadata = release_metadata(release, request_id)
     arrays = {name: Array(array) for name, array in release.arrays.items()}
-    return RecordDict({ARRAYS: ArrayRecord(arrays), METADATA: ConfigRecord(dict(facts))})
+    return RecordDict({ARRAYS: ArrayRecord(arrays), METADATA: ConfigRecord(dict(metadata))})
 
 
 def parse_release(content: RecordDict, request_id: str) -> Release:
-    """Return the release in a reply.
-
-    Raises :class:`~fedkd.errors.ReleaseError` where records are missing, unknown or answer another
-    request.
-    """
+    """Parse a release; raise ``ReleaseError`` if it is malformed or replies to another request."""
     names = sorted(content.keys())
     if names != sorted((ARRAYS, METADATA)):
-        raise rejected("records", names, "be a release")
+        raise ReleaseError("The records $value do not form a release.", key="records", value=names)
     try:
-        facts = _config(content, METADATA)
-        epsilon = str(facts["epsilon_spent"])
-        answered_id = str(facts["request_id"])
-        kind: ReleaseKind = str(facts["kind"])  # type: ignore[assignment]  # intakes check it
+        metadata = content.config_records[METADATA]
+        epsilon = str(metadata["epsilon_spent"])
+        reply_id = str(metadata["request_id"])
+        kind: ReleaseKind = str(metadata["kind"])  # type: ignore[assignment]  # see check_header
         release = Release(
             kind=kind,
             arrays={name: array.numpy() for name, array in content.array_records[ARRAYS].items()},
-            transfer_id=str(facts["transfer_id"]),
-            label_id=str(facts["label_id"]),
-            row_range=(int(str(facts["start"])), int(str(facts["stop"]))),
-            mechanism=str(facts["mechanism"]),
+            transfer_id=str(metadata["transfer_id"]),
+            label_id=str(metadata["label_id"]),
+            row_range=(int(str(metadata["start"])), int(str(metadata["stop"]))),
+            mechanism=str(metadata["mechanism"]),
             epsilon_spent=None if epsilon == _NO_EPSILON else float(epsilon),
-            schema=int(str(facts["schema"])),
-            privacy_cost=_account(str(facts["privacy_cost"])),
+            schema=int(str(metadata["schema"])),
+            privacy_cost=_parse_cost(str(metadata["privacy_cost"])),
         )
     except (KeyError, ValueError, TypeError) as error:
-        raise rejected("release", type(error).__name__, "decode") from error
-    if release.epsilon_spent is not None and not 0 <= release.epsilon_spent < math.inf:
-        raise rejected("epsilon_spent", release.epsilon_spent, "be at least 0")
-    if answered_id != request_id:
-        raise rejected("request_id", answered_id, f"equal {request_id!r}")
+        raise malformed("release", error) from error
+    if (spent := release.epsilon_spent) is not None and not 0 <= spent < math.inf:
+        message = "$key must be finite and non-negative, got $value."
+        raise ReleaseError(message, key="epsilon_spent", value=spent)
+    check_field("request_id", reply_id, request_id)
     return release
 
 
-def _account_text(account: PrivacyCost) -> str:
-    """Return a cost as JSON, without what is as in a release that costs and guarantees nothing."""
-    usual = PrivacyCost().to_dict()
-    unusual = {key: value for key, value in account.to_dict().items() if value != usual[key]}
-    return json.dumps(unusual, sort_keys=True)
+def _serialize_cost(cost: PrivacyCost) -> str:
+    """Serialize a privacy cost as JSON, omitting fields that have their default value."""
+    defaults = PrivacyCost().to_dict()
+    changed = {key: value for key, value in cost.to_dict().items() if value != defaults[key]}
+    return json.dumps(changed, sort_keys=True)
 
 
-def _account(text: str) -> PrivacyCost:
-    """Return what a release costs; raises a ReleaseError for what no client writes."""
+def _parse_cost(text: str) -> PrivacyCost:
     try:
         values = json.loads(text)
         json.dumps(values, allow_nan=False)
-        _ACCOUNT.validate_python(values)
+        _COST_ADAPTER.validate_python(values)
         return PrivacyCost(**values)
     except (TypeError, ValueError, RecursionError) as error:
-        raise rejected(
-            "privacy_cost", type(error).__name__, "be one that a client writes"
-        ) from error
+        raise malformed("privacy_cost", error) from error
 
 
 def description_content(fields: Fields) -> RecordDict:
-    """Return a reply in which a client describes itself."""
+    """Build a reply of scalar fields, such as a client's name and dataset size."""
     return RecordDict({DESCRIPTION: ConfigRecord(dict(fields))})
 
 
 def parse_description(content: RecordDict) -> dict[str, Scalar]:
-    """Return what a client said of itself; empty where the reply is no description."""
-    if DESCRIPTION not in content.config_records:
-        return {}
-    return _scalars(_config(content, DESCRIPTION))
+    """Return the fields of a description reply, or an empty dict for any other reply."""
+    return _scalars(content.config_records.get(DESCRIPTION, ConfigRecord()))
 
 
 def metrics_content(metrics: Metrics) -> RecordDict:
-    """Return a reply of figures about the whole client."""
+    """Build a reply that contains client-level metrics."""
     return RecordDict({METRICS: MetricRecord(dict(metrics))})
 
 
 def parse_metrics(content: RecordDict) -> Metrics:
-    """Return the figures of a reply; raises a ReleaseError where it holds none."""
+    """Parse a metrics reply; raise ``ReleaseError`` for any other reply."""
     if list(content.keys()) != [METRICS]:
-        raise rejected("reply", sorted(content), "be figures")
+        message = "The reply must contain only metrics, got records $value."
+        raise ReleaseError(message, key="reply", value=sorted(content))
     try:
         return {key: float(str(value)) for key, value in content.metric_records[METRICS].items()}
-    except (KeyError, ValueError) as error:  # records of another kind, or lists of figures
-        raise rejected("metrics", type(error).__name__, "decode") from error
+    except (KeyError, ValueError) as error:  # wrong record type, or list-valued metrics
+        raise malformed("metrics", error) from error
 
 
 def get_metric_names(content: RecordDict) -> list[str]:
-    """Return the names of the figures in a reply that holds no release."""
-    return sorted(
-        name
-        for records in (content.metric_records, content.config_records)
-        for record in records.values()
-        for name in record
-    )
+    """Return the sorted field names of a metrics or description reply."""
+    records = (*content.metric_records.values(), *content.config_records.values())
+    return sorted(name for record in records for name in record)
 
 
 def _scalars(record: ConfigRecord) -> dict[str, Scalar]:
     return {key: value for key, value in record.items() if isinstance(value, int | float | str)}
-
-
-def _config(content: RecordDict, name: str) -> ConfigRecord:
-    record: ConfigRecord = content.config_records[name]
-    return record

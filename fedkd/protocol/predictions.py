@@ -1,4 +1,4 @@
-"""The intake: what all clients answered for one public set, on disk and read in blocks of rows."""
+"""Chunked, read-only access to the teachers' stored predictions on a public dataset."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, GenericArray, Int64Array
 
 NpyHeader = tuple[np.dtype[np.generic], tuple[int, ...], int]
-"""Of a file with an array: dtype, shape, and where the first row begins."""
+"""The dtype, shape and data offset of an .npy file."""
 PROB_FLOOR = 1e-6  # added to every probability, so that logarithms are finite
 
 
 def smooth_probs(probs: GenericArray, prior_factors: Float64Array | None = None) -> Float64Array:
-    """Return one teacher's (p + 1e-6) g / Σ, (rows, labels), as all that makes targets reads it.
+    """Smooth one teacher's probabilities p to (p + 1e-6) g and renormalize each row.
 
-    A client calls it on its own answers; the server decodes stored ones to the same numbers in
-    float32 (:func:`fedkd.aggregation.chunks.read_teacher`). ``prior_factors`` g are (labels,).
+    ``probs`` has shape (num_samples, num_classes) and ``prior_factors`` g has shape (num_classes,).
+    The server computes the same values in float32 in :func:`fedkd.aggregation.chunks.read_teacher`.
     """
     floored = np.asarray(probs, np.float64) + PROB_FLOOR
     if prior_factors is not None:
@@ -33,37 +33,34 @@ def smooth_probs(probs: GenericArray, prior_factors: Float64Array | None = None)
 def correct_bias(
     bias: Float64Array | None, prior_factors: Float64Array | None
 ) -> Float64Array | None:
-    """Return bias vectors as the answers are read that they are compared with.
+    """Apply prior correction to bias vectors, to keep them comparable with corrected predictions.
 
-    They are answers too, to text without content: a prior that is taken out of the ones goes out
-    of the others. Both arrays are (teachers, labels), or one teacher's (labels,).
+    Both arrays have shape (num_teachers, num_classes) or (num_classes,).
     """
     return bias if bias is None or prior_factors is None else smooth_probs(bias, prior_factors)
 
 
 @dataclass(frozen=True)
 class TeacherPredictions:
-    """A read-only view of the accepted answers, all that a distillation method gets to see.
+    """Read-only view of the validated teacher predictions; the input of a distillation method.
 
     Attributes:
-        folder: holds a folder for each client.
-        clients: those that answered, sorted by name, so that no sum depends on who came first.
-        num_samples: rows of the public set.
-        num_classes: number of labels.
-        client_sizes: private rows of each client, n_k, (teachers,) float64.
-        bias: bias vectors b_k, (teachers, labels) float64. None where nobody was asked for them.
-        density_ratios: how much likelier each row is among a client's own than among all, (teachers, rows)
-            float64. None where nobody was asked.
-        mask: which rows a teacher answered, (teachers, rows) bool. None: all. Elsewhere it
-            answers uniformly and must get no weight.
-        fine_labels: true subclasses of the rows, (rows,), where a simulation knows them; for
-            reference bounds alone.
-        prior_factors: factors of each teacher's probabilities, (teachers, labels) float64, by which its
-            prior is taken out. None: its answers are read as they came.
-        prior_strength: the power of the priors in these factors, from 0 to 1.
-        trust_weights: factors of the teachers' weights, (teachers,) or (teachers, rows) float64. None: 1.
-        robust: what stands in place of a weighted mean of the teachers.
-        headers: what the files that were read so far say of themselves, for all views of them.
+        folder: Directory with one subdirectory per client.
+        clients: Client names, sorted so that results do not depend on the order of replies.
+        num_samples: Size of the public dataset.
+        num_classes: Number of classes.
+        client_sizes: Training set sizes n_k, shape (num_teachers,).
+        bias: Bias vectors b_k, shape (num_teachers, num_classes), if requested.
+        density_ratios: Density of each sample under the client's data relative to the public data,
+            shape (num_teachers, num_samples), if requested.
+        mask: Available predictions, shape (num_teachers, num_samples), or None if all are. Missing
+            predictions are read as uniform and must get zero weight.
+        fine_labels: True subclasses, shape (num_samples,), for oracle baselines in simulations.
+        prior_factors: Prior-correction factors, shape (num_teachers, num_classes), if any.
+        prior_strength: Exponent of the prior correction, from 0 to 1.
+        trust_weights: Weight multipliers, shape (num_teachers,) or (num_teachers, num_samples).
+        robust: Byzantine-robust aggregation rule that replaces the weighted mean.
+        headers: Cache of .npy headers, shared between views of the same files.
     """
 
     folder: Path
@@ -82,15 +79,15 @@ class TeacherPredictions:
     headers: dict[str, NpyHeader] = field(default_factory=dict, repr=False, compare=False)
 
     def path(self, client: str) -> Path:
-        """Return where one client's probabilities are."""
+        """Return the path of a client's probabilities file."""
         return self.folder / client / "probs.npy"
 
     def read_raw(self, client: str, rows: slice) -> GenericArray:
-        """Return consecutive rows of one client's probabilities as they came.
+        """Read consecutive rows of a client's probabilities without decoding them.
 
-        They are read, not mapped: mapping costs more than it saves for so few at a time.
+        For small chunks, a plain read is faster than memory mapping.
         """
-        path = f"{self.folder}/{client}/probs.npy"  # thousands of clients in thousands of blocks
+        path = f"{self.folder}/{client}/probs.npy"  # pathlib is too slow for this hot path
         dtype, shape, offset = self._header(path)
         array = np.empty((rows.stop - rows.start, *shape[1:]), dtype)
         file = os.open(path, os.O_RDONLY)
@@ -100,35 +97,32 @@ class TeacherPredictions:
         finally:
             os.close(file)
         if count != array.nbytes:
-            raise EOFError(f"probabilities of {client} are too short")
+            raise EOFError(f"The probabilities file of {client} is truncated.")
         return array
 
     def _header(self, path: str) -> NpyHeader:
         if path not in self.headers:
             file = np.load(path, mmap_mode="r")
-            assert file.flags.c_contiguous, "stored row by row"
+            assert file.flags.c_contiguous, "predictions must be stored in row-major order"
             self.headers[path] = (file.dtype, file.shape, int(file.offset))
         return self.headers[path]
 
     def read_mask(self, rows: slice) -> Float32Array:
-        """Return 1 where a teacher answered and 0 elsewhere, (teachers, rows)."""
+        """Return a 0/1 mask of available predictions, shape (num_teachers, num_samples)."""
         if self.mask is None:
             return np.ones((len(self.clients), rows.stop - rows.start), np.float32)
         return self.mask[:, rows].astype(np.float32)
 
     def read_follow_up(self, client: str, name: str) -> GenericArray:
-        """Return one client's answers to a follow-up question, memory-mapped (rows, ...).
-
-        Rows that it did not deliver are NaN.
-        """
+        """Memory-map a client's subclass probabilities or embeddings. Missing rows are NaN."""
         array: GenericArray = np.load(self.folder / client / f"{name}.npy", mmap_mode="r")
         return array
 
     def content_hash(self) -> str:
-        """Return the sha256 over client names and their files, in name order."""
-        digest = hashlib.sha256()
+        """Return the SHA-256 hash of all client names and files, in sorted order."""
+        hasher = hashlib.sha256()
         for client in self.clients:
             for file in sorted((self.folder / client).iterdir()):
-                digest.update(f"{client}/{file.name}\0".encode())
-                digest.update(hashlib.sha256(file.read_bytes()).digest())
-        return digest.hexdigest()
+                hasher.update(f"{client}/{file.name}\0".encode())
+                hasher.update(hashlib.sha256(file.read_bytes()).digest())
+        return hasher.hexdigest()

@@ -1,9 +1,8 @@
-"""Receipts: on real machines a client signs for every reply, with its node key.
+"""Signed receipts that authenticate each reply of a deployed client.
 
-Beside its content a reply bears the number and the hash of the entry that the client has written
-into its ledger for it, the run, and a signature (ECDSA on P-384 with SHA-384) over these and the
-entry's facts. Both sides keep the receipt in their own ledger's line, where anybody who has the
-client's public key can check it. A simulation has no receipts.
+A receipt contains the run name, the index and hash of the client's ledger entry for the reply, and
+a signature over these and the entry's fields. Both sides store it in their ledgers, where anyone
+with the client's public key can verify it. Simulations do not use receipts.
 """
 
 from __future__ import annotations
@@ -18,7 +17,8 @@ from flwr.app import ConfigRecord, RecordDict
 from pydantic import Field, ValidationError
 
 from fedkd._utils.files import file_lock, read_json, read_json_or_none, write_json
-from fedkd.errors import rejected
+from fedkd.errors import ReleaseError
+from fedkd.protocol.release import check_field, malformed
 from fedkd.protocol.signatures import sign, verify_signature
 from fedkd.run_directory import RunDirectory, run_name
 from fedkd.scenario.base import BaseConfig
@@ -27,17 +27,17 @@ NODE_KEY_FILE = "node.key"
 RECEIPT = "receipt"
 EntryFields = Mapping[str, Any]
 EntrySigner = Callable[[EntryFields, int, str], dict[str, Any]]
-"""Returns the receipt for a ledger entry: its facts, its number, and its hash."""
+"""Function that creates a receipt from a ledger entry's fields, index and hash."""
 
 
 class Receipt(BaseConfig):
     """A client's signature for one reply.
 
     Attributes:
-        run: the configuration and the seed that it belongs to, as in the run folder's path.
-        number: of the entry in the client's ledger.
-        hash: of this entry; it covers all entries before it.
-        signature: in hexadecimal.
+        run: Run name, made of the configuration hash and the seed.
+        number: Index of the entry in the client's ledger.
+        hash: Chained hash of that entry, which covers all earlier entries.
+        signature: Hex-encoded ECDSA signature.
     """
 
     run: str = Field(max_length=100)
@@ -47,82 +47,69 @@ class Receipt(BaseConfig):
 
 
 def receipt_signer(folder: Path, root: Path) -> EntrySigner:
-    """Return what signs the entries of a client's ledger.
-
-    Args:
-        folder: the client's folder of this configuration and seed.
-        root: the client's folder of all of them, which lies beside its node key.
-    """
+    """Create a ledger signer for the run in ``folder``, using the node key next to ``root``."""
     run, key = run_name(folder), root.resolve().parent / NODE_KEY_FILE
 
-    def sign_entry(facts: EntryFields, number: int, entry_hash: str) -> dict[str, Any]:
-        signature = sign(key, _statement(facts, run, number, entry_hash))
+    def sign_entry(fields: EntryFields, number: int, entry_hash: str) -> dict[str, Any]:
+        signature = sign(key, _signed_payload(fields, run, number, entry_hash))
         return {"run": run, "number": number, "hash": entry_hash, "signature": signature}
 
     return sign_entry
 
 
 def attach_receipt(content: RecordDict, line: Mapping[str, Any]) -> None:
-    """Put the receipt of a ledger's line beside a reply; a simulation's line has none."""
+    """Attach a ledger entry's receipt, if it has one, to a reply."""
     if RECEIPT in line:
         content[RECEIPT] = ConfigRecord(dict(line[RECEIPT]))
 
 
 def detach_receipt(content: RecordDict) -> Receipt:
-    """Take the receipt off a reply; raises :class:`~fedkd.errors.ReleaseError` where none is."""
+    """Remove and return a reply's receipt; raise ``ReleaseError`` if it is missing or malformed."""
     record = content.config_records.get(RECEIPT)
     if record is None:
-        raise rejected("records", sorted(content)[:5], "hold the client's receipt")
+        raise ReleaseError("The reply has no receipt.", key="records", value=sorted(content)[:5])
     del content[RECEIPT]
     try:
         return Receipt(**record)
     except (TypeError, ValidationError) as error:
-        raise rejected(
-            "receipt", type(error).__name__, "be run, number, hash, signature"
-        ) from error
+        raise malformed("receipt", error) from error
 
 
 def verify_receipt(key: Path, fields: EntryFields, receipt: Receipt) -> bool:
-    """Whether the owner of a public key has signed this receipt for an entry with these facts."""
-    statement = _statement(fields, receipt.run, receipt.number, receipt.hash)
-    return verify_signature(key, statement, receipt.signature)
+    """Return whether a receipt is valid for these ledger entry fields and this public key."""
+    payload = _signed_payload(fields, receipt.run, receipt.number, receipt.hash)
+    return verify_signature(key, payload, receipt.signature)
 
 
 @dataclass(frozen=True)
 class ClientRegistry:
-    """The clients of a deployment, as the server knows them before any has spoken.
+    """The server's record of the clients enrolled in a deployment.
 
     Attributes:
-        keys: the file with the public key of each client's node, by the client's name.
-        state_path: where the server keeps the last receipt of each over all runs.
+        keys: Public key files by client name.
+        state_path: Directory that stores each client's latest receipt across all runs.
     """
 
     keys: Mapping[str, Path]
     state_path: Path
 
     def verify(self, client: str, fields: EntryFields, receipt: Receipt, run: str) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` unless this client has signed in this run.
-
-        Args:
-            client: who is said to answer.
-            fields: of the ledger entry that belongs to the reply.
-            receipt: what came with it.
-            run: see :func:`~fedkd.run_directory.run_name`.
-        """
-        if receipt.run != run:
-            raise rejected("receipt.run", receipt.run, f"equal {run!r}")
+        """Raise ``ReleaseError`` unless ``client`` signed this ledger entry for this run."""
+        check_field("receipt.run", receipt.run, run)
         if client in self.keys and verify_receipt(self.keys[client], fields, receipt):
             return
         signers = (name for name, key in self.keys.items() if verify_receipt(key, fields, receipt))
-        raise rejected("signer", next(signers, "nobody of this deployment"), f"be {client}")
+        signer = next(signers, None)
+        message = f"The reply of {client} was signed by {signer or 'an unknown key'}."
+        raise ReleaseError(message, key="signer", value=signer)
 
     def last_receipt(self, client: str) -> tuple[int, str] | None:
-        """Return number and hash of the newest entry that a client has signed, in any run."""
+        """Return the index and hash of the latest ledger entry that a client signed in any run."""
         receipt = read_json_or_none(self._file(client))
         return None if receipt is None else (int(receipt["number"]), str(receipt["hash"]))
 
     def save_receipt(self, client: str, receipt: Receipt) -> None:
-        """Keep a receipt that was checked, unless a newer one is there."""
+        """Store a verified receipt unless a newer one is already stored."""
         with file_lock(self.state_path / ".lock"):
             last = self.last_receipt(client)
             if last is None or last[0] < receipt.number:
@@ -133,7 +120,7 @@ class ClientRegistry:
 
 
 def read_client_registry(folder: RunDirectory) -> ClientRegistry | None:
-    """Return the clients of the deployment that a run belongs to; None in a simulation."""
+    """Read the client registry of a deployed run, or return None for a simulation."""
     if not folder.deployment.is_file():
         return None
     deployment = read_json(folder.deployment)
@@ -142,7 +129,6 @@ def read_client_registry(folder: RunDirectory) -> ClientRegistry | None:
     return ClientRegistry(keys, folder.root / deployment["memory"])
 
 
-def _statement(facts: EntryFields, run: str, number: int, entry_hash: str) -> bytes:
-    """Return the bytes that are signed."""
-    values = {"entry": dict(facts), "run": run, "number": number, "hash": entry_hash}
+def _signed_payload(fields: EntryFields, run: str, number: int, entry_hash: str) -> bytes:
+    values = {"entry": dict(fields), "run": run, "number": number, "hash": entry_hash}
     return json.dumps(values, sort_keys=True).encode()

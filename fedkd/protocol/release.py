@@ -1,26 +1,24 @@
-"""The release: the only value that leaves a client about its data, and the contract of its arrays.
+"""Format and validation of releases: the data-dependent arrays that a client sends.
 
-A release answers for a slice of n rows of a public set, in their order. With C labels, its kind
-decides which arrays it holds:
+A release covers n consecutive samples of a public dataset with C classes:
 
 =============  ========================  ================  =====================================
 kind           arrays and shapes         dtype             values
 =============  ========================  ================  =====================================
-probabilities  probs (n, C)              float16, float32  the teacher's label distribution
-               probs (n, C)              uint8             its square roots in bytes
-               probs, top (n, k)         uint8, uint16     the k largest roots, and whose they are
-statistic      bias (C,)                 float16, float32  label distribution without content
-domain         ratios (n,)               float16, float32  how much likelier rows are among its own
-subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses of a label
-embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer, finite
-masked         masked (n, C + 1)         uint32            nothing, before all clients' are summed
-topics         see :mod:`fedkd.topics.protocol.release`, also for its kinds of statistic
+probabilities  probs (n, C)              float16, float32  class probabilities
+               probs (n, C)              uint8             their quantized square roots
+               probs, top (n, k)         uint8, uint16     the k largest, with class indices
+statistic      bias (C,)                 float16, float32  class distribution on random inputs
+domain         ratios (n,)               float16, float32  density ratios, client to public data
+subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses per class
+embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer
+masked         masked (n, C + 1)         uint32            masked input to secure aggregation
+topics         see :mod:`fedkd.topics.protocol.release`, which also defines topic statistics
 =============  ========================  ================  =====================================
 
-Distributions are finite, not negative, and sum to 1 within :data:`SIMPLEX_TOLERANCE`; a row of
-zeros among probabilities is one that the teacher has no answer for. Codes are
-those of :mod:`fedkd.protocol.encoding`. The client's gate (``clients/gate.py``) applies its policy
-and fills in what the release costs; the server's stores check it again with :func:`check_release`.
+All values are finite. Distributions are non-negative and sum to 1 within :data:`SIMPLEX_TOLERANCE`,
+except that an all-zero row of probabilities marks a missing prediction. The client enforces its
+policy and adds the privacy cost in ``clients/gate.py``; the server calls :func:`check_release`.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ import numpy as np
 from pydantic import ConfigDict, Field
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd.errors import rejected
+from fedkd.errors import ReleaseError
 from fedkd.protocol.encoding import check_quantized, is_quantized, prediction_mask
 
 ReleaseKind = Literal[
@@ -58,55 +56,55 @@ _DISTRIBUTIONS = ("probs", "bias", "subclasses")
 
 @dataclass(frozen=True)
 class PrivacyCost:
-    """What a reply costs in privacy, and what all replies of the client have cost with it.
+    """Differential privacy cost of a reply, and the client's cumulative epsilon including it.
 
     Attributes:
-        mechanism: what protects the values; "none" where nothing does.
-        parameters: the mechanism's settings by name.
-        unit: whom the guarantee protects: "record", "client" or "document".
-        delta: the δ at which the two epsilons hold.
-        event: the privacy event that this reply newly spends, as plain values. None for nothing.
-        epsilon_rdp: running total by Renyi composition. None where nothing is guaranteed.
-        epsilon_pld: running total by privacy loss distributions. None also where too dear.
+        mechanism: Name of the privacy mechanism, or "none".
+        parameters: Parameters of the mechanism.
+        unit: Privacy unit: "record", "client" or "document".
+        delta: The δ at which both epsilons are computed.
+        event: Serialized privacy event of this reply, or None if it spends no budget.
+        epsilon_rdp: Cumulative ε by Rényi DP accounting, or None if there is no guarantee.
+        epsilon_pld: Cumulative ε by privacy loss distributions. Also None if too slow to compute.
     """
 
     mechanism: Annotated[str, Field(max_length=100)] = "none"
-    # Flat, for a peer's text that nests too deeply would stand in a ledger and never be read again.
+    # Must be flat: deeply nested JSON from a peer would make the ledger unreadable.
     parameters: Mapping[str, JsonScalar | Sequence[JsonScalar]] = field(default_factory=dict)
     unit: Annotated[str, Field(pattern="^(record|client|document)$")] | None = None
     delta: NonNegativeFloat | None = None
     event: Mapping[str, Any] | None = None
     epsilon_rdp: NonNegativeFloat | None = None
     epsilon_pld: NonNegativeFloat | None = None
-    # What a peer writes is held against these types.
+    # Pydantic validates peer input against the annotations above.
     __pydantic_config__: ClassVar = ConfigDict(extra="forbid")
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the account as plain values, in one order."""
+        """Return the fields as a dict, in declaration order."""
         return {item.name: getattr(self, item.name) for item in fields(self)}
 
     @classmethod
     def from_entry(cls, entry: Mapping[str, Any]) -> PrivacyCost:
-        """Return the account that stands in a ledger's entry."""
+        """Read the privacy cost from a ledger entry."""
         return cls(**{item.name: entry[item.name] for item in fields(cls)})
 
 
 @dataclass(frozen=True)
 class Release:
-    """What a client returns for a slice of a public set.
+    """Arrays that a client sends for a slice of a public dataset, with their metadata.
 
     Attributes:
-        kind: decides names, shapes and dtypes of the arrays.
-        arrays: the values, by the names in the table above.
-        transfer_id: fingerprint of the whole public set, its texts in order.
-        label_id: fingerprint of the label list, or of the vocabulary of topic models.
-        row_range: the slice answered, from its first row up to, not including, its second number.
-        mechanism: what was done to the values before they left, in words.
-        epsilon_spent: what all releases so far guarantee. None: nothing.
-        schema: version of this contract.
-        privacy_cost: the cost in full.
-        origin: names the noise in the values, or the teacher that was trained with noise: what has
-            the same origin is paid for once. It never leaves the client.
+        kind: Release kind, which determines the names, shapes and dtypes of the arrays.
+        arrays: Arrays by name, as listed in the module docstring.
+        transfer_id: Fingerprint of all texts in the public dataset.
+        label_id: Fingerprint of the class names, or of the vocabulary for topic models.
+        row_range: Half-open range (start, stop) of the sample indices.
+        mechanism: Description of the noise and encoding applied to the values.
+        epsilon_spent: Cumulative epsilon of all releases so far, or None without a guarantee.
+        schema: Version of the release format.
+        privacy_cost: Detailed privacy accounting.
+        origin: ID of the noise draw or DP-trained teacher behind the values. Releases with the
+            same origin are charged to the budget once. It is never sent to the server.
     """
 
     kind: ReleaseKind
@@ -122,18 +120,18 @@ class Release:
 
     @property
     def payload_bytes(self) -> int:
-        """Bytes of the arrays alone, without names and framing."""
+        """Size of the array data in bytes, excluding names and message framing."""
         return sum(array.nbytes for array in self.arrays.values())
 
 
 def fingerprint(items: Iterable[str]) -> str:
-    """Return the sha256 of an ordered list of strings, each preceded by its length."""
-    digest = hashlib.sha256()
+    """Return the SHA-256 hash of a sequence of length-prefixed strings."""
+    hasher = hashlib.sha256()
     for item in items:
         data = item.encode("utf-8")
-        digest.update(len(data).to_bytes(8, "big"))
-        digest.update(data)
-    return digest.hexdigest()
+        hasher.update(len(data).to_bytes(8, "big"))
+        hasher.update(data)
+    return hasher.hexdigest()
 
 
 def check_release(
@@ -146,18 +144,12 @@ def check_release(
     num_classes: int,
     columns: int = 0,
 ) -> None:
-    """Check that a release is what was asked for, down to its values.
+    """Validate a classification release's metadata, shapes, dtypes and values.
 
-    Args:
-        release: what came.
-        kind: the kind asked for, any but "topics".
-        transfer_id: fingerprint of the public set asked about.
-        label_id: fingerprint of the label list.
-        row_range: the slice asked for.
-        num_classes: number of labels, C.
-        columns: number of subclasses per label, S.
+    The keyword arguments describe the request; ``columns`` is the number of subclasses per class.
+
     Raises:
-        ReleaseError: naming the first thing that is otherwise.
+        ReleaseError: On the first violation.
     """
     count = row_range[1] - row_range[0]
     shapes: dict[str, dict[str, tuple[int, ...]]] = {
@@ -169,8 +161,8 @@ def check_release(
         "masked": {"masked": (count, num_classes + 1)},
     }
     names = set(shapes[kind])
-    coded = kind == "probabilities" and is_quantized(release.arrays)
-    if coded:
+    quantized = kind == "probabilities" and is_quantized(release.arrays)
+    if quantized:
         names |= {"top"} & set(release.arrays)
     check_header(
         release,
@@ -180,16 +172,16 @@ def check_release(
         row_range=row_range,
         arrays=names,
     )
-    if coded:
+    if quantized:
         check_quantized(release.arrays, count, num_classes)
         return
     for name, shape in shapes[kind].items():
         array = release.arrays[name]
         allowed = ("uint32",) if kind == "masked" else tuple(SIMPLEX_TOLERANCE)
         if array.dtype.name not in allowed:
-            raise rejected(f"{name}.dtype", array.dtype.name, f"be {' or '.join(allowed)}")
-        if array.shape != shape:
-            raise rejected(f"{name}.shape", array.shape, f"equal {shape}")
+            message = f"$key must be {' or '.join(allowed)}, got $value."
+            raise ReleaseError(message, key=f"{name}.dtype", value=array.dtype.name)
+        check_field(f"{name}.shape", array.shape, shape)
         if kind == "probabilities":
             array = array[prediction_mask(array)]
         if kind != "masked":
@@ -205,33 +197,32 @@ def check_header(
     row_range: RowRange,
     arrays: Set[str],
 ) -> None:
-    """Check everything about a release but the values of its arrays.
+    """Raise ``ReleaseError`` unless a release's metadata and array names match the request."""
+    check_field("schema", release.schema, SCHEMA_VERSION)
+    check_field("kind", release.kind, kind)
+    check_field("transfer_id", release.transfer_id, transfer_id)
+    check_field("label_id", release.label_id, label_id)
+    check_field("row_range", tuple(release.row_range), tuple(row_range))
+    check_field("arrays", sorted(release.arrays), sorted(arrays))
 
-    Args:
-        release: what came.
-        kind: the kind asked for.
-        transfer_id: fingerprint of the public set asked about.
-        label_id: fingerprint of the label list, or of the vocabulary.
-        row_range: the slice asked for.
-        arrays: names of the arrays that it must hold.
 
-    Raises:
-        ReleaseError: naming the first thing that is otherwise.
-    """
-    for name, value, due in (
-        ("schema", release.schema, SCHEMA_VERSION),
-        ("kind", release.kind, kind),
-        ("transfer_id", release.transfer_id, transfer_id),
-        ("label_id", release.label_id, label_id),
-        ("row_range", tuple(release.row_range), tuple(row_range)),
-        ("arrays", sorted(release.arrays), sorted(arrays)),
-    ):
-        if value != due:
-            raise rejected(name, value, f"equal {due!r}")
+def check_field(key: str, value: object, required: object) -> None:
+    """Raise ``ReleaseError`` unless a field of a reply has the required value."""
+    if value != required:
+        raise ReleaseError(
+            f"The reply's $key must be {required!r}, got $value.", key=key, value=value
+        )
+
+
+def malformed(key: str, cause: Exception) -> ReleaseError:
+    """Create the error for a field that failed to parse, without echoing untrusted content."""
+    return ReleaseError(
+        "The reply's $key is malformed ($value).", key=key, value=type(cause).__name__
+    )
 
 
 def _width(release: Release) -> int:
-    """Return the width that the embeddings have, kept within bounds: the server knows no other."""
+    """Return the client-chosen embedding dimension, clamped to the allowed range."""
     array = release.arrays.get("embeddings")
     width = array.shape[1] if array is not None and array.ndim == 2 else 0
     return min(max(width, 1), MAX_EMBEDDING_DIM)
@@ -239,14 +230,16 @@ def _width(release: Release) -> int:
 
 def _check_values(name: str, array: GenericArray) -> None:
     values: Float64Array = np.asarray(array, np.float64)
-    if not np.isfinite(values).all():
-        raise rejected(f"{name}: non-finite values", int((~np.isfinite(values)).sum()), "be 0")
+    if count := int((~np.isfinite(values)).sum()):
+        raise ReleaseError("$key contains $value NaN or infinite values.", key=name, value=count)
     if name == "ratios" and values.size and not (values.min() >= 0 and values.any()):
-        raise rejected("ratios: smallest value", float(values.min()), "be at least 0, not all 0")
+        message = "$key must be non-negative and not all zero, but its minimum is $value."
+        raise ReleaseError(message, key=name, value=float(values.min()))
     if name not in _DISTRIBUTIONS or not values.size:
         return
     tolerance = SIMPLEX_TOLERANCE[array.dtype.name]
-    low, off = float(values.min()), float(np.abs(values.sum(axis=-1) - 1).max())
-    if low < 0 or off > tolerance:
-        subject = f"{name}: smallest value and largest |sum - 1|"
-        raise rejected(subject, (low, off), f"lie on the simplex within {tolerance}")
+    if (minimum := float(values.min())) < 0:
+        raise ReleaseError("$key contains the negative value $value.", key=name, value=minimum)
+    if (deviation := float(np.abs(values.sum(axis=-1) - 1).max())) > tolerance:
+        message = f"Each row of $key must sum to 1 within {tolerance}, but one is off by $value."
+        raise ReleaseError(message, key=name, value=deviation)

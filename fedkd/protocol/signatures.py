@@ -1,7 +1,7 @@
-"""Signatures with a node's own key (ECDSA over P-384 with SHA-384), which all others can check.
+"""Sign and verify messages with node keys (ECDSA over P-384 with SHA-384).
 
-Every node of a deployment has such a key, by which Flower knows it too: ``node.key`` with itself,
-``NAME.pub`` with the server and, in the folder ``peers``, with every client.
+These are the keys that Flower uses for node authentication. Each node keeps its ``node.key``; its
+``NAME.pub`` is stored on the server and in every client's ``peers`` directory.
 """
 
 from __future__ import annotations
@@ -17,36 +17,30 @@ from cryptography.hazmat.primitives.asymmetric.ec import (
 from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.serialization import load_ssh_private_key, load_ssh_public_key
 
-from fedkd.errors import DeployError, expected
+from fedkd.errors import DeployError
 
 PEERS_DIR = "peers"
 
 
 def sign(key: Path, data: bytes) -> str:
-    """Return the signature of ``data`` with a node's private key, in hexadecimal.
-
-    Raises :class:`DeployError` where the file holds no such key.
-    """
+    """Return the hex signature of ``data``; raise ``DeployError`` if the key file is invalid."""
     try:
         private = load_ssh_private_key(key.read_bytes(), password=None)
     except (OSError, ValueError, UnsupportedAlgorithm) as error:
-        raise _no_key(key) from error
+        raise _invalid_key(key) from error
     if not isinstance(private, EllipticCurvePrivateKey):
-        raise _no_key(key)
+        raise _invalid_key(key)
     return private.sign(data, ECDSA(SHA384())).hex()
 
 
 def verify_signature(public_key: Path, data: bytes, signature: str) -> bool:
-    """Whether ``signature`` is that of ``data`` by the owner of a public key.
-
-    Raises :class:`DeployError` where the file holds no such key.
-    """
+    """Return whether a signature is valid; raise ``DeployError`` if the key file is invalid."""
     try:
         key = load_ssh_public_key(public_key.read_bytes())
     except (OSError, ValueError, UnsupportedAlgorithm) as error:
-        raise _no_key(public_key) from error
+        raise _invalid_key(public_key) from error
     if not isinstance(key, EllipticCurvePublicKey):
-        raise _no_key(public_key)
+        raise _invalid_key(public_key)
     try:
         key.verify(bytes.fromhex(signature), data, ECDSA(SHA384()))
     except (InvalidSignature, ValueError):
@@ -54,7 +48,6 @@ def verify_signature(public_key: Path, data: bytes, signature: str) -> bool:
     return True
 
 
-def _no_key(path: Path) -> DeployError:
-    return DeployError(
-        expected("key", path.name, "be a node's key", "the file that `fedkd deploy init` has made")
-    )
+def _invalid_key(path: Path) -> DeployError:
+    hint = "Restore the file created by `fedkd deploy init`."
+    return DeployError("Cannot read a node key from $value.", key="key", value=path.name, hint=hint)

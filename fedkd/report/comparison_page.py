@@ -1,4 +1,4 @@
-"""The comparison of runs, as the terminal's table and as a page of its own."""
+"""Terminal and HTML output of ``fedkd compare``."""
 
 from __future__ import annotations
 
@@ -15,73 +15,69 @@ from fedkd.report.comparison import ComparedRun, ComparedStudent
 from fedkd.report.formatting import DASH, MINUS, format_interval, format_number, join_words
 from fedkd.report.layout import render_page
 from fedkd.report.metrics import Metric, ScoreCell, ScoreGroup, ScoreRow, score_cell
-from fedkd.report.terminal.table import print_table, print_text
+from fedkd.report.terminal.table import print_notes, print_table
 
 _MAX_NAMES = 2
-_COMPARED = ("accuracy", "w1", "diversity")
+_PLOTTED_METRICS = ("accuracy", "w1", "diversity")
 
 
 def describe_comparison(
     runs: Sequence[ComparedRun], students: Sequence[ComparedStudent]
 ) -> tuple[str, ...]:
-    """Return the result in words: which students differ from the first run's beyond chance."""
-    figures = runs[0].metrics
-    name, measure = figures.primary_metric, figures.titles[figures.primary_metric]
+    """Return sentences that name the students that differ significantly from the first run."""
+    summary = runs[0].metrics
+    name, metric = summary.primary_metric, summary.titles[summary.primary_metric]
     compared = [student for student in students if name in student.differences]
     if not compared:
         return (
-            f"The runs have no seed in common with {runs[0].name}, so that nothing is paired. "
-            "Run one of them with --set seeds=… of the other.",
+            f"No paired comparison is possible: the runs share no seed with {runs[0].name}. "
+            "Rerun with matching seeds (--set seeds=…).",
         )
-    noun = measure.noun or measure.title
+    noun = metric.noun or metric.title
     sentences = []
     for run in runs[1:]:
-        own = [student for student in compared if student.run == run.name]
-        for better, way in ((True, "better"), (False, "worse")):
-            names = [s.name for s in own if s.is_better(name, measure) is better]
+        in_run = [student for student in compared if student.run == run.name]
+        for better, direction in ((True, "better"), (False, "worse")):
+            names = [s.name for s in in_run if s.is_better(name, metric) is better]
             if names:
                 verb = "has" if len(names) == 1 else "have"
-                who = _name_students(names, len(own), run.name)
-                sentences.append(f"{who} {verb} a {way} {noun} than in {runs[0].name}.")
+                subject = _name_students(names, len(in_run), run.name)
+                sentences.append(f"{subject} {verb} a {direction} {noun} than in {runs[0].name}.")
     if not sentences:
-        sentences = [f"By {noun}, no student differs from {runs[0].name} by more than chance may."]
-    note = "Differences are paired by seed, with 95 % intervals."
+        sentences = [f"No student differs significantly from {runs[0].name} in {noun}."]
+    note = "Differences are paired by seed, with 95 % confidence intervals."
     if len(compared) > 1:
-        note = (
-            f"Differences are paired by seed; this holds for all {len(compared)} together (Holm)."
-        )
+        note = f"Differences are paired by seed and Holm-corrected for {len(compared)} comparisons."
     if all(s.differences[name].interval.half_width is None for s in compared):
-        note = "One seed in common gives no interval: differences may be chance."
+        note = "The runs share only one seed, so significance cannot be tested."
     return (*sentences, note)
 
 
 def _name_students(names: Sequence[str], count: int, run: str) -> str:
-    """Return some of the ``count`` students of a run as the subject of a sentence."""
     if len(names) <= _MAX_NAMES:
         return f"{join_words(names)} of {run}"
     return f"{'All' if len(names) == count else f'{len(names)} of'} {count} students of {run}"
 
 
 def print_comparison(runs: Sequence[ComparedRun], students: Sequence[ComparedStudent]) -> None:
-    """Print a row a student: the measure that ranks methods, accuracy, and their differences."""
-    figures = runs[0].metrics
-    names = list(dict.fromkeys((figures.primary_metric, "accuracy")))
-    measures = [(name, figures.titles[name]) for name in names]
+    """Print each student's primary metric and accuracy, and the differences from the first run."""
+    summary = runs[0].metrics
+    names = list(dict.fromkeys((summary.primary_metric, "accuracy")))
+    metrics = [(name, summary.titles[name]) for name in names]
     header = ["", "run"]
-    for _, measure in measures:
-        short = measure.short_name or measure.title
+    for _, metric in metrics:
+        short = metric.short_name or metric.title
         header += [short, f"Δ{short}", "p"]
     rows = [
-        [student.name, student.run, *(c for name, m in measures for c in _cells(student, name, m))]
+        [student.name, student.run, *(c for name, m in metrics for c in _cells(student, name, m))]
         for student in students
     ]
     print_table(header, rows, left=2)
-    for sentence in describe_comparison(runs, students):
-        print_text(sentence)
+    print_notes(*describe_comparison(runs, students))
 
 
 def _cells(student: ComparedStudent, name: str, metric: Metric) -> list[str | Text]:
-    """Return value, difference and corrected p-value, the difference in the verdict's color."""
+    """Format the value, the difference (colored if significant) and the corrected p-value."""
     value = format_interval(student.metrics[name].interval, metric.decimals)
     difference = student.differences.get(name)
     if difference is None:
@@ -98,17 +94,15 @@ def comparison_page(
     settings: Sequence[tuple[str, ...]],
     folders: Mapping[str, str],
 ) -> str:
-    """Return the comparison as a page.
+    """Render the comparison with the first of ``runs`` as an HTML page.
 
     Args:
-        runs: the first is what others are compared with.
-        students: those of all runs.
-        settings: lines of a key and its value in each run.
-        folders: where each run lies, by its name.
+        settings: One row per differing scenario key: the key, then its value in each run.
+        folders: Directory of each run, by run name.
     """
     titles = {
-        name: measure
-        for name, measure in runs[0].metrics.titles.items()
+        name: metric
+        for name, metric in runs[0].metrics.titles.items()
         if name not in GAP_METRICS and any(s.metrics[name].interval for s in students)
     }
     groups = [
@@ -126,7 +120,7 @@ def comparison_page(
         facts=[(run.name, "/".join(Path(folders[run.name]).parts[-2:])) for run in runs],
         kind="comparison",
         chart=_compare_students(runs, students, titles),
-        measures=list(titles.values()),
+        metrics=list(titles.values()),
         groups=groups,
         first=runs[0].name,
         names=["Key", *(run.name for run in runs)],
@@ -137,45 +131,40 @@ def comparison_page(
 def _compare_students(
     runs: Sequence[ComparedRun], students: Sequence[ComparedStudent], titles: Mapping[str, Metric]
 ) -> StripChart:
-    """Return the students' means, intervals and seeds, those of one name below one another."""
+    """Chart the students' metrics, grouping students of the same name."""
     primary = runs[0].metrics.primary_metric
-    shown = [name for name in dict.fromkeys((primary, *_COMPARED)) if name in titles]
+    shown = [name for name in dict.fromkeys((primary, *_PLOTTED_METRICS)) if name in titles]
     names = list(dict.fromkeys(student.name for student in students))
     in_order = sorted(students, key=lambda student: names.index(student.name))
-    looks = {run.name: look for run, look in zip(runs, _looks(len(runs)), strict=True)}
+    palette = ["blue", "orange", "purple"] if len(runs) <= 4 else ["blue"] * len(runs)
+    colors = {run.name: color for run, color in zip(runs, ["grey", *palette], strict=False)}
     return StripChart(
         columns=tuple(titles[name].heading for name in shown),
         rows=tuple(
             StripRow(
                 f"{student.name} {student.run}",
-                tuple(interval_marks(student.metrics[name], looks[student.run]) for name in shown),
+                tuple(interval_marks(student.metrics[name], colors[student.run]) for name in shown),
             )
             for student in in_order
         ),
-        legend=tuple(LegendEntry(look, name) for name, look in looks.items()),
-        caption="Bars are 95 % intervals over seeds, pale dots single seeds.",
+        legend=tuple(LegendEntry(color, name) for name, color in colors.items()),
+        caption="Bars are 95 % confidence intervals over seeds; faint dots are individual seeds.",
     )
 
 
-def _looks(count: int) -> Sequence[str]:
-    """Return grey for the first run, and colors for the others as far as they go."""
-    colors = ("blue", "orange", "purple")
-    return ("grey", *(colors[: count - 1] if count <= 4 else ["blue"] * (count - 1)))
-
-
 def _score_row(student: ComparedStudent, titles: Mapping[str, Metric]) -> ScoreRow:
-    cells = tuple(_score_cell(student, name, measure) for name, measure in titles.items())
+    cells = tuple(_score_cell(student, name, metric) for name, metric in titles.items())
     other = student.compared_to if student.compared_to != student.name else ""
-    return ScoreRow(student.name, cells, tag=f"against {other}" if other else "")
+    return ScoreRow(student.name, cells, tag=f"vs. {other}" if other else "")
 
 
 def _score_cell(student: ComparedStudent, name: str, metric: Metric) -> ScoreCell:
-    """Return a cell whose difference is colored only where it holds after correction."""
+    """Build a cell whose difference is colored only if it is significant after Holm correction."""
     cell = score_cell(metric, student.metrics[name], student.differences.get(name))
     if not cell.difference:
         return cell
     p_value = student.p_values[name]
-    detail = f"{cell.detail}; p = {format_number(p_value)} by Holm's method"
+    detail = f"{cell.detail}; Holm-corrected p = {format_number(p_value)}"
     return replace(
         cell, verdict=cell.verdict if p_value <= 1 - CONFIDENCE_LEVEL else "", detail=detail
     )

@@ -1,4 +1,4 @@
-"""How numbers, intervals, bytes and lists are written for people."""
+"""Format numbers, confidence intervals, byte counts and names for display."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from fedkd.metrics.intervals import Interval
 MINUS = "\N{MINUS SIGN}"
 DASH = "\N{EN DASH}"
 ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
-# Line breaks, terminal commands, and marks that turn the rest of a line round.
-_UNPRINTED = ("Cc", "Zl", "Zp")
-_TURNING = range(0x202A, 0x202F), range(0x2066, 0x206A)
+# Control characters, line breaks and bidirectional overrides could spoof terminal output.
+_CONTROL_CATEGORIES = ("Cc", "Zl", "Zp")
+_BIDI = range(0x202A, 0x202F), range(0x2066, 0x206A)
 
 
 def format_number(value: float, decimals: int = 3, *, signed: bool = False) -> str:
-    """Return a number with a true minus sign, never a negative zero; a dash for NaN."""
+    """Format a number with a Unicode minus sign and no negative zero. NaN becomes a dash."""
     if math.isnan(value):
         return DASH
     text = f"{value:{'+' if signed else ''},.{decimals}f}"
@@ -35,9 +35,9 @@ def format_interval(
     signed: bool = False,
     with_bootstrap: bool = False,
 ) -> str:
-    """Return ``mean ± half width``, the mean alone for one seed, or a dash for no measurement.
+    """Format an interval as ``mean ± half-width``, only the mean for one seed, or a dash if None.
 
-    With ``with_bootstrap`` the half width for the test rows follows in parentheses, where it is known.
+    ``with_bootstrap`` appends the test-set bootstrap half-width in parentheses, if available.
     """
     if interval is None:
         return DASH
@@ -50,13 +50,13 @@ def format_interval(
 
 
 def join_words(items: Iterable[object]) -> str:
-    """Return ``a, b and c``."""
+    """Join items as an English list, such as ``a, b and c``."""
     *head, last = [str(item) for item in items] or [""]
     return f"{', '.join(head)} and {last}" if head else last
 
 
 def format_bytes(count: float) -> str:
-    """Return a number of bytes with a decimal unit."""
+    """Format a byte count with a decimal unit, such as ``1.5 MB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -65,17 +65,17 @@ def format_bytes(count: float) -> str:
 
 
 def sanitize(text: str) -> str:
-    """Return a name from data as one line that does nothing to a terminal."""
+    """Escape control characters so that untrusted text is safe to print on one terminal line."""
     return "".join(
-        ascii(sign)[1:-1]
-        if unicodedata.category(sign) in _UNPRINTED or any(ord(sign) in r for r in _TURNING)
-        else sign
-        for sign in text
+        ascii(char)[1:-1]
+        if unicodedata.category(char) in _CONTROL_CATEGORIES or any(ord(char) in r for r in _BIDI)
+        else char
+        for char in text
     )
 
 
 def shorten(text: str, max_width: int) -> str:
-    """Return a text on one line, cut in its middle where it takes more than ``max_width`` columns."""
+    """Collapse whitespace and truncate the middle of a text to fit ``max_width`` columns."""
     line = " ".join(text.split())
     if cell_len(line) <= max_width:
         return line
@@ -88,6 +88,6 @@ def shorten(text: str, max_width: int) -> str:
 
 
 def pad(text: str, width: int, *, right: bool = False) -> str:
-    """Return a text in as many columns of a terminal, in which some characters take up two."""
-    blanks = " " * (width - cell_len(text))
-    return blanks + text if right else text + blanks
+    """Pad a text to ``width`` terminal columns, accounting for double-width characters."""
+    spaces = " " * (width - cell_len(text))
+    return spaces + text if right else text + spaces

@@ -1,4 +1,4 @@
-"""The skeleton of every report page: one HTML file that needs nothing but itself.
+"""The layout shared by all reports, each of which is a self-contained HTML file.
 
 A template in ``templates/pages/`` supplies the content; its ``<h2>`` headings form the navigation.
 """
@@ -19,28 +19,22 @@ from fedkd.report.formatting import join_words
 from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
 
-_MAX_SEEDS = 6  # that are named
-_TO_A_FILE = re.compile(r'<a href="(?![#/]|[a-z]+:)')
+_MAX_LISTED_SEEDS = 6
+_RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')
 
 
 @dataclass(frozen=True)
 class SvgFigure:
-    """Inline SVG with its caption; without ``svg`` the caption says what is missing.
-
-    Several ``<svg>`` one after another are panels, which stand side by side where there is room.
-    """
+    """Concatenated inline SVG panels. If ``svg`` is None, the caption explains their absence."""
 
     caption: str
     svg: str | None = None
 
 
 def write_page(config_folder: Path, page: str) -> Path:
-    """Write ``report.html`` in a configuration's folder, and a copy in the scenario's above it.
-
-    Links to other files, which are relative to the configuration's folder, lead to them from both.
-    """
-    above = _TO_A_FILE.sub(lambda link: f"{link.group()}{quote(config_folder.name)}/", page)
-    write_text(config_folder.parent / "report.html", above)
+    """Write ``report.html`` to a run directory, and a copy with adjusted links to its parent."""
+    copy = _RELATIVE_LINK.sub(lambda link: f"{link.group()}{quote(config_folder.name)}/", page)
+    write_text(config_folder.parent / "report.html", copy)
     write_text(config_folder / "report.html", page)
     return config_folder / "report.html"
 
@@ -56,23 +50,22 @@ def render_page(
     kind: str = "",
     **values: Any,
 ) -> str:
-    """Return a whole page: head, warnings, content, and how the results came about.
+    """Render a complete page with a header, warnings, content and reproducibility section.
 
     Args:
-        template: path of the content template, relative to ``templates/``.
-        results: the seeds that the page is about; their warnings, scenario and versions are shown.
-        title: the page's heading.
-        lead: what to read first: the result, and after it what limits it.
-        leakage: what the clients gave away for it.
-        facts: names and values below the lead.
-        kind: what kind of report this is, above the title.
-        values: what the content's template names.
+        template: Path of the content template, relative to ``templates/``.
+        results: Per-seed results whose warnings, scenario and package versions are shown.
+        lead: Opening sentences: the main result, followed by its caveats.
+        leakage: Sentences on privacy guarantees and audited leakage.
+        facts: (name, value) pairs shown below the opening sentences.
+        kind: Report type, shown above the title.
+        values: Variables for the content template.
     """
     folders = [result.folder for result in results]
     texts = (read_text_or_none(folder.scenario) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     script = render_template("report.js")
-    body, sections = _number_sections(render_template(template, **values))
+    body, sections = _add_section_ids(render_template(template, **values))
     return render_template(
         "base.html",
         warnings=_warnings(results),
@@ -87,20 +80,20 @@ def render_page(
         content=body,
         seeds=len(results),
         scenario=next(filter(None, texts), None),
-        environment=_flat(next(filter(None, environments), None)),
+        environment=_flatten(next(filter(None, environments), None)),
         fingerprints=[(r.seed, *pair) for r in results for pair in r.fingerprints.items()],
     )
 
 
 def describe_seeds(results: Sequence[SeedResult]) -> tuple[str, str]:
-    """Return which seeds there are as one of a page's facts; of many their number."""
-    if len(results) > _MAX_SEEDS:
+    """Return the (name, value) header entry that lists the seeds, or counts them if numerous."""
+    if len(results) > _MAX_LISTED_SEEDS:
         return "Seeds", str(len(results))
     return "Seeds" if len(results) > 1 else "Seed", join_words(r.seed for r in results)
 
 
-def _number_sections(html: str) -> tuple[str, list[tuple[str, str]]]:
-    """Give the sections of a page their ids; return them with their headings beside the page."""
+def _add_section_ids(html: str) -> tuple[str, list[tuple[str, str]]]:
+    """Add IDs to the ``<h2>`` headings; return the HTML and the (ID, heading) pairs."""
     sections: list[tuple[str, str]] = []
 
     def heading(match: re.Match[str]) -> str:
@@ -111,25 +104,25 @@ def _number_sections(html: str) -> tuple[str, list[tuple[str, str]]]:
 
 
 def _warnings(results: Sequence[SeedResult]) -> list[str]:
-    """Return every warning once, with its seeds where others do not have it."""
+    """Deduplicate warnings, naming the affected seeds unless all seeds are affected."""
     seeds: dict[str, list[int]] = {}
     for result in results:
         for warning in dict.fromkeys(result.warnings):
             seeds.setdefault(warning, []).append(result.seed)
     return [
         warning
-        if len(numbers) == len(results)
-        else f"{warning} (seed{'s' if len(numbers) > 1 else ''} {join_words(numbers)})"
-        for warning, numbers in seeds.items()
+        if len(affected) == len(results)
+        else f"{warning} (seed{'s' if len(affected) > 1 else ''} {join_words(affected)})"
+        for warning, affected in seeds.items()
     ]
 
 
-def _flat(values: Any, prefix: str = "") -> list[tuple[str, str]]:
-    """Return nested tables as lines of name and value."""
+def _flatten(values: Any, prefix: str = "") -> list[tuple[str, str]]:
+    """Flatten nested dictionaries into (name, value) rows."""
     lines: list[tuple[str, str]] = []
     for key, value in (values if isinstance(values, dict) else {}).items():
         if isinstance(value, dict):
-            lines.extend(_flat(value, f"{prefix}{key} "))
+            lines.extend(_flatten(value, f"{prefix}{key} "))
         else:
             text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
             lines.append((f"{prefix}{key}", text))

@@ -1,8 +1,8 @@
-"""Measures over seeds as tables show them: intervals, differences from a baseline, and verdicts."""
+"""Aggregate metrics over seeds, compare them with a baseline and format them as table cells."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from fedkd.metrics.intervals import (
@@ -16,10 +16,10 @@ from fedkd.report.formatting import format_interval, format_number
 
 @dataclass(frozen=True)
 class Metric:
-    """A measure as people read it.
+    """Display properties of a metric.
 
-    ``short_name`` heads its column in the terminal, ``noun`` names it inside a sentence; where neither
-    end is better, ``higher_is_better`` is None.
+    ``short_name`` is the terminal column header and ``noun`` the name used in sentences.
+    ``higher_is_better`` is None if the metric has no preferred direction.
     """
 
     title: str
@@ -30,16 +30,16 @@ class Metric:
 
     @property
     def arrow(self) -> str:
-        """An arrow that points to the better end."""
+        """An up arrow if higher is better, a down arrow if lower is better."""
         return {True: "↑", False: "↓", None: ""}[self.higher_is_better]
 
     @property
     def heading(self) -> str:
-        """The title with its arrow, for a column of the page."""
+        """The HTML column header: the title followed by the arrow."""
         return f"{self.title}\N{NO-BREAK SPACE}{self.arrow}".rstrip()
 
     def improves(self, difference: PairedDifference) -> bool | None:
-        """Whether a difference is an improvement; None where its interval holds zero."""
+        """Return whether a difference is an improvement, or None if its interval contains zero."""
         if self.higher_is_better is None or not difference.excludes_zero:
             return None
         return (difference.interval.mean > 0) == self.higher_is_better
@@ -47,7 +47,7 @@ class Metric:
 
 @dataclass(frozen=True)
 class MetricStats:
-    """One measure of one row: a value for each seed, None where absent, and their interval."""
+    """Per-seed values of one metric (None if missing) and their confidence interval."""
 
     values: tuple[float | None, ...]
     interval: Interval | None
@@ -55,10 +55,10 @@ class MetricStats:
 
 @dataclass(frozen=True)
 class ScoreCell:
-    """A cell: the value, and beneath it the ``difference`` from a baseline.
+    """A table cell with a metric value and its ``difference`` from the baseline.
 
-    ``verdict`` is "good", "bad" or "" and colors the difference; ``detail`` explains it.
-    ``numbers`` are mean, half width, difference and its half width, for the csv.
+    ``verdict`` ("good", "bad" or "") colors the difference, and ``detail`` is its tooltip.
+    ``numbers`` is (mean, half-width, difference, half-width of the difference) for CSV export.
     """
 
     value: str = ""
@@ -70,7 +70,7 @@ class ScoreCell:
 
 @dataclass(frozen=True)
 class ScoreRow:
-    """A row of a table of scores; ``kind`` is its style: "", "baseline", "control" or "note"."""
+    """A row of a metrics table. ``kind`` is its CSS class: "", "baseline", "control" or "note"."""
 
     name: str
     cells: tuple[ScoreCell, ...]
@@ -80,7 +80,7 @@ class ScoreRow:
 
 @dataclass(frozen=True)
 class ScoreGroup:
-    """Rows under a heading of their own, or none."""
+    """A group of table rows with an optional title."""
 
     title: str
     rows: tuple[ScoreRow, ...]
@@ -89,25 +89,19 @@ class ScoreGroup:
 def aggregate_seeds(
     values: Sequence[float | None], bootstrap_error: float | None = None
 ) -> MetricStats:
-    """Return the measurements of one row, one a seed, with the interval of those that are there.
-
-    ``bootstrap_error`` is that of :class:`~fedkd.metrics.intervals.Interval`.
-    """
-    measurements = [float(value) for value in values if value is not None]
-    if not measurements:
+    """Compute the confidence interval of per-seed values, ignoring missing ones."""
+    present = [float(value) for value in values if value is not None]
+    if not present:
         return MetricStats(tuple(values), None)
     return MetricStats(
-        tuple(values), replace(confidence_interval(measurements), bootstrap_error=bootstrap_error)
+        tuple(values), replace(confidence_interval(present), bootstrap_error=bootstrap_error)
     )
 
 
 def compare_to_baseline(
     stats: MetricStats, baseline: MetricStats, bootstrap_error: float | None = None
 ) -> PairedDifference | None:
-    """Return the difference over the seeds on which both were measured; None without any.
-
-    ``bootstrap_error`` is that of the difference, as in :func:`aggregate_seeds`.
-    """
+    """Return the paired difference over the seeds that have both values, or None if none do."""
     pairs = [
         (value, reference)
         for value, reference in zip(stats.values, baseline.values, strict=True)
@@ -126,10 +120,7 @@ def compare_rows(
     baseline: Mapping[str, MetricStats],
     bootstrap_errors: Mapping[str, float | None] | None = None,
 ) -> dict[str, PairedDifference]:
-    """Return the difference in every measure that both rows have on at least one seed.
-
-    ``bootstrap_errors`` are those of the differences, where they are known.
-    """
+    """Return the paired difference for every metric that both models have on a common seed."""
     errors = bootstrap_errors or {}
     differences = {
         name: compare_to_baseline(row[name], baseline[name], errors.get(name)) for name in row
@@ -140,13 +131,10 @@ def compare_rows(
 def score_cell(
     metric: Metric, stats: MetricStats | None, difference: PairedDifference | None = None
 ) -> ScoreCell:
-    """Return the cell of one measure, with its difference from the baseline where there is one.
-
-    Without ``stats`` the difference stands alone.
-    """
-    shown = stats.interval if stats else None
-    value = format_interval(shown, metric.decimals)
-    numbers = _numbers(shown)
+    """Format a metric, its difference from the baseline, or both as a table cell."""
+    interval = stats.interval if stats else None
+    value = format_interval(interval, metric.decimals)
+    numbers = _numbers(interval)
     if difference is None or metric.higher_is_better is None:
         return ScoreCell(value, numbers=(*numbers, None, None))
     return ScoreCell(
@@ -162,19 +150,19 @@ def score_cell(
 def bootstrap_error_cell(
     metric: Metric, stats: Sequence[MetricStats], differences: Sequence[PairedDifference]
 ) -> ScoreCell:
-    """Return how far other test rows would move a measure, and its differences, at most."""
-    errors = [
-        max(
-            (i.bootstrap_error for i in intervals if i and i.bootstrap_error is not None),
-            default=None,
-        )
-        for intervals in ([m.interval for m in stats], [d.interval for d in differences])
-    ]
+    """Format the largest test-set bootstrap half-widths of a metric and of its differences."""
+    errors = [max_bootstrap_error(stats), max_bootstrap_error(differences)]
     value, difference = (
         "" if e is None else f"± {format_number(e, metric.decimals)}" for e in errors
     )
     return ScoreCell(value, difference, numbers=(None, errors[0], None, errors[1]))
 
 
-def _numbers(shown: Interval | None) -> tuple[float | None, float | None]:
-    return (None, None) if shown is None else (shown.mean, shown.half_width)
+def max_bootstrap_error(items: Iterable[MetricStats | PairedDifference]) -> float | None:
+    """Return the largest test-set bootstrap half-width, or None if there is none."""
+    errors = (item.interval.bootstrap_error for item in items if item.interval)
+    return max((error for error in errors if error is not None), default=None)
+
+
+def _numbers(interval: Interval | None) -> tuple[float | None, float | None]:
+    return (None, None) if interval is None else (interval.mean, interval.half_width)

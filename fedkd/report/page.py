@@ -1,4 +1,4 @@
-"""The page about the students of classifiers: what they reach, at what cost, and why."""
+"""The HTML report of a classification run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fedkd.report.charts.methods import (
     compare_methods,
     predictions_to_plot,
     reliability_caption,
-    reliability_curves,
+    reliability_curve,
 )
 from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.formatting import format_bytes, format_interval, format_number
@@ -57,14 +57,14 @@ from fedkd.report.summary import (
 from fedkd.report.summary_text import describe_outliers, headline
 from fedkd.scenario.server import SERVER_MODEL
 
-_CONTROLLED = ("semantic_distance", "w1", "accuracy", "nll")
+_CONTROL_METRICS = ("semantic_distance", "w1", "accuracy", "nll")
 
 
 def write_report(config_folder: Path) -> Path:
-    """Write ``summary.json``, ``report.html`` and the students' model cards; return the page.
+    """Write ``summary.json``, ``report.html`` and the model cards; return the report's path.
 
     Raises:
-        DataError: no seed has finished.
+        DataError: If no seed has completed.
     """
     results = load_results(config_folder)
     summary = summarize(results)
@@ -74,11 +74,11 @@ def write_report(config_folder: Path) -> Path:
 
 
 def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
-    """Return the report of these seeds as HTML."""
+    """Render the HTML report for the given seeds."""
     labels = load_labels(results)
     predictions = predictions_to_plot(results, summary, labels)
-    by_label = _label_tables(results)
-    label_header, label_scores = _label_scores(by_label)
+    per_class = _per_class_tables(results)
+    label_header, label_scores = _per_class_f1(per_class)
     return render_page(
         "pages/classification.html",
         results,
@@ -86,26 +86,26 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         lead=(*headline(summary), *describe_outliers(results)),
         leakage=describe_leakage(results),
         facts=_facts(results),
-        table_note=_table_note(summary),
-        measures=[METRIC_SPECS[name] for name in METRIC_NAMES],
+        summary=summary,
+        metrics=[METRIC_SPECS[name] for name in METRIC_NAMES],
         groups=_groups(summary),
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
-        students=_students(summary),
+        students=_distillation_gaps(summary),
         teachers=_teachers(summary),
         clients=_clients(summary),
-        controlled=[METRIC_SPECS[name] for name in _CONTROLLED],
+        controlled=[METRIC_SPECS[name] for name in _CONTROL_METRICS],
         controls=[_control_group(control) for control in find_sharpness_controls(summary)],
         comparison=compare_methods(summary),
-        reliability=reliability_curves(predictions),
+        reliability=[reliability_curve(name, pooled) for name, pooled in predictions.items()],
         reliability_caption=reliability_caption(len(predictions), len(summary.methods)),
         confusions=build_confusion_section(predictions, labels),
         label_header=label_header,
         label_scores=label_scores,
-        by_label=by_label,
+        per_class=per_class,
         partition=draw_partition(results[0], labels),
         geometry=draw_labels(labels),
         client_rows=_client_rows(results),
-        at_clients=client_evaluation_section(results),
+        client_evaluation=client_evaluation_section(results),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),
@@ -116,31 +116,15 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
 
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     first = results[0]
-    rows = sum(int(client.get("num_samples") or 0) for client in first.clients.values())
+    num_samples = sum(int(client.get("num_samples") or 0) for client in first.clients.values())
     return [
         describe_seeds(results),
         ("Clients", str(len(first.clients))),
-        ("Private rows", f"{rows:,}"),
-        ("Labels", str(len(first.class_names))),
+        ("Private samples", f"{num_samples:,}"),
+        ("Classes", str(len(first.class_names))),
         ("Sent by clients", format_bytes(mean_bytes_sent(results))),
-        ("Time a seed", f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"),
+        ("Time per seed", f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"),
     ]
-
-
-def _table_note(summary: Summary) -> str:
-    if len(summary.seeds) == 1:
-        return (
-            "One seed: no interval is over seeds, and differences may be chance. Measures are over "
-            "the test rows of all clients together; the second line is the difference from "
-            f"{summary.baseline}."
-        )
-    return (
-        f"Mean ± half width of the 95 % Student-t interval over {len(summary.seeds)} seeds, on the "
-        "test rows of all clients together. The second line is the paired difference from "
-        f"{summary.baseline}, bold and colored where its intervals over seeds and over test rows "
-        "exclude zero (green is better); these are not corrected for the number of comparisons. "
-        "What is said of the best method above is, by Holm's method."
-    )
 
 
 def _groups(summary: Summary) -> list[ScoreGroup]:
@@ -153,24 +137,24 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
         for title, rows in groups.items()
         if rows
     ]
-    every = [row for rows in groups.values() for row in rows]
+    all_rows = [row for rows in groups.values() for row in rows]
     errors = tuple(
         bootstrap_error_cell(
             METRIC_SPECS[m],
-            [row.metrics[m] for row in every],
-            [row.paired[m] for row in every if m in row.paired],
+            [row.metrics[m] for row in all_rows],
+            [row.paired[m] for row in all_rows if m in row.paired],
         )
         for m in METRIC_NAMES
     )
     if any(cell.value for cell in errors):
         shown.append(
-            ScoreGroup("Other test rows move these by up to", (ScoreRow("95 %", errors, "note"),))
+            ScoreGroup("Widest test-set confidence interval", (ScoreRow("95 %", errors, "note"),))
         )
     return shown
 
 
-def _students(summary: Summary) -> ScoreGroup | None:
-    """Return what each student loses against its teachers; nothing for results without that."""
+def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
+    """Tabulate each student's distillation gap, or return None if it was not evaluated."""
     rows = summary.students
     if all(row.metrics[gap].interval is None for row in rows for gap in GAP_METRICS):
         return None
@@ -178,11 +162,11 @@ def _students(summary: Summary) -> ScoreGroup | None:
         row.name: tuple(score_cell(METRIC_SPECS[g], row.metrics[g]) for g in GAP_METRICS)
         for row in rows
     }
-    return ScoreGroup("", tuple(ScoreRow(name, figures) for name, figures in cells.items()))
+    return ScoreGroup("", tuple(ScoreRow(name, values) for name, values in cells.items()))
 
 
 def _teachers(summary: Summary) -> ScoreGroup | None:
-    """Return every teacher, where they are too many for the main table."""
+    """Tabulate all teachers if there are too many for the main table."""
     teachers = [row for row in summary.baselines if row.name.startswith(TEACHER_PREFIX)]
     if len(teachers) <= MAX_TEACHERS:
         return None
@@ -201,7 +185,7 @@ def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
 
 
 def _clients(summary: Summary) -> list[ScoreGroup]:
-    """Return every row on each client's own test rows; nothing for too many clients."""
+    """Tabulate all models on each client's local test set, unless there are too many clients."""
     rows = (*summary.methods_in_order, *summary.select_baselines(0))
     names = dict.fromkeys(client for row in rows for client in row.clients)
     if len(names) > MAX_CLIENTS:
@@ -226,18 +210,19 @@ def _clients(summary: Summary) -> list[ScoreGroup]:
 
 
 def _control_group(control: SharpnessControl) -> ScoreGroup:
-    """Return a method, its control and the baseline, and what of the gain sharpness explains."""
+    """Compare a method with its entropy-matched control and the baseline."""
 
     def plain(name: str, kind: str, metrics: Mapping[str, MetricStats]) -> ScoreRow:
-        cells = (ScoreCell(format_interval(metrics[m].interval)) for m in _CONTROLLED)
+        cells = (ScoreCell(format_interval(metrics[m].interval)) for m in _CONTROL_METRICS)
         return ScoreRow(name, tuple(cells), kind)
 
-    beyond = (
-        score_cell(METRIC_SPECS[m], None, control.gain_over_control.get(m)) for m in _CONTROLLED
+    differences = (
+        score_cell(METRIC_SPECS[m], None, control.gain_over_control.get(m))
+        for m in _CONTROL_METRICS
     )
-    shares = (
+    fractions = (
         f"{format_number(100 * control.recovered[m], 0)} %" if m in control.recovered else "–"
-        for m in _CONTROLLED
+        for m in _CONTROL_METRICS
     )
     return ScoreGroup(
         "",
@@ -245,12 +230,8 @@ def _control_group(control: SharpnessControl) -> ScoreGroup:
             plain(control.row.name, "baseline", control.row.metrics),
             plain(f"CE^γ ({control.control.name})", "control", control.control.metrics),
             plain(control.baseline.name, "control", control.baseline.metrics),
-            ScoreRow("Beyond sharpness (row − CE^γ)", tuple(beyond), "control"),
-            ScoreRow(
-                "Share of the gain that sharpness alone brings",
-                tuple(map(ScoreCell, shares)),
-                "control",
-            ),
+            ScoreRow("Difference from the control", tuple(differences), "control"),
+            ScoreRow("Gain explained by sharpening", tuple(map(ScoreCell, fractions)), "control"),
         ),
     )
 
@@ -264,41 +245,38 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
             f"{client.get('num_samples', 0):,}",
             f"{client.get('num_test', 0):,}",
             *(map(format_bytes, traffic[name]) if name in traffic else ("–", "–")),
-            *(
-                _mean_figure(results, name, figure)
-                for figure in ("agreement", "distance", "influence")
-            ),
+            *(_client_mean(results, name, key) for key in ("agreement", "distance", "influence")),
         )
         for name, client in results[0].clients.items()
     ]
 
 
-def _label_scores(
+def _per_class_f1(
     tables: Mapping[str, Sequence[tuple[str, ...]]],
 ) -> tuple[list[str], list[tuple[str, ...]]]:
-    """Return heading and rows of the F1 of each label, a column a student, from their tables."""
+    """Return the header and rows of the per-class F1 table, with one column per student."""
     names = [name for name in tables if not name.startswith(CONTROL_PREFIX)][:MAX_METHODS]
     if not names:
         return [], []
     rows = [
-        (own[0][0], own[0][-1], *(f1 for *_, f1, _ in own))
-        for own in zip(*(tables[name] for name in names), strict=True)
+        (entries[0][0], entries[0][-1], *(f1 for *_, f1, _ in entries))
+        for entries in zip(*(tables[name] for name in names), strict=True)
     ]
-    return ["Label", "Test rows", *names], rows
+    return ["Class", "Support", *names], rows
 
 
 def _epoch_seconds(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
-    """Return a row a student: what the parts of an epoch took, means over seeds."""
-    parts = ("forward", "loss", "backward", "step")
+    """Tabulate the duration of each phase of a student's epoch, averaged over seeds."""
+    phases = ("forward", "loss", "backward", "step")
     return [
-        (name, *(format_number(fmean(seed[part] for seed in seeds)) for part in parts))
+        (name, *(format_number(fmean(seed[phase] for seed in seeds)) for phase in phases))
         for name in results[0].methods
         if (seeds := [r.epoch_seconds[name] for r in results if r.epoch_seconds.get(name)])
     ]
 
 
-def _label_tables(results: Sequence[SeedResult]) -> dict[str, list[tuple[str, ...]]]:
-    """Return a table for each student and the global model: a row a label, means over seeds."""
+def _per_class_tables(results: Sequence[SeedResult]) -> dict[str, list[tuple[str, ...]]]:
+    """Tabulate per-class metrics of each student and the server model, averaged over seeds."""
     names = [name for name in results[0].per_class if name in {*results[0].methods, SERVER_MODEL}]
     tables = {}
     for name in names:
@@ -317,7 +295,6 @@ def _label_tables(results: Sequence[SeedResult]) -> dict[str, list[tuple[str, ..
     return tables
 
 
-def _mean_figure(results: Sequence[SeedResult], client: str, figure: str) -> str:
-    """Return the mean over seeds of a figure that a client may lack."""
-    values = [r.clients[client][figure] for r in results if figure in r.clients.get(client, {})]
+def _client_mean(results: Sequence[SeedResult], client: str, key: str) -> str:
+    values = [r.clients[client][key] for r in results if key in r.clients.get(client, {})]
     return format_number(fmean(values)) if values else "–"

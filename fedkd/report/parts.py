@@ -20,10 +20,10 @@ from markupsafe import Markup, escape
 from fedkd.report.formatting import MINUS
 from fedkd.report.metrics import Metric, ScoreGroup
 
-_LONGEST_WORD = 24
-_FIGURES = ("", " ±", " difference", " difference ±")
-# After these, and inside a word that is too long for a column, a name may go on in the next line.
-_BREAKS = re.compile(rf"[/_]+|[^\s/_-]{{{_LONGEST_WORD}}}")
+_MAX_WORD_LENGTH = 24
+_CSV_SUFFIXES = ("", " ±", " difference", " difference ±")
+# Allow line breaks after separators and inside overlong words.
+_BREAKS = re.compile(rf"[/_]+|[^\s/_-]{{{_MAX_WORD_LENGTH}}}")
 _FORMULA = re.compile(r"[=+\-@\t\r](?![\d.])")
 
 
@@ -43,12 +43,12 @@ def _environment() -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters["breakable"] = add_word_breaks
-    environment.globals.update(csv_address=csv_data_uri, score_rows=score_rows)
+    environment.globals.update(csv_data_uri=csv_data_uri, score_rows=score_rows)
     return environment
 
 
 def add_word_breaks(text: object) -> Markup:
-    """Return a name that a column can break at its joints, escaped; markup stays as it is."""
+    """Escape a name and insert ``<wbr>`` line break opportunities. Markup is returned unchanged."""
     if isinstance(text, Markup):
         return text
     pieces, end = [], 0
@@ -59,23 +59,23 @@ def add_word_breaks(text: object) -> Markup:
 
 
 def csv_data_uri(rows: Iterable[Sequence[object]]) -> str:
-    """Return a table as the address of a csv file that the page itself holds."""
+    """Encode a table as a CSV data URI."""
     buffer = StringIO()
     csv.writer(buffer, lineterminator="\n").writerows([_cell(cell) for cell in row] for row in rows)
     return f"data:text/csv;charset=utf-8,{quote(buffer.getvalue(), safe=',.:;/()')}"
 
 
 def score_rows(metrics: Sequence[Metric], groups: Sequence[ScoreGroup]) -> Iterator[list[object]]:
-    """Yield the heading and the rows of a table of scores, every figure in a cell of its own."""
-    yield ["group", "name", *(f"{m.title}{kind}" for m in metrics for kind in _FIGURES)]
+    """Yield the CSV header and rows of a metrics table, with one number per cell."""
+    yield ["group", "name", *(f"{m.title}{kind}" for m in metrics for kind in _CSV_SUFFIXES)]
     for group in groups:
         for row in group.rows:
             cells = (cell.numbers or (cell.value, None, None, None) for cell in row.cells)
-            yield [group.title, row.name, *(figure for numbers in cells for figure in numbers)]
+            yield [group.title, row.name, *(value for numbers in cells for value in numbers)]
 
 
 def _cell(value: object) -> object:
-    """Return a cell as it is stored; a name that a spreadsheet would run as a formula is quoted."""
+    """Convert a cell to plain text, guarding against spreadsheet formula injection."""
     if isinstance(value, Markup):
         value = value.striptags()
     if not isinstance(value, str):

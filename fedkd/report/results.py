@@ -1,4 +1,4 @@
-"""What reports read of a configuration's folder: figures of every seed, predictions, labels."""
+"""Load per-seed results, test predictions and the label geometry from a run directory."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.format_version import FORMAT_VERSION
 from fedkd.metrics.checks import check_predictions
 from fedkd.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
@@ -76,7 +76,7 @@ class SeedResult:
 
     @cached_property
     def audit(self) -> Mapping[str, Any]:
-        """What ``fedkd audit`` found of this seed; empty where it was not audited."""
+        """The results of ``fedkd audit``. Empty if this seed was not audited."""
         audit = read_json_or_none(self.folder.root / "audit.json")
         return audit if isinstance(audit, dict) else {}
 
@@ -86,7 +86,7 @@ _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "fold
 
 @dataclass(frozen=True)
 class LabelGeometry:
-    """The label set of a run: ``cost`` (labels, labels), ``coordinates`` (labels, d) or None."""
+    """Class names, ground cost (num_classes, num_classes) and coordinates (num_classes, dim)."""
 
     names: tuple[str, ...]
     geometry: str
@@ -96,38 +96,32 @@ class LabelGeometry:
 
 @dataclass(frozen=True)
 class Predictions:
-    """One row's predictions pooled over seeds: ``probs`` (n, labels), ``y_true`` (n,)."""
+    """A model's test probabilities (num_samples, num_classes) and labels, pooled over seeds."""
 
     probs: Float64Array
     y_true: Int64Array
 
 
 def load_results(run: Path) -> tuple[SeedResult, ...]:
-    """Read the result of every finished seed in a configuration's folder, in order of seeds.
+    """Load the result of every completed seed in a run directory, ordered by seed.
 
     Raises:
-        DataError: no seed has finished, or a result cannot be read.
+        DataError: If no seed has completed or a result is unreadable.
     """
     return tuple(read_result(folder) for folder in completed_seeds(run))
 
 
 def load_labels(results: Iterable[SeedResult]) -> LabelGeometry | None:
-    """Read the ``labels.json`` of the first seed that has a usable one."""
+    """Load the label geometry from the first seed with a valid ``labels.json``."""
     return next(filter(None, (_read_labels(result.folder) for result in results)), None)
 
 
 def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | None:
-    """Pool the test predictions of one method or reference over the seeds that have usable ones.
+    """Pool the test predictions of the model named ``key`` over seeds, skipping invalid files.
 
-    Args:
-        results: the seeds.
-        key: the row's name in ``result.json``.
-
-    Returns:
-        Probabilities put back on the simplex after their storage as float16, or None where no seed
-        has them.
+    Probabilities are stored as float16, so they are renormalized. Returns None if no seed has any.
     """
-    probs, truth = [], []
+    probs, y_true = [], []
     for result in results:
         try:
             with np.load(result.folder.predictions_file) as file:
@@ -137,18 +131,18 @@ def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | N
         except (OSError, KeyError, ValueError, zipfile.BadZipFile, DataError):
             continue
         probs.append(stored / stored.sum(axis=1, keepdims=True))
-        truth.append(labels)
+        y_true.append(labels)
     if not probs or len({p.shape[1] for p in probs}) > 1:
         return None
-    return Predictions(np.concatenate(probs), np.concatenate(truth))
+    return Predictions(np.concatenate(probs), np.concatenate(y_true))
 
 
 def mean_traffic(results: Iterable[SeedResult]) -> dict[str, tuple[float, float]]:
-    """Return the bytes that each client (sent, received), mean over the seeds that counted them."""
+    """Return each client's bytes (sent, received), averaged over the seeds that recorded them."""
     counts: dict[str, list[tuple[int, int]]] = {}
     for result in results:
-        for client, counted_bytes in result.traffic.items():
-            counts.setdefault(client, []).append(counted_bytes)
+        for client, traffic in result.traffic.items():
+            counts.setdefault(client, []).append(traffic)
     return {
         client: (fmean(sent for sent, _ in pairs), fmean(received for _, received in pairs))
         for client, pairs in counts.items()
@@ -162,7 +156,7 @@ def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
 
 
 def seed_guarantee(folder: RunDirectory) -> Guarantee:
-    """Return what all that left the clients of a seed promises to each of them."""
+    """Return the weakest differential privacy guarantee of any client in a seed's ledger."""
     entries = read_jsonl(folder.root / "ledger.jsonl")
     return weakest_guarantee(guarantees_by_client(entries).values())
 
@@ -171,8 +165,12 @@ def read_result(folder: RunDirectory) -> SeedResult:
     """Read the result of one seed; raise :class:`DataError` if it is missing or corrupt."""
     values = read_json_or_none(folder.result)
     if not isinstance(values, dict) or not {"seed", "methods"} <= set(values):
-        relation = "be the JSON of a finished seed"
-        raise DataError(expected("result", str(folder.result), relation, "that seed again"))
+        raise DataError(
+            "The result file $value is missing or corrupt.",
+            key="result",
+            value=str(folder.result),
+            hint="Run that seed again.",
+        )
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
 
 

@@ -1,4 +1,4 @@
-"""All seeds of one configuration as one table: methods and references, measure by measure."""
+"""Aggregate the per-seed results of a run into a summary of methods and baselines."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ METRIC_SPECS = {
     "accuracy": Metric("Accuracy", True, "acc", "accuracy"),
     "macro_f1": Metric("Macro-F1", True, "F1", "macro-F1"),
     "semantic_distance": Metric("Semantic distance", False, "SemD", "semantic distance"),
-    "w1": Metric("W1 to truth", False, "W1", "transport cost to the truth (W1)"),
+    "w1": Metric("W1 to truth", False, "W1", "Wasserstein distance to the true labels (W1)"),
     "nll": Metric("NLL", False, "NLL", "negative log-likelihood"),
     "ece": Metric("ECE", False, "ECE", "calibration error"),
     "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
@@ -34,13 +34,13 @@ METRIC_SPECS = {
 
 @dataclass(frozen=True)
 class SummaryRow:
-    """One method or reference.
+    """The metrics of one method or baseline over all seeds.
 
-    ``metrics`` are over the test rows of all clients together, and what a method's student loses
-    against the ensemble that taught it; ``clients`` are the same measures on each client's own test
-    rows, ``paired`` the differences from the baseline row
-    (without measures that either side lacks; empty for the baseline itself).
-    ``is_method`` is false for references and sharpness controls, which are not ranked.
+    Attributes:
+        is_method: False for baselines and entropy-matched controls, which are not ranked.
+        metrics: Metrics on the pooled test set, including the distillation gap.
+        clients: The same metrics on each client's local test set.
+        paired: Paired differences from the baseline method. Empty for that method itself.
     """
 
     name: str
@@ -51,11 +51,11 @@ class SummaryRow:
 
     @property
     def is_control(self) -> bool:
-        """Whether this is a cross-entropy student sharpened to match another row."""
+        """Whether this is a cross-entropy student sharpened to match another method's entropy."""
         return self.name.startswith(CONTROL_PREFIX)
 
     def mean(self, metric: str) -> float | None:
-        """Return the mean of a measure over the seeds, or None where it was never measured."""
+        """Return the mean of a metric over seeds, or None if it was not evaluated."""
         interval = self.metrics[metric].interval
         return None if interval is None else interval.mean
 
@@ -64,8 +64,8 @@ class SummaryRow:
 class Summary:
     """The metrics of every model over all seeds, for either task.
 
-    ``baseline`` is the method that ``Row.paired`` compares with, ``titles`` describes the metrics,
-    and ``primary_metric`` is the one that ranks methods.
+    ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
+    metrics, and ``primary_metric`` is the one that ranks methods.
     """
 
     scenario: str
@@ -77,7 +77,7 @@ class Summary:
     baselines: tuple[SummaryRow, ...]
 
     def row(self, name: str) -> SummaryRow | None:
-        """Return the method or reference of that name."""
+        """Return the method or baseline with this name, or None."""
         return next((r for r in (*self.methods, *self.baselines) if r.name == name), None)
 
     @property
@@ -87,25 +87,25 @@ class Summary:
 
     @property
     def students(self) -> list[SummaryRow]:
-        """The methods without their sharpness controls."""
+        """The methods, excluding entropy-matched controls."""
         return [row for row in self.methods if row.is_method]
 
     @property
     def ranked(self) -> list[tuple[float, SummaryRow]]:
-        """The methods with their means of the primary measure; controls are no methods."""
-        measure = self.primary_metric
-        return [(mean, row) for row in self.students if (mean := row.mean(measure)) is not None]
+        """(mean of the primary metric, row) for each student that has it, in scenario order."""
+        metric = self.primary_metric
+        return [(mean, row) for row in self.students if (mean := row.mean(metric)) is not None]
 
     @property
     def best(self) -> SummaryRow | None:
-        """The method with the best mean of the primary measure."""
+        """The method with the best mean of the primary metric."""
         ranked = self.ranked
         choose = max if self.titles[self.primary_metric].higher_is_better else min
         return choose(ranked, key=lambda pair: pair[0])[1] if ranked else None
 
     @property
     def methods_in_order(self) -> tuple[SummaryRow, ...]:
-        """The methods with each sharpness control straight after the row that it matches."""
+        """The methods, each followed by its entropy-matched control."""
         ordered: list[SummaryRow] = []
         for row in self.methods:
             if not row.is_control:
@@ -114,7 +114,7 @@ class Summary:
         return (*ordered, *(row for row in self.methods if row not in ordered))
 
     def select_baselines(self, max_teachers: int) -> tuple[SummaryRow, ...]:
-        """Return the teachers, the best alone of more than ``max_teachers``, then the others."""
+        """Return the teachers (only the best if over ``max_teachers``), then other baselines."""
         teachers = [row for row in self.baselines if row.name.startswith(TEACHER_PREFIX)]
         others = [row for row in self.baselines if row not in teachers]
         if len(teachers) > max_teachers:
@@ -139,20 +139,20 @@ def summarize_metrics(
     results: Sequence[SeedResult], titles: Mapping[str, Metric], baseline: str, primary: str
 ) -> Summary:
     """Aggregate the metrics in ``titles`` over seeds, and compare every model with ``baseline``."""
-    methods = _by_row([result.methods for result in results])
-    references = _by_row(align_teachers(results))
-    against = _measures(methods.get(baseline) or [{}] * len(results), titles)
+    methods = _group_by_name([result.methods for result in results])
+    baselines = _group_by_name(align_teachers(results))
+    baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
 
     def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SummaryRow:
-        measures = _measures(seeds, titles)
-        errors = {measure: _row_error(seeds, PAIRED_BOOTSTRAP_ERROR, measure) for measure in titles}
-        clients = _by_row([scores.get("clients") or {} for scores in seeds])
+        metrics = _aggregate(seeds, titles)
+        errors = {metric: _mean_error(seeds, PAIRED_BOOTSTRAP_ERROR, metric) for metric in titles}
+        clients = _group_by_name([scores.get("clients") or {} for scores in seeds])
         return SummaryRow(
             name=name,
             is_method=name in methods and not name.startswith(CONTROL_PREFIX),
-            metrics=measures,
-            clients={client: _measures(scores, titles) for client, scores in clients.items()},
-            paired={} if name == baseline else compare_rows(measures, against, errors),
+            metrics=metrics,
+            clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
+            paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
         )
 
     return Summary(
@@ -162,12 +162,12 @@ def summarize_metrics(
         titles=titles,
         primary_metric=primary,
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
-        baselines=tuple(row(name, seeds) for name, seeds in references.items()),
+        baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
     )
 
 
 def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[str, Any]]]:
-    """Return each seed's references, with one teacher name per client across all seeds.
+    """Return each seed's baselines, with one teacher name per client across all seeds.
 
     A domain partition names clients after their domains, which it can group differently in each
     seed. Such clients are matched in name order and reported as ``teacher/a+b or a+c``.
@@ -186,33 +186,30 @@ def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[s
 
 
 def write_summary(config_folder: Path, summary: Summary) -> None:
-    """Write ``summary.json`` beside the folders of the seeds."""
+    """Write ``summary.json`` to the run directory."""
     text = json.dumps(summary_to_dict(summary), indent=2, ensure_ascii=False, allow_nan=False)
     write_text(config_folder / "summary.json", f"{text}\n")
 
 
 def summary_to_dict(summary: Summary) -> dict[str, Any]:
-    """Return the summary as plain values with stable keys.
+    """Convert a summary to the JSON-serializable contents of ``summary.json``.
 
-    ``schema``, ``scenario``, ``seeds``; ``best`` {method, measure, title, mean, interval} or
-    null;
-    ``methods`` and ``baselines`` {row: {measure: {mean,
-    interval: [low, high] or null, values: one a seed}, clients: {client: the same measures}}};
-    ``paired`` {baseline, methods and references {row: {measure: {mean, interval, seeds, lower,
-    higher}}}}. A measure that a row lacks is null.
+    ``methods`` and ``baselines`` map each model to {metric: {mean, interval, values}}, with the
+    same per client under ``clients``. ``paired`` has the differences from the baseline method as
+    {mean, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are None.
     """
     groups = {"methods": summary.methods, "baselines": summary.baselines}
-    measured = {
+    stats = {
         group: {
-            row.name: _measures_values(row.metrics)
-            | {"clients": {client: _measures_values(m) for client, m in row.clients.items()}}
+            row.name: _metrics_to_dict(row.metrics)
+            | {"clients": {client: _metrics_to_dict(m) for client, m in row.clients.items()}}
             for row in rows
         }
         for group, rows in groups.items()
     }
     paired = {
         group: {
-            row.name: {name: _paired_values(d) for name, d in row.paired.items()}
+            row.name: {name: _difference_to_dict(d) for name, d in row.paired.items()}
             for row in rows
             if row.name != summary.baseline
         }
@@ -223,13 +220,13 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),
         "best": best_to_dict(summary),
-        **measured,
+        **stats,
         "paired": {"baseline": summary.baseline, **paired},
     }
 
 
 def best_to_dict(summary: Summary) -> dict[str, Any] | None:
-    """Return the best method and its primary metric as plain values."""
+    """Return the best method and its primary metric as a JSON-serializable dictionary."""
     best, name = summary.best, summary.primary_metric
     if best is None or (interval := best.metrics[name].interval) is None:
         return None
@@ -237,37 +234,38 @@ def best_to_dict(summary: Summary) -> dict[str, Any] | None:
     return {"method": best.name, "metric": name, "title": title, **interval_to_dict(interval)}
 
 
-def _by_row(seeds: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, list[Mapping[str, Any]]]:
-    """Return the scores of every row by its name, one a seed, empty where a seed lacks the row."""
+def _group_by_name(
+    seeds: Sequence[Mapping[str, Mapping[str, Any]]],
+) -> dict[str, list[Mapping[str, Any]]]:
+    """Regroup per-seed scores by name, with an empty entry for each seed that lacks the name."""
     names = dict.fromkeys(name for rows in seeds for name in rows)
     return {name: [rows.get(name) or {} for rows in seeds] for name in names}
 
 
-def _measures(seeds: Sequence[Mapping[str, Any]], names: Iterable[str]) -> dict[str, MetricStats]:
+def _aggregate(seeds: Sequence[Mapping[str, Any]], names: Iterable[str]) -> dict[str, MetricStats]:
     return {
         name: aggregate_seeds(
-            [s.get(name) for s in seeds], _row_error(seeds, BOOTSTRAP_ERROR, name)
+            [s.get(name) for s in seeds], _mean_error(seeds, BOOTSTRAP_ERROR, name)
         )
         for name in names
     }
 
 
-def _row_error(seeds: Sequence[Mapping[str, Any]], kind: str, metric: str) -> float | None:
-    """Return the mean over the seeds that have it."""
+def _mean_error(seeds: Sequence[Mapping[str, Any]], kind: str, metric: str) -> float | None:
     errors = [seed[kind][metric] for seed in seeds if metric in seed.get(kind, {})]
     return fmean(errors) if errors else None
 
 
-def _measures_values(metrics: Mapping[str, MetricStats]) -> dict[str, Any]:
+def _metrics_to_dict(metrics: Mapping[str, MetricStats]) -> dict[str, Any]:
     return {
         name: None
-        if measured.interval is None
-        else {**interval_to_dict(measured.interval), "values": list(measured.values)}
-        for name, measured in metrics.items()
+        if stats.interval is None
+        else {**interval_to_dict(stats.interval), "values": list(stats.values)}
+        for name, stats in metrics.items()
     }
 
 
-def _paired_values(difference: PairedDifference) -> dict[str, Any]:
+def _difference_to_dict(difference: PairedDifference) -> dict[str, Any]:
     return {
         **interval_to_dict(difference.interval),
         "seeds": difference.interval.num_seeds,
@@ -277,7 +275,7 @@ def _paired_values(difference: PairedDifference) -> dict[str, Any]:
 
 
 def interval_to_dict(interval: Interval) -> dict[str, Any]:
-    """Return mean and ends of an interval, which one seed does not have, as plain values."""
+    """Serialize the mean and bounds of an interval. The bounds are None for a single seed."""
     bounds = interval.bounds
     return {"mean": interval.mean, "interval": None if bounds is None else list(bounds)} | (
         {} if interval.bootstrap_error is None else {"bootstrap_error": interval.bootstrap_error}

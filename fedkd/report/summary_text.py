@@ -1,40 +1,38 @@
-"""The result as text: a few sentences, each made from figures, and the terminal's table."""
+"""The headline sentences and the terminal table of a classification run."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 from statistics import fmean
 
 from rich.text import Text
 
+from fedkd.errors import Notice
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, PairedDifference, holm_correction
 from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.report.formatting import MINUS, format_interval, format_number, join_words, shorten
+from fedkd.report.metrics import max_bootstrap_error
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.sections.sharpness import find_sharpness_controls
 from fedkd.report.summary import MAX_TEACHERS, METRIC_SPECS, Summary, SummaryRow, summarize
-from fedkd.report.terminal.table import print_table, print_text
+from fedkd.report.terminal.table import print_notes, print_table
 
-_SPACE = "\N{NO-BREAK SPACE}"
+_NBSP = "\N{NO-BREAK SPACE}"
 _COLUMNS = (*METRIC_NAMES, "accuracy_gap")
 _MAX_NAMES = 10
-_LONGEST_BASELINE = 30
+_MAX_BASELINE_LENGTH = 30
 ECE_WARNING_THRESHOLD = 0.1
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
-    """Return the headline: the best method, its difference from the baseline, and what limits it.
-
-    Sharpness controls take no part in the ranking, for they are not methods.
-    """
-    measure, ranked, best = summary.primary_metric, summary.ranked, summary.best
+    """Return sentences on the best method, its difference from the baseline and any caveats."""
+    metric, ranked, best = summary.primary_metric, summary.ranked, summary.best
     if best is None:
         return ("No method has finished.",)
-    noun = METRIC_SPECS[measure].noun
-    value = format_interval(best.metrics[measure].interval)
+    noun = METRIC_SPECS[metric].noun
+    value = format_interval(best.metrics[metric].interval)
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     if len(ranked) > 1:
         first = f"Of {len(ranked)} methods, {best.name} has the lowest {noun} {seeds}: {value}."
@@ -43,24 +41,24 @@ def headline(summary: Summary) -> tuple[str, ...]:
     gap = _gap_sentence(best)
     if best.name == summary.baseline:
         return (first, *(["No other method improves on it."] if len(ranked) > 1 else []), *gap)
-    difference = best.paired.get(measure)
+    difference = best.paired.get(metric)
     if difference is None:
         return (first, *gap)
-    rivals = [row for _, row in ranked if measure in row.paired]
-    p_values = holm_correction([row.paired[measure].p_value for row in rivals])
+    compared = [row for _, row in ranked if metric in row.paired]
+    p_values = holm_correction([row.paired[metric].p_value for row in compared])
     return (
         first,
         _difference_sentence(
-            difference, summary.baseline, p_values[rivals.index(best)], len(rivals)
+            difference, summary.baseline, p_values[compared.index(best)], len(compared)
         ),
         *_accuracy_sentence(best, summary.baseline),
-        *_sharpness_sentence(summary, best, measure),
+        *_sharpness_sentence(summary, best, metric),
         *gap,
     )
 
 
 def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Name the clients whose answers do not go with those of the others, in whichever seeds."""
+    """Return a warning that names the clients flagged as outliers in any seed, if there are any."""
     flagged: dict[str, list[float]] = {}
     for result in results:
         for name, client in result.clients.items():
@@ -71,139 +69,107 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
     names = []
     for name, influences in flagged.items():
         seeds = f"in {len(influences)} of {len(results)} seeds"
-        moves = f"without it the mean answer moves by {format_number(fmean(influences))}"
-        notes = [seeds] * (len(influences) < len(results)) + [moves] * any(influences)
+        influence = f"influence on the mean prediction {format_number(fmean(influences))}"
+        notes = [seeds] * (len(influences) < len(results)) + [influence] * any(influences)
         names.append(f"{name} ({'; '.join(notes)})" if notes else name)
     if len(names) > _MAX_NAMES:
         names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
-    return (
-        f"Answers that do not go with those of the other clients come from {join_words(names)}: an "
-        "attack, a broken teacher, or one that knows other labels than most.",
+    text = (
+        f"The predictions of {join_words(names)} disagree with those of the other clients. "
+        "Possible causes are poisoning, a faulty teacher or strongly non-IID data."
     )
+    return (Notice(text, code="outlier_clients", clients=list(flagged)),)
 
 
 def print_results(config_folder: Path) -> None:
-    """Print references, then methods, one row each, over the finished seeds of a configuration.
+    """Print the metrics of a run's baselines and methods, followed by notes and warnings.
 
-    Mean ± half width of the 95 % interval over seeds; "acc gap" is what a student loses
-    against the ensemble that taught it. The last column is the paired difference from the baseline,
-    colored where its interval excludes zero. Clients whose answers stand alone are named below.
+    Values are the mean ± half-width of the 95 % confidence interval over completed seeds. "acc gap"
+    is the accuracy of the teacher ensemble minus that of the student. The last column is the paired
+    difference from the baseline method, colored if its interval excludes zero.
     """
     results = load_results(config_folder)
     summary = summarize(results)
     rows = (*summary.select_baselines(MAX_TEACHERS), *summary.methods_in_order)
-    header = table_header(summary)
+    primary = METRIC_SPECS[summary.primary_metric].short_name
+    difference = f"Δ{primary} vs {shorten(summary.baseline, _MAX_BASELINE_LENGTH)}"
+    header = ["", *(METRIC_SPECS[m].short_name for m in _COLUMNS), difference]
     essential = [1 + _COLUMNS.index(m) for m in ("accuracy", summary.primary_metric)]
     cells = [_cells(row, summary) for row in rows]
     if not print_table(header, cells, essential=[*essential, len(header) - 1]):
-        print_text("All measures are in the report, and here on a wider terminal.")
-    sentences = _interval_sentence(summary), _sureness_sentence(summary), describe_outliers(results)
-    for sentence in chain.from_iterable(sentences):
-        print_text(sentence)
+        print_notes("Some columns are hidden. Widen the terminal or see the HTML report.")
+    print_notes(*_interval_sentence(summary), *_calibration_warning(summary))
+    print_notes(*describe_outliers(results))
 
 
 def _interval_sentence(summary: Summary) -> tuple[str, ...]:
-    """Say how far other test rows would move the table's figures, where that is known."""
-    measure = summary.primary_metric
-    by_column = {
-        METRIC_SPECS[m].short_name: [row.metrics[m].interval for row in summary.methods]
+    """Describe the widest test-set bootstrap interval of each column, if available."""
+    metric = summary.primary_metric
+    errors = {
+        METRIC_SPECS[m].short_name: max_bootstrap_error(row.metrics[m] for row in summary.methods)
         for m in _COLUMNS
     }
-    differences = [row.paired[measure].interval for row in summary.methods if measure in row.paired]
-    by_column[f"Δ{METRIC_SPECS[measure].short_name}"] = [*differences]
-    errors = {
-        column: max(errors)
-        for column, intervals in by_column.items()
-        if (
-            errors := [
-                i.bootstrap_error
-                for i in intervals
-                if i is not None and i.bootstrap_error is not None
-            ]
-        )
-    }
-    if not errors:
+    differences = [row.paired[metric] for row in summary.methods if metric in row.paired]
+    errors[f"Δ{METRIC_SPECS[metric].short_name}"] = max_bootstrap_error(differences)
+    widths = [f"{name}{_NBSP}±{format_number(e)}" for name, e in errors.items() if e is not None]
+    if not widths:
         return ()
-    moves = join_words(f"{column} by {format_number(error)}" for column, error in errors.items())
-    seeds = "± is over seeds alone. " if len(summary.seeds) > 1 else ""
-    return (f"{seeds}Other test rows may move {moves} (95 %).",)
+    seeds = "The table shows 95% intervals over seeds. " if len(summary.seeds) > 1 else ""
+    return (f"{seeds}Test-set 95% confidence intervals: {', '.join(widths)}.",)
 
 
-def _sureness_sentence(summary: Summary) -> tuple[str, ...]:
-    """Say what helps where the probabilities of students cannot be believed."""
+def _calibration_warning(summary: Summary) -> tuple[str, ...]:
     intervals = [row.metrics["ece"].interval for row in summary.methods if not row.is_control]
-    known = [(i.mean, i.bootstrap_error or 0.0) for i in intervals if i is not None]
-    worst, error = max(known, default=(0.0, 0.0))
-    if worst - error < ECE_WARNING_THRESHOLD:  # few test rows give a large one by chance
+    eces = [(i.mean, i.bootstrap_error or 0.0) for i in intervals if i is not None]
+    worst, error = max(eces, default=(0.0, 0.0))
+    if worst - error < ECE_WARNING_THRESHOLD:  # Small test sets inflate the ECE by chance.
         return ()
-    return (
-        f"Students are right more or less often than they say, by up to {format_number(worst)} (ECE). "
-        "`fedkd calibrate` mends that with some labeled texts.",
-    )
-
-
-def table_header(summary: Summary) -> list[str]:
-    """Return the headings of the terminal's table."""
-    short = METRIC_SPECS[summary.primary_metric].short_name
-    return [
-        "",
-        *(METRIC_SPECS[m].short_name for m in _COLUMNS),
-        f"Δ{short} to {shorten(summary.baseline, _LONGEST_BASELINE)}",
-    ]
+    text = f"A student is miscalibrated (ECE {worst:.3f}). Run `fedkd calibrate` on labeled data."
+    return (Notice(text, code="miscalibrated", ece=worst),)
 
 
 def _cells(row: SummaryRow, summary: Summary) -> list[Text]:
-    measure = summary.primary_metric
-    difference = row.paired.get(measure)
+    metric = summary.primary_metric
+    difference = row.paired.get(metric)
     style = "dim" if row.is_control or row in summary.baselines else ""
-    verdict = None if difference is None else METRIC_SPECS[measure].improves(difference)
+    verdict = None if difference is None else METRIC_SPECS[metric].improves(difference)
     color = {None: style, True: "bold green", False: "bold red"}[verdict]
     change = "" if difference is None else format_interval(difference.interval, signed=True)
-    figures = [format_interval(row.metrics[m].interval) for m in _COLUMNS]
-    cells = [row.name, *(text.replace(MINUS, "-") for text in figures)]
+    values = [format_interval(row.metrics[m].interval) for m in _COLUMNS]
+    cells = [row.name, *(text.replace(MINUS, "-") for text in values)]
     return [*(Text(cell, style) for cell in cells), Text(change.replace(MINUS, "-"), color)]
 
 
 def _gap_sentence(best: SummaryRow) -> tuple[str, ...]:
-    """Say what the student loses against the ensemble that taught it, where that is known."""
     gap = best.metrics["accuracy_gap"].interval
     if gap is None:
         return ()
-    change = "loses" if gap.mean > 0 else "gains"
+    direction = "below" if gap.mean > 0 else "above"
     size = format_interval(replace(gap, mean=abs(gap.mean)))
-    return (f"Against the teachers that taught it, {best.name} {change} {size} of accuracy.",)
+    return (f"The accuracy of {best.name} is {size} {direction} that of its teacher ensemble.",)
 
 
 def _difference_sentence(
-    difference: PairedDifference, baseline: str, p_value: float, methods: int
+    difference: PairedDifference, baseline: str, p_value: float, num_tests: int
 ) -> str:
-    """Say how far the best method is from the baseline, and whether that may be chance.
-
-    Args:
-        difference: between the two.
-        baseline: its name.
-        p_value: corrected for all methods that were compared.
-        methods: how many these are.
-    """
+    """Describe a difference from the baseline and its significance given a corrected p-value."""
     interval = difference.interval
     size = format_number(abs(interval.mean))
-    way = "lower" if interval.mean < 0 else "higher"
+    direction = "lower" if interval.mean < 0 else "higher"
     if interval.bounds is None:
-        return f"That is {size} {way} than {baseline}; one seed gives no interval."
+        return f"That is {size} {direction} than {baseline}; one seed gives no confidence interval."
     count = difference.num_lower if interval.mean < 0 else difference.num_higher
     low, high = (format_number(end, signed=True) for end in interval.bounds)
-    seeds = f"95{_SPACE}% interval {low} to {high}; {way} on {count} of {interval.num_seeds} seeds"
+    seeds = f"95{_NBSP}% CI {low} to {high}; {direction} on {count} of {interval.num_seeds} seeds"
     if interval.bootstrap_error is not None:
-        seeds += f"; other test rows: ±{_SPACE}{format_number(interval.bootstrap_error)}"
-    if difference.excludes_zero and methods > 1:
-        verdict = "holds" if p_value <= 1 - CONFIDENCE_LEVEL else "may be chance"
-        corrected = (
-            f"as the largest of {methods} differences it {verdict} (Holm, p = {p_value:.2g})"
-        )
-        return f"That is {size} {way} than {baseline} ({seeds}); {corrected}."
-    if difference.excludes_zero:
-        return f"That is {size} {way} than {baseline} ({seeds})."
-    return f"These results do not tell it from {baseline}: {size} {way} ({seeds})."
+        seeds += f"; test-set CI ±{_NBSP}{format_number(interval.bootstrap_error)}"
+    text = f"That is {size} {direction} than {baseline} ({seeds})"
+    if not difference.excludes_zero:
+        return f"{text}, which is not significant."
+    if num_tests > 1:
+        verdict = "significant" if p_value <= 1 - CONFIDENCE_LEVEL else "not significant"
+        text += f", {verdict} after Holm correction for {num_tests} tests (p = {p_value:.2g})"
+    return f"{text}."
 
 
 def _accuracy_sentence(best: SummaryRow, baseline: str) -> tuple[str, ...]:
@@ -216,11 +182,11 @@ def _accuracy_sentence(best: SummaryRow, baseline: str) -> tuple[str, ...]:
 
 def _sharpness_sentence(summary: Summary, best: SummaryRow, metric: str) -> tuple[str, ...]:
     for control in find_sharpness_controls(summary):
-        share = control.recovered.get(metric)
-        if control.row.name == best.name and share is not None:
-            part = f"{100 * share:.0f}{_SPACE}%" if share > 0 else "nothing"
+        fraction = control.recovered.get(metric)
+        if control.row.name == best.name and fraction is not None:
+            part = f"{100 * fraction:.0f}{_NBSP}%" if fraction > 0 else "none"
             return (
-                "A cross-entropy student sharpened to the same entropy, which knows nothing of "
-                f"label meaning, reaches {part} of this gain.",
+                "A cross-entropy student sharpened to the same entropy achieves "
+                f"{part} of this gain without using the label geometry.",
             )
     return ()

@@ -1,1 +1,1 @@
-"""What the user wrote, validated: one table a module."""
+"""Configuration classes for scenario files, and their loading and validation."""

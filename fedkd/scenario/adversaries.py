@@ -1,67 +1,57 @@
-"""The scenario's ``[[adversary]]`` tables: clients that answer wrongly on purpose."""
+"""The ``[[adversary]]`` tables: simulated Byzantine clients that poison their predictions."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field
 
-from fedkd.errors import ScenarioError, expected, one_of
-from fedkd.scenario.base import BaseConfig, ClientKeys
+from fedkd.errors import ScenarioError
+from fedkd.scenario.base import BaseConfig, ClientKeys, unknown_client_error
 
 AttackKind = Literal["flip", "constant", "least-likely", "farthest", "noise", "collude"]
 
 
 class AttackConfig(BaseConfig):
-    """What a client answers in place of its teacher's probabilities."""
+    """A poisoning attack that replaces a client's predictions."""
 
     kind: AttackKind = Field(
-        description="the teacher's probabilities with the label list turned round (flip); or all "
-        "probability on the first label (constant), on the label that the teacher finds least "
-        "likely, on the one farthest from its favourite in the ground cost (farthest), or on one "
-        "that all such clients agree on (collude); or a random distribution (noise)"
+        description="Poisoning attack: reverse the class order (flip), send a random distribution "
+        "(noise), or put all probability on the first class (constant), the least likely class "
+        "(least-likely), the class farthest from the prediction in ground cost (farthest) or a "
+        "class shared by all attackers (collude)."
     )
     fraction: Annotated[float, Field(gt=0, le=1)] = Field(
-        1.0, description="share of the public rows that are answered so, drawn at random"
+        1.0, description="Fraction of predictions to poison, chosen at random."
     )
 
 
 class AdversaryConfig(AttackConfig):
-    """Clients that attack the student through their answers."""
+    """A poisoning attack and the clients that carry it out."""
 
-    clients: ClientKeys = Field(description="names of clients, or numbers from 0")
-
-    @field_validator("clients")
-    @classmethod
-    def _check_clients(cls, clients: ClientKeys) -> ClientKeys:
-        if not clients:
-            raise ValueError(expected("clients", [], "name somebody", "clients = [0]"))
-        return clients
+    clients: ClientKeys = Field(min_length=1, description="Attacking clients, by name or index.")
 
 
 def attacks_by_client(
     adversaries: Sequence[AdversaryConfig], names: Sequence[str]
 ) -> dict[str, AttackConfig]:
-    """Return the attack of each client that is an adversary, by its name.
+    """Map each adversarial client's name to its attack, given all client names in order.
 
-    Args:
-        adversaries: the scenario's tables.
-        names: of all clients, in order.
     Raises:
-        ScenarioError: a table names a client that is not there, or one that another table named.
+        ScenarioError: If a client is unknown or listed more than once.
     """
     attacks: dict[str, AttackConfig] = {}
-    for number, adversary in enumerate(adversaries):
+    for index, adversary in enumerate(adversaries):
         for client in adversary.clients:
-            is_number = isinstance(client, int) and 0 <= client < len(names)
-            name = names[int(client)] if is_number else str(client)
-            if name not in names or name in attacks:
-                relation = "name a client of this scenario"
-                remedy = f"{one_of(str(client), names)}, or a number from 0 to {len(names) - 1}"
-                if name in attacks:
-                    relation, remedy = "be named once", "one attack a client"
-                key = f"adversary.{number}.clients"
-                raise ScenarioError(expected(key, client, relation, remedy))
+            is_index = isinstance(client, int) and 0 <= client < len(names)
+            name = names[int(client)] if is_index else str(client)
+            key = f"adversary.{index}.clients"
+            if name in attacks:
+                raise ScenarioError(
+                    "Client $value in $key already has an attack.", key=key, value=client
+                )
+            if name not in names:
+                raise unknown_client_error(key, client, names)
             attacks[name] = AttackConfig(kind=adversary.kind, fraction=adversary.fraction)
     return attacks

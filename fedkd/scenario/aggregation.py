@@ -1,4 +1,4 @@
-"""The scenario's ``[aggregation]`` table: how the teachers' answers are combined into targets."""
+"""The ``[aggregation]`` table: combining teacher predictions into distillation targets."""
 
 from __future__ import annotations
 
@@ -12,37 +12,36 @@ RobustRule = Literal["none", "median", "trimmed-mean", "geometric-median", "expg
 
 
 class AggregationConfig(BaseConfig):
-    """What the server does with the teachers' answers before a method sees them.
+    """Server-side correction and weighting of teacher predictions before distillation.
 
-    A ``[[method]]`` may differ from the scenario with a table ``aggregation`` of its own, so that
-    students of corrected and of uncorrected answers stand side by side.
+    A ``[[method]]`` can override these settings in a nested ``aggregation`` table.
     """
 
     prior_correction: Literal["none", "mean-prediction", "bias"] = Field(
         "mean-prediction",
-        description="divide each teacher's answers by what it answers anyway: its mean answer on "
-        "the transfer set, or its answer to random text (bias)",
+        description="Divide each teacher's predictions by its class prior, estimated on the "
+        "transfer set (mean-prediction) or on random text (bias).",
     )
     prior_strength: Annotated[float, Field(ge=0, le=1)] | Literal["tuned"] = Field(
         "tuned",
-        description="power of that prior from 0 (no correction) to 1 (all of it), or 'tuned': as "
-        "large as costs next to no accuracy, judged without labels",
+        description="Exponent of the prior correction, from 0 (none) to 1 (full). 'tuned' picks "
+        "the largest value with negligible accuracy loss, estimated without labels.",
     )
     abstain: Literal["none", "density-ratio"] = Field(
-        "none", description="a client counts on a row as far as the row looks like its own ones"
+        "none",
+        description="With density-ratio, down-weight teachers on out-of-distribution samples.",
     )
     robust: RobustRule = Field(
         "none",
-        description="keeps few bad teachers from doing harm: a median or the mean without the "
-        "extremes in place of the weighted mean; less weight for teachers far from the others "
-        "(expguard); or none for those that agree with nobody (agreement)",
+        description="Byzantine-robust aggregation rule. The medians and trimmed-mean replace the "
+        "weighted mean, expguard down-weights teachers far from the others, and agreement excludes "
+        "teachers that agree with no others.",
     )
     max_client_weight: Annotated[float, Field(gt=0, le=1)] = Field(
-        1.0,
-        description="largest share that a client may weigh by its size; others get the excess",
+        1.0, description="Cap on a client's size-based weight. The excess goes to other clients."
     )
 
     def for_method(self, aggregation: AggregationConfig | None) -> AggregationConfig:
-        """Return these settings with what a method sets differently."""
+        """Return these settings with a method's overrides applied."""
         changes = {} if aggregation is None else aggregation.model_dump(exclude_unset=True)
         return AggregationConfig(**(self.model_dump() | changes))

@@ -1,68 +1,60 @@
-"""What the tables of a scenario are built of: their bases, their numbers, and overrides."""
+"""Base classes, constrained types and per-client overrides for configuration tables."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, get_args
 
-from pydantic import (
-    BaseModel,
-    ConfigDict,
-    Field,
-    StrictInt,
-    ValidationInfo,
-    field_validator,
-)
+from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationInfo, field_validator
 
 from fedkd._utils.files import MAX_NAME_LENGTH
-from fedkd.errors import expected
+from fedkd.errors import ScenarioError, closest
 from fedkd.validation import NAME_PATTERN
 
 PositiveInt = Annotated[int, Field(ge=1)]
 PositiveFloat = Annotated[float, Field(gt=0)]
 FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
-ClientKeys = tuple[StrictInt | str, ...]  # numbers or names of clients
+ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
 
 
 class BaseConfig(BaseModel):
-    """Values that refuse unknown keys and never change after they were read."""
+    """Immutable configuration that rejects unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
 
     @field_validator("*", mode="before")
     @classmethod
-    def _refuse_flags(cls, value: Any, info: ValidationInfo) -> Any:
-        """Refuse true and false where no flag is meant: pydantic would read 1 and 0."""
+    def _reject_booleans(cls, value: Any, info: ValidationInfo) -> Any:
+        """Reject booleans in non-boolean fields, which pydantic would coerce to 1 and 0."""
         kind = cls.model_fields[str(info.field_name)].annotation
         items = value if isinstance(value, list | tuple) else (value,)
         if any(isinstance(item, bool) for item in items) and bool not in (kind, *get_args(kind)):
-            relation, remedy = "be neither true nor false", "a number, or a text in quotes"
-            raise ValueError(expected(str(info.field_name), value, relation, remedy))
+            message = "$key does not accept true or false. Use a number or a quoted string."
+            raise ScenarioError(message, key=info.field_name, value=value, code="invalid_value")
         return value
 
 
 class OverrideConfig(BaseModel):
-    """Settings that replace the common ones for some clients."""
+    """Settings that override the shared ones for specific clients."""
 
-    clients: ClientKeys = Field(min_length=1, description="names of clients, or numbers from 0")
+    clients: ClientKeys = Field(min_length=1, description="Target clients, by name or index.")
 
     def applies_to(self, index: int, name: str) -> bool:
-        """Return whether a client is among those that differ."""
+        """Return whether this override lists the client, by index or by name."""
         return index in self.clients or name in self.clients
+
+
+def unknown_client_error(key: str, client: int | str, names: Sequence[str]) -> ScenarioError:
+    """Build the error for a client name or index that is not in the scenario."""
+    message = f"Unknown client $value in $key. The {len(names)} clients are: {', '.join(names)}."
+    return ScenarioError(message, key=key, value=client, suggestion=closest(str(client), names))
 
 
 def apply_overrides(
     settings: Mapping[str, Any], overrides: Iterable[OverrideConfig], index: int, name: str
 ) -> dict[str, Any]:
-    """Return the settings of one client.
-
-    Args:
-        settings: those that all clients share.
-        overrides: replace some of them for some clients; the last one wins.
-        index: the client's number, from 0.
-        name: the client's name.
-    """
+    """Merge the shared settings with the overrides for one client. Later overrides win."""
     values = dict(settings)
     for override in overrides:
         if override.applies_to(index, name):
@@ -77,19 +69,19 @@ def client_key_path(
     keys: Sequence[str],
     client: tuple[int, str],
 ) -> str:
-    """Return the path of a key as it holds for one client, for errors that have to name its table.
+    """Return the full path of the key that takes effect for a client, for error messages.
 
     Args:
-        path: of the table that all clients share.
-        common: that table.
-        overrides: those that replace some of it for some clients.
-        keys: the key, then others beside which it would have to be given where it is absent.
-        client: its number, from 0, and name.
+        path: Key path of the shared table, such as "teacher".
+        common: The shared table.
+        overrides: Its per-client overrides.
+        keys: The key, followed by related keys that identify the table if it is not set.
+        client: The client's index and name.
     """
     tables = [(path, common)]
-    for number, override in enumerate(overrides):
+    for index, override in enumerate(overrides):
         if override.applies_to(*client):
-            tables.append((f"{path}.override.{number}", override))
+            tables.append((f"{path}.override.{index}", override))
     for key in keys:
         for table, settings in reversed(tables):
             if getattr(settings, key, None) is not None:
@@ -98,9 +90,6 @@ def client_key_path(
 
 
 class ExtensibleConfig(BaseModel):
-    """A table that names a class and holds its settings; that class validates them.
-
-    So whoever adds a method, a mechanism or a kind of model changes no other file.
-    """
+    """A table that names a method, mechanism or model, whose class validates the other keys."""
 
     model_config = ConfigDict(extra="allow", frozen=True)

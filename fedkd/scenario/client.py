@@ -1,4 +1,4 @@
-"""``client.toml``: what the operator of one client on real machines decides."""
+"""The ``client.toml`` file, in which an operator configures one client of a deployment."""
 
 from __future__ import annotations
 
@@ -19,40 +19,38 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class ClientDataConfig(BaseConfig):
-    """Where a client's private rows lie; paths are relative to the client's folder."""
+    """A client's private data files. Paths are relative to the client directory."""
 
-    path: str = Field("", description="csv, jsonl or parquet file with the private rows")
+    path: str = Field("", description="CSV, JSON Lines or Parquet file with the training data.")
     text_column: str = "text"
     label_column: str = "label"
-    test: str | None = Field(None, description="file with rows that only measure the teacher")
-    delimiter: str | None = Field(None, description="what separates the columns of a csv file")
+    test: str | None = Field(None, description="File with the client's local test set.")
+    delimiter: str | None = Field(None, description="CSV delimiter. Detected by default.")
     on_bad_rows: Literal["error", "drop"] = Field(
-        "error", description="rows without text or label are an error, or dropped and counted"
+        "error", description="Whether rows without a text or label raise an error or are dropped."
     )
-    dialogue_column: str = Field("dialogue_id", description="column that names a dialogue")
-    turn_column: str = Field("utterance_id", description="column of the number in a dialogue")
+    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
+    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
 
 class ClientSettings(BaseConfig):
-    """One client of a deployment."""
+    """Configuration of one client in a deployment."""
 
     name: ClientName
-    server: str = Field(description="HOST:PORT")
-    flower: str | None = Field(None, description="release of Flower that all machines need")
+    server: str = Field(description="Address of the server, as HOST:PORT.")
+    flower: str | None = Field(None, description="Flower version required on all machines.")
     data: ClientDataConfig = ClientDataConfig()
     teacher: ModelSpec = ModelSpec()
-    topics: TopicModelConfig | None = Field(
-        None, description="topic model, in place of the teacher"
+    topics: TopicModelConfig | None = Field(None, description="Topic model to use as the teacher.")
+    plugins: tuple[str, ...] = Field(
+        (), description="Python files with custom models or mechanisms."
     )
-    plugins: tuple[str, ...] = Field((), description="Python files with models and mechanisms")
-    adversary: AttackConfig | None = Field(
-        None, description="answers wrongly on purpose, for exercises"
-    )
+    adversary: AttackConfig | None = Field(None, description="Poisoning attack, for testing only.")
 
 
 @dataclass(frozen=True)
 class PrivateFile:
-    """A file of private rows: what ``client.toml`` calls it and says of it, and where it lies."""
+    """A private data file: its key and path in ``client.toml``, and its resolved path."""
 
     key: str
     raw_path: str

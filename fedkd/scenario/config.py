@@ -1,4 +1,4 @@
-"""The scenario: one TOML file as frozen, validated values."""
+"""The :class:`Scenario` configuration class and its main tables."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
-from fedkd.errors import ScenarioError, expected, one_of
+from fedkd.errors import ScenarioError
 from fedkd.registry import plugin_hash
 from fedkd.scenario.adversaries import AdversaryConfig
 from fedkd.scenario.aggregation import AggregationConfig
@@ -21,6 +21,7 @@ from fedkd.scenario.base import (
     PositiveFloat,
     PositiveInt,
     apply_overrides,
+    unknown_client_error,
 )
 from fedkd.scenario.config_hash import config_hash, with_defaults
 from fedkd.scenario.faults import FaultsConfig
@@ -38,117 +39,117 @@ LabelName = Annotated[str, Field(coerce_numbers_to_str=True, min_length=1)]
 
 
 class TransferConfig(BaseConfig):
-    """Where the public, unlabeled transfer set comes from."""
+    """The public, unlabeled transfer set on which teachers are queried."""
 
-    from_: str = Field("train", alias="from", description="split of data.source to draw rows from")
+    from_: str = Field("train", alias="from", description="Split that supplies the transfer set.")
     source: str | None = Field(
-        None, description="another source, whose training split is used instead of `from`"
+        None, description="Separate dataset whose training split supplies the transfer set."
     )
     max_samples: PositiveInt | None = Field(
-        None, description="number of rows at most; all of them when absent"
+        None, description="Maximum size of the transfer set. Unlimited by default."
     )
     delivery: Literal["local", "server"] = Field(
-        "local", description="clients have the set on their disks, or the server sends it in blocks"
+        "local",
+        description="Whether clients read the transfer set locally or get it from the server.",
     )
 
 
 class DataConfig(BaseConfig):
-    """The texts and labels that clients are given, and the public texts."""
+    """The dataset that supplies the private, transfer and test samples."""
 
     source: str | tuple[str, ...] | dict[str, str] = Field(
-        description="name of a known data set such as 'generated:moods'; a file or folder; "
-        "'hub:owner/name@revision'; a list of these; or a table of files by split"
+        description="Dataset to load: a built-in name such as 'generated:moods', a file or "
+        "directory, 'hub:owner/name@revision', a list of these, or a table of files by split."
     )
-    text_column: str = Field("text", description="column that holds the texts")
-    label_column: str = Field("label", description="column that holds the labels")
+    text_column: str = Field("text", description="Name of the text column.")
+    label_column: str = Field("label", description="Name of the label column.")
     domain_column: str | None = Field(
-        None, description="column that holds a row's domain; 'source' takes the name of its source"
+        None,
+        description="Column that assigns each sample to a domain, such as a site, for partitioning "
+        "by domain. 'source' uses the name of the sample's dataset.",
     )
     transfer: TransferConfig = TransferConfig()
     test_size: Fraction = Field(
-        0.2, description="share of the training rows held out for testing if there is no test split"
+        0.2, description="Fraction of the training data held out if there is no test split."
     )
     max_samples: PositiveInt | None = Field(
-        None, description="number of training rows at most, drawn by seed; all when absent"
+        None, description="Randomly subsample the training set to this size. Unlimited by default."
     )
     delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
-        None,
-        description="what separates the columns of a csv file; found by the header when absent",
+        None, description="CSV delimiter. Detected from the header by default."
     )
     on_bad_rows: Literal["error", "drop"] = Field(
         "error",
-        description="rows without a text or label, or that cannot be read, are an error, or are "
-        "dropped and counted",
+        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
     )
     context_turns: Annotated[int, Field(ge=0)] = Field(
-        0, description="utterances that are read behind each, the last ones before it first"
+        0, description="Number of previous dialogue turns appended to each text, most recent first."
     )
-    dialogue_column: str = Field(
-        "dialogue_id", description="column that names a dialogue (context)"
-    )
-    turn_column: str = Field(
-        "utterance_id", description="column of the number in a dialogue (context)"
-    )
+    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
+    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
     @model_validator(mode="after")
     def _check_context(self) -> Self:
         if self.context_turns and self.transfer.source is None and self.transfer.from_ == "train":
-            relation = (
-                "be 0 where transfer rows are drawn from private dialogues, and would tell them"
+            message = (
+                "$key would leak private dialogue turns into a transfer set drawn from 'train'."
             )
-            remedy = "transfer = { from = 'validation' }, or another source"
-            raise ValueError(expected("context_turns", self.context_turns, relation, remedy))
+            hint = "Set `data.transfer.from = 'validation'`, or use `data.transfer.source`."
+            raise ScenarioError(message, key="context_turns", value=self.context_turns, hint=hint)
         return self
 
 
 class LabelsConfig(BaseConfig):
-    """Which labels there are, and what it costs to take one for another (the ground cost)."""
+    """The classes, and the ground cost of confusing one class with another."""
 
     geometry: Geometry = Field(
         "onehot",
-        description="where the cost comes from: all mistakes cost the same (onehot), the distance "
-        "of values (ordinal), of coordinates, of values and label identity (hybrid), of the label "
-        "names' embeddings, or a matrix",
+        description="Ground cost between classes: equal for all errors (onehot), a custom matrix, "
+        "or the distance between `values` (ordinal), `coordinates`, `values` combined with class "
+        "identity (hybrid) or class name embeddings (embedding).",
     )
     values: dict[str, float] | tuple[float, ...] | None = Field(
         None,
-        description="position of each label on a line, by name (ordinal, hybrid); or a list, where "
-        "labels are numbers or `keep` gives their order",
+        description="Numeric value of each class by name, for the ordinal and hybrid geometries. A "
+        "list is allowed if the labels are numeric or `keep` defines their order.",
     )
     coordinates: dict[str, tuple[float, ...]] | tuple[tuple[float, ...], ...] | None = Field(
-        None, description="a point for each label, by name or in the order of the labels"
+        None,
+        description="Coordinates of each class for the ground cost, by name or in class order.",
     )
     matrix: str | None = Field(
         None,
-        description="csv or npy file with a cost for every two labels (matrix), in their order, "
-        "or with their names before the lines and above the columns",
+        description="CSV or npy file with the class-by-class ground cost for the matrix geometry, "
+        "either in class order or with class names as row and column headers.",
     )
     encoder: str | None = Field(
-        None, description="sentence encoder that embeds the label names (embedding)"
+        None, description="Sentence encoder that embeds the class names for the embedding geometry."
     )
-    power: PositiveFloat = Field(1.0, description="the cost is the distance to this power")
-    normalize: bool = Field(True, description="divide the cost by its largest entry")
+    power: PositiveFloat = Field(1.0, description="Exponent of the distance in the ground cost.")
+    normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")
     keep: tuple[LabelName, ...] | None = Field(
-        None, description="names of the labels that are used; rows with others are dropped"
+        None, description="Classes to use, in order. Samples of other classes are dropped."
     )
     rename: dict[str, LabelName] = Field(
-        {}, description="new names by old ones; equal new names merge"
+        {},
+        description="Mapping from old to new class names. Classes given the same name are merged.",
     )
 
 
 class PartitionConfig(BaseConfig):
-    """How the private rows are dealt to the clients."""
+    """The IID or non-IID partitioning of the private data across clients."""
 
     by: Literal["domain", "iid", "dirichlet", "shards", "quantity"] = Field(
         "iid",
-        description="a client for each domain; alike at random (iid); label shares drawn from a "
-        "Dirichlet distribution; few labels each (shards); sizes in proportion 1:2:3… (quantity)",
+        description="Partitioning scheme: one client per domain, IID, Dirichlet label skew, a few "
+        "classes per client (shards), or dataset sizes in the ratio 1:2:3:... (quantity).",
     )
-    alpha: float | None = Field(
-        None, description="concentration of the Dirichlet distribution; smaller is more skewed"
+    alpha: PositiveFloat | None = Field(
+        None,
+        description="Concentration of the Dirichlet partition. Smaller values are more non-IID.",
     )
     shards_per_client: PositiveInt = Field(
-        2, description="pieces of the rows sorted by label that each client gets (shards)"
+        2, description="Number of label-sorted shards that each client gets with `by = 'shards'`."
     )
 
     @model_validator(mode="after")
@@ -164,206 +165,203 @@ class PartitionConfig(BaseConfig):
             raise ScenarioError(
                 "$key only applies to `by = 'dirichlet'`.", key="alpha", value=self.alpha
             )
-        if self.alpha is not None and not self.alpha > 0:
-            raise ValueError(expected("alpha", self.alpha, "be > 0", "alpha = 0.5"))
         return self
 
 
 class ClientsConfig(BaseConfig):
-    """The clients, each with private rows and a teacher of its own."""
+    """The clients, each of which has private data and a teacher model."""
 
-    count: PositiveInt = Field(description="number of clients")
+    count: PositiveInt = Field(description="Number of clients.")
     partition: PartitionConfig = PartitionConfig()
     quorum: PositiveInt | None = Field(
-        None, description="number of clients that must answer for the run to go on; all when absent"
+        None,
+        description="Number of clients that must reply for the run to continue. Defaults to all.",
     )
     names: tuple[str, ...] | None = Field(
-        None, description="domains that take part, if not all of them (partition by domain)"
+        None, description="Domains to use as clients when partitioning by domain. Defaults to all."
     )
     evaluate_student: bool = Field(
         False,
-        description="the first method's student goes down to the clients, which measure it on test "
-        "rows of their own",
+        description="Send the first method's student to the clients for federated evaluation.",
     )
 
     @model_validator(mode="after")
     def _check_quorum_and_names(self) -> Self:
         if self.quorum is not None and self.quorum > self.count:
-            raise ValueError(
-                expected("quorum", self.quorum, f"be at most count={self.count}", "a smaller one")
-            )
+            message = f"$key is $value, but there are only {self.count} clients."
+            raise ScenarioError(message, key="quorum", value=self.quorum)
         if self.names is not None:
             if self.partition.by != "domain":
                 raise ScenarioError("$key only applies to a partition by domain.", key="names")
             if len(set(self.names)) != len(self.names) or len(self.names) != self.count:
-                raise ValueError(
-                    expected(
-                        "names",
-                        list(self.names),
-                        f"hold count={self.count} different names",
-                        f"count = {len(set(self.names))}",
-                    )
+                message = (
+                    f"$key must list {self.count} distinct names to match `count`, got $value."
                 )
+                raise ScenarioError(message, key="names", value=list(self.names))
         return self
 
 
 class BaseModelSpec(ExtensibleConfig):
-    """Settings of a model, as written; ``fedkd.models`` validates them."""
+    """Raw model settings, which ``fedkd.models`` validates later."""
 
-    model: str | None = Field(None, description="another kind of model")
+    model: str | None = Field(None, description="Model type. Inherited if not set.")
 
     @property
     def settings(self) -> dict[str, Any]:
-        """Settings and kind, as ``client.json`` and ``client.toml`` hold them."""
+        """The model type and settings, as stored in ``client.json`` and ``client.toml``."""
         kind = {} if self.model is None else {"model": self.model}
         return {**(self.model_extra or {}), **kind}
 
 
 class ModelSpec(BaseModelSpec):
-    """A teacher or a student."""
+    """The type and hyperparameters of a teacher or student model."""
 
-    model: str = Field("bow", description="kind of model; the keys of each are listed below")
+    model: str = Field("bow", description="Model type, which determines the other valid keys.")
 
 
 class TeacherOverride(OverrideConfig, BaseModelSpec):
-    """Other settings for the teachers of some clients."""
+    """Teacher settings that apply only to specific clients."""
 
 
 class TeacherSpec(ModelSpec):
-    """The clients' teachers, which are alike but for overrides."""
+    """The teacher model of every client, unless overridden."""
 
     override: tuple[TeacherOverride, ...] = ()
 
     def for_client(self, index: int, name: str) -> ModelSpec:
         """Return the settings of one client's teacher."""
-        return ModelSpec(**apply_overrides(self.settings, self.override, index, name))
+        settings = self.settings
+        for override in self.override:
+            # A transformer's hidden size is unrelated to that of a small classification head.
+            models = {settings["model"], override.model}
+            switches = "transformer" in models and models & {"bow", "encoder", "static"}
+            if switches and override.applies_to(index, name):
+                settings.pop("hidden_size", None)
+            settings = apply_overrides(settings, [override], index, name)
+        return ModelSpec(**settings)
 
 
 class MethodSpec(ExtensibleConfig):
-    """A distillation method; each [[method]] trains a student of its own."""
+    """A distillation method. Each [[method]] table trains a separate student."""
 
-    name: str = Field(description="name of the method; the keys of each are listed below")
+    name: str = Field(description="Distillation method, which determines the other valid keys.")
 
 
 class ReleaseConfig(BaseConfig):
-    """How a client's answers are stored when they leave it."""
+    """The encoding of the predictions that clients send, and teacher bias estimation."""
 
     encoding: Encoding = Field(
         "float16",
-        description="number format of probabilities; uint8 rounds them to bytes, top-k keeps the "
-        "largest of a row",
+        description="Wire format of the predicted probabilities. uint8 quantizes them to one byte, "
+        "and top-k sends only the `top_k` largest per sample.",
     )
-    top_k: PositiveInt = Field(8, description="labels of a row that are kept (top-k)")
+    top_k: PositiveInt = Field(8, description="Classes sent per sample with the top-k encoding.")
     num_bias_inputs: PositiveInt = Field(
-        2000, description="random texts that measure a teacher's bias (method weights = 'bias')"
+        2000, description="Number of random texts used to estimate a teacher's class bias."
     )
     bias_estimator: Literal["mean", "argmax"] = Field(
         "mean",
-        description="a teacher's bias is its mean probabilities, or how often each label comes "
-        "first, as in the code of KNOT",
+        description="Estimate a teacher's class bias from its mean probabilities on random text "
+        "(mean) or from its predicted class frequencies, as in KNOT's code (argmax).",
     )
 
 
 class ResourcesConfig(BaseConfig):
-    """What a client may use while it works (backend 'ray')."""
+    """Compute resources per client for the Ray backend."""
 
-    num_cpus: PositiveFloat = Field(
-        1.0, description="cores for a client; 0.5 puts two clients on a core"
-    )
+    num_cpus: PositiveFloat = Field(1.0, description="CPU cores per client; may be fractional.")
     num_gpus: Annotated[float, Field(ge=0)] = Field(
-        0.0, description="GPUs for a client; 0.25 puts four clients on a GPU"
+        0.0, description="GPUs per client. For example, 0.25 puts four clients on one GPU."
     )
-    memory_gb: PositiveFloat | None = Field(None, description="memory for a client, in GB")
+    memory_gb: PositiveFloat | None = Field(None, description="Memory per client, in GB.")
     address: str | None = Field(
-        None, description="host:port of a running Ray cluster; this machine when absent"
+        None, description="HOST:PORT of a running Ray cluster. By default, Ray starts locally."
     )
 
 
 class ExecutionConfig(BaseConfig):
-    """Where and how the scenario runs."""
+    """Execution settings: backend, output directory, retries and parallelism."""
 
     backend: Backend = Field(
         "inline",
-        description="all clients in this process; in Flower's simulation on Ray; on real machines",
+        description="Run the clients in this process (inline), in Flower's Ray simulation (ray) or "
+        "in a deployment (remote).",
     )
-    output_dir: str = Field("runs", description="folder for results, from the current directory")
-    chunk_size: PositiveInt = Field(
-        4096, description="rows that a client is asked for in one request"
-    )
+    output_dir: str = Field("runs", description="Directory in which to write the results.")
+    chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
-        1, description="how often a request that failed is made again"
+        1, description="Maximum number of retries for a failed request to a client."
     )
     backoff: Annotated[float, Field(ge=0)] = Field(
-        0.2, description="seconds before the first repetition; doubled before each further one"
+        0.2, description="Delay before the first retry, in seconds. It doubles with each retry."
     )
-    timeout: PositiveFloat = Field(600.0, description="seconds that a request may take")
+    timeout: PositiveFloat = Field(600.0, description="Timeout of a client request, in seconds.")
     baselines: bool = Field(
         True,
-        description="measure what students are compared with: every teacher on the test set, and "
-        "students on true labels; off saves most of the time with thousands of clients",
+        description="Evaluate baselines: each teacher on the test set, and students trained on "
+        "true labels. With thousands of clients, these take most of the run time.",
     )
     num_workers: PositiveInt = Field(
         1,
-        description="processes that train clients and students side by side (backend inline); "
-        "results are the same for any number",
+        description="Number of processes that train teachers and students in parallel with the "
+        "inline backend. It does not affect the results.",
     )
     resources: ResourcesConfig = ResourcesConfig()
 
     @model_validator(mode="after")
     def _check_workers(self) -> Self:
         if self.num_workers > 1 and self.backend != "inline":
-            relation = f"be 1 for backend = {self.backend!r}, which places clients itself"
-            raise ValueError(expected("num_workers", self.num_workers, relation, "run.resources"))
+            message = f"$key must be 1 for the {self.backend!r} backend, got $value."
+            hint = "On Ray, control parallelism with `run.resources`."
+            raise ScenarioError(message, key="num_workers", value=self.num_workers, hint=hint)
         return self
 
 
 class Scenario(BaseConfig):
-    """One scenario file."""
+    """The validated configuration of a federated distillation experiment."""
 
-    name: FolderName = Field(description="name of the scenario and of its folder of results")
+    name: FolderName = Field(description="Name of the scenario and of its results directory.")
     seeds: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] = Field(
-        (0,), description="random seeds; the whole scenario runs once for each"
+        (0,), description="Random seeds. The scenario runs once per seed."
     )
     data: DataConfig
     labels: LabelsConfig = LabelsConfig()
     clients: ClientsConfig
     teacher: TeacherSpec = TeacherSpec()
-    student: ModelSpec = Field(ModelSpec(), description="The model that all teachers teach.")
+    student: ModelSpec = Field(ModelSpec(), description="The model distilled from the teachers.")
     server: ServerConfig | None = Field(
-        None, description="Labeled rows that the server has of its own, and what they are for."
+        None, description="Labeled data on the server, and the server model trained on it."
     )
     rounds: RoundsConfig | None = Field(
-        None, description="With this table, clients learn from each other's answers, in rounds."
+        None,
+        description="Multi-round co-distillation. Without this table, distillation is one-shot.",
     )
     topics: TopicsConfig | None = Field(
-        None, description="With this table, clients and student have topic models, not classifiers."
+        None, description="Distill topic models instead of classifiers."
     )
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
     plugins: tuple[str, ...] = Field(
-        (),
-        description="Python files with methods, privacy mechanisms and models of your own; in "
-        "simulations only",
+        (), description="Python files with custom methods, mechanisms or models (simulation only)."
     )
     aggregation: AggregationConfig = Field(
-        AggregationConfig(), description="How the teachers' answers become the students' targets."
+        AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
     )
     release: ReleaseConfig = ReleaseConfig()
     run: ExecutionConfig = ExecutionConfig()
     privacy: PrivacyConfig | None = Field(
-        None, description="What may leave the clients, and how it is protected."
+        None,
+        description="Differential privacy, secure aggregation and limits on what clients send.",
     )
     faults: FaultsConfig = FaultsConfig()
     adversary: tuple[AdversaryConfig, ...] = Field(
-        (), description="Clients that answer wrongly on purpose; in simulations only."
+        (), description="Byzantine clients that poison their predictions (simulation only)."
     )
-    sweep: SweepConfig | None = Field(
-        None, description="Settings that `fedkd sweep` tries one after the other, or side by side."
-    )
+    sweep: SweepConfig | None = Field(None, description="Hyperparameter search for `fedkd sweep`.")
 
     @model_validator(mode="after")
     def _check_seeds(self) -> Self:
         if len(set(self.seeds)) != len(self.seeds):
-            raise ValueError(expected("seeds", list(self.seeds), "differ", "dropping the repeats"))
+            raise ScenarioError("$key has duplicates: $value.", key="seeds", value=list(self.seeds))
         return self
 
     @model_validator(mode="after")
@@ -373,7 +371,7 @@ class Scenario(BaseConfig):
                 "A partition by domain requires $key.",
                 key="data.domain_column",
                 code="missing_key",
-                hint="Set it to the column that holds the domain.",
+                hint="Set it to the column that assigns samples to clients.",
             )
         return self
 
@@ -381,58 +379,59 @@ class Scenario(BaseConfig):
     def _check_student(self) -> Self:
         for key in ("num_subclasses", "loss", "balance_classes"):
             if key in self.student.settings:
-                value, remedy = self.student.settings[key], f"[teacher] {key}, or the method's own"
-                raise ValueError(expected(f"student.{key}", value, "be absent", remedy))
+                message = (
+                    "$key does not apply to students. Configure it in [teacher] or [[method]]."
+                )
+                raise ScenarioError(message, key=f"student.{key}", value=self.student.settings[key])
         return self
 
     @model_validator(mode="after")
     def _check_overridden_clients(self) -> Self:
         for key, client in self._overridden_clients():
             if isinstance(client, int) and not 0 <= client < self.clients.count:
-                relation = f"be below clients.count={self.clients.count}"
-                raise ValueError(expected(key, client, relation, "a client number from 0"))
+                message = f"Client index $value in $key must be 0 to {self.clients.count - 1}."
+                raise ScenarioError(message, key=key, value=client)
         return self
 
     @model_validator(mode="after")
     def _check_faults(self) -> Self:
         faults, count = self.faults, self.clients.count
-        spared = 0 if faults.clients is None else count - len(set(faults.clients))
-        if faults.always_fails and spared < (self.clients.quorum or count):
-            relation = f"leave clients.quorum={self.clients.quorum or count} clients a whole reply"
-            raise ValueError(expected("faults.rate", faults.rate, relation, "rate = 0.2"))
+        num_healthy = 0 if faults.clients is None else count - len(set(faults.clients))
+        if faults.always_fails and num_healthy < (self.clients.quorum or count):
+            message = "$key is $value, so too few clients can ever reply to reach `clients.quorum`."
+            raise ScenarioError(message, key="faults.rate", value=faults.rate, hint="Try 0.2.")
         return self
 
     def check_clients(self, names: Sequence[str]) -> None:
-        """Raise :class:`ScenarioError` for tables about a client that is none of ``names``.
+        """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.
 
-        They would hold for nobody, and the client that was meant would stay unprotected.
+        Otherwise a typo in a privacy override would silently leave the client unprotected.
         """
         for key, client in self._overridden_clients():
             if isinstance(client, str) and client not in names:
-                relation = "name a client of this scenario"
-                raise ScenarioError(expected(key, client, relation, one_of(client, names)))
+                raise unknown_client_error(key, client, names)
 
     def _overridden_clients(self) -> Iterator[tuple[str, int | str]]:
-        """Yield every client that differs from the others, with the key that names it."""
+        """Yield (key path, client) for each client listed in an override or in ``[faults]``."""
         overrides: dict[str, Sequence[OverrideConfig]] = {
             "teacher.override": self.teacher.override,
             "privacy.override": self.privacy.override if self.privacy else (),
             "topics.teacher.override": self.topics.teacher.override if self.topics else (),
         }
-        for table, rows in overrides.items():
-            for number, override in enumerate(rows):
-                yield from ((f"{table}.{number}.clients", client) for client in override.clients)
+        for table, entries in overrides.items():
+            for index, override in enumerate(entries):
+                yield from ((f"{table}.{index}.clients", client) for client in override.clients)
         yield from (("faults.clients", client) for client in self.faults.clients or ())
 
     @property
     def config_hash(self) -> str:
-        """Twelve hex digits that name everything which can change a result."""
+        """A 12-digit hex hash of all settings that can affect the results."""
         return config_hash(self.resolved_config())
 
     def resolved_config(self) -> dict[str, Any]:
         """Return every setting that can change a result, defaults included, as JSON values."""
         config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
-        config["chunk_size"] = self.run.chunk_size  # noise is drawn per block
+        config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
         config["plugins"] = [plugin_hash(file) for file in self.plugins]
         privacy = config["privacy"]
         for policy in (privacy, *privacy["override"]) if privacy else ():
@@ -453,10 +452,10 @@ class Scenario(BaseConfig):
     def needs_density_ratios(self) -> bool:
         """Whether any method weights the teachers by density ratios."""
         tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
-        combinations = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
-        return any(c.abstain == "density-ratio" for c in combinations)
+        configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
+        return any(c.abstain == "density-ratio" for c in configs)
 
     def folder(self, seed: int | None = None) -> Path:
-        """Return the folder of this configuration's results, or of one seed's."""
+        """Return the results directory of this configuration, or of one of its seeds."""
         base = Path(self.run.output_dir) / self.name / self.config_hash
         return base if seed is None else base / str(seed)

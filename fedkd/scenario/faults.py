@@ -1,4 +1,4 @@
-"""The scenario's ``[faults]`` table: what clients do wrong on purpose."""
+"""The ``[faults]`` table: fault injection for simulated clients."""
 
 from __future__ import annotations
 
@@ -12,34 +12,35 @@ from fedkd.scenario.base import BaseConfig
 FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
 ]
-# Follow-up questions are left out unless they are named: most methods ask none. "bias" includes
-# the density ratios.
-_USUAL: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias", "evaluate")
+# Follow-up requests are opt-in, since most methods send none. "bias" includes density ratios.
+_DEFAULT_STAGES: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias", "evaluate")
 
 
 class FaultsConfig(BaseConfig):
-    """Faults that simulated clients commit on purpose, drawn at random."""
+    """Random faults injected into the replies of simulated clients."""
 
-    seed: Annotated[int, Field(ge=0)] = Field(0, description="another seed draws other faults")
+    seed: Annotated[int, Field(ge=0)] = Field(0, description="Random seed for fault injection.")
     rate: Annotated[float, Field(ge=0, le=1)] = Field(
-        0.0, description="share of replies that are faulty"
+        0.0, description="Probability of injecting a fault into a client's reply."
     )
     kinds: tuple[FaultKind, ...] = Field(
-        get_args(FaultKind), description="kinds of fault, equally likely"
+        get_args(FaultKind), description="Fault types to inject, sampled uniformly."
     )
     stages: tuple[FaultStage, ...] = Field(
-        _USUAL, description="kinds of request whose replies may be faulty"
+        _DEFAULT_STAGES, description="Protocol stages in which faults are injected."
     )
     clients: tuple[str, ...] | None = Field(
-        None, description="names of faulty clients; all when absent"
+        None, description="Names of the clients to inject faults into. Defaults to all."
     )
     delay: Annotated[float, Field(ge=0)] = Field(
-        0.5, description="seconds that a delayed reply waits"
+        0.5, description="Duration of an injected delay, in seconds."
     )
 
     @property
     def always_fails(self) -> bool:
-        """Whether a faulty client gives no usable reply, however often it is asked."""
+        """Whether faulty clients fail a required request no matter how often it is retried."""
         harmless = {"delay", "replay"}  # a late reply may still come in time
-        asked = {"describe", "train", "predict"}
-        return self.rate == 1 and not harmless & set(self.kinds) and bool(asked & set(self.stages))
+        required = {"describe", "train", "predict"}
+        return (
+            self.rate == 1 and not harmless & set(self.kinds) and bool(required & set(self.stages))
+        )

@@ -1,4 +1,4 @@
-"""The scenario file: reading it, laying overrides over it, and saying what is wrong with it."""
+"""Loading of scenario files, with command-line overrides and line numbers in errors."""
 
 from __future__ import annotations
 
@@ -15,57 +15,53 @@ import tomli_w
 from pydantic import BaseModel, ValidationError
 
 from fedkd._utils.files import bundled_path, suggest_path
-from fedkd.errors import FedkdError, ScenarioError, expected, one_of
+from fedkd.errors import FedkdError, ScenarioError, closest
 from fedkd.registry import load_plugins, plugin_hash
 from fedkd.scenario.config import Scenario
 from fedkd.validation import translate_errors
 
 Config = TypeVar("Config", bound=BaseModel)
-_SLIPS = {  # what is often meant where TOML finds these mistakes
-    "Invalid value": "texts in quotes, true or false in small letters, and no key for nothing",
-    "'=' after a key": '= after each key, and quotes around names such as "very good" or "schön"',
-    "for a key part": "a table in { } on one line",
-    "Invalid statement": "key = value, or # before a remark",
-    "Cannot overwrite a value": "one of the two lines with this key",
-    "Cannot declare": "one table of this name with the keys of both",
+_TOML_HINTS = {  # keyed by a fragment of tomllib's error message
+    "Invalid value": "Quote strings, write true and false in lowercase, and omit unset keys.",
+    "'=' after a key": 'Put = after each key, and quote keys such as "very good" or "schön".',
+    "for a key part": "Keep inline tables ({ ... }) on one line.",
+    "Invalid statement": "Write `key = value`, and start comments with #.",
+    "Cannot overwrite a value": "Remove the duplicate key.",
+    "Cannot declare": "Merge the tables that have this name.",
 }
 
 
 def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
-    """Read a scenario, import its plugins and lay overrides over it.
+    """Load and validate a scenario, importing its plugins.
 
     Args:
-        path: a TOML file, or the name of a scenario that comes with fedkd, such as "quickstart".
-        overrides: changes as ``fedkd run --set`` takes them, such as "seeds=[0, 1]" or
+        path: A TOML file, or the name of a bundled example such as "quickstart".
+        overrides: Overrides in the format of ``fedkd run --set``, such as "seeds=[0, 1]" or
             "method.0.weights=bias".
 
     Raises:
-        ScenarioError: it names file, key, value and remedy.
+        ScenarioError: If the file is missing, or the file or an override is invalid.
     """
     return _load(path, overrides, import_plugins=True)
 
 
 def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
-    """Read a scenario on a real machine, where no code that it names is ever imported.
+    """Load a scenario without importing any code that it names, as required in a deployment.
 
     Raises:
-        ScenarioError: also for plugins that this process, a simulation, did not import before.
+        ScenarioError: If the scenario is invalid or lists plugins that are not already imported.
     """
     return _load(path, overrides, import_plugins=False)
 
 
 def scenario_from_run_config(config: Mapping[str, object]) -> Scenario:
-    """Return the scenario that a Flower run configuration names, which has no folder for it.
-
-    Args:
-        config: ``scenario`` is a file or a name, ``overrides`` a JSON list of ``key=value``.
-    """
+    """Load a scenario from a Flower run config's ``scenario`` and JSON-encoded ``overrides``."""
     overrides = json.loads(str(config.get("overrides") or "[]"))
     return read_scenario(str(config["scenario"]), overrides)
 
 
 def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
-    """Return the run folder that the server's app makes for such a configuration."""
+    """Return the run directory that the ServerApp creates for a Flower run config."""
     return scenario_from_run_config(config).folder(int(str(config["seed"])))
 
 
@@ -75,44 +71,45 @@ def _load(path: str | Path, overrides: Sequence[str], *, import_plugins: bool) -
         text = file.read_text(encoding="utf-8-sig")
         values = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        remedy = next((slip for told, slip in _SLIPS.items() if told in str(error)), "mending it")
+        hint = next((hint for part, hint in _TOML_HINTS.items() if part in str(error)), None)
         if "\\" in str(error):
-            remedy = "'single quotes' around a path with backslashes, or / in their place"
+            hint = "Put paths with backslashes in 'single quotes', or use forward slashes."
         elif isinstance(error, UnicodeDecodeError):
-            remedy = "saving it as UTF-8"
+            hint = "Save the file as UTF-8."
         elif file.suffix != ".toml":
-            remedy = f"`fedkd init {file}`, which writes a scenario for data"
-        raise ScenarioError(f"Expected {file} to be TOML: {error}. Try {remedy}") from error
+            hint = f"If this is a data file, run `fedkd init {file}` to create a scenario for it."
+        message = f"Invalid TOML: {error}."
+        raise ScenarioError(message, file=str(file), code="invalid_toml", hint=hint) from error
     for override in overrides:
         _apply_override(values, override)
-    _open_plugins(values, import_plugins)
+    _resolve_plugins(values, import_plugins)
     return parse_scenario(values, str(file), text, overrides)
 
 
 def scenario_path(path: str | Path) -> Path:
-    """Return the file of a scenario that is given by file or as the name of an example."""
+    """Resolve a file path or the name of a bundled example to a scenario file."""
     file = Path(path)
     if not file.is_file():
         file = example_scenarios().get(str(path), file)
     if not file.is_file():
-        named = f"{path}.toml"
-        similar = named if Path(named).is_file() else suggest_path(file)
+        with_suffix = f"{path}.toml"
+        similar = with_suffix if Path(with_suffix).is_file() else suggest_path(file)
         is_scenario = similar is not None and similar.endswith(".toml")
-        remedy = repr(similar) if is_scenario else one_of(str(path), example_scenarios())
-        relation = "be a file or the name of an example"
-        raise ScenarioError(expected("scenario", str(path), relation, remedy))
+        raise ScenarioError(
+            "There is no scenario file or example named $value.",
+            key="scenario",
+            value=str(path),
+            suggestion=similar if is_scenario else closest(str(path), example_scenarios()),
+            hint=None if is_scenario else f"Examples: {', '.join(example_scenarios())}.",
+        )
     return file
 
 
 @contextmanager
 def add_error_locations(path: str | Path, overrides: Sequence[str] = ()) -> Iterator[None]:
-    """Add file and line to mistakes that show only when a loaded scenario is put to work.
+    """Add the file and line to scenario errors raised in the block, except for overridden keys.
 
-    Methods and models check their own keys then, and know the keys' paths alone.
-
-    Args:
-        path: the file or name that the scenario was loaded from.
-        overrides: what was laid over it; no line is to blame for that.
+    Methods and models validate their settings after loading, when only the key path is known.
     """
     try:
         yield
@@ -127,29 +124,26 @@ def add_error_locations(path: str | Path, overrides: Sequence[str] = ()) -> Iter
         raise
 
 
-def _open_plugins(values: dict[str, Any], import_plugins: bool) -> None:
-    """Import the files under ``plugins``, before the tables that name their classes are read."""
+def _resolve_plugins(values: dict[str, Any], import_plugins: bool) -> None:
+    """Import the ``plugins`` files before validating the tables that refer to their classes."""
     files, run = values.get("plugins"), values.get("run")
     if not isinstance(files, list) or not all(isinstance(file, str) for file in files):
-        return  # absent, or a mistake that validation explains
+        return  # not set, or invalid and reported by validation
     if import_plugins and not (isinstance(run, dict) and run.get("backend") == "remote"):
         values["plugins"] = list(load_plugins(files))
     elif any(plugin_hash(file) is None for file in files):
-        relation = "be absent on real machines, which run no code that a scenario names"
-        remedy = "installing them as a package with entry points, or `plugins` in client.toml"
-        raise ScenarioError(expected("plugins", files, relation, remedy))
+        message = "$key is not allowed in a deployment, which never runs code named by a scenario."
+        hint = "Install the plugins as a package with entry points, or list them in client.toml."
+        raise ScenarioError(message, key="plugins", value=files, hint=hint)
 
 
 def example_scenarios() -> dict[str, Path]:
-    """Return the scenario files that come with fedkd by their names, in order."""
+    """Return the bundled example scenario files, keyed and sorted by name."""
     return dict(sorted((file.stem, file) for file in bundled_path("scenarios").glob("*.toml")))
 
 
 def dump_scenario(scenario: Scenario) -> str:
-    """Return the effective scenario as TOML text that :func:`load_scenario` reads back.
-
-    ``[sweep]`` is left out: a run is the same whether a sweep or somebody else asked for it.
-    """
+    """Serialize a scenario to TOML, omitting ``[sweep]`` because it does not affect a run."""
     values = scenario.model_dump_json(
         by_alias=True, exclude_unset=True, exclude_none=True, exclude={"sweep"}
     )
@@ -162,15 +156,8 @@ def parse_scenario(
     text: str = "",
     overrides: Sequence[str] = (),
 ) -> Scenario:
-    """Turn plain values into a :class:`Scenario`, or raise :class:`ScenarioError`.
-
-    Args:
-        values: those of the file, with the overrides.
-        origin: the file's name, for errors.
-        text: its TOML, in which errors find their lines.
-        overrides: what was laid over it.
-    """
-    for location, value in _infinite_numbers(values):
+    """Validate a dictionary as a :class:`Scenario`. See :func:`validate_file` for the arguments."""
+    for location, value in _non_finite_values(values):
         error = ScenarioError(
             "$key must be finite, but it is $value.",
             key=".".join(location),
@@ -182,22 +169,22 @@ def parse_scenario(
     return validate_file(Scenario, values, origin, text, overrides=overrides)
 
 
-def _infinite_numbers(
+def _non_finite_values(
     value: Any, location: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], float]]:
-    """Yield place and value of every inf and nan, which TOML has and no key means."""
+    """Yield the key path and value of each inf and nan, which TOML allows but no key accepts."""
     if isinstance(value, float) and not math.isfinite(value):
         yield location, value
     elif isinstance(value, dict | list | tuple):
         pairs = value.items() if isinstance(value, dict) else enumerate(value)
         for key, item in pairs:
-            yield from _infinite_numbers(item, (*location, str(key)))
+            yield from _non_finite_values(item, (*location, str(key)))
 
 
 def _apply_override(values: dict[str, Any], override: str) -> None:
     key, separator, text = override.partition("=")
     if not separator or not key.strip():
-        raise ScenarioError(expected("--set", override, "read key=value", '--set "seeds=[0,1]"'))
+        raise ScenarioError("$key expects KEY=VALUE, got $value.", key="--set", value=override)
     try:
         value = tomllib.loads(f"v = {text}")["v"]
     except tomllib.TOMLDecodeError:
@@ -207,27 +194,27 @@ def _apply_override(values: dict[str, Any], override: str) -> None:
     for part in path:
         node = _child(node, part, override)
     if isinstance(node, list):
-        node[_position(node, last, override)] = value
+        node[_list_index(node, last, override)] = value
     else:
         node[last] = value
 
 
 def _child(node: Any, part: str, override: str) -> Any:
     if isinstance(node, list):
-        return node[_position(node, part, override)]
+        return node[_list_index(node, part, override)]
     child = node.setdefault(part, {})
     if not isinstance(child, dict | list):
-        raise ScenarioError(
-            expected("--set", override, f"name a table at {part!r}", "the key as in the file")
-        )
+        message = f"Cannot apply $key $value because `{part}` is not a table."
+        raise ScenarioError(message, key="--set", value=override)
     return child
 
 
-def _position(node: list[Any], part: str, override: str) -> int:
+def _list_index(node: list[Any], part: str, override: str) -> int:
     if part.isdecimal() and int(part) < len(node):
         return int(part)
+    message = f"Cannot apply $key $value because `{part}` is not a list index below {len(node)}."
     raise ScenarioError(
-        expected("--set", override, f"number one of {len(node)} entries", "method.0.weights=size")
+        message, key="--set", value=override, hint="Example: method.0.weights=size."
     )
 
 
@@ -272,9 +259,9 @@ def _is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:
 
 
 def find_line(text: str, location: Sequence[str]) -> int | None:
-    """Return the number of the line that a location in TOML text leads to, as far as it is there.
+    """Return the line number of a key path in TOML source, or of its closest existing parent.
 
-    ``["method", "1", "weights"]`` is looked for below the second ``[[method]]``.
+    For example, ``["method", "1", "weights"]`` is looked up under the second ``[[method]]``.
     """
     lines = [line.split("#")[0].strip() for line in text.splitlines()]
     line, table = -1, ""
@@ -285,13 +272,13 @@ def find_line(text: str, location: Sequence[str]) -> int | None:
                 line = repeats[int(part)]
             continue
         key = re.compile(rf"(?:^\[*\s*(?:[\w-]+\.)*|[{{,]\s*){re.escape(part)}\b")
-        inside = True  # of the table that the last part named, or of one below it
-        for number in range(max(line, 0), len(lines)):
-            if number > line and lines[number].startswith("["):
-                inside = table in lines[number]
-            if inside and key.search(lines[number]):
-                line, table = number, part
+        inside = True  # within the parent table or one of its subtables
+        for index in range(max(line, 0), len(lines)):
+            if index > line and lines[index].startswith("["):
+                inside = table in lines[index]
+            if inside and key.search(lines[index]):
+                line, table = index, part
                 break
-        if line < 0:  # the whole table came from elsewhere; another may have such a key
+        if line < 0:  # the table is not in the file; do not match the same key in another table
             return None
     return None if line < 0 else line + 1

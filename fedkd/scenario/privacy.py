@@ -1,4 +1,4 @@
-"""What a policy and a scenario's ``[privacy]`` table say: mechanism, budget, limits."""
+"""Client privacy policies and the ``[privacy]`` table: mechanism, budget and limits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from fedkd.errors import expected
+from fedkd.errors import ScenarioError
 from fedkd.registry import get_registry
 from fedkd.requests import REQUESTS, RequestKind
 from fedkd.scenario.base import (
@@ -18,19 +18,18 @@ from fedkd.scenario.base import (
     PositiveInt,
     apply_overrides,
 )
+from fedkd.validation import suggest
 
 PrivacyUnit = Literal["record", "client"]
-ConsentKey = Literal[
-    "allow_codistillation", "allow_pretraining", "allow_student_evaluation"
-]  # keys of a policy
+ConsentKey = Literal["allow_codistillation", "allow_pretraining", "allow_student_evaluation"]
 MECHANISMS_PACKAGE = "fedkd.privacy.mechanisms"
 
 
 class MechanismSpec(ExtensibleConfig):
-    """What is done to a teacher, or to each of its answers, before anything leaves."""
+    """The privacy mechanism applied to a teacher's training or to its predictions."""
 
     name: str = Field(
-        "none", description="a DP mechanism, or an output perturbation without a guarantee"
+        "none", description="Differential privacy mechanism, or an output perturbation without DP."
     )
 
     @model_validator(mode="after")
@@ -39,28 +38,29 @@ class MechanismSpec(ExtensibleConfig):
         return self
 
     def resolve(self) -> Any:
-        """Return the :class:`~fedkd.privacy.mechanisms.base.Mechanism` that this names."""
+        """Build the configured :class:`~fedkd.privacy.mechanisms.base.Mechanism`."""
         return get_registry(MECHANISMS_PACKAGE).parse(self.model_dump(), "mechanism")
 
 
 class PrivacyPolicy(BaseConfig):
-    """What a client allows: in its own ``policy.toml``, or in a scenario for simulated clients."""
+    """A client's privacy policy, read from ``policy.toml`` or, in simulation, the scenario."""
 
     unit: PrivacyUnit | None = Field(
         None,
-        description="whom epsilon protects, a training record or the whole client; what the "
-        "mechanism protects when absent",
+        description="Unit of privacy: one training record or a client's whole dataset. Defaults to "
+        "the unit that the mechanism protects.",
     )
     epsilon: PositiveFloat | None = Field(
-        None, description="privacy budget: the most that all releases together may spend"
+        None, description="Total differential privacy budget ε of a client, across all releases."
     )
     delta: Fraction = Field(
-        1e-5, description="the δ of the guarantee; it must lie below 1 / rows of the client"
+        1e-5,
+        description="The δ of (ε, δ)-DP. It must be below 1 / (the client's training set size).",
     )
     vocabulary_epsilon: PositiveFloat | None = Field(
         None,
-        description="budget of the word counts that topic models release, over all runs; it does "
-        "not cover what topics answer",
+        description="Privacy budget for the word counts released to build a topic model "
+        "vocabulary, across all runs. It does not cover the topic model's predictions.",
     )
     mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
     # Only the built-in ones: a plugin must be accepted explicitly.
@@ -77,42 +77,47 @@ class PrivacyPolicy(BaseConfig):
             "rounding",
             "argmax",
         ),
-        description="mechanisms that a scenario may ask this client for instead",
+        description="Privacy mechanisms that a scenario may request instead of the client's "
+        "default.",
     )
     allowed_requests: tuple[RequestKind, ...] | None = Field(
         None,
-        description="kinds of request that are answered; all that keep the guarantee when absent",
+        description="Request kinds that the client serves. Defaults to all kinds that preserve the "
+        "mechanism's privacy guarantee.",
     )
     max_queries: PositiveInt | None = Field(
-        None, description="number of public rows answered at most, over all requests"
+        None,
+        description="Maximum total number of public samples that a client sends predictions for.",
     )
     max_bytes: PositiveInt | None = Field(
-        None, description="number of bytes sent at most, over all replies"
+        None, description="Maximum total number of bytes that a client sends."
     )
     min_train_samples: PositiveInt = Field(
-        1, description="private rows that the client must have to take part"
+        1,
+        description="Minimum number of private training samples that a client needs to "
+        "participate.",
     )
     min_clients: Annotated[int, Field(ge=3)] | None = Field(
-        None,
-        description="clients that must be in a secure aggregation; more than two in three when absent",
+        None, description="Minimum clients in a secure aggregation. Defaults to over two thirds."
     )
     max_near_duplicate_fraction: Annotated[float, Field(ge=0, le=1)] | None = Field(
-        None, description="share of transfer rows that may nearly repeat a private row"
+        None,
+        description="Maximum fraction of transfer samples that nearly duplicate private samples.",
     )
     allow_codistillation: bool | None = Field(
         None,
-        description="the teacher learns from what all clients answered ([rounds]); when absent "
-        "only in a simulation",
+        description="Allow training the teacher on the consensus of all clients' predictions "
+        "([rounds]). Defaults to true in a simulation and false in a deployment.",
     )
     allow_pretraining: bool | None = Field(
         None,
-        description="the teacher learns labeled rows of the server's before its own "
-        "(server.pretrain_teachers); when absent only in a simulation",
+        description="Allow pretraining the teacher on the server's data "
+        "(`server.pretrain_teachers`). Defaults to true in a simulation and false in a deployment.",
     )
     allow_student_evaluation: bool | None = Field(
         None,
-        description="the finished student may come, to be measured on the client's own test rows "
-        "(clients.evaluate_student); when absent only in a simulation",
+        description="Allow evaluating the student on local test data (`clients.evaluate_student`). "
+        "Defaults to true in a simulation and false in a deployment.",
     )
 
     @field_validator("allowed_mechanisms")
@@ -121,9 +126,13 @@ class PrivacyPolicy(BaseConfig):
         registry = get_registry(MECHANISMS_PACKAGE)
         for name in names:
             if registry.find(name) is None:
-                mechanisms = ", ".join(registry.names())
-                raise ValueError(
-                    expected("allowed_mechanisms", name, "be a mechanism", f"one of: {mechanisms}")
+                raise ScenarioError(
+                    "Unknown mechanism $value in $key.",
+                    key="allowed_mechanisms",
+                    value=name,
+                    code="unknown_name",
+                    suggestion=suggest(name, registry.names()),
+                    hint=f"Available mechanisms: {', '.join(registry.names())}.",
                 )
         return names
 
@@ -131,79 +140,64 @@ class PrivacyPolicy(BaseConfig):
     def _check_unit_epsilon_and_requests(self) -> Self:
         name, unit = self.mechanism.name, self.mechanism.resolve().unit
         if self.unit is not None and unit is not None and self.unit != unit:
-            raise ValueError(
-                expected(
-                    "unit",
-                    self.unit,
-                    f"be {unit!r}, which {name!r} protects",
-                    f"unit = {unit!r}, or leaving it out",
-                )
-            )
-        accepted = (
+            message = f"$key is $value, but the {name!r} mechanism gives {unit}-level privacy."
+            raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
+        allowed = (
             get_registry(MECHANISMS_PACKAGE).find(other) for other in self.allowed_mechanisms
         )
-        bounded = unit is not None or any(kind and kind.unit for kind in accepted)
-        if self.epsilon is not None and not bounded:
-            raise ValueError(
-                expected(
-                    "epsilon",
-                    self.epsilon,
-                    f"be absent: {name!r} bounds nothing",
-                    "mechanism = { name = 'dp-sgd' }",
-                )
-            )
+        provides_dp = unit is not None or any(kind and kind.unit for kind in allowed)
+        if self.epsilon is not None and not provides_dp:
+            message = f"$key is set, but neither {name!r} nor any allowed mechanism provides DP."
+            hint = "Remove it, or use a mechanism such as `mechanism = { name = 'dp-sgd' }`."
+            raise ScenarioError(message, key="epsilon", value=self.epsilon, hint=hint)
         uncovered = sorted(set(self.allowed_requests or ()) - set(self.covered_requests))
         if uncovered:
-            raise ValueError(
-                expected(
-                    "allowed_requests",
-                    uncovered,
-                    f"be kinds that {name!r} covers",
-                    f"some of {', '.join(self.covered_requests)}",
-                )
-            )
+            message = f"$key includes $value, which the {name!r} mechanism does not protect."
+            hint = f"Protected request kinds: {', '.join(self.covered_requests)}."
+            raise ScenarioError(message, key="allowed_requests", value=uncovered, hint=hint)
         return self
 
     @property
     def covered_requests(self) -> tuple[RequestKind, ...]:
-        """The kinds of request whose answers keep the mechanism's guarantee."""
+        """The request kinds that can be served without breaking the mechanism's guarantee."""
         protection = self.mechanism.resolve().protection
         return tuple(kind for kind, r in REQUESTS.items() if protection not in r.not_covered_by)
 
     @property
     def effective_requests(self) -> tuple[RequestKind, ...]:
-        """The kinds of request that are answered."""
+        """The request kinds that the client serves."""
         return self.covered_requests if self.allowed_requests is None else self.allowed_requests
 
 
 class PrivacyOverride(OverrideConfig, BaseConfig):
-    """Another policy for some clients; an absent key keeps the common value."""
+    """Privacy settings for specific clients. Unset keys are inherited from [privacy]."""
 
-    epsilon: PositiveFloat | None = Field(None, description="their privacy budget")
-    delta: Fraction | None = Field(None, description="the δ of their guarantee")
-    mechanism: MechanismSpec | None = Field(None, description="What protects them instead.")
+    epsilon: PositiveFloat | None = Field(None, description="Privacy budget ε of these clients.")
+    delta: Fraction | None = Field(None, description="The δ of (ε, δ)-DP for these clients.")
+    mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
     max_queries: PositiveInt | None = Field(
-        None, description="number of public rows that they answer at most"
+        None, description="Maximum number of public samples that each of these clients predicts."
     )
     min_train_samples: PositiveInt | None = Field(
-        None, description="private rows that they must have to take part"
+        None,
+        description="Minimum number of training samples that these clients need to participate.",
     )
     allow_codistillation: bool | None = Field(
-        None, description="whether their teachers learn from digests ([rounds])"
+        None, description="Allow training these clients' teachers on the consensus ([rounds])."
     )
     allow_pretraining: bool | None = Field(
-        None, description="whether their teachers learn the server's rows too"
+        None, description="Allow pretraining these clients' teachers on the server's labeled data."
     )
     allow_student_evaluation: bool | None = Field(
-        None, description="whether they measure the finished student (clients.evaluate_student)"
+        None, description="Allow evaluating the student on these clients' local test sets."
     )
 
 
 class PrivacyConfig(PrivacyPolicy):
-    """What leaves the clients and at what price; in a simulation it becomes their policies."""
+    """A scenario's privacy settings, which become the client policies in a simulation."""
 
     secure_aggregation: bool = Field(
-        False, description="the server gets the weighted sum over clients and no single answer"
+        False, description="Reveal only the weighted sum of the clients' predictions to the server."
     )
     override: tuple[PrivacyOverride, ...] = ()
 
@@ -212,22 +206,24 @@ class PrivacyConfig(PrivacyPolicy):
         for override in self.override:
             unit = None if override.mechanism is None else override.mechanism.resolve().unit
             if self.unit is not None and unit not in (None, self.unit):
-                relation = f"be absent beside privacy.override, where a mechanism protects a {unit}"
-                raise ValueError(expected("unit", self.unit, relation, "leaving it out"))
+                message = f"$key is $value, but an override's mechanism gives {unit}-level privacy."
+                raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
         return self
 
     def for_client(self, index: int, name: str) -> PrivacyPolicy:
         """Return the policy of one client.
 
-        One whose own table names a mechanism that bounds nothing has no use for the common epsilon,
-        and of the common requests it answers those that its mechanism covers.
+        If an override changes the mechanism, the shared ``allowed_requests`` are restricted to
+        those it covers, and the shared ``epsilon`` is dropped if it has no DP guarantee.
         """
         values = self.model_dump(exclude={"override", "secure_aggregation"}, exclude_unset=True)
-        own = [override for override in self.override if override.applies_to(index, name)]
-        named = [override.mechanism for override in own if override.mechanism is not None]
-        if named and named[-1].resolve().unit is None:
+        overrides = [override for override in self.override if override.applies_to(index, name)]
+        mechanisms = [
+            override.mechanism for override in overrides if override.mechanism is not None
+        ]
+        if mechanisms and mechanisms[-1].resolve().unit is None:
             values.pop("epsilon", None)
-        if named and self.allowed_requests is not None:
-            covered = PrivacyPolicy(mechanism=named[-1]).covered_requests
+        if mechanisms and self.allowed_requests is not None:
+            covered = PrivacyPolicy(mechanism=mechanisms[-1]).covered_requests
             values["allowed_requests"] = [kind for kind in self.allowed_requests if kind in covered]
-        return PrivacyPolicy(**apply_overrides(values, own, index, name))
+        return PrivacyPolicy(**apply_overrides(values, overrides, index, name))

@@ -1,4 +1,4 @@
-"""The scenario's keys in words, read off the types themselves."""
+"""Plain-text configuration reference, generated from the pydantic models."""
 
 from __future__ import annotations
 
@@ -19,11 +19,9 @@ WIDTH, COLUMN = 80, 30
 
 
 def format_schema(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
-    """Yield ``key = default  # type: meaning`` for every key, tables after plain keys.
+    """Yield ``key = default  # type: description`` for each key, followed by the nested tables.
 
-    Args:
-        model: a table's type, such as :class:`~fedkd.scenario.config.Scenario`.
-        prefix: the path of the table that holds it, with a dot at the end.
+    ``prefix`` is the key path of ``model``, with a trailing dot.
     """
     tables: list[tuple[str, type[BaseModel], FieldInfo]] = []
     for name, field in model.model_fields.items():
@@ -36,16 +34,16 @@ def format_schema(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
     for path, table, field in tables:
         yield ""
         yield f"[[{path}]]" if is_list(field.annotation) else f"[{path}]"
-        meaning = field.description or (table.__doc__ or "").strip().splitlines()[0]
-        yield from textwrap.wrap(meaning, WIDTH, initial_indent="# ", subsequent_indent="# ")
+        description = field.description or (table.__doc__ or "").strip().splitlines()[0]
+        yield from textwrap.wrap(description, WIDTH, initial_indent="# ", subsequent_indent="# ")
         yield from format_schema(table, f"{path}.")
 
 
 def format_key(key: str, field: FieldInfo) -> Iterator[str]:
-    """Yield a key with its default, and beside it in a narrow column what it means."""
+    """Yield the lines for one key: its default, with the description wrapped next to it."""
     head = f"{key} = {'(required)' if field.is_required() else format_default(field)}"
-    meaning = f"{type_name(field.annotation)}: {field.description or key}"
-    lines = textwrap.wrap(meaning, WIDTH - COLUMN - 2, break_on_hyphens=False)
+    description = f"{type_name(field.annotation)}: {field.description or key}"
+    lines = textwrap.wrap(description, WIDTH - COLUMN - 2, break_on_hyphens=False)
     if len(head) >= COLUMN:
         yield from textwrap.wrap(head, WIDTH, subsequent_indent="  ")
         head = ""
@@ -55,13 +53,11 @@ def format_key(key: str, field: FieldInfo) -> Iterator[str]:
 
 
 def format_default(field: FieldInfo) -> str:
-    """Return a key's default as a file would give it, or ``(absent)``."""
+    """Format a key's default value as TOML, or as ``(absent)`` if it has none."""
     value = field.get_default(call_default_factory=False)
     if value is PydanticUndefined or value is None:
         return "(absent)"
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, str):
+    if isinstance(value, bool | str):
         return json.dumps(value, ensure_ascii=False)
     if isinstance(value, tuple):
         return str(list(value))
@@ -69,14 +65,12 @@ def format_default(field: FieldInfo) -> str:
 
 
 def is_list(annotation: Any) -> bool:
-    """Return whether a key holds several tables."""
-    if get_origin(annotation) is tuple:
-        return True
-    return any(is_list(argument) for argument in get_args(annotation))
+    """Return whether a type annotation contains a tuple, which is an array in TOML."""
+    return get_origin(annotation) is tuple or any(map(is_list, get_args(annotation)))
 
 
 def type_name(annotation: Any) -> str:
-    """Return what a key may hold, such as ``text | list of text``."""
+    """Describe a type annotation in TOML terms, such as ``string | list of string``."""
     origin = get_origin(annotation)
     arguments = get_args(annotation)
     if origin is Literal:
@@ -89,6 +83,6 @@ def type_name(annotation: Any) -> str:
         return f"list of {type_name(arguments[0])}"
     if origin is dict:
         return "table"
-    return {"int": "integer", "str": "text", "bool": "true | false", "float": "number"}.get(
+    return {"int": "integer", "str": "string", "bool": "true | false", "float": "number"}.get(
         getattr(annotation, "__name__", ""), str(annotation)
     )

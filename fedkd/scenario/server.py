@@ -1,4 +1,4 @@
-"""The scenario's ``[server]`` table: labeled rows that the server holds itself."""
+"""The ``[server]`` table: labeled data on the server."""
 
 from __future__ import annotations
 
@@ -6,54 +6,46 @@ from pydantic import Field
 
 from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
-SERVER = "server"  # what its teacher is called among the clients'
-SERVER_MODEL, SERVER_LABELS_BASELINE = (
-    "server-model",
-    "student-server-labels",
-)  # its models among the references
+SERVER = "server"  # name of the server teacher in lists of clients
+SERVER_MODEL = "server-model"  # name of the server model among the baselines
+SERVER_LABELS_BASELINE = "student-server-labels"
 
 
 class ServerConfig(BaseConfig):
-    """Labeled rows of the server's own, and the global model that is trained on them.
+    """The server's labeled data and the server model that is trained on it.
 
-    In KNOT's published set-up that model starts the student and teaches beside the clients.
+    In the KNOT paper, this model initializes the student and acts as an additional teacher.
     """
 
-    from_: str = Field(
-        "train", alias="from", description="split of data.source to draw labeled rows from"
-    )
+    from_: str = Field("train", alias="from", description="Split that supplies the server's data.")
     source: str | None = Field(
         None,
-        description="another source, whose training split is used instead of `from`; on real "
-        "machines a file of the server's alone",
+        description="Separate dataset whose training split supplies the server's labeled data. In "
+        "a deployment, only the server needs this file.",
     )
-    domain: str | None = Field(None, description="take rows of this domain alone")
+    domain: str | None = Field(None, description="Restrict the server's data to this domain.")
     max_samples: PositiveInt | None = Field(
-        None, description="number of rows at most; all of them when absent"
+        None, description="Maximum number of labeled samples on the server. Unlimited by default."
     )
     validation_fraction: Fraction = Field(
-        0.25, description="share of them that the global model never learns: it judges students"
+        0.25, description="Fraction of the server's labeled data held out as a validation set."
     )
     model_path: str | None = Field(
-        None, description="folder of a saved student that is the global model, trained before"
+        None, description="Directory of a saved student to use as a pretrained server model."
     )
-    use_as_teacher: bool = Field(True, description="the global model teaches beside the clients")
-    warm_start: bool = Field(
-        True, description="initialize students from the server model instead of from scratch"
-    )
+    use_as_teacher: bool = Field(True, description="Use the server model as an additional teacher.")
+    warm_start: bool = Field(True, description="Initialize students from the server model.")
     pretrain_teachers: bool = Field(
         False,
-        description="the rows that train the global model go down to the clients, whose teachers "
-        "learn them before their private rows (as FedMD)",
+        description="Send the server's training set to the clients, which pretrain their teachers "
+        "on it before training on private data, as in FedMD.",
     )
-    # Enters the hash with every [server], whose students it changes; others keep their folders.
     calibrate: bool = Field(
         True,
-        description="labels held out say how sure students may be: one temperature makes their "
-        "probabilities as high as they are right; the likeliest label stays the same",
+        description="Calibrate students by temperature scaling on the server's validation set.",
     )
     select_on_validation: bool = Field(
         False,
-        description="labels held out decide when training stops and which settings are taken, "
-        "instead of the teachers' consensus",
+        description="Use the server's validation set, instead of the teachers' consensus, for "
+        "early stopping and hyperparameter selection.",
     )

@@ -1,4 +1,4 @@
-"""The scenario's ``[sweep]`` table: which settings are tried, and by what they are compared."""
+"""The ``[sweep]`` table: the search space and objective of a hyperparameter sweep."""
 
 from __future__ import annotations
 
@@ -14,79 +14,78 @@ from pydantic import (
     model_validator,
 )
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.scenario.base import BaseConfig, FolderName, PositiveInt
 from fedkd.validation import translate_errors
 
-_NO_AXES = ("name", "seeds", "run", "plugins", "sweep")  # keys that differ in no setting
+_UNSWEEPABLE_KEYS = ("name", "seeds", "run", "plugins", "sweep")
 
 
 class SearchRange(BaseConfig):
-    """Numbers from one to another, which are whole where both ends are."""
+    """A numeric search range. Integers are sampled if both bounds are integers."""
 
-    low: StrictInt | StrictFloat = Field(description="the smallest value")
-    high: StrictInt | StrictFloat = Field(description="the largest value")
-    log: bool = Field(False, description="as many tries from 1 to 10 as from 10 to 100")
+    low: StrictInt | StrictFloat = Field(description="Lower bound of the search range.")
+    high: StrictInt | StrictFloat = Field(description="Upper bound of the search range.")
+    log: bool = Field(False, description="Sample on a logarithmic scale.")
 
     @model_validator(mode="after")
-    def _check_ends(self) -> Self:
+    def _check_bounds(self) -> Self:
         if not self.low < self.high:
-            raise ValueError(expected("high", self.high, f"be above low={self.low}", "swapping"))
+            raise ScenarioError(
+                f"$key must exceed `low` ({self.low}).", key="high", value=self.high
+            )
         if self.log and not self.low > 0:
-            raise ValueError(expected("low", self.low, "be above 0 with log = true", "low = 0.001"))
+            raise ScenarioError("$key must be positive if `log = true`.", key="low", value=self.low)
         return self
 
 
 class SweepConfig(BaseConfig):
-    """What ``fedkd sweep`` runs beside the scenario itself, which ``fedkd run`` runs as it is."""
+    """A hyperparameter sweep for ``fedkd sweep``. ``fedkd run`` ignores this table."""
 
     grid: dict[str, Any] = Field(
-        {},
-        description="values by key, such as { 'student.hidden_size' = [32, 64] }; every combination is "
-        "run",
+        {}, description="Values for a grid search, such as { 'student.hidden_size' = [32, 64] }."
     )
     space: dict[str, Any] = Field(
         {},
-        description="instead of a grid, what a search draws from: lists, or { low = 1, high = 100, "
-        "log = true }",
+        description="Search space to sample from instead of a grid. Each key maps to a list or to "
+        "a range such as { low = 1, high = 100, log = true }.",
     )
     sampler: Literal["tpe", "random"] = Field(
-        "tpe", description="how it draws: near the best so far (tpe, by optuna), or anywhere"
+        "tpe", description="Search algorithm for `space`: Optuna's TPE sampler or random search."
     )
-    num_trials: PositiveInt = Field(20, description="settings that a search tries")
+    num_trials: PositiveInt = Field(20, description="Number of trials to sample from `space`.")
     parallel_trials: PositiveInt = Field(
         4,
-        description="settings that it draws at a time, which run.num_workers can run side by side",
+        description="Number of trials sampled at once, which `run.num_workers` can run in "
+        "parallel.",
     )
     prune: bool = Field(
-        True,
-        description="a search gives up settings that are below the median after some of the seeds",
+        True, description="Prune trials that score below the median after some of their seeds."
     )
     objective: str | None = Field(
         None,
-        description="measure that is best at the best setting, such as 'transfer/agreement', "
-        "'server/accuracy' or 'test/accuracy'; one without labels when absent",
+        description="Metric to optimize, such as 'transfer/agreement', 'server/accuracy' or "
+        "'test/accuracy'. Defaults to a metric that needs no labels.",
     )
     tradeoff_metric: str | None = Field(
         None,
-        description="measure that it is weighed against: 'epsilon', 'bytes' that clients send, "
-        "'size' of the student, 'seconds', or another one; the first in which settings differ when "
-        "absent",
+        description="Second axis of the Pareto front: 'epsilon', 'bytes' sent by clients, student "
+        "'size', 'seconds' or another metric. Defaults to the first that varies across trials.",
     )
     method_index: Annotated[int, Field(ge=0)] = Field(
-        0, description="number of the [[method]] whose student is measured"
+        0, description="Zero-based index of the [[method]] whose student the sweep evaluates."
     )
-    name: FolderName = Field("sweep", description="folder of its page, beside those of the runs")
+    name: FolderName = Field("sweep", description="Name of the sweep's report directory.")
 
     @field_validator("grid", "space", mode="after")
     @classmethod
     def _join_keys(cls, table: dict[str, Any]) -> dict[str, Any]:
-        """Read ``student.hidden_size = [1]`` without quotes, which TOML makes tables of, as one key."""
-        return dict(_flat(table))
+        """Flatten unquoted dotted keys, which TOML parses as nested tables."""
+        return dict(_flatten(table))
 
     @property
     def axes(self) -> dict[str, Any]:
-        """What is tried by key: lists of values, and in a space also ranges."""
+        """The candidate values or search range of each swept key."""
         return self.space or self.grid
 
     @model_validator(mode="after")
@@ -97,39 +96,39 @@ class SweepConfig(BaseConfig):
             )
         table = "space" if self.space else "grid"
         for key, choices in self.axes.items():
-            if key.partition(".")[0] in _NO_AXES:
-                remedy = "other keys; seeds and name stand beside [sweep]"
-                raise ValueError(expected(table, key, "name a key that changes results", remedy))
+            if key.partition(".")[0] in _UNSWEEPABLE_KEYS:
+                message = "$value in $key is not a hyperparameter. Set it outside [sweep]."
+                raise ScenarioError(message, key=table, value=key)
             if not (isinstance(choices, SearchRange) and self.space):
                 _check_choices(table, key, choices)
         return self
 
 
 def _check_choices(table: str, key: str, choices: Any) -> None:
-    """Raise ValueError for anything but a list of different values."""
-    if isinstance(choices, str) and choices.startswith("["):  # of a command line
-        remedy = 'TOML, with quotes around texts: ["size", "norm"]'
-        raise ValueError(expected(table, {key: choices}, "hold lists", remedy))
-    if not isinstance(choices, list | tuple) or not choices:
-        remedy = f'"{key}" = [{choices}]' if choices or choices == 0 else "a value"
-        raise ValueError(expected(table, {key: choices}, "hold lists", remedy))
-    if any(choice in choices[:place] for place, choice in enumerate(choices)):
-        remedy = "leaving out repeats"
-        raise ValueError(expected(table, {key: choices}, "hold each value once", remedy))
+    if isinstance(choices, str) and choices.startswith("["):  # invalid TOML from the command line
+        hint = 'Quote the strings, as in ["size", "norm"].'
+    elif not isinstance(choices, list | tuple) or not choices:
+        hint = f'Write `"{key}" = [{choices}]`.' if choices or choices == 0 else "Add a value."
+    elif any(choice in choices[:index] for index, choice in enumerate(choices)):
+        hint = "Remove the duplicates."
+    else:
+        return
+    message = "Each entry of $key must be a list of distinct values, got $value."
+    raise ScenarioError(message, key=table, value={key: choices}, hint=hint)
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in table.items():
         if isinstance(value, dict) and {"low", "high"} & value.keys():
-            yield f"{prefix}{key}", _range(f"{prefix}{key}", value)
+            yield f"{prefix}{key}", _parse_range(f"{prefix}{key}", value)
         elif isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{key}.")
+            yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value
 
 
-def _range(key: str, ends: Mapping[str, Any]) -> SearchRange:
+def _parse_range(key: str, bounds: Mapping[str, Any]) -> SearchRange:
     try:
-        return SearchRange(**ends)
+        return SearchRange(**bounds)
     except ValidationError as error:
         raise translate_errors(error.errors(), SearchRange, key) from None

@@ -1,12 +1,11 @@
-"""The scenario's ``[topics]`` table: clients with topic models, and a topic model as student."""
+"""The ``[topics]`` table: federated distillation of topic models."""
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
-from fedkd.errors import expected
 from fedkd.scenario.base import (
     BaseConfig,
     Fraction,
@@ -17,72 +16,62 @@ from fedkd.scenario.base import (
 )
 
 TopicBaseline = Literal["lda", "prodlda", "neural-lda", "etm", "centralized-teacher", "centralized"]
-# 1 is one document and 1.0 all of them, so neither may turn into the other.
-_Number = Annotated[int, Field(ge=1, strict=True)]
-_Words = Annotated[int, Field(ge=10)]  # as many as each topic is shown by
-_Share = Annotated[float, Field(gt=0, le=1, strict=True)]
+# Strict types, because 1 means one document and 1.0 means all documents.
+_DocCount = Annotated[int, Field(ge=1, strict=True)]
+_VocabSize = Annotated[int, Field(ge=10)]  # each topic is displayed as its top 10 words
+_DocFraction = Annotated[float, Field(gt=0, le=1, strict=True)]
 TopicInputs = Literal["bow", "combined", "zero-shot"]
 HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
 
 
 class TopicModelConfig(BaseConfig):
-    """What describes a topic model; an absent value takes the default of its role."""
+    """Topic model hyperparameters. Defaults differ between teachers and the student."""
 
     inputs: TopicInputs | None = Field(
         None,
-        description="what the model reads of a document: its word counts (bow, as ProdLDA), its "
-        "embedding (zero-shot, as ZeroShotTM; default of the student) or both (combined, as "
-        "CombinedTM; default of teachers)",
+        description="Input of the topic model: word counts (bow, as in ProdLDA), document "
+        "embeddings (zero-shot, as in ZeroShotTM; the student's default) or both (combined, as in "
+        "CombinedTM; the teachers' default).",
     )
-    num_topics: int | None = Field(None, description="number of topics; 20 when absent")
+    num_topics: Annotated[int, Field(ge=2)] | None = Field(
+        None, description="Number of topics. Defaults to 20."
+    )
     hidden_sizes: HiddenSizes | None = Field(
-        None,
-        description="widths of the hidden layers; 'vocabulary' is one layer as wide as the "
-        "vocabulary",
+        None, description="Hidden layer sizes, or 'vocabulary' for one vocabulary-sized layer."
     )
     arch: Literal["collapsed", "published"] | None = Field(
         None,
-        description="CombinedTM's first two linear layers as one, which computes the same "
-        "functions (collapsed), or as published",
+        description="Merge CombinedTM's first two linear layers into one equally expressive layer "
+        "(collapsed), or keep the published architecture.",
     )
-    encoder: str | None = Field(
-        None, description="text encoder of this model, instead of topics.encoder"
-    )
+    encoder: str | None = Field(None, description="Text encoder, overriding `topics.encoder`.")
     dropout: Annotated[float, Field(ge=0, lt=1)] | None = Field(
-        None, description="dropout rate; 0.2 when absent"
+        None, description="Dropout rate. Defaults to 0.2."
     )
     epochs: PositiveInt | None = Field(
         None,
-        description="passes over the documents in training; when absent 100, or as many as make "
-        "6000 steps (a teacher: 500) where documents are few",
+        description="Number of training epochs. Defaults to 100 or, on small corpora, enough for "
+        "6,000 steps (500 for a teacher).",
     )
     batch_size: Annotated[int, Field(ge=2)] | None = Field(
-        None, description="documents in a training step; 64 when absent"
+        None, description="Number of documents per training batch. Defaults to 64."
     )
     learning_rate: PositiveFloat | None = Field(
-        None, description="step size of Adam; 0.002 when absent"
+        None, description="Learning rate of Adam. Defaults to 0.002."
     )
     patience: PositiveInt | None = Field(
         None,
-        description="epochs without a lower loss on a tenth of the documents, then held out, "
-        "before stopping; none are held out when absent",
+        description="Early stopping patience in epochs. If set, 10% of the documents are held out "
+        "to compute the validation loss.",
     )
-
-    @model_validator(mode="after")
-    def _check_topics(self) -> Self:
-        if self.num_topics is not None and self.num_topics < 2:
-            raise ValueError(
-                expected("num_topics", self.num_topics, "be at least 2", "num_topics = 20")
-            )
-        return self
 
 
 class TopicOverride(OverrideConfig, TopicModelConfig):
-    """Other settings for the teachers of some clients."""
+    """Topic model settings that apply only to specific clients."""
 
 
 class TopicTeacherConfig(TopicModelConfig):
-    """The clients' topic models, which are alike but for overrides."""
+    """The teacher topic model of every client, unless overridden."""
 
     override: tuple[TopicOverride, ...] = ()
 
@@ -93,102 +82,99 @@ class TopicTeacherConfig(TopicModelConfig):
 
 
 class PreprocessingConfig(BaseConfig):
-    """How raw texts become words: scikit-learn's CountVectorizer with these settings.
+    """Bag-of-words preprocessing with scikit-learn's ``CountVectorizer``.
 
-    Lower case, accents stripped, runs of ``min_word_length`` letters or more; scikit-learn's English
-    stop words left out where ``stop_words``; words in at least ``min_df`` and at most ``max_df``
-    training documents (whole numbers count, fractions are shares); of those the ``max_features`` most
-    frequent; documents of fewer than ``min_doc_length`` such words dropped. Nothing is lemmatised. OCTIS
-    folders and generated corpora are preprocessed already.
+    Text is lowercased and stripped of accents, but not lemmatized. OCTIS datasets and synthetic
+    corpora are already preprocessed.
     """
 
-    min_df: _Number | _Share = Field(
-        5, description="training documents that must hold a word: a number, or a share such as 0.01"
+    min_df: _DocCount | _DocFraction = Field(
+        5,
+        description="Minimum document frequency of a word, as a count or a fraction such as 0.01.",
     )
-    max_df: _Number | _Share = Field(
-        0.5, description="training documents that may hold a word: a number, or a share such as 0.5"
+    max_df: _DocCount | _DocFraction = Field(
+        0.5,
+        description="Maximum document frequency of a word, as a count or a fraction such as 0.5.",
     )
-    max_features: _Words = Field(
-        2000, description="number of words at most; the most frequent are kept"
-    )
-    min_doc_length: PositiveInt = Field(
-        1, description="words that a document must hold; others are dropped"
-    )
+    max_features: _VocabSize = Field(2000, description="Number of most frequent words to keep.")
+    min_doc_length: PositiveInt = Field(1, description="Drop documents with fewer words than this.")
     min_word_length: PositiveInt = Field(
-        3,
-        description="letters that a word must have; 2 for languages such as Chinese, in texts with "
-        "blanks between the words",
+        3, description="Minimum number of letters per word. Use 2 for space-segmented Chinese."
     )
-    stop_words: bool = Field(True, description="leave out scikit-learn's English stop words")
+    stop_words: bool = Field(True, description="Remove scikit-learn's English stop words.")
 
 
 class VocabularyConfig(BaseConfig):
-    """How clients and server agree on the words that topic models count."""
+    """Construction of the vocabulary shared by the clients and the server."""
 
     strategy: Literal["threshold", "union", "public"] = Field(
         "threshold",
-        description="words that enough documents of all clients hold (threshold), every word that "
-        "a client released (union), or those of the public documents alone (public)",
+        description="Build the shared vocabulary from words that reach `min_df` across clients "
+        "(threshold), all words released by any client (union), or public documents only (public).",
     )
     min_df: PositiveInt = Field(
         5,
-        description="documents of all clients that must hold a word (threshold), or public ones "
-        "(public)",
+        description="Minimum number of documents that contain a word, across all clients "
+        "(threshold strategy) or in the public corpus (public strategy).",
     )
     max_df: Annotated[float, Field(gt=0, le=1)] = Field(
-        1.0, description="share of these documents that may hold a word"
+        1.0, description="Exclude words that occur in more than this fraction of the documents."
     )
-    max_size: _Words | None = Field(None, description="number of words at most; all when absent")
+    max_size: _VocabSize | None = Field(None, description="Optional limit on the vocabulary size.")
     min_client_df: PositiveInt = Field(
-        5, description="documents of a client that must hold a word before the client releases it"
+        5,
+        description="A client only releases words that occur in at least this many of its "
+        "documents.",
     )
     epsilon: PositiveFloat | None = Field(
         None,
-        description="differential privacy of the word counts that a client releases, for one of its "
-        "documents; nothing is guaranteed when absent",
+        description="Document-level differential privacy budget for the word counts that a client "
+        "releases. If not set, they have no DP guarantee.",
     )
     delta: Fraction = Field(
         1e-6,
-        description="with epsilon: probability that a word of a single document is released",
+        description="With `epsilon`, the probability δ of releasing a word unique to a document.",
     )
     max_words_per_doc: PositiveInt = Field(
-        50, description="with epsilon: words that a document may count for"
+        50, description="With `epsilon`, the maximum number of words that a document contributes."
     )
 
 
 class TopicUploadConfig(BaseConfig):
-    """The word distributions that a client sends for public documents."""
+    """The encoding of the word distributions that clients send for public documents."""
 
     encoding: Literal["top-k", "dense"] = Field(
         "top-k",
-        description="only the words that differ most from the client's average (top-k), or all words "
-        "as float16 (dense)",
+        description="Send only the word probabilities that differ most from the client's average "
+        "(top-k), or all of them as float16 (dense).",
     )
-    top_k: PositiveInt = Field(64, description="words that are sent for each document (top-k)")
+    top_k: PositiveInt = Field(64, description="Words sent per document with the top-k encoding.")
     num_posterior_samples: PositiveInt = Field(
-        10, description="draws of topic shares that a distribution averages"
+        10,
+        description="Number of posterior samples averaged for each document's word distribution.",
     )
 
 
 class TopicsConfig(BaseConfig):
-    """The clients' topic models are distilled into one small topic model."""
+    """Distillation of the clients' topic models into one small topic model."""
 
     encoder: str = Field(
         "lsa:384",
-        description="what embeds documents: 'lsa:384' (latent semantic analysis, 384 dimensions), "
-        "or the hub name or folder of a sentence encoder",
+        description="Document encoder: 'lsa:384' (latent semantic analysis with 384 dimensions), "
+        "or the Hub ID or directory of a sentence encoder.",
     )
-    public_fraction: Fraction = Field(0.4, description="share of all documents that are public")
+    public_fraction: Fraction = Field(0.4, description="Fraction of the documents that are public.")
     centralized: bool = Field(
-        False, description="one client holds all documents, and all are public, as in the paper"
+        False,
+        description="Non-federated setting: one client has all documents, and all are public.",
     )
     preprocessing: PreprocessingConfig = Field(
-        PreprocessingConfig(), description="How raw texts become words."
+        PreprocessingConfig(), description="Tokenization and word filtering for the bag of words."
     )
     vocabulary: VocabularyConfig = VocabularyConfig()
     teacher: TopicTeacherConfig = TopicTeacherConfig()
     student: TopicModelConfig = TopicModelConfig()
     upload: TopicUploadConfig = TopicUploadConfig()
     baselines: tuple[TopicBaseline, ...] = Field(
-        (), description="models that are trained beside the students, to compare with"
+        (), description="Baseline topic models to train for comparison with the students."
     )

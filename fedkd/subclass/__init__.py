@@ -1,4 +1,1 @@
-"""Pseudo-subclasses of labels, from what teachers' embeddings show inside a label.
-
-Shapes: D is the width of an embedding, S the number of subclasses of a label.
-"""
+"""Pseudo-subclasses derived from the within-class structure of teacher embeddings (LELP)."""

@@ -1,10 +1,8 @@
-"""Splits each label into subclasses that one teacher's embeddings show: LELP (Loo et al. 2024).
+"""Assignment of samples to pseudo-subclasses (LELP, Loo et al., arXiv 2409.20449, section 3).
 
-The steps of arXiv 2409.20449, section 3, on public rows:
-
-1. take the directions that the teacher's head reads out of its embeddings (null projection),
-2. find the principal axes of each label's rows, and rotate them so that none matters more,
-3. soften a row's scores along them into r, the probability of each subclass given the label.
+1. Project a teacher's transfer set embeddings onto the null space of its classification head.
+2. Run PCA per class and rotate the axes to even out their variances.
+3. Apply a softmax to the PCA scores to get p(subclass | class).
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from sklearn.cluster import KMeans
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.errors import ReleaseError, ScenarioError, expected
+from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.subclass.basis import (
     MAX_EXACT_PCA_DIM,
     Basis,
@@ -37,16 +35,15 @@ KMEANS_N_INIT = 4
 
 @dataclass(frozen=True)
 class SubclassConfig:
-    """How subclasses are made; the same for every client of a federation.
+    """Settings for splitting classes into subclasses, shared by all clients.
 
     Attributes:
-        subclasses: S ≥ 1, subclasses of a label.
-        beta: temperature > 0 of the scores, in units of their root mean square.
-        splitter: ``pca`` is the paper's; ``learned`` asks the teacher for subclasses that it was
-            trained on; the others are controls.
-        null_projection: whether the directions that the teacher's head reads are taken out.
-        rotation: how the principal axes are turned.
-        seed: base seed of the rotations; set locally and not part of a request.
+        subclasses: Number of subclasses per class.
+        beta: Softmax temperature, relative to the root mean square of the scores.
+        splitter: ``pca`` as in the paper, ``learned`` for trained subclass outputs, or an ablation.
+        null_projection: Whether to project out the directions used by the classification head.
+        rotation: Rotation applied to the principal axes.
+        seed: Base seed of the rotations. It is set locally and not sent in requests.
     """
 
     subclasses: int = 5
@@ -57,19 +54,19 @@ class SubclassConfig:
     seed: int = 0
 
     def min_embedding_dim(self, num_classes: int) -> int:
-        """Return how wide embeddings must be to have so many principal axes."""
+        """Return the smallest embedding dimension that leaves one principal axis per subclass."""
         if self.splitter != "pca":
             return 1
         return self.subclasses + (num_classes if self.null_projection else 0)
 
     def to_fields(self) -> dict[str, int | float | str]:
-        """Return the settings as plain scalars, for a request."""
+        """Serialize the settings as scalar request fields."""
         settings = {name: value for name, value in asdict(self).items() if name != "seed"}
         return settings | {"null_projection": int(self.null_projection)}
 
     @classmethod
     def from_fields(cls, fields: dict[str, Any]) -> SubclassConfig:
-        """Read what :meth:`fields` gave; raises :class:`ReleaseError` for what cannot be."""
+        """Parse the output of :meth:`to_fields`, raising ``ReleaseError`` if out of range."""
         split = cls(
             int(fields["subclasses"]),
             float(fields["beta"]),
@@ -77,15 +74,9 @@ class SubclassConfig:
             bool(int(fields["null_projection"])),
             fields["rotation"],
         )
-        if split.subclasses < 1 or not split.beta > 0:
-            raise ReleaseError(
-                expected(
-                    "subclasses, beta",
-                    (split.subclasses, split.beta),
-                    "be at least 1 and > 0",
-                    "subclasses = 5, beta = 0.25",
-                )
-            )
+        for key, value in (("subclasses", split.subclasses), ("beta", split.beta)):
+            if not value > 0:
+                raise ReleaseError("$key must be positive, but it is $value.", key=key, value=value)
         return split
 
 
@@ -96,23 +87,22 @@ def subclass_conditionals(
     split: SubclassConfig,
     teacher: str,
 ) -> Float64Array:
-    """Return each row's distribution over the subclasses of each label.
+    """Compute p(subclass | class) for each sample from one teacher's embeddings.
 
     Args:
-        embeddings: the teacher's on the public rows, (rows, D).
-        head: weights of the teacher's last layer, (labels, D).
-        membership: how much a row belongs to a label, (rows, labels): the consensus of all
-            teachers, so that all of them split the same population.
-        split: how subclasses are made.
-        teacher: name from which the teacher's own rotation is drawn.
+        embeddings: Transfer set embeddings, shape (num_samples, dim).
+        head: Weights of the teacher's last layer, shape (num_classes, dim).
+        membership: Soft class assignments (the consensus), shape (num_samples, num_classes).
+        split: Subclass settings.
+        teacher: Teacher name, used to seed the rotation.
 
     Returns:
-        r (rows, labels, S) float64, Σ_s r = 1. A label with fewer than 2S + 2 rows gets fewer
-        subclasses; those left over have probability 0.
+        Probabilities, shape (num_samples, num_classes, num_subclasses). Small classes get fewer
+        subclasses (see :func:`supported_subclasses`), and the unused ones have probability 0.
 
     Raises:
-        ReleaseError: embeddings that are not finite.
-        ScenarioError: D < S + labels.
+        ReleaseError: If the embeddings are not finite.
+        ScenarioError: If the embedding dimension is too small.
     """
     if split.splitter in ("uniform", "random"):
         return _control_conditionals(membership.shape, split, teacher)
@@ -126,24 +116,21 @@ def subclass_scores(
     split: SubclassConfig,
     teacher: str,
 ) -> Float64Array:
-    """Return z (rows, labels, S) float64, of which :func:`subclass_conditionals` are the softmax.
-
-    It is −∞ for a subclass that a label does not have. Arguments as there.
-    """
-    rows = project_embeddings(embeddings, head, split)
+    """Return the unscaled logits of :func:`subclass_conditionals`, −∞ for unused subclasses."""
+    features = project_embeddings(embeddings, head, split)
     scores = np.full((*membership.shape, split.subclasses), -np.inf)
-    rows_of_label = membership.sum(axis=0)
+    class_sizes = membership.sum(axis=0)
     moments: tuple[Moments | None, ...] = (None,) * membership.shape[1]
-    if rows.shape[1] <= MAX_EXACT_PCA_DIM:
-        moments = class_moments(rows, membership)
+    if features.shape[1] <= MAX_EXACT_PCA_DIM:
+        moments = class_moments(features, membership)
     for label, weights in enumerate(membership.T):
-        count = supported_subclasses(split.subclasses, float(rows_of_label[label]))
+        count = supported_subclasses(split.subclasses, float(class_sizes[label]))
         generator = make_rng(split.seed, teacher, 0, f"subclasses of label {label}")
         if split.splitter == "k-means":
-            values = kmeans_scores(rows, weights, count, generator)
+            values = kmeans_scores(features, weights, count, generator)
         else:
-            fewer = replace(split, subclasses=count)
-            values = _basis(rows, weights, moments[label], fewer, generator).scores(rows)
+            config = replace(split, subclasses=count)
+            values = _basis(features, weights, moments[label], config, generator).scores(features)
         scores[:, label, : values.shape[1]] = values
     return scores
 
@@ -151,28 +138,26 @@ def subclass_scores(
 def project_embeddings(
     embeddings: FloatArray, head: FloatArray, split: SubclassConfig
 ) -> Float64Array:
-    """Return the embeddings (rows, D) float64, null-projected where the split says so."""
+    """Validate embeddings, convert them to float64 and apply the optional null-space projection."""
     values = np.asarray(embeddings, np.float64)
     bad = int((~np.isfinite(values)).sum())
     if bad:
         raise ReleaseError(
-            expected("count of non-finite embeddings", bad, "equal 0", "another teacher")
+            "The teacher's $key contain $value NaN or infinite values.", key="embeddings", value=bad
         )
-    width, labels = values.shape[1], len(head)
-    if width < split.min_embedding_dim(labels):
+    dim, min_dim = values.shape[1], split.min_embedding_dim(len(head))
+    if dim < min_dim:
         raise ScenarioError(
-            expected(
-                "width of the embedding",
-                width,
-                f"be at least subclasses + labels = {split.subclasses + labels}",
-                "a wider last layer, fewer subclasses, or null_projection = false",
-            )
+            f"LELP needs at least {min_dim} embedding dimensions, but the teacher has $value.",
+            value=dim,
+            code="embedding_too_small",
+            hint="Use a wider teacher, lower `num_subclasses` or set `null_projection = false`.",
         )
     return project_out(values, head_directions(head)) if split.null_projection else values
 
 
 def supported_subclasses(num_subclasses: int, num_samples: float) -> int:
-    """Return how many subclasses so many rows carry: S needs 2S + 2 of them, and 1 is always."""
+    """Limit the number of subclasses of a class, given that S > 1 of them need 2S + 2 samples."""
     return max(1, min(num_subclasses, int((num_samples - 2) // 2)))
 
 
@@ -182,52 +167,42 @@ def kmeans_scores(
     num_clusters: int,
     generator: np.random.Generator,
 ) -> Float64Array:
-    """Return scores by k-means in place of principal axes.
+    """Compute subclass logits with weighted k-means, shape (num_samples, num_clusters).
 
-    Divided by a temperature and softmaxed they are the responsibilities of a mixture of equal
-    Gaussians.
-
-    Args:
-        embeddings: embeddings, (n, D).
-        weights: how much each counts, (n,).
-        num_clusters: number of clusters.
-        generator: draws the starts of Lloyd's iterations.
-
-    Returns:
-        −d²/2 to each center, (n, count), in units of the mean square distance to the nearest.
+    The logits are −d²/2 for the distance d to each center, divided by the mean squared distance to
+    the nearest center. Their softmax gives the responsibilities of an isotropic Gaussian mixture.
     """
     seed = int(generator.integers(2**31))
     clusters = KMeans(num_clusters, n_init=KMEANS_N_INIT, random_state=seed)
     clusters.fit(embeddings, sample_weight=weights)
     distance = clusters.transform(embeddings) ** 2
-    unit = float(np.average(distance.min(axis=1), weights=weights)) or 1.0
-    return np.asarray(-distance / (2 * unit))
+    scale = float(np.average(distance.min(axis=1), weights=weights)) or 1.0
+    return np.asarray(-distance / (2 * scale))
 
 
 def _basis(
-    rows: Float64Array,
+    features: Float64Array,
     weights: Float64Array,
     moments: Moments | None,
     split: SubclassConfig,
     generator: np.random.Generator,
 ) -> Basis:
-    """Return the directions of one label; ``moments`` are None where embeddings are too wide."""
+    """Fit the basis of one class. ``moments`` is None if exact PCA would be too expensive."""
     if split.splitter == "random-projection" and moments is not None:
         return random_basis(moments, split.subclasses, generator)
     if moments is not None:
         basis = pca_basis(moments, split.subclasses)
     else:
         seed = derive_seed(split.seed, "", 0, "low rank")
-        basis = randomized_pca_basis(rows, weights, split.subclasses, seed)
+        basis = randomized_pca_basis(features, weights, split.subclasses, seed)
     return rotate(basis, generator) if split.rotation == "random" else basis
 
 
 def _control_conditionals(
     shape: tuple[int, ...], split: SubclassConfig, teacher: str
 ) -> Float64Array:
-    """Return conditionals that know nothing of the embeddings."""
-    rows, labels = shape
+    """Return uniform or random subclass probabilities, as an ablation that ignores embeddings."""
     if split.splitter == "uniform":
-        return np.full((rows, labels, split.subclasses), 1 / split.subclasses)
+        return np.full((*shape, split.subclasses), 1 / split.subclasses)
     generator = make_rng(split.seed, teacher, 0, "random subclasses")
-    return np.eye(split.subclasses)[generator.integers(split.subclasses, size=(rows, labels))]
+    return np.eye(split.subclasses)[generator.integers(split.subclasses, size=shape)]

@@ -1,8 +1,4 @@
-"""Directions along which the rows of a label differ, once what the teacher's head reads is out.
-
-Loo et al. 2024 (arXiv 2409.20449): the null projection of section 3.1, then the principal axes of
-section 3.2 and their rotation.
-"""
+"""Null-space projection and per-class PCA (Loo et al., arXiv 2409.20449, sections 3.1 and 3.2)."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ from scipy import linalg
 from sklearn.utils.extmath import randomized_svd
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.subclass.statistics import Moments
 
 Rotation = Literal["random", "none"]
@@ -23,42 +19,36 @@ RANK_TOLERANCE = 1e-10
 
 
 def head_directions(weights: FloatArray) -> Float64Array:
-    """Return orthonormal rows (r, D) that span what the head W (labels, D) can tell apart.
+    """Return an orthonormal basis, shape (rank, dim), of the directions a linear head uses.
 
-    The rows of W are centred first: softmax ignores a shift common to all labels, so r is at most
-    labels - 1. A head of one logit (1, D) is read as the two rows (0, w). Raises
-    :class:`ModelError` for weights that are not finite.
+    The (num_classes, dim) weights are centered first because softmax is shift-invariant, so the
+    rank is at most num_classes − 1. A single-logit head w is treated as the two rows (0, w).
     """
     head = np.asarray(weights, np.float64)
     if head.ndim != 2 or not np.isfinite(head).all():
-        raise ModelError(
-            expected("head weights", head.shape, "be finite (labels, D)", "retraining")
-        )
+        message = "The teacher's head weights (shape $value) must be a finite matrix."
+        raise ModelError(message, value=head.shape, code="invalid_head", hint="Retrain it.")
     if len(head) == 1:
         head = np.concatenate([np.zeros_like(head), head])
-    centred = head - head.mean(axis=0)
-    _, sizes, rows = np.linalg.svd(centred, full_matrices=False)
-    return np.asarray(rows[sizes > RANK_TOLERANCE * max(sizes[0], np.finfo(float).tiny)])
+    centered = head - head.mean(axis=0)
+    _, spectrum, axes = np.linalg.svd(centered, full_matrices=False)
+    return np.asarray(axes[spectrum > RANK_TOLERANCE * max(spectrum[0], np.finfo(float).tiny)])
 
 
 def project_out(embeddings: FloatArray, directions: Float64Array) -> Float64Array:
-    """Return H − (H Bᵀ) B (n, D) float64 for orthonormal rows B (r, D): the null projection.
-
-    P = I − W⁺W of Loo et al. (arXiv 2409.20449, section 3.1) without ever making P.
-    """
+    """Project embeddings H onto the complement of the orthonormal rows B, as H − (H Bᵀ) B."""
     values = np.asarray(embeddings, np.float64)
     return np.asarray(values - (values @ directions.T) @ directions)
 
 
 @dataclass(frozen=True)
 class Basis:
-    """Gives the scores z = Uᵀ(h − mean) / radius of a label's rows.
+    """A projection of embeddings h to the subclass scores Uᵀ(h − mean) / radius of one class.
 
     Attributes:
-        mean: the label's mean embedding, (D,).
-        directions: U, orthonormal columns, (D, S).
-        radius: root mean square of Uᵀ(h − mean) over rows and directions. So the scores have a mean
-            square of 1, and one temperature suits teachers of every scale.
+        mean: Mean embedding of the class, shape (dim,).
+        directions: Orthonormal columns U, shape (dim, num_subclasses).
+        radius: Root mean square of Uᵀ(h − mean), which makes the scores scale-independent.
     """
 
     mean: Float64Array
@@ -67,68 +57,57 @@ class Basis:
 
     @property
     def num_subclasses(self) -> int:
-        """Number of directions S."""
+        """Number of basis directions, one per subclass."""
         return int(self.directions.shape[1])
 
     def scores(self, embeddings: FloatArray) -> Float64Array:
-        """Return z (n, S) float64 of embeddings (n, D)."""
-        return np.asarray(
-            (np.asarray(embeddings, np.float64) - self.mean) @ self.directions / self.radius
-        )
+        """Project embeddings to subclass scores, shape (num_samples, num_subclasses)."""
+        centered = np.asarray(embeddings, np.float64) - self.mean
+        return np.asarray(centered @ self.directions / self.radius)
 
 
 def pca_basis(moments: Moments, num_components: int) -> Basis:
-    """Return the ``num_components`` leading principal axes of a label; fewer where its rank is less.
+    """Return the leading principal axes, at most as many as the rank of the covariance.
 
-    Axes are ordered by variance; in each the component of largest size is positive, so two fits
-    of the same rows agree. Where eigenvalues are tied only the span is determined. Embeddings
-    wider than D = 2048 go through :func:`randomized_pca_basis`.
+    Axes are sorted by decreasing variance, and the largest entry of each is made positive for
+    reproducibility. If eigenvalues are tied, only the span of their axes is determined.
     """
-    width = len(moments.mean)
-    num_components = min(num_components, width)
+    dim = len(moments.mean)
+    num_components = min(num_components, dim)
     values, vectors = linalg.eigh(
-        moments.covariance, subset_by_index=(width - num_components, width - 1)
+        moments.covariance, subset_by_index=(dim - num_components, dim - 1)
     )
-    return _principal(moments.mean, values[::-1], vectors[:, ::-1])
+    return _from_eigenpairs(moments.mean, values[::-1], vectors[:, ::-1])
 
 
 def randomized_pca_basis(
     embeddings: FloatArray, weights: FloatArray, num_components: int, seed: int
 ) -> Basis:
-    """Return the leading principal axes by randomized SVD, without a (D, D) covariance matrix.
-
-    Args:
-        embeddings: (rows, D).
-        weights: how much each row belongs to the label, (rows,).
-        num_components: number of axes.
-        seed: what the first directions are drawn from.
-    """
+    """Run sample-weighted PCA by randomized SVD, without forming the covariance matrix."""
     normalized = np.asarray(weights, np.float64) / (float(weights.sum()) or 1.0)
     mean = normalized @ embeddings
     centered = (embeddings - mean) * np.sqrt(normalized)[:, None]
     _, singular_values, axes = randomized_svd(centered, num_components, random_state=seed % 2**32)
-    return _principal(mean, singular_values**2, axes.T)
+    return _from_eigenpairs(mean, singular_values**2, axes.T)
 
 
 def random_basis(moments: Moments, num_components: int, generator: np.random.Generator) -> Basis:
-    """Return random orthonormal directions in place of principal axes: a control."""
-    width = len(moments.mean)
-    directions = np.linalg.qr(generator.normal(size=(width, min(num_components, width))))[0]
+    """Return random orthonormal directions, as an ablation of PCA."""
+    dim = len(moments.mean)
+    directions = np.linalg.qr(generator.normal(size=(dim, min(num_components, dim))))[0]
     variances = np.einsum("ds,de,es->s", directions, moments.covariance, directions)
     return Basis(moments.mean, directions, _radius(variances))
 
 
 def rotate(basis: Basis, generator: np.random.Generator) -> Basis:
     """Rotate the axes at random, which makes their variances equal in expectation."""
-    matrix, upper = np.linalg.qr(
-        generator.normal(size=(basis.num_subclasses, basis.num_subclasses))
-    )
+    matrix, upper = np.linalg.qr(generator.normal(size=(basis.num_subclasses,) * 2))
     # The signs make it uniform over all rotations (Mezzadri 2007).
     return Basis(basis.mean, basis.directions @ (matrix * np.sign(np.diag(upper))), basis.radius)
 
 
-def _principal(mean: Float64Array, values: Float64Array, vectors: Float64Array) -> Basis:
-    """Return the basis of eigenvectors (D, S) with variances (S,) falling; no axis without any."""
+def _from_eigenpairs(mean: Float64Array, values: Float64Array, vectors: Float64Array) -> Basis:
+    """Build a basis from eigenpairs in descending order, dropping zero-variance axes."""
     rank = max(1, int((values > RANK_TOLERANCE * max(values[0], 0.0)).sum()))
     values, vectors = np.maximum(values[:rank], 0.0), vectors[:, :rank]
     largest = np.abs(vectors).argmax(axis=0)
@@ -137,5 +116,5 @@ def _principal(mean: Float64Array, values: Float64Array, vectors: Float64Array) 
 
 
 def _radius(variances: Float64Array) -> float:
-    # Rows that are all alike have no spread; every score is then 0 whatever it is divided by.
+    # Identical samples have zero variance and zero scores, so any nonzero radius works.
     return float(np.sqrt(variances.mean())) or 1.0

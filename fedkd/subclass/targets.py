@@ -1,4 +1,4 @@
-"""From teachers' answers to a follow-up question to a distribution over subclasses."""
+"""Construction of subclass targets from the teachers' replies to follow-up queries."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import Notice, ScenarioError
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.subclass.assignment import SubclassConfig, subclass_conditionals
 from fedkd.subclass.query import FollowUpQuery
@@ -17,27 +17,27 @@ from fedkd.subclass.query import FollowUpQuery
 def tempered_subclasses(
     consensus: Float64Array, conditional: Float64Array, beta: float, temperature: float
 ) -> Float64Array:
-    """Return softmax(z/τ) over all subclasses of teachers that learned them.
+    """Return the joint targets softmax(z/τ) over all learned subclasses.
 
-    Their logits z are, but for a constant of the row, log p̄ + log softmax_s(β log r).
+    The teacher logits z are recovered, up to a constant, as log p̄ + log softmax_s(β log r).
 
     Args:
-        consensus: p̄, (rows, labels).
-        conditional: r = softmax_s(z/β), (rows, heads, labels, S).
-        beta: β, at which the teachers sent them.
-        temperature: τ.
+        consensus: Class probabilities p̄, shape (num_samples, num_classes).
+        conditional: Probabilities r, shape (num_samples, num_heads, num_classes, num_subclasses).
+        beta: Temperature β at which the teachers computed r = softmax_s(z/β).
+        temperature: Distillation temperature τ.
     """
     with np.errstate(divide="ignore"):  # a subclass of probability 0 has the logit −∞
-        inside = np.log(softmax(beta * np.log(conditional)))
-    scores = np.log(consensus)[:, None, :, None] + inside
+        log_within = np.log(softmax(beta * np.log(conditional)))
+    scores = np.log(consensus)[:, None, :, None] + log_within
     return softmax(scores.reshape(*scores.shape[:2], -1), temperature).reshape(scores.shape)
 
 
 def read_follow_ups(predictions: TeacherPredictions, query: FollowUpQuery) -> list[Float64Array]:
-    """Return every teacher's answer (rows, …) float64; NaN in rows that it did not deliver."""
+    """Load each teacher's reply to a follow-up query as float64, with NaN for missing samples."""
     return [
-        np.asarray(predictions.read_follow_up(p, query.name), np.float64)
-        for p in predictions.clients
+        np.asarray(predictions.read_follow_up(client, query.name), np.float64)
+        for client in predictions.clients
     ]
 
 
@@ -47,33 +47,20 @@ def split_embeddings(
     consensus: Float64Array,
     split: SubclassConfig,
 ) -> Float64Array:
-    """Return r (rows, teachers, labels, S) of embeddings that the server splits.
+    """Compute subclass probabilities on the server from embeddings already projected by clients.
 
-    A client has projected its embeddings before they left.
-
-    Args:
-        predictions: the teachers' answers.
-        query: the follow-up question that they answered.
-        consensus: of the teachers on the labels, (rows, labels).
-        split: how subclasses are made.
+    The shape is (num_samples, num_teachers, num_classes, num_subclasses), with NaN if missing.
     """
     split = replace(split, null_projection=False)
-    result = np.full(
-        (
-            predictions.num_samples,
-            len(predictions.clients),
-            predictions.num_classes,
-            split.subclasses,
-        ),
-        np.nan,
-    )
-    answers = read_follow_ups(predictions, query)
-    for teacher, (client, embeddings) in enumerate(zip(predictions.clients, answers, strict=True)):
-        rows = np.flatnonzero(~np.isnan(embeddings).any(axis=1))
-        if len(rows):
+    shape = (predictions.num_samples, len(predictions.clients), predictions.num_classes)
+    result = np.full((*shape, split.subclasses), np.nan)
+    replies = read_follow_ups(predictions, query)
+    for teacher, (client, embeddings) in enumerate(zip(predictions.clients, replies, strict=True)):
+        indices = np.flatnonzero(~np.isnan(embeddings).any(axis=1))
+        if len(indices):
             no_head = np.zeros((predictions.num_classes, embeddings.shape[1]))
-            result[rows, teacher] = subclass_conditionals(
-                embeddings[rows], no_head, consensus[rows], split, client
+            result[indices, teacher] = subclass_conditionals(
+                embeddings[indices], no_head, consensus[indices], split, client
             )
     return result
 
@@ -81,38 +68,37 @@ def split_embeddings(
 def oracle_subclasses(
     predictions: TeacherPredictions, consensus: Float64Array
 ) -> tuple[Float64Array, tuple[str, ...]]:
-    """Return r of true fine labels, one-hot within the label that a fine label belongs to."""
+    """Return one-hot subclass targets from ground-truth fine-grained labels, and a warning."""
     if predictions.fine_labels is None:
         raise ScenarioError(
-            expected(
-                "splitter",
-                "oracle",
-                "come with fine labels of the transfer rows",
-                "data.domain_column = the column of fine labels, or another splitter",
-            )
+            "$key is $value, which requires fine-grained labels for the transfer set.",
+            key="splitter",
+            value="oracle",
+            hint="Set `data.domain_column` to the column of these labels, or use another splitter.",
         )
     names, fine_labels = np.unique(predictions.fine_labels, return_inverse=True)
     votes = np.stack([consensus[fine_labels == index].mean(axis=0) for index in range(len(names))])
-    owner = votes.argmax(axis=1)
-    place = np.array([int((owner[:i] == label).sum()) for i, label in enumerate(owner)])
-    count = int(np.bincount(owner).max())
+    parent = votes.argmax(axis=1)
+    position = np.array([int((parent[:i] == label).sum()) for i, label in enumerate(parent)])
+    count = int(np.bincount(parent).max())
     result = np.full((predictions.num_samples, predictions.num_classes, count), 1 / count)
-    result[np.arange(predictions.num_samples), owner[fine_labels]] = np.eye(count)[
-        place[fine_labels]
-    ]
-    return result[:, None], (f"true fine labels were used: {len(names)}, an upper bound",)
+    one_hot = np.eye(count)[position[fine_labels]]
+    result[np.arange(predictions.num_samples), parent[fine_labels]] = one_hot
+    text = f"The result is an upper bound: it uses {len(names)} ground-truth fine-grained labels."
+    return result[:, None], (Notice(text, code="oracle_subclasses"),)
 
 
 def missing_subclass_warnings(
     predictions: TeacherPredictions, replies: Sequence[Float64Array]
 ) -> tuple[str, ...]:
-    """Name the teachers and labels that had too few rows for every subclass."""
+    """Return a warning for each teacher and class with too few samples for all subclasses."""
     notes = []
-    for client, answer in zip(predictions.clients, replies, strict=True):
-        counts = (np.nan_to_num(answer).max(axis=0) > 0).sum(axis=1)
-        notes += [
-            f"{client}: label {label} has {count} of {answer.shape[2]} subclasses, for want of rows"
-            for label, count in enumerate(counts.tolist())
-            if 0 < count < answer.shape[2]
-        ]
+    for client, reply in zip(predictions.clients, replies, strict=True):
+        counts = (np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1)
+        for label in np.flatnonzero((counts > 0) & (counts < reply.shape[2])):
+            text = (
+                f"{client}: class {label} only has enough samples for {counts[label]} of "
+                f"{reply.shape[2]} subclasses."
+            )
+            notes.append(Notice(text, code="too_few_subclasses"))
     return tuple(notes)

@@ -1,1 +1,1 @@
-"""Many settings of one scenario: run side by side, measured alike, and shown on one page."""
+"""Hyperparameter sweeps over scenario keys, by grid search or with Optuna."""

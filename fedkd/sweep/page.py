@@ -1,4 +1,4 @@
-"""The page of a sweep: a picture for each key, what is weighed against what, and every setting."""
+"""The HTML report of a sweep: per-parameter charts, the Pareto front and all trials."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ from fedkd.sweep.privacy import privacy_section
 from fedkd.sweep.results import SweepResults
 from fedkd.sweep.summary import best_trial_command, describe_sweep
 
-MAX_VALUES = 12  # of a key that have a row each; more numbers are drawn in a plane
-_LONGEST_VALUE = 70
-LOG_SCALE_RATIO = 20  # numbers that differ by more than this factor stand on a logarithmic axis
+MAX_VALUES = 12  # Numeric parameters with more distinct values get a scatter plot.
+_MAX_VALUE_LENGTH = 70
+LOG_SCALE_RATIO = 20  # Parameters that span a larger ratio get a logarithmic axis.
 
 
 def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
-    """Write ``report.html`` in the sweep's folder, and a copy above it; return the page."""
+    """Write ``report.html`` to the sweep directory and its parent, and return the first path."""
     best = load_results(results.trials[results.ranking[0]].trial.scenario.folder())
     titles = short_keys(results.keys)
-    planes = [key for key in results.keys if _needs_plane(results, key)]
-    strips = [key for key in results.keys if key not in planes]
+    scatter_keys = [key for key in results.keys if _needs_scatter(results, key)]
+    strips = [key for key in results.keys if key not in scatter_keys]
+    metrics = [metric.heading for metric in results.compared_metrics.values()]
+    unranked = [index for index in range(len(results.trials)) if index not in results.ranking]
     page = render_page(
         "pages/sweep.html",
         best,
@@ -40,64 +42,45 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
         facts=_facts(results),
         command=best_trial_command(results, source),
         strips=[(titles[key], _compare_values(results, key)) for key in strips],
-        planes=_draw_planes(results, planes) if planes else None,
-        frontier=_draw_frontier(results),
+        scatter=_draw_parameters(results, scatter_keys) if scatter_keys else None,
+        pareto_front=_draw_pareto_front(results),
         privacy=privacy_section(results),
-        header=_header(results),
-        rows=_rows(results),
+        header=["Trial", *titles.values(), *metrics, "Seeds"],
+        rows=[_row(results, index) for index in (*results.ranking, *unranked)],
         text_columns=1 + len(results.keys),
-        pruned=any(0 < len(own.result.seeds) < len(results.seeds) for own in results.trials),
-        faults=[
-            (measured.trial.name, measured.result.error)
-            for measured in results.trials
-            if measured.result.error
-        ],
+        pruned=any(0 < len(t.result.seeds) < len(results.seeds) for t in results.trials),
+        errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
     )
     return write_page(results.folder, page)
 
 
 def _facts(results: SweepResults) -> list[tuple[str, str]]:
-    """Return what is said in short below the lead."""
-    runs = sum(len(measured.result.seeds) for measured in results.trials)
+    runs = sum(len(evaluated.result.seeds) for evaluated in results.trials)
     return [
-        ("Settings", str(len(results.trials))),
+        ("Trials", str(len(results.trials))),
         ("Seeds", str(len(results.seeds))),
         ("Runs", str(runs)),
         ("Student", results.method_names[results.method]),
-        ("Chosen by", results.objective),
+        ("Objective", results.objective),
     ]
 
 
-def _header(results: SweepResults) -> list[str]:
-    titles = short_keys(results.keys)
-    measures = (measure.heading for measure in results.compared_metrics.values())
-    return ["Setting", *(titles[key] for key in results.keys), *measures, "Seeds"]
-
-
-def _rows(results: SweepResults) -> list[list[str]]:
-    """Return all settings as rows, the best first and those without a figure last."""
-    ranking = results.ranking
-    rest = [number for number in range(len(results.trials)) if number not in ranking]
-    return [_row(results, number) for number in (*ranking, *rest)]
-
-
-def _row(results: SweepResults, number: int) -> list[str]:
-    point, outcome = results.trials[number].trial, results.trials[number].result
-    page = point.scenario.folder() / "report.html"
-    name = str(number + 1)
+def _row(results: SweepResults, index: int) -> list[str]:
+    trial, result = results.trials[index].trial, results.trials[index].result
+    page = trial.scenario.folder() / "report.html"
+    name = str(index + 1)
     if page.is_file():
         name = Markup('<a href="../{}/report.html">{}</a>').format(page.parent.name, name)
-    figures = [
-        format_interval(results.get_stats(number, name).interval, measure.decimals)
-        for name, measure in results.compared_metrics.items()
+    cells = [
+        format_interval(results.get_stats(index, name).interval, metric.decimals)
+        for name, metric in results.compared_metrics.items()
     ]
-    values = [to_toml(point.params[key]) for key in results.keys]
-    return [name, *values, *figures, f"{len(outcome.seeds)} of {len(results.seeds)}"]
+    values = [to_toml(trial.params[key]) for key in results.keys]
+    return [name, *values, *cells, f"{len(result.seeds)} of {len(results.seeds)}"]
 
 
-def _needs_plane(results: SweepResults, key: str) -> bool:
-    """Whether a search drew too many numbers for a key to give each a row."""
-    values = [measured.trial.params[key] for measured in results.trials]
+def _needs_scatter(results: SweepResults, key: str) -> bool:
+    values = [evaluated.trial.params[key] for evaluated in results.trials]
     return _are_numbers(values) and len(set(values)) > MAX_VALUES
 
 
@@ -106,84 +89,79 @@ def _are_numbers(values: Sequence[object]) -> bool:
 
 
 def _compare_values(results: SweepResults, key: str) -> StripChart:
-    """Return the best setting with each value of a key, and beside it all that have the value."""
+    """Chart the objective of the trials, grouped by the value of one parameter."""
     objective = results.metrics[results.objective]
-    values = [measured.trial.params[key] for measured in results.trials]
+    values = [evaluated.trial.params[key] for evaluated in results.trials]
     if _are_numbers(values):
         values.sort()
-    settings: dict[str, list[int]] = {to_toml(value): [] for value in values}
-    for number in results.ranking:
-        settings[to_toml(results.trials[number].trial.params[key])].append(number)
+    by_value: dict[str, list[int]] = {to_toml(value): [] for value in values}
+    for index in results.ranking:
+        by_value[to_toml(results.trials[index].trial.params[key])].append(index)
     return StripChart(
         (objective.heading,),
         tuple(
-            StripRow(shorten(text, _LONGEST_VALUE), (_marks(results, numbers),))
-            for text, numbers in settings.items()
+            StripRow(shorten(text, _MAX_VALUE_LENGTH), (_marks(results, indices),))
+            for text, indices in by_value.items()
         ),
         "",
     )
 
 
-def _marks(results: SweepResults, numbers: Sequence[int]) -> tuple[Mark, ...]:
-    """Return the mark of the first of some settings; pale dots are the means of all of them."""
-    if not numbers:
+def _marks(results: SweepResults, indices: Sequence[int]) -> tuple[Mark, ...]:
+    """Mark the best of the given ranked trials, with the means of all of them as faint dots."""
+    if not indices:
         return ()
-    best, objective = numbers[0], results.objective
+    best, objective = indices[0], results.objective
     interval = results.get_stats(best, objective).interval
-    means = tuple(m for number in numbers if (m := results.mean(number, objective)) is not None)
-    assert interval is not None  # or it had no place among the ranked
+    means = tuple(m for index in indices if (m := results.mean(index, objective)) is not None)
+    assert interval is not None  # Ranked trials always have the objective.
     text = f"{format_interval(interval)}, {results.trials[best].trial.name}"
-    look = "blue" if best == results.ranking[0] else "grey"
-    return (Mark(interval.mean, look, text, interval.bounds, means if len(means) > 1 else ()),)
+    color = "blue" if best == results.ranking[0] else "grey"
+    return (Mark(interval.mean, color, text, interval.bounds, means if len(means) > 1 else ()),)
 
 
-def _draw_planes(results: SweepResults, keys: Sequence[str]) -> SvgFigure:
-    """Draw the objective of every setting over the numbers that a search drew for some keys."""
+def _draw_parameters(results: SweepResults, keys: Sequence[str]) -> SvgFigure:
+    """Plot the objective against each of the given numeric parameters."""
     titles, objective = short_keys(results.keys), results.metrics[results.objective]
     panels = []
     for key in keys:
-        across = {n: float(results.trials[n].trial.params[key]) for n in results.ranking}
-        points = [
-            _point(results, number, x, number == results.ranking[0]) for number, x in across.items()
-        ]
-        wide = min(across.values()) > 0 and max(across.values()) > LOG_SCALE_RATIO * min(
-            across.values()
-        )
+        xs = {n: float(results.trials[n].trial.params[key]) for n in results.ranking}
+        points = [_point(results, index, x, index == results.ranking[0]) for index, x in xs.items()]
+        log_x = min(xs.values()) > 0 and max(xs.values()) > LOG_SCALE_RATIO * min(xs.values())
         name = f"axis-{results.keys.index(key)}"
-        panels.append(draw_scatter(name, points, titles[key], objective.heading, log_x=wide))
+        panels.append(draw_scatter(name, points, titles[key], objective.heading, log_x=log_x))
     return SvgFigure(
-        "Every setting that was run with all seeds, by its number; filled is the best one.",
+        "Trials that completed all seeds, labeled by number. The best trial is filled.",
         "".join(panels),
     )
 
 
-def _draw_frontier(results: SweepResults) -> SvgFigure:
-    """Draw each setting by both measures; those are filled that no other one beats."""
+def _draw_pareto_front(results: SweepResults) -> SvgFigure:
+    """Plot the objective against the trade-off metric, highlighting Pareto-optimal trials."""
     score, cost = results.compared_metrics.values()
     if not results.varies(results.cost_metric):
         _, *costs = results.metrics.values()
-        names = join_words(measure.noun or measure.title for measure in costs)
-        return SvgFigure(f"Settings do not differ in {names}, so there is nothing to weigh.")
+        names = join_words(metric.noun or metric.title for metric in costs)
+        return SvgFigure(f"There is no trade-off to show: the trials do not differ in {names}.")
     points = [
-        _point(results, number, across, number in results.pareto_front)
-        for number in results.ranking
-        if (across := results.mean(number, results.cost_metric)) is not None
+        _point(results, index, x, index in results.pareto_front)
+        for index in results.ranking
+        if (x := results.mean(index, results.cost_metric)) is not None
     ]
     return SvgFigure(
-        "Numbers are those of the table. Filled are the settings that no other one beats in both "
-        "measures.",
+        "Trials are numbered as in the table below. Filled points are Pareto-optimal.",
         draw_scatter("frontier", points, cost.heading, score.heading),
     )
 
 
-def _point(results: SweepResults, number: int, across: float, filled: bool) -> Point:
-    score = results.get_stats(number, results.objective).interval
-    assert score is not None  # or it had no place among the ranked
+def _point(results: SweepResults, index: int, x: float, filled: bool) -> Point:
+    score = results.get_stats(index, results.objective).interval
+    assert score is not None  # Ranked trials always have the objective.
     return Point(
-        str(number + 1),
-        across,
+        str(index + 1),
+        x,
         score.mean,
-        tooltip=f"{results.trials[number].trial.name}: {format_interval(score)}",
+        tooltip=f"{results.trials[index].trial.name}: {format_interval(score)}",
         color=BLUE if filled else GREY,
         filled=filled,
     )

@@ -1,4 +1,4 @@
-"""A sweep before it runs: everything that could be wrong with it is found here, at once."""
+"""Plan a sweep and validate its trials before running any of them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.files import read_json_or_none, write_json
-from fedkd.errors import ScenarioError, expected, one_of
+from fedkd.errors import ScenarioError, closest
 from fedkd.experiment.settings import flatten_keys
 from fedkd.report.metrics import Metric
 from fedkd.scenario.config import Scenario
@@ -26,22 +26,22 @@ from fedkd.sweep.points import (
 )
 from fedkd.task import get_task
 
-MAX_RUNS = 500  # that are started without being asked twice
+MAX_RUNS = 500  # Larger sweeps require --yes.
 MANIFEST_FILE = "manifest.json"
-# Settings of a search that may change while it goes on.
-_FREE = {"num_trials", "tradeoff_metric", "name", "grid"}
+# Changing these keys does not invalidate the completed trials of a search.
+_RESUMABLE_KEYS = {"num_trials", "tradeoff_metric", "name", "grid"}
 
 
 @dataclass(frozen=True)
 class SweepPlan:
-    """A sweep that can be run.
+    """A validated sweep.
 
     Attributes:
-        source: gives the scenario of any setting.
-        scenario: the file's own.
-        settings: its ``[sweep]``, with what the command line adds.
-        trials: all settings of a grid; those at the ends of the space of a search.
-        metrics: the objective, and then the costs that it may be weighed against, by name.
+        source: Scenario file from which trials are created.
+        scenario: Base scenario, without trial parameters.
+        settings: The ``[sweep]`` table, including command-line overrides.
+        trials: All trials of a grid, or the boundary trials of a search space.
+        metrics: The objective followed by the candidate trade-off metrics, by name.
     """
 
     source: SweepFile
@@ -52,28 +52,27 @@ class SweepPlan:
 
     @property
     def folder(self) -> Path:
-        """Where the page goes, beside the folders of the runs."""
+        """The sweep's output directory, next to the run directories."""
         return Path(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
 
     @property
     def size(self) -> str:
-        """How many settings, seeds and runs there are."""
+        """A description of the number of trials, seeds and runs."""
         return describe_size(self.settings, len(self.scenario.seeds))
 
     def write_manifest(self) -> list[str]:
-        """Write down what the sweep is of, and return the keys that changed since the last one.
+        """Save the sweep's configuration and return the keys changed since the previous sweep.
 
-        More values, more seeds and other ways to show them leave all runs as they are, and are no
-        change.
+        Grid values, seeds and display options are ignored, since existing runs remain valid.
         """
-        now = self._signature()
-        before = read_json_or_none(self.folder / MANIFEST_FILE) or now
+        current = self._signature()
+        previous = read_json_or_none(self.folder / MANIFEST_FILE) or current
         self.folder.mkdir(parents=True, exist_ok=True)
-        write_json(self.folder / MANIFEST_FILE, now)
-        return sorted(key for key in before | now if before.get(key) != now.get(key))
+        write_json(self.folder / MANIFEST_FILE, current)
+        return sorted(key for key in previous | current if previous.get(key) != current.get(key))
 
     def _signature(self) -> dict[str, Any]:
-        """Return every key that decides which runs are made, with its value."""
+        """Return the flattened configuration that determines the sweep's runs."""
         values = self.scenario.model_dump(
             mode="json", by_alias=True, exclude_unset=True, exclude={"seeds", "run", "sweep"}
         )
@@ -83,7 +82,7 @@ class SweepPlan:
             "sweep.method_index": self.settings.method_index,
         }
         if self.settings.space:
-            search = self.settings.model_dump(mode="json", exclude=_FREE)
+            search = self.settings.model_dump(mode="json", exclude=_RESUMABLE_KEYS)
             keys |= flatten_keys({"sweep": search})
         swept = tuple(f"{key}." for key in self.settings.axes)
         return {key: value for key, value in keys.items() if not f"{key}.".startswith(swept)}
@@ -97,88 +96,114 @@ def plan_sweep(
     workers: int | None = None,
     allow_large: bool = False,
 ) -> SweepPlan:
-    """Read a scenario's sweep and check all of its settings; arguments as for ``run_sweep``.
+    """Load a scenario's sweep and validate its trials.
+
+    Args:
+        overrides: Scenario overrides of the form ``key=value``.
+        grid: Additional grid axes of the form ``key=[value, ...]``.
+        workers: Number of trials to run in parallel. Overrides ``run.num_workers``.
+        allow_large: Whether to allow more than ``MAX_RUNS`` runs.
 
     Raises:
-        FedkdError: it names every setting that no run could have.
+        FedkdError: If the sweep or any of its trials is invalid.
     """
     for axis in grid:
         if "=" not in axis:
-            remedy = "--grid 'student.hidden_size=[32,64]'"
-            raise ScenarioError(expected("--grid", axis, "read key=[value, …]", remedy))
+            raise ScenarioError(
+                "$key must have the form key=[value, ...], got $value.",
+                key="--grid",
+                value=axis,
+                hint="For example, use --grid 'student.hidden_size=[32,64]'.",
+            )
     changes = [f"sweep.grid.{axis.strip()}" for axis in grid]
     if workers is not None:
         changes.append(f"run.num_workers={workers}")
     scenario = load_scenario(file, [*overrides, *changes])
     settings = scenario.sweep or SweepConfig()
     if not settings.axes:
-        relation = "name keys and their values"
-        remedy = "--grid 'student.hidden_size=[32,64]', or grid = { … } under [sweep]"
-        raise ScenarioError(expected("sweep.grid", {}, relation, remedy))
+        raise ScenarioError(
+            "There are no parameters to sweep because $key is empty.",
+            key="sweep.grid",
+            value={},
+            hint="Set it in the scenario, or pass --grid 'student.hidden_size=[32,64]'.",
+        )
     runs = count_trials(settings) * len(scenario.seeds)
     if runs > MAX_RUNS and not allow_large:
-        relation = f"be at most {MAX_RUNS} runs, unless so many are meant"
-        raise ScenarioError(expected("sweep", runs, relation, "fewer values, or --yes"))
+        raise ScenarioError(
+            f"The sweep needs $value runs, which exceeds the limit of {MAX_RUNS}.",
+            key="sweep",
+            value=runs,
+            hint="Use fewer values or seeds, or pass --yes to run it anyway.",
+        )
     return check_sweep(SweepFile(file, tuple(overrides)), scenario, settings)
 
 
 def check_sweep(
     source: SweepFile, scenario: Scenario, settings: SweepConfig, max_runs: int | None = None
 ) -> SweepPlan:
-    """Return the sweep of a scenario once all of its settings are checked.
+    """Validate the trials of a sweep and return its plan.
 
-    Args:
-        source: gives the scenario of any setting.
-        scenario: the file's own.
-        settings: its ``[sweep]``, with what the command line adds.
-        max_runs: settings of a grid that are looked at one by one; of a larger one those that show each
-            value. None: all.
+    A grid with more than ``max_runs`` trials is validated one value at a time, not exhaustively.
 
     Raises:
-        FedkdError: it names every setting that no run could have.
+        FedkdError: If the sweep or any of its trials is invalid.
     """
     if scenario.run.backend == "remote":
-        relation = "be another one for a sweep: real clients pay for every setting anew"
-        raise ScenarioError(expected("run.backend", "remote", relation, "backend = 'inline'"))
-    points = source.check(iter_boundary_params(settings), data=True)
-    if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
-        points = source.check(iter_grid(settings.grid))
-        check_unique(points)
-    measures = _choose_measures([point.scenario for point in points], settings)
-    return SweepPlan(source, scenario, settings, points, measures)
-
-
-def _choose_measures(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
-    """Return the objective and the costs that it may be weighed against, by name.
-
-    Raises :class:`ScenarioError` for a measure or a method that some of the scenarios lack.
-    """
-    methods = min(len(scenario.method) for scenario in scenarios)
-    if settings.method_index >= methods:
-        relation = f"be below {methods}, the number of methods"
         raise ScenarioError(
-            expected("sweep.method_index", settings.method_index, relation, "method_index = 0")
+            "$key cannot be $value in a sweep: every trial would spend clients' privacy budgets.",
+            key="run.backend",
+            value="remote",
+            hint="Tune in simulation, for example with backend = 'inline'.",
+        )
+    trials = source.check(iter_boundary_params(settings), data=True)
+    if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
+        trials = source.check(iter_grid(settings.grid))
+        check_unique(trials)
+    metrics = _select_metrics([trial.scenario for trial in trials], settings)
+    return SweepPlan(source, scenario, settings, trials, metrics)
+
+
+def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
+    """Return the objective and trade-off metrics, checking that every scenario provides them."""
+    num_methods = min(len(scenario.method) for scenario in scenarios)
+    if settings.method_index >= num_methods:
+        raise ScenarioError(
+            f"$key is $value, but it must be less than the number of methods ({num_methods}).",
+            key="sweep.method_index",
+            value=settings.method_index,
+            hint="The first method has index 0.",
         )
     first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
     costs = dict(COST_METRICS)
     if any(scenario.topics for scenario in scenarios):
-        del costs["epsilon"]  # nothing is guaranteed of what topics answer
-    offered = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
-    objective = settings.objective or next(iter(offered))
+        del costs["epsilon"]  # Topic model releases have no DP guarantee.
+    available = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
+    objective = settings.objective or next(iter(available))
     if settings.objective is None and objective.startswith("test/"):
-        relation = "be given where no public row is left to judge students by"
-        remedy = "[server] max_samples, or objective = 'test/accuracy'"
-        raise ScenarioError(expected("sweep.objective", None, relation, remedy))
-    against = (
+        raise ScenarioError(
+            "$key is required because no public samples are available for validation.",
+            key="sweep.objective",
+            hint="Set `server.max_samples` to get validation data, or use 'test/accuracy'.",
+        )
+    tradeoffs = (
         [settings.tradeoff_metric]
         if settings.tradeoff_metric
         else [n for n in costs if n != "seconds"]
     )
-    for key, name in (("objective", objective), *(("tradeoff_metric", name) for name in against)):
-        if name not in offered:
-            relation = "be a measure that every setting has"
-            raise ScenarioError(expected(f"sweep.{key}", name, relation, one_of(name, offered)))
+    for key, name in (("objective", objective), *(("tradeoff_metric", name) for name in tradeoffs)):
+        if name not in available:
+            raise ScenarioError(
+                "$key is $value, which is not a metric available in every trial.",
+                key=f"sweep.{key}",
+                value=name,
+                suggestion=closest(name, available),
+                hint=f"Available metrics: {', '.join(available)}.",
+            )
     if objective == settings.tradeoff_metric:
-        relation, remedy = "be another measure than the objective", "leaving it out"
-        raise ScenarioError(expected("sweep.tradeoff_metric", objective, relation, remedy))
-    return {name: offered[name] for name in dict.fromkeys((objective, *against))}
+        raise ScenarioError(
+            "$key must differ from the objective, but both are $value.",
+            key="sweep.tradeoff_metric",
+            value=objective,
+            hint="Remove it or choose another metric.",
+        )
+    return {name: available[name] for name in dict.fromkeys((objective, *tradeoffs))}

@@ -1,4 +1,4 @@
-"""The settings of a sweep as ordinary scenarios, all checked before the first is run."""
+"""Expand the parameters of a sweep into validated trial scenarios."""
 
 from __future__ import annotations
 
@@ -11,92 +11,82 @@ from typing import Any
 
 import tomli_w
 
-from fedkd.errors import FedkdError, ScenarioError, expected
+from fedkd.errors import FedkdError, ScenarioError
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import add_error_locations, load_scenario
 from fedkd.scenario.sweep import SearchRange, SweepConfig
 from fedkd.task import get_task, make_plan
 
-TrialParams = Mapping[str, Any]  # settings by the scenario's key
+TrialParams = Mapping[str, Any]  # Parameter values by dotted scenario key.
 MAX_ERRORS = 12
 
 
 @dataclass(frozen=True)
 class Trial:
-    """One setting: the scenario that ``fedkd run`` reads with :attr:`overrides`."""
+    """One combination of parameter values and the resulting scenario."""
 
     params: TrialParams
     scenario: Scenario
 
     @property
     def overrides(self) -> tuple[str, ...]:
-        """The setting as ``--set`` takes it."""
+        """The parameters as ``key=value`` arguments for ``fedkd run --set``."""
         return tuple(f"{key}={to_toml(value)}" for key, value in self.params.items())
 
     @property
     def name(self) -> str:
-        """The setting in short, such as ``alpha = 0.1, weights = "norm"``."""
+        """A short display name, such as ``alpha = 0.1, weights = "norm"``."""
         return format_params(self.params)
 
     @property
-    def single_worker_scenario(self) -> Scenario:
-        """The scenario where ``run.num_workers`` run settings side by side, and not clients."""
-        run = self.scenario.run.model_copy(update={"num_workers": 1})
-        return self.scenario.model_copy(update={"run": run})
-
-    @property
     def folders(self) -> list[RunDirectory]:
-        """Where the results of each seed lie, or will lie."""
+        """The output directory of each seed."""
         return [RunDirectory(self.scenario.folder(seed)) for seed in self.scenario.seeds]
 
     def with_seeds(self, seeds: Sequence[int]) -> Trial:
-        """Return the same setting with other seeds, whose results lie in the same folder."""
+        """Return a copy of this trial with different seeds and the same run directory."""
         return Trial(self.params, self.scenario.model_copy(update={"seeds": tuple(seeds)}))
 
 
 @dataclass(frozen=True)
 class SweepFile:
-    """A scenario file with ``[sweep]``, and what the command line lays over it."""
+    """A scenario file with a ``[sweep]`` table, and its command-line overrides."""
 
     file: str | Path
     overrides: tuple[str, ...] = ()
 
     def make_trial(self, values: TrialParams) -> Trial:
-        """Return a setting; raises :class:`ScenarioError` for one that no scenario can have."""
+        """Create a trial from parameter values; raise :class:`ScenarioError` if it is invalid."""
         changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
         scenario = load_scenario(self.file, [*self.overrides, *changes])
         return Trial(values, scenario.model_copy(update={"sweep": None}))
 
     def check(self, settings: Iterable[TrialParams], *, data: bool = False) -> tuple[Trial, ...]:
-        """Return all settings as points.
-
-        Args:
-            settings: values by key.
-            data: whether the data are looked at too, which takes longer.
+        """Create and validate trials. With ``data``, also load and check their data (slower).
 
         Raises:
-            ScenarioError: it names every mistake once, with a setting that has it.
+            ScenarioError: If any trial is invalid. Each distinct error is reported once.
         """
-        points, faults = [], dict[str, tuple[FedkdError, list[str]]]()
+        trials, errors = [], dict[str, tuple[FedkdError, list[str]]]()
         for values in settings:
             try:
                 with add_error_locations(self.file, [*self.overrides, *values]):
-                    point = self.make_trial(values)
-                    get_task(point.scenario).check(point.scenario)
+                    trial = self.make_trial(values)
+                    get_task(trial.scenario).check(trial.scenario)
                     if data:
-                        make_plan(point.scenario)
-                points.append(point)
+                        make_plan(trial.scenario)
+                trials.append(trial)
             except FedkdError as error:
-                faults.setdefault(str(error), (error, []))[1].append(format_params(values))
-        if faults:
-            raise _combine_errors(list(faults.values()))
-        return tuple(points)
+                errors.setdefault(str(error), (error, []))[1].append(format_params(values))
+        if errors:
+            raise _combine_errors(list(errors.values()))
+        return tuple(trials)
 
 
-def _combine_errors(faults: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioError:
-    """Report the first few errors, each with the sweep points at which it occurs."""
-    shown, omitted = faults[:MAX_ERRORS], faults[MAX_ERRORS:]
+def _combine_errors(errors: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioError:
+    """Combine the first few errors, naming the trials in which each occurs."""
+    shown, omitted = errors[:MAX_ERRORS], errors[MAX_ERRORS:]
     for error, names in shown:
         others = f" and {len(names) - 1} more" if len(names) > 1 else ""
         error.add_hint(f"This happens with {names[0]}{others}.")
@@ -105,16 +95,13 @@ def _combine_errors(faults: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioE
 
 
 def iter_grid(grid: Mapping[str, Sequence[Any]]) -> Iterator[TrialParams]:
-    """Yield every combination of the axes' values, the last axis changing first."""
+    """Yield the Cartesian product of the grid axes, with the last axis varying fastest."""
     for values in product(*grid.values()):
         yield dict(zip(grid, values, strict=True))
 
 
 def iter_boundary_params(settings: SweepConfig) -> Iterator[TrialParams]:
-    """Yield settings among which each end and each listed value occurs, one axis after the other.
-
-    They are as many as the axes' values together, and show what is wrong with any value by itself.
-    """
+    """Vary one parameter at a time to cover every listed value and every range endpoint."""
     axes = {
         key: (values.low, values.high) if isinstance(values, SearchRange) else values
         for key, values in settings.axes.items()
@@ -126,40 +113,43 @@ def iter_boundary_params(settings: SweepConfig) -> Iterator[TrialParams]:
 
 
 def count_trials(settings: SweepConfig) -> int:
-    """Return how many settings are tried."""
+    """Return the number of trials in a grid or search."""
     return settings.num_trials if settings.space else prod(map(len, settings.grid.values()))
 
 
 def describe_size(settings: SweepConfig, num_seeds: int) -> str:
-    """Return the size of a sweep in words, such as ``6 settings × 3 seeds = 18 runs``."""
-    points = count_trials(settings)
-    settled, over, runs = (
+    """Describe the size of a sweep, such as ``6 trials × 3 seeds = 18 runs``."""
+    total = count_trials(settings)
+    trials, seeds, runs = (
         f"{count:,} {word}{'s' * (count > 1)}"
-        for count, word in ((points, "setting"), (num_seeds, "seed"), (points * num_seeds, "run"))
+        for count, word in ((total, "trial"), (num_seeds, "seed"), (total * num_seeds, "run"))
     )
     at_most = "at most " if settings.space and settings.prune and num_seeds > 1 else ""
-    return f"{settled} × {over} = {at_most}{runs}"
+    return f"{trials} × {seeds} = {at_most}{runs}"
 
 
 def check_unique(trials: Sequence[Trial]) -> None:
-    """Raise :class:`ScenarioError` where two settings of a grid are one and the same run."""
-    places: dict[Path, Trial] = {}
-    for point in trials:
-        other = places.setdefault(point.scenario.folder(), point)
-        if other is not point:
-            relation = f"be another run than {other.name}, but nothing in it depends on this key"
-            remedy = "leaving the key out, or setting what it belongs to"
-            raise ScenarioError(expected("sweep.grid", point.name, relation, remedy))
+    """Raise :class:`ScenarioError` if two grid trials resolve to the same configuration."""
+    seen: dict[Path, Trial] = {}
+    for trial in trials:
+        other = seen.setdefault(trial.scenario.folder(), trial)
+        if other is not trial:
+            raise ScenarioError(
+                f"In $key, the trials $value and {other.name!r} resolve to the same configuration.",
+                key="sweep.grid",
+                value=trial.name,
+                hint="Remove the key that has no effect, or enable the feature that uses it.",
+            )
 
 
 def format_params(values: TrialParams) -> str:
-    """Return settings in short, by the last part of each key where that tells them apart."""
+    """Format parameters as ``key = value`` pairs with abbreviated keys."""
     titles = short_keys(tuple(values))
     return ", ".join(f"{titles[key]} = {to_toml(value)}" for key, value in values.items())
 
 
 def short_keys(keys: Sequence[str]) -> dict[str, str]:
-    """Return for each key as many of its last parts as no other one ends with."""
+    """Map each dotted key to its shortest unambiguous suffix."""
     names = {}
     for key in keys:
         parts = key.split(".")
@@ -172,7 +162,7 @@ def short_keys(keys: Sequence[str]) -> dict[str, str]:
 
 
 def to_toml(value: Any) -> str:
-    """Return a value on one line of TOML."""
+    """Serialize a value as inline TOML."""
     if isinstance(value, Mapping):
         items = (tomli_w.dumps({k: 0}).removesuffix("0\n") + to_toml(v) for k, v in value.items())
         return f"{{ {', '.join(items)} }}"

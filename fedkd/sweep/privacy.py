@@ -1,4 +1,4 @@
-"""The privacy-utility table and chart of a sweep whose points differ in privacy settings."""
+"""The privacy-utility table and chart of a sweep whose trials differ in privacy settings."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _COLORS = {"record": BLUE, "client": ORANGE, None: GREY}
 
 @dataclass(frozen=True)
 class PrivacyUtility:
-    """Test metrics, privacy cost and audited leakage of one sweep point.
+    """Test metrics, privacy cost and audited leakage of one trial.
 
     Attributes:
         unit: The privacy unit that holds for every client and seed; None without a guarantee.
@@ -53,12 +53,12 @@ class PrivacyUtility:
 
 
 def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUtility:
-    """Summarize the seeds of one sweep point for the student of the method with this index."""
+    """Summarize the seeds of one trial for the student of the method at index ``method``."""
     guarantees = [seed_guarantee(result.folder) for result in results]
     unit = weakest_guarantee(guarantees).unit
     seeds = [
-        {**list(result.methods.values())[method], **_leakage(result), **(vars(own) if unit else {})}
-        for result, own in zip(results, guarantees, strict=True)
+        {**list(result.methods.values())[method], **_leakage(result), **(vars(dp) if unit else {})}
+        for result, dp in zip(results, guarantees, strict=True)
     ]
     metrics = {
         name: aggregate_seeds([s.get(name) for s in seeds]).interval for name in METRIC_TITLES
@@ -87,7 +87,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
     ]
     caption = "Filled circles: record-level DP. Squares: client-level DP. Hollow: no guarantee."
     return {
-        "header": ["Setting", "Mechanism", "Unit", *METRIC_TITLES.values()],
+        "header": ["Trial", "Mechanism", "Unit", *METRIC_TITLES.values()],
         "rows": rows,
         "chart": SvgFigure(caption, "".join(panels)),
         "audited": audited,
@@ -95,7 +95,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
 
 
 def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> str:
-    beyond = "no guarantee" if cost == "epsilon_rdp" else ""
+    overflow = "no guarantee" if cost == "epsilon_rdp" else ""
     marks = [
         Point(
             name,
@@ -109,10 +109,10 @@ def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> 
             y_bounds=y.bounds,
         )
         for name, point in points.items()
-        if (y := point.metrics[score]) and ((x := point.metrics[cost]) or beyond)
+        if (y := point.metrics[score]) and ((x := point.metrics[cost]) or overflow)
     ]
     titles = METRIC_TITLES[cost], METRIC_TITLES[score]
-    return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, overflow_label=beyond)
+    return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, overflow_label=overflow)
 
 
 def _leakage(result: SeedResult) -> dict[str, float | None]:

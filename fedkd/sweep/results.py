@@ -1,4 +1,4 @@
-"""What a sweep came to: every setting with its measures, the best one, and the frontier."""
+"""Sweep results: trial ranking, significance tests and the Pareto front."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from fedkd.sweep.evaluation import TrialResult
 from fedkd.sweep.points import Trial
 
 SIGNIFICANCE_LEVEL = 0.05
-TIE_TOLERANCE = 0.01  # costs that differ by less are the same to anybody
+TIE_TOLERANCE = 0.01  # Smaller relative differences in cost are ignored.
 
 
 @dataclass(frozen=True)
 class EvaluatedTrial:
-    """A setting and what it came to; one that a search gave up has fewer seeds."""
+    """A trial and its result. Pruned trials have results for only some seeds."""
 
     trial: Trial
     result: TrialResult
@@ -28,17 +28,14 @@ class EvaluatedTrial:
 
 @dataclass(frozen=True)
 class SweepResults:
-    """All settings of a sweep, in the order in which they were asked for or drawn.
+    """The evaluated trials of a sweep, in grid or sampling order.
 
     Attributes:
-        scenario: its name.
-        folder: of the sweep.
-        keys: of the scenario, that differ between settings.
-        seeds: of each setting.
-        metrics: the objective, which chooses, and the costs that it may be weighed against, by
-            name.
-        method: number of the method whose student is measured.
-        trials: the settings.
+        scenario: Scenario name.
+        folder: Output directory of the sweep.
+        keys: Swept scenario keys.
+        metrics: The objective followed by the candidate trade-off metrics, by name.
+        method: Index of the method whose student is evaluated.
     """
 
     scenario: str
@@ -51,56 +48,53 @@ class SweepResults:
 
     @property
     def objective(self) -> str:
-        """Name of the measure that chooses."""
+        """The name of the metric that ranks the trials."""
         return next(iter(self.metrics))
 
     @cached_property
     def cost_metric(self) -> str:
-        """Name of the first cost in which settings differ; of the last one where they never do."""
+        """The first trade-off metric that varies between trials, or the last one if none does."""
         _, *costs = self.metrics
         return next(filter(self.varies, costs), costs[-1])
 
     def varies(self, name: str) -> bool:
-        """Whether settings differ in a measure by more than a trifle."""
+        """Return whether the relative range of a metric across trials exceeds the tolerance."""
         values = [v for n in self.ranking if (v := self.mean(n, name)) is not None]
         return bool(values) and max(values) - min(values) > TIE_TOLERANCE * max(map(abs, values))
 
     @property
     def compared_metrics(self) -> dict[str, Metric]:
-        """The objective and what it is weighed against, by name."""
+        """The objective and the trade-off metric, by name."""
         return {name: self.metrics[name] for name in (self.objective, self.cost_metric)}
 
     @property
     def uses_test_set(self) -> bool:
-        """Whether settings are compared on test rows, as somebody has asked for."""
+        """Whether the objective or the trade-off metric is computed on the test set."""
         return any(name.startswith("test/") for name in (self.objective, self.cost_metric))
 
     def get_stats(self, trial_index: int, name: str, method: int | None = None) -> MetricStats:
-        """Return a measure of one setting's student over all seeds; None where it lacks one."""
-        outcome, place = self.trials[trial_index].result, self.method if method is None else method
-        return aggregate_seeds([outcome.score(seed, place, name) for seed in self.seeds])
+        """Aggregate one metric of a trial over seeds, by default for the sweep's method."""
+        result, index = self.trials[trial_index].result, self.method if method is None else method
+        return aggregate_seeds([result.score(seed, index, name) for seed in self.seeds])
 
     def mean(self, trial_index: int, name: str) -> float | None:
-        """Return the mean of a measure where every seed has one."""
-        measured = self.get_stats(trial_index, name)
-        if measured.interval is None or None in measured.values:
+        """Return the mean of a metric over seeds, or None if any seed lacks it."""
+        stats = self.get_stats(trial_index, name)
+        if stats.interval is None or None in stats.values:
             return None
-        return measured.interval.mean
+        return stats.interval.mean
 
     @cached_property
     def ranking(self) -> list[int]:
-        """Numbers of the settings that were run with every seed, the best first."""
+        """Indices of the trials that completed all seeds, from best to worst."""
         sign = -1 if self.metrics[self.objective].higher_is_better else 1
-        means = {number: self.mean(number, self.objective) for number in range(len(self.trials))}
-        known = {number: sign * mean for number, mean in means.items() if mean is not None}
-        return sorted(known, key=lambda number: (known[number], number))
+        means = {index: self.mean(index, self.objective) for index in range(len(self.trials))}
+        losses = {index: sign * mean for index, mean in means.items() if mean is not None}
+        return sorted(losses, key=lambda index: (losses[index], index))
 
     @cached_property
     def tied_with_best(self) -> list[int]:
-        """Numbers of settings that are not measurably worse than the best one, it left out.
-
-        By the paired difference over seeds, with Holm's correction for so many comparisons.
-        """
+        """Indices of other trials not significantly worse than the best (paired test, Holm)."""
         best, *others = self.ranking or [0]
         top = self.get_stats(best, self.objective)
         differences = [compare_to_baseline(self.get_stats(n, self.objective), top) for n in others]
@@ -109,36 +103,36 @@ class SweepResults:
 
     @cached_property
     def pareto_front(self) -> list[int]:
-        """Numbers of settings that no other one beats in both measures, the cheapest first."""
-        cheap, good = (
+        """Indices of the Pareto-optimal trials, ordered by increasing cost."""
+        cost_sign, score_sign = (
             -1 if self.metrics[name].higher_is_better else 1
             for name in (self.cost_metric, self.objective)
         )
-        places = {}
-        for number in self.ranking:
-            cost, score = self.mean(number, self.cost_metric), self.mean(number, self.objective)
+        points = {}
+        for index in self.ranking:
+            cost, score = self.mean(index, self.cost_metric), self.mean(index, self.objective)
             if cost is not None and score is not None:
-                places[number] = cheap * cost, good * score
-        kept: list[int] = []
-        for number in sorted(places, key=lambda n: (*places[n], n)):
-            if not kept or places[number][1] < places[kept[-1]][1]:
-                kept.append(number)
-        return kept
+                points[index] = cost_sign * cost, score_sign * score
+        front: list[int] = []
+        for index in sorted(points, key=lambda n: (*points[n], n)):
+            if not front or points[index][1] < points[front[-1]][1]:
+                front.append(index)
+        return front
 
     @cached_property
     def method_names(self) -> list[str]:
-        """Return what each method's student is called; by its method where settings change that."""
-        keys = [tuple(seed) for measured in self.trials for seed in measured.result.seeds.values()]
+        """The student name of each method, or the method name if it varies between trials."""
+        keys = [tuple(seed) for entry in self.trials for seed in entry.result.seeds.values()]
         methods = self.trials[0].trial.scenario.method
         return [
             names.pop()
-            if len(names := {own[place] for own in keys if place < len(own)}) == 1
+            if len(names := {students[index] for students in keys if index < len(students)}) == 1
             else method.name
-            for place, method in enumerate(methods)
+            for index, method in enumerate(methods)
         ]
 
     def to_dict(self) -> dict[str, Any]:
-        """Return everything as plain values, for ``sweep.json``."""
+        """Return the JSON-serializable contents of ``sweep.json``."""
         return {
             VERSION_KEY: FORMAT_VERSION,
             "scenario": self.scenario,
@@ -150,14 +144,14 @@ class SweepResults:
             "best": next(iter(self.ranking), None),
             "tied_with_best": self.tied_with_best,
             "pareto_front": self.pareto_front,
-            "trials": [self._point_values(measured) for measured in self.trials],
+            "trials": [self._trial_to_dict(entry) for entry in self.trials],
         }
 
-    def _point_values(self, stats: EvaluatedTrial) -> dict[str, Any]:
-        scenario, outcome = stats.trial.scenario, stats.result
+    def _trial_to_dict(self, entry: EvaluatedTrial) -> dict[str, Any]:
+        scenario, result = entry.trial.scenario, entry.result
         return {
-            "params": dict(stats.trial.params),
+            "params": dict(entry.trial.params),
             "config_hash": scenario.config_hash,
-            "seeds": {str(seed): students for seed, students in outcome.seeds.items()},
-            "error": outcome.error,
+            "seeds": {str(seed): students for seed, students in result.seeds.items()},
+            "error": result.error,
         }

@@ -1,4 +1,4 @@
-"""Runs a sweep: every setting that is not finished, side by side, and then its page."""
+"""Run the trials of a sweep in parallel and write its results."""
 
 from __future__ import annotations
 
@@ -8,90 +8,77 @@ from dataclasses import dataclass, field
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
 from fedkd.data.samples import format_truncated
-from fedkd.engines.workers import worker_pool
-from fedkd.errors import DataError, expected
+from fedkd.engines.workers import parallel_starmap, worker_pool
+from fedkd.errors import DataError
 from fedkd.run_directory import lock_run_directory
-from fedkd.sweep.evaluation import TrialJob, TrialResult, run_jobs
+from fedkd.sweep.evaluation import TrialJob, TrialResult, run_job
 from fedkd.sweep.page import write_sweep_page
 from fedkd.sweep.plan import SweepPlan
 from fedkd.sweep.points import Trial, TrialParams
 from fedkd.sweep.results import EvaluatedTrial, SweepResults
 from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
-# What reference students follow from; those of topic models, also from how they are taught.
+# Scenario tables that determine the baselines. For topic models, TRAINING_KEYS do as well.
 PARTITION_KEYS = {"data", "labels", "clients", "student", "server", "topics"}
 TRAINING_KEYS = {"teacher", "method", "aggregation", "privacy"}
 
 
 @dataclass
 class SweepRunner:
-    """Runs and measures the settings of a plan.
-
-    Attributes:
-        plan: what is run.
-        progress: one line for all runs.
-    """
+    """Run and evaluate the trials of a plan, in parallel if a worker pool is active."""
 
     plan: SweepPlan
     progress: Progress
-    _twins: dict[str, Trial] = field(default_factory=dict)
+    _sources: dict[str, Trial] = field(default_factory=dict)
 
     def run(self, trials: Sequence[Trial]) -> list[TrialResult]:
-        """Return what each of these settings came to; those that are the same are run once."""
-        different = list({point.scenario.folder(): point for point in trials}.values())
+        """Run trials and return their results in order. Duplicate trials are run only once."""
+        unique = {trial.scenario.folder(): trial for trial in trials}
         names = tuple(self.plan.metrics)
-        jobs = [TrialJob(point, names, self._twin(point)) for point in different]
-        outcomes = {
-            job.trial.scenario.folder(): outcome for job, outcome in run_jobs(jobs, self.progress)
-        }
-        return [outcomes[point.scenario.folder()] for point in trials]
+        jobs = [
+            (TrialJob(trial, names, self._baseline_source(trial)),) for trial in unique.values()
+        ]
+        results = {}
+        for folder, result in zip(unique, parallel_starmap(run_job, jobs), strict=True):
+            self.progress.advance(postfix=unique[folder].name)
+            results[folder] = result
+        return [results[trial.scenario.folder()] for trial in trials]
 
     def search(self) -> list[EvaluatedTrial]:
-        """Let the search draw settings, and return them in its order."""
-        plan, measured = self.plan, dict[int, EvaluatedTrial]()
+        """Run an Optuna search and return its trials in sampling order."""
+        plan, evaluated = self.plan, dict[int, EvaluatedTrial]()
         seeds, (objective, *_) = plan.scenario.seeds, plan.metrics
 
-        def evaluate(drawn: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
-            points = {
-                number: plan.source.make_trial(values).with_seeds(seeds[:count])
-                for number, values in drawn.items()
-            }
-            for (number, point), outcome in zip(
-                points.items(), self.run(list(points.values())), strict=True
-            ):
-                measured[number] = EvaluatedTrial(point, outcome)
-            scores = {
-                number: [
-                    measured[number].result.score(seed, plan.settings.method_index, objective)
-                    for seed in seeds[:count]
-                ]
-                for number in drawn
-            }
-            return {number: mean_score(values) for number, values in scores.items()}
+        def evaluate(params: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
+            trials = [plan.source.make_trial(p).with_seeds(seeds[:count]) for p in params.values()]
+            scores, method = {}, plan.settings.method_index
+            for number, trial, result in zip(params, trials, self.run(trials), strict=True):
+                evaluated[number] = EvaluatedTrial(trial, result)
+                values = [result.score(seed, method, objective) for seed in seeds[:count]]
+                scores[number] = mean_score(values)
+            return scores
 
         maximize = plan.metrics[objective].higher_is_better is not False
         OptunaSearch(plan.settings, len(seeds), seeds[0], maximize, plan.folder).run(evaluate)
-        return [measured[number] for number in sorted(measured)]
+        return [evaluated[number] for number in sorted(evaluated)]
 
-    def _twin(self, point: Trial) -> Trial | None:
-        """Return the first setting with the same reference students; None where this is it."""
-        tables = PARTITION_KEYS | TRAINING_KEYS if point.scenario.topics else PARTITION_KEYS
-        values = point.scenario.resolved_config()
-        twin = self._twins.setdefault(repr([values.get(table) for table in sorted(tables)]), point)
-        return None if twin.scenario.folder() == point.scenario.folder() else twin
+    def _baseline_source(self, trial: Trial) -> Trial | None:
+        """Return an earlier trial with the same baselines, or None if there is none."""
+        tables = PARTITION_KEYS | TRAINING_KEYS if trial.scenario.topics else PARTITION_KEYS
+        values = trial.scenario.resolved_config()
+        first = self._sources.setdefault(
+            repr([values.get(table) for table in sorted(tables)]), trial
+        )
+        return None if first.scenario.folder() == trial.scenario.folder() else first
 
 
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
-    """Run every setting, and write ``sweep.json`` and the page ``report.html``.
+    """Run a sweep and write ``sweep.json`` and ``report.html``.
 
-    Each is an ordinary run, and one that is finished, by whomever, is not run again.
-
-    Args:
-        plan: what to run.
-        log: is given lines for the user.
+    Each trial is an ordinary run, so completed runs are reused, including those of ``fedkd run``.
 
     Raises:
-        FedkdError: no setting could be run.
+        FedkdError: If no trial produces a value for the objective.
     """
     settings = plan.settings
     if settings.space:
@@ -100,10 +87,10 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         changed = plan.write_manifest()
         log(f"sweep    {plan.size}")
         if changed:
-            log(f"         other runs than last time, for {format_truncated(changed)} changed")
-        done = sum(all(folder.done for folder in point.folders) for point in plan.trials)
+            log(f"         changed since the last sweep: {format_truncated(changed)}")
+        done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
         if done and not settings.space:
-            log(f"         {done} of {len(plan.trials)} settings were finished before")
+            log(f"         {done} of {len(plan.trials)} trials already completed")
         total = None if settings.space else len(plan.trials)
         with (
             worker_pool(
@@ -113,7 +100,7 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             Progress("Sweep", total) as progress,
         ):
             runner = SweepRunner(plan, progress)
-            measured = (
+            evaluated = (
                 runner.search()
                 if settings.space
                 else list(map(EvaluatedTrial, plan.trials, runner.run(plan.trials)))
@@ -125,14 +112,18 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             seeds=plan.scenario.seeds,
             metrics=plan.metrics,
             method=settings.method_index,
-            trials=tuple(measured),
+            trials=tuple(evaluated),
         )
         if not results.ranking:
-            faults = [point.result.error for point in measured if point.result.error]
-            if faults:
-                raise DataError(f"No setting could be run. {faults[0]}")
-            relation = "be measured in some run"
-            raise DataError(expected("sweep.objective", results.objective, relation, "another one"))
+            errors = [trial.result.error for trial in evaluated if trial.result.error]
+            if errors:
+                raise DataError(f"No trial succeeded. {errors[0]}", code="all_trials_failed")
+            raise DataError(
+                "$key is $value, but no trial produced this metric for all seeds.",
+                key="sweep.objective",
+                value=results.objective,
+                hint="Choose another objective.",
+            )
         write_json(plan.folder / "sweep.json", results.to_dict())
         write_sweep_page(results, plan.source)
     return results

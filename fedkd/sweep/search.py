@@ -1,43 +1,39 @@
-"""Drawing settings near the best ones so far, by optuna.
+"""Hyperparameter search with Optuna.
 
-A search is a function of its settings and of what they came to, so it is the same for any number of
-workers, and one that was killed goes on by being repeated: its runs are found where they were.
-``study.db`` is written anew for `optuna-dashboard` to read.
+The search is deterministic and independent of the number of workers. An interrupted search resumes
+by replaying its trials, reusing completed runs. ``study.db`` is rewritten for ``optuna-dashboard``.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.scenario.sweep import SearchRange, SweepConfig
 from fedkd.sweep.points import TrialParams, to_toml
 
 if TYPE_CHECKING:
     import optuna
 
-NUM_STARTUP_TRIALS = 8  # settings that are drawn anywhere before any is near another
+NUM_STARTUP_TRIALS = 8  # Random trials before TPE takes over.
 
-# Given trials by number and how many seeds to run, returns the mean objective of each; None where
-# it could not be measured.
+# Maps (parameters by trial number, number of seeds) to each trial's mean objective, or None.
 Evaluate = Callable[[Mapping[int, TrialParams], int], Mapping[int, float | None]]
 
 
 @dataclass(frozen=True)
 class OptunaSearch:
-    """A search over the space of a sweep.
+    """An Optuna study over ``sweep.space``.
 
     Attributes:
-        settings: the scenario's ``[sweep]``.
-        num_seeds: how many seeds each setting has.
-        seed: what the settings are drawn from.
-        maximize: whether a larger objective is better.
-        folder: where the study is written.
+        num_seeds: Number of seeds per trial.
+        seed: Random seed of the sampler.
+        folder: Directory for ``study.db``.
     """
 
     settings: SweepConfig
@@ -45,11 +41,10 @@ class OptunaSearch:
     seed: int
     maximize: bool
     folder: Path
-    _labels: dict[str, dict[str, Any]] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, evaluate: Evaluate) -> None:
-        """Draw all settings, a batch at a time, and have them measured."""
-        study, space = self._open(), self._distributions()
+        """Sample and evaluate all trials, in batches of ``parallel_trials``."""
+        study, space = self._create_study(), self._distributions()
         for start in range(0, self.settings.num_trials, self.settings.parallel_trials):
             numbers = range(
                 start, min(start + self.settings.parallel_trials, self.settings.num_trials)
@@ -58,39 +53,35 @@ class OptunaSearch:
             for number in numbers:
                 study.sampler = self._sampler(number)
                 trials[number] = study.ask(space)
-            self._measure(study, trials, evaluate)
+            self._evaluate_batch(study, trials, evaluate)
 
-    def _measure(
+    def _evaluate_batch(
         self,
         study: optuna.Study,
         trials: dict[int, optuna.Trial],
         evaluate: Evaluate,
     ) -> None:
-        """Run a batch seed by seed, and give up what is worse than the median after some."""
-        from optuna.trial import TrialState  # noqa: PLC0415  # an extra
+        """Evaluate a batch one seed at a time, pruning trials that fall below the median."""
+        from optuna.trial import TrialState  # noqa: PLC0415  # optional dependency
 
-        alive = {number: self._values(trial.params) for number, trial in trials.items()}
-        for seeds in self._stages():
-            scores = evaluate(alive, seeds)
-            for number in tuple(alive):
+        running = {number: self._decode_params(trial.params) for number, trial in trials.items()}
+        for num_seeds in range(1 if self.settings.prune else self.num_seeds, self.num_seeds + 1):
+            scores = evaluate(running, num_seeds)
+            for number in tuple(running):
                 trial, value = trials[number], scores[number]
                 if value is None:
                     study.tell(trial, state=TrialState.FAIL)
-                elif seeds == self.num_seeds:
+                elif num_seeds == self.num_seeds:
                     study.tell(trial, value)
                 else:
-                    trial.report(value, seeds)
+                    trial.report(value, num_seeds)
                     if not trial.should_prune():
                         continue
                     study.tell(trial, state=TrialState.PRUNED)
-                del alive[number]
+                del running[number]
 
-    def _stages(self) -> Iterator[int]:
-        """Yield after how many seeds the settings are looked at."""
-        yield from range(1 if self.settings.prune else self.num_seeds, self.num_seeds + 1)
-
-    def _open(self) -> optuna.Study:
-        from optuna import create_study, pruners  # noqa: PLC0415  # an extra
+    def _create_study(self) -> optuna.Study:
+        from optuna import create_study, pruners  # noqa: PLC0415  # optional dependency
 
         file = self.folder / "study.db"
         file.unlink(missing_ok=True)
@@ -102,58 +93,61 @@ class OptunaSearch:
         )
 
     def _sampler(self, number: int) -> optuna.samplers.BaseSampler:
-        """Return what draws one setting, by its number: no draw depends on when it is made."""
-        from optuna import samplers  # noqa: PLC0415  # an extra
+        """Create a sampler seeded by the trial number, so that sampling is reproducible."""
+        from optuna import samplers  # noqa: PLC0415  # optional dependency
 
         seed = derive_seed(self.seed, "", number, "sweep") % 2**32
         if self.settings.sampler == "random":
             return samplers.RandomSampler(seed=seed)
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # keeping a batch apart is called experimental
+            warnings.simplefilter("ignore")  # Optuna marks constant_liar as experimental.
             return samplers.TPESampler(
                 seed=seed, n_startup_trials=NUM_STARTUP_TRIALS, constant_liar=True
             )
 
     def _distributions(self) -> dict[str, optuna.distributions.BaseDistribution]:
-        """Return the space as optuna has it; listed values go by their TOML, whatever they are."""
-        from optuna import distributions as kinds  # noqa: PLC0415  # an extra
+        """Convert the search space to Optuna distributions, with choices encoded as TOML."""
+        from optuna import distributions as kinds  # noqa: PLC0415  # optional dependency
 
         space: dict[str, Any] = {}
         for key, values in self.settings.space.items():
             if not isinstance(values, SearchRange):
-                self._labels[key] = {to_toml(value): value for value in values}
-                space[key] = kinds.CategoricalDistribution(tuple(self._labels[key]))
+                space[key] = kinds.CategoricalDistribution(tuple(map(to_toml, values)))
             elif isinstance(values.low, int) and isinstance(values.high, int):
                 space[key] = kinds.IntDistribution(values.low, values.high, log=values.log)
             else:
                 space[key] = kinds.FloatDistribution(values.low, values.high, log=values.log)
         return space
 
-    def _values(self, drawn: Mapping[str, Any]) -> TrialParams:
-        """Return what was drawn as a scenario has it; numbers are short enough to be read."""
+    def _decode_params(self, params: Mapping[str, Any]) -> TrialParams:
+        """Convert sampled parameters to scenario values, rounding to three significant digits."""
         values = {}
-        for key, value in drawn.items():
-            ends = self.settings.space[key]
-            if not isinstance(ends, SearchRange):
-                values[key] = self._labels[key][value]
+        for key, value in params.items():
+            domain = self.settings.space[key]
+            if not isinstance(domain, SearchRange):
+                values[key] = next(choice for choice in domain if to_toml(choice) == value)
             elif isinstance(value, float):
-                values[key] = min(max(float(f"{value:.3g}"), ends.low), ends.high)
+                values[key] = min(max(float(f"{value:.3g}"), domain.low), domain.high)
             else:
                 values[key] = value
         return values
 
 
 def require_optuna() -> None:
-    """Raise :class:`ScenarioError` where the package is not installed."""
+    """Import Optuna and reduce its logging; raise :class:`ScenarioError` if it is missing."""
     try:
-        import optuna  # noqa: PLC0415  # an extra
+        import optuna  # noqa: PLC0415  # optional dependency
     except ImportError as error:
-        relation, remedy = "be installed for a search", "pip install 'fedkd[search]', or sweep.grid"
-        raise ScenarioError(expected("package", "optuna", relation, remedy)) from error
+        raise ScenarioError(
+            "Searching `sweep.space` requires $value, which is not installed.",
+            value="optuna",
+            code="missing_package",
+            hint="Run `pip install 'fedkd[search]'`, or use `sweep.grid` instead.",
+        ) from error
     optuna.logging.set_verbosity(optuna.logging.WARNING)
 
 
 def mean_score(values: Sequence[float | None]) -> float | None:
-    """Return the mean over seeds; None where one is not measured."""
-    known = [value for value in values if value is not None]
-    return sum(known) / len(known) if known and len(known) == len(values) else None
+    """Return the mean over seeds, or None if any value is missing."""
+    scores = [value for value in values if value is not None]
+    return sum(scores) / len(scores) if scores and len(scores) == len(values) else None

@@ -1,7 +1,7 @@
-"""Teachers that exist already: they are asked for label probabilities, and never trained.
+"""Base classes for pretrained teachers, which fedkd queries but never trains.
 
-Such a kind is one class like any other (:mod:`fedkd.models.base`): it extends
-:class:`PretrainedTeacher`, or :class:`LabelMappedTeacher` where the model has label names of its own.
+To add a teacher type, subclass :class:`PretrainedTeacher`, or :class:`LabelMappedTeacher` if the
+model defines its class names. See :mod:`fedkd.models.base` for a plugin example.
 """
 
 from __future__ import annotations
@@ -19,30 +19,24 @@ from pydantic import Field
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import hash_file, list_files
 from fedkd._utils.seeds import make_rng
-from fedkd.errors import ModelError, closest, expected, one_of
+from fedkd.errors import ModelError, closest
 from fedkd.models.base import ModelConfig
 from fedkd.scenario.base import PositiveInt
 
-LOCATION_KEYS = (
-    "name",
-    "path",
-    "url",
-    "function",
-    "api_key_env",
-    "trusted_types",
-)  # settings that lead to a teacher
-MIN_MASS = 1e-6  # on the labels of the scenario; a row with less has no answer
-TOLERANCE = 1e-3  # how far a distribution that others made may be off the simplex
+# Settings that locate or give access to a teacher.
+LOCATION_KEYS = ("name", "path", "url", "function", "api_key_env", "trusted_types")
+MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts as missing
+TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
 
 
 @dataclass(frozen=True)
 class TeacherContext:
-    """What a finished teacher may use at its client.
+    """Client-side information passed to a pretrained teacher.
 
     Attributes:
-        class_names: names of the labels, in the order that everybody shares.
-        examples: the private texts that it is shown, each with the number of its label.
-        cache_dir: folder for what is dear to ask again.
+        class_names: Class names in the order used by the federation.
+        examples: Private few-shot examples as (text, class index) pairs.
+        cache_dir: Directory for caching expensive queries.
     """
 
     class_names: tuple[str, ...]
@@ -51,11 +45,11 @@ class TeacherContext:
 
 
 class PretrainedTeacher(ModelConfig):
-    """A kind of teacher that exists already.
+    """Base class for inference-only teachers.
 
     Attributes:
-        sends_texts: whether the texts leave the client's machine, which only public ones may.
-        accepts_any_text: whether it can be asked about texts that nobody has seen.
+        sends_texts: Whether queries leave the client's machine, which limits them to public texts.
+        accepts_any_text: Whether it can predict on arbitrary texts, unlike a predictions file.
     """
 
     sends_texts: ClassVar[bool] = False
@@ -63,71 +57,71 @@ class PretrainedTeacher(ModelConfig):
 
     num_train_samples: PositiveInt | None = Field(
         None,
-        description="rows that it was trained on, for weights by size; the median of the other "
-        "teachers when absent",
+        description="Size of the pretrained teacher's training set, used to weight teachers by "
+        "size. The default is the median of the other teachers.",
     )
 
     @property
     def num_shots(self) -> int:
-        """How many private rows of each label it is shown; of all others it learns nothing."""
+        """Number of few-shot examples per class. The teacher sees no other private samples."""
         return 0
 
     @abstractmethod
     def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
-        """Return the probability of each label, (texts, labels).
+        """Return class probabilities, shape (num_texts, num_classes).
 
-        A row may sum to less than one, where the teacher also knows other labels; a row of zeros
-        has no answer.
+        A row may sum to less than 1 if the teacher has extra classes. Zeros mean no prediction.
         """
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
-        """Return what its operator should know, before it is asked about these public texts.
+        """Smoke-test the teacher on public texts and return any warnings.
 
-        Raises a :class:`~fedkd.errors.FedkdError` where it cannot answer them.
+        Raises:
+            FedkdError: If the teacher cannot predict on these texts.
         """
         require_predictions(self, query_teacher(self, sorted(texts, key=len)[-2:], context)[0])
         return ()
 
     def estimate_seconds(self, num_texts: int) -> float:
-        """Return the least time in which it can answer so many texts, as far as it is known."""
+        """Return a lower bound on the time to predict on ``num_texts`` texts, or 0 if unknown."""
         return 0.0
 
     def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
-        """Return in words what its answers to these texts have cost; "" for nothing."""
+        """Describe the API usage incurred for these texts, or return "" if there was none."""
         return ""
 
     def files(self) -> Iterable[Path]:
-        """Return the files and folders that its answers follow from."""
+        """Return the files and directories that the teacher's predictions depend on."""
         return ()
 
     def content_hash(self, context: TeacherContext) -> str:
-        """Return the sha256 of its settings and of everything else that decides its answers."""
+        """Return the SHA-256 hash of the teacher's settings and files."""
         files = list_files(self.files()).values()
         content = sorted((file.name, hash_file(file)) for file in files)
         return hashlib.sha256(f"{self.model_dump_json()}{content}".encode()).hexdigest()
 
 
 class LabelMappedTeacher(PretrainedTeacher):
-    """A finished teacher with label names of its own, which lead to ours by name alone."""
+    """A pretrained teacher whose classes are matched to the scenario's classes by name."""
 
     label_map: dict[str, str] = Field(
-        {}, description="our name for each of its labels where they differ, { POSITIVE = 'good' }"
+        {}, description="Maps teacher class names to the scenario's, as in { POSITIVE = 'good' }."
     )
     class_names: tuple[str, ...] | None = Field(
-        None, description="names of its outputs, in their order, where it does not tell them"
+        None, description="The teacher's class names in output order, if the model provides none."
     )
     on_unmapped: Literal["error", "drop"] = Field(
         "error",
-        description="what happens to its labels that are none of ours: an error, or their "
-        "probability is dropped and counted",
+        description="Handling of teacher classes that are not in the scenario: 'error' fails, and "
+        "'drop' discards their probability mass and reports the amount.",
     )
 
     @abstractmethod
     def predict_raw(self, texts: Sequence[str]) -> tuple[Sequence[str] | None, Float64Array]:
-        """Return its label names, None where it tells none, and their probabilities by text."""
+        """Return the model's class names (None if unknown) and its unmapped probabilities."""
 
     def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
-        """Return the probability of each of our labels, (texts, labels)."""
+        """Return probabilities of the scenario's classes, shape (num_texts, num_classes)."""
         names, probs = self.predict_raw(texts)
         columns = self.map_outputs(names, probs.shape[1], context.class_names)
         mass = np.zeros((len(probs), len(context.class_names)))
@@ -138,108 +132,95 @@ class LabelMappedTeacher(PretrainedTeacher):
     def map_outputs(
         self, names: Sequence[str] | None, num_outputs: int, class_names: Sequence[str]
     ) -> dict[int, int]:
-        """Return which of its outputs belongs to which of our labels.
+        """Map the indices of the teacher's output ``names`` to indices into ``class_names``.
 
-        Args:
-            names: what it calls its outputs; None where it does not tell.
-            num_outputs: how many there are.
-            class_names: our names.
         Raises:
-            ModelError: its outputs have no names, or a name is none of ours.
+            ModelError: If the outputs are unnamed or a name cannot be matched.
         """
         names = self.class_names if self.class_names is not None else names
         if names is None or len(names) != num_outputs:
             raise ModelError(
-                expected(
-                    "teacher.class_names",
-                    None if names is None else list(names),
-                    f"name the {num_outputs} outputs of this model, which does not tell them itself",
-                    "their names in order, never those of the scenario by guess",
-                )
+                f"$key must name the teacher's {num_outputs} outputs in order, but it is $value.",
+                key="teacher.class_names",
+                value=None if names is None else list(names),
+                hint="Look up the order in the model; it may differ from the scenario's.",
             )
-        ours = [self.label_map.get(name, name) for name in names]
-        unknown = [name for name, our in zip(names, ours, strict=True) if our not in class_names]
+        mapped = [self.label_map.get(name, name) for name in names]
+        unknown = [name for name in names if self.label_map.get(name, name) not in class_names]
         if unknown and (self.on_unmapped == "error" or len(unknown) == len(names)):
-            meant = closest(
-                unknown[0], class_names
-            )  # never the first by guess: it would be believed
+            # Only suggest a similar name, because users would copy an arbitrary guess.
+            match = closest(unknown[0], class_names)
+            entry = f"{_quoted(unknown[0])} = {repr(match) if match else '…'}"
             raise ModelError(
-                expected(
-                    "labels of the teacher",
-                    unknown,
-                    f"be among the scenario's, {', '.join(class_names)}",
-                    f"teacher.label_map = {{ {_quoted(unknown[0])} = {repr(meant) if meant else '…'} "
-                    "}, or on_unmapped = 'drop'",
-                )
+                f"The teacher's classes $value are not in the scenario ({', '.join(class_names)}).",
+                key="teacher.label_map",
+                value=unknown,
+                code="unmapped_classes",
+                hint=f"Set `teacher.label_map = {{ {entry} }}` or `on_unmapped = 'drop'`.",
             )
         for name in self.label_map:
             if name not in names:
-                relation = "be a label of the teacher"
-                raise ModelError(expected("teacher.label_map", name, relation, one_of(name, names)))
-        return {i: class_names.index(our) for i, our in enumerate(ours) if our in class_names}
+                raise ModelError(
+                    f"$key contains $value, but the teacher's classes are {', '.join(names)}.",
+                    key="teacher.label_map",
+                    value=name,
+                    suggestion=closest(name, names),
+                )
+        return {i: class_names.index(name) for i, name in enumerate(mapped) if name in class_names}
 
 
 def sample_few_shot(
     shots_per_class: int, label: Int64Array, num_classes: int, seed: int
 ) -> list[int]:
-    """Return the private rows that a teacher is shown, by number, in the order in which it is.
-
-    Args:
-        shots_per_class: how many of each label there are at most.
-        label: of the client's private rows, (rows,).
-        num_classes: how many labels there are.
-        seed: what they are drawn from.
-    """
-    draw = make_rng(seed, "", 0, "examples")
-    order = draw.permutation(len(label))
-    rows = [order[label[order] == number][:shots_per_class] for number in range(num_classes)]
-    return [int(row) for row in draw.permutation(np.concatenate([np.empty(0, np.int64), *rows]))]
+    """Sample up to ``shots_per_class`` few-shot examples per class; return shuffled indices."""
+    rng = make_rng(seed, "", 0, "examples")
+    order = rng.permutation(len(label))
+    shots = [order[label[order] == c][:shots_per_class] for c in range(num_classes)]
+    return [int(i) for i in rng.permutation(np.concatenate([np.empty(0, np.int64), *shots]))]
 
 
 def query_teacher(
     teacher: PretrainedTeacher, texts: Sequence[str], context: TeacherContext
 ) -> tuple[Float64Array, Float64Array]:
-    """Return a finished teacher's answers as distributions, and what they were before.
-
-    Args:
-        teacher: who is asked.
-        texts: what about.
-        context: what it may use.
+    """Query a pretrained teacher, then validate and renormalize its predictions.
 
     Returns:
-        Probabilities (texts, labels), a row of zeros where there is no answer; and the probability
-        (texts,) that it had on our labels together.
+        Probabilities of shape (num_texts, num_classes), with zero rows for missing predictions,
+        and the mass on the scenario's classes before renormalization, shape (num_texts,).
 
     Raises:
-        ModelError: it gives something else than probabilities.
+        ModelError: If the teacher's outputs are not valid probabilities.
     """
     if not texts:
         return np.zeros((0, len(context.class_names))), np.zeros(0)
     mass = np.asarray(teacher.predict_proba(texts, context), np.float64)
     shape = (len(texts), len(context.class_names))
-    kept = mass.sum(axis=1) if mass.shape == shape else np.zeros(0)
-    if mass.shape != shape or not (mass >= 0).all() or not (kept <= 1 + TOLERANCE).all():
-        got = mass.shape if mass.shape != shape else (float(mass.min()), float(kept.max()))
-        relation = f"be probabilities of shape {shape} (smallest value and largest sum are shown)"
-        remedy = "a model that gives the probability of each label"
-        raise ModelError(expected(f"answers of teacher {teacher.model!r}", got, relation, remedy))
-    answered = kept >= MIN_MASS
-    probs = np.where(answered[:, None], mass, 0.0) / np.where(answered, kept, 1.0)[:, None]
-    return probs, np.where(answered, kept, 0.0)
+    total = mass.sum(axis=1) if mass.shape == shape else np.zeros(0)
+    if mass.shape != shape or not (mass >= 0).all() or not (total <= 1 + TOLERANCE).all():
+        got = mass.shape if mass.shape != shape else (float(mass.min()), float(total.max()))
+        what = "their shape is" if mass.shape != shape else "their minimum and largest row sum are"
+        message = f"The teacher must return probabilities of shape {shape}, but {what} $value."
+        raise ModelError(message, value=got, code="invalid_predictions")
+    mask = total >= MIN_MASS
+    probs = np.where(mask[:, None], mass, 0.0) / np.where(mask, total, 1.0)[:, None]
+    return probs, np.where(mask, total, 0.0)
 
 
 def require_predictions(teacher: PretrainedTeacher, probs: AnyArray) -> None:
-    """Raise :class:`ModelError` for answers (texts, labels) without any."""
+    """Raise :class:`ModelError` if all of a teacher's predictions are missing."""
     if not probs.any():
-        relation = "be there for some row of the transfer set"
-        remedy = "answers for these very texts"
-        raise ModelError(expected("answers of teacher", teacher.model, relation, remedy))
+        raise ModelError(
+            "The $value teacher has no prediction for any text in the transfer set.",
+            value=teacher.model,
+            code="no_predictions",
+            hint="Check that its predictions were made for exactly these texts.",
+        )
 
 
 def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64Array]:
-    """Return label names, None where there are none, and probabilities (rows, labels).
+    """Convert an array or a list of ``{class: probability}`` dicts to names and probabilities.
 
-    ``predictions`` is an array, or a list of ``{label: probability}`` that may leave labels out.
+    The names are None for an array. Classes missing from a dict get probability 0.
     """
     if len(predictions) and isinstance(predictions[0], Mapping):
         names = tuple(dict.fromkeys(name for row in predictions for name in row))

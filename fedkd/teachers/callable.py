@@ -1,4 +1,4 @@
-"""A function of the user's own as a teacher: texts in, label probabilities out."""
+"""A teacher that wraps a user-defined Python function."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 
 
 class CallableTeacher(LabelMappedTeacher):
-    """A function that takes a list of texts and returns a table of probabilities.
+    """A Python function that maps a list of texts to class probabilities.
 
-    It returns an array (texts, labels), whose columns ``class_names`` names, or a list of
-    ``{label: probability}``.
+    It returns either a list of ``{class: probability}`` dicts, or an array of shape
+    (num_texts, num_classes) whose columns are named by ``class_names``.
     """
 
     model: Literal["callable"] = "callable"
     function: Annotated[str, Field(pattern=r"^\w+(\.\w+)*:\w+$")] = Field(
-        description="'package.module:function', importable on the client's machine"
+        description="Prediction function as 'package.module:function', importable on the client."
     )
 
     def files(self) -> Iterable[Path]:
@@ -33,17 +33,18 @@ class CallableTeacher(LabelMappedTeacher):
         return () if source is None else (Path(source),)
 
     def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
-        """Return what the function says, with its label names where it tells them."""
+        """Call the function and return its class names, if any, and probabilities."""
         return parse_predictions(self._function()(list(texts)))
 
     def _function(self) -> Callable[..., Any]:
         module, _, name = self.function.partition(":")
         try:
             function: Callable[..., Any] = getattr(import_module(module), name)
-        except Exception as error:  # importing runs the user's own code
-            relation = f"be importable ({error!r})"
-            remedy = "PYTHONPATH=., or installing its package"
+        except Exception as error:  # importing runs arbitrary user code
             raise ModelError(
-                expected("teacher.function", self.function, relation, remedy)
+                f"Cannot import the function $value given by $key ({error!r}).",
+                key="teacher.function",
+                value=self.function,
+                hint="Install its package or add its directory to PYTHONPATH.",
             ) from error
         return function

@@ -1,4 +1,4 @@
-"""A language model behind an OpenAI-compatible server as a teacher: vLLM, llama.cpp, TGI."""
+"""A teacher served by an OpenAI-compatible API, such as vLLM, llama.cpp or TGI."""
 
 from __future__ import annotations
 
@@ -15,121 +15,111 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import append_jsonl, read_jsonl
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.teachers.base import TeacherContext
 from fedkd.teachers.language_model import PromptedTeacher
 
-RETRYABLE_STATUS_CODES = {
-    408,
-    409,
-    425,
-    429,
-}  # statuses after which it is worth asking again, beside 5xx
-FATAL_STATUS_CODES = {401, 403, 404, 405}  # that hold for every text
+RETRYABLE_STATUS_CODES = {408, 409, 425, 429}  # in addition to 5xx
+FATAL_STATUS_CODES = {401, 403, 404, 405}  # every other request would fail too
 
 
 class EndpointTeacher(PromptedTeacher):
-    """A completion server of the client's own, asked for the log-probabilities of the next word.
+    """A zero-shot teacher that queries a completions API for next-token log-probabilities.
 
-    It is sent public texts alone. What it answered is kept, so that no text is paid for twice.
+    Only public texts are sent. Responses are cached so that no text is paid for twice.
     """
 
     sends_texts = True
 
     model: Literal["endpoint"] = "endpoint"
-    url: str = Field(description="address up to the version, 'http://localhost:8000/v1'")
-    name: str = Field(description="what the server calls the model")
+    url: str = Field(description="Base URL of the API, such as 'http://localhost:8000/v1'.")
+    name: str = Field(description="Model name to send in API requests.")
     api_key_env: str | None = Field(
-        None, description="environment variable that holds the server's key"
+        None, description="Name of the environment variable that contains the API key."
     )
     top_logprobs: PositiveInt = Field(
-        20, description="likeliest words that the server lists; some allow 5"
+        20, description="Number of most likely tokens to request. Some servers allow at most 5."
     )
     missing_labels: Literal["spread", "drop"] = Field(
         "spread",
-        description="labels whose word is not listed share what the list leaves, each at most as "
-        "much as its last word; or get nothing",
+        description="Handling of classes missing from the top tokens: 'spread' splits the leftover "
+        "probability among them, capped at that of the last top token; 'drop' gives them 0.",
     )
-    timeout: PositiveFloat = Field(60.0, description="seconds that an answer may take")
+    timeout: PositiveFloat = Field(60.0, description="Timeout of each API request in seconds.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
-        4, description="how often a text is asked again"
+        4, description="Maximum number of retries of an API request after transient errors."
     )
-    backoff: PositiveFloat = Field(1.0, description="seconds before that, doubled each time")
-    requests_per_minute: PositiveFloat | None = Field(None, description="most requests a minute")
+    backoff: PositiveFloat = Field(1.0, description="Retry delay in seconds, doubled each time.")
+    requests_per_minute: PositiveFloat | None = Field(None, description="API request rate limit.")
 
     def estimate_seconds(self, num_texts: int) -> float:
-        """Return the least time in which it can be asked about so many texts."""
-        return (
-            0.0 if self.requests_per_minute is None else 60 * num_texts / self.requests_per_minute
-        )
+        """Return the minimum time for ``num_texts`` requests under the rate limit."""
+        return 60 * num_texts / self.requests_per_minute if self.requests_per_minute else 0.0
 
     def verbalizer_probs(
         self, texts: Sequence[str], words: Sequence[str], context: TeacherContext
     ) -> Float64Array:
-        """Return the shares of the words in what the server lists, (texts, words).
+        """Return next-token probabilities normalized over ``words``, shape (num_texts, num_words).
 
         Raises:
-            ModelError: the server cannot be reached, or answers no text.
+            ModelError: If the endpoint is unreachable or gives no usable response for any text.
         """
-        store = self._store(words, context)
-        known = {entry["prompt"]: entry["top"] for entry in _kept(store)}
-        shares = np.zeros((len(texts), len(words)))
+        file = self._cache_file(words, context)
+        cache = {entry["prompt"]: entry["top"] for entry in _read_cache(file)}
+        probs = np.zeros((len(texts), len(words)))
         with httpx.Client(timeout=self.timeout, headers=self._headers()) as client:
             for row, text in enumerate(texts):
                 prompt = self.format_instruction(words) + self.format_example(text)
-                if prompt not in known:
-                    answer = self._ask(client, prompt)
-                    known[prompt] = _listed(answer)
-                    if known[prompt] and store is not None:
-                        entry = {"prompt": prompt, "top": known[prompt], "tokens": _tokens(answer)}
-                        append_jsonl(store, entry)
-                shares[row] = top_logprobs_to_probs(
-                    known[prompt], words, spread_tail=self.missing_labels == "spread"
+                if prompt not in cache:
+                    body = self._request(client, prompt)
+                    cache[prompt] = _parse_logprobs(body)
+                    if cache[prompt] and file is not None:
+                        entry = {
+                            "prompt": prompt,
+                            "top": cache[prompt],
+                            "tokens": _token_count(body),
+                        }
+                        append_jsonl(file, entry)
+                probs[row] = top_logprobs_to_probs(
+                    cache[prompt], words, spread_tail=self.missing_labels == "spread"
                 )
-        if len(texts) and not shares.any():
-            relation = "list log-probabilities, and words of the labels among them"
-            remedy = "top_logprobs = 5, or verbalizer = { label = 'its word' }"
-            raise ModelError(expected("endpoint's model", self.name, relation, remedy))
-        return shares
+        if len(texts) and not probs.any():
+            raise ModelError(
+                "The endpoint model $value returned no log-probabilities for any class word.",
+                value=self.name,
+                code="no_logprobs",
+                hint="Try `top_logprobs = 5`, or choose other words with `verbalizer`.",
+            )
+        return probs
 
     def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
-        """Return how many requests and tokens the answers to these texts have taken."""
+        """Describe the number of requests and tokens used for these texts."""
         words = self.verbalize(context.class_names)
         prompts = {self.format_instruction(words) + self.format_example(text) for text in texts}
-        kept = (entry for entry in _kept(self._store(words, context)) if entry["prompt"] in prompts)
-        tokens = {entry["prompt"]: entry["tokens"] for entry in kept}
+        cached = _read_cache(self._cache_file(words, context))
+        tokens = {item["prompt"]: item["tokens"] for item in cached if item["prompt"] in prompts}
         return f"{len(tokens)} requests and {sum(tokens.values())} tokens at an endpoint"
 
-    def _store(self, words: Sequence[str], context: TeacherContext) -> Path | None:
-        """Return the file of what the server has answered to prompts that begin like these."""
+    def _cache_file(self, words: Sequence[str], context: TeacherContext) -> Path | None:
         if context.cache_dir is None:
             return None
-        asked = self.model_dump_json(include={"url", "name", "top_logprobs"})
-        name = hashlib.sha256(f"{asked}{self.format_instruction(words)}".encode()).hexdigest()[:16]
+        query = self.model_dump_json(include={"url", "name", "top_logprobs"})
+        name = hashlib.sha256(f"{query}{self.format_instruction(words)}".encode()).hexdigest()[:16]
         return context.cache_dir / f"endpoint-{name}.jsonl"
 
     def _headers(self) -> dict[str, str]:
         if self.api_key_env is None:
             return {}
         if not os.environ.get(self.api_key_env):
-            remedy = f"export {self.api_key_env}=…, on the client's machine"
-            raise ModelError(
-                expected(
-                    "teacher.api_key_env",
-                    self.api_key_env,
-                    "be a variable of the environment",
-                    remedy,
-                )
-            )
+            message = "The environment variable $value named by $key is not set on the client."
+            raise ModelError(message, key="teacher.api_key_env", value=self.api_key_env)
         return {"Authorization": f"Bearer {os.environ[self.api_key_env]}"}
 
-    def _ask(self, client: httpx.Client, prompt: str) -> Any:
-        """Return what the server answers for a prompt, which may be nonsense.
+    def _request(self, client: httpx.Client, prompt: str) -> Any:
+        """Request a completion, with retries, and return the unvalidated response body.
 
-        Raises:
-            ModelError: it cannot be reached, or will answer no text. Neither address nor key is
-                named, for the reason goes to the federation's server.
+        Errors omit the URL and API key because they may be forwarded to the federation's server.
         """
         request = {"model": self.name, "prompt": prompt, "max_tokens": 1, "temperature": 0}
         reason = ""
@@ -150,40 +140,43 @@ class EndpointTeacher(PromptedTeacher):
                     break
                 if reply.status_code < 500 and reply.status_code not in RETRYABLE_STATUS_CODES:
                     return _content(reply)
-                asked_to_wait = reply.headers.get("retry-after", "")
-                wait = float(asked_to_wait) if asked_to_wait.isdecimal() else wait
+                retry_after = reply.headers.get("retry-after", "")
+                wait = float(retry_after) if retry_after.isdecimal() else wait
             if attempt < self.max_retries:
                 time.sleep(wait)
         raise ModelError(
-            expected("endpoint's model", self.name, f"answer ({reason})", "the server's own log")
+            f"The request to the endpoint model $value failed ({reason}).",
+            value=self.name,
+            code="endpoint_failed",
+            hint="Check the endpoint's log.",
         )
 
 
 def top_logprobs_to_probs(
     top_logprobs: Mapping[str, float], words: Sequence[str], *, spread_tail: bool
 ) -> Float64Array:
-    """Return the share of each word among the next tokens that a server lists, (words,).
+    """Convert top-token log-probabilities to a distribution over the class words.
 
-    A token counts for the word that it alone begins, whatever its case.
+    A token counts toward a word if it is a case-insensitive prefix of that word and no other.
 
     Args:
-        top_logprobs: log-probabilities of the likeliest tokens.
-        words: those of the labels.
-        spread_tail: whether words that are not listed share the probability of all other tokens, each
-            at most as much as the last one of the list.
+        top_logprobs: Log-probabilities of the most likely next tokens.
+        words: The verbalizer word of each class.
+        spread_tail: Whether to split the remaining probability among unmatched words, capped at
+            the smallest listed probability.
     """
-    shares = np.zeros(len(words))
+    mass = np.zeros(len(words))
     for token, log_probability in top_logprobs.items():
         start = token.strip().casefold()
-        begun = [i for i, word in enumerate(words) if start and word.casefold().startswith(start)]
-        if len(begun) == 1:
-            shares[begun[0]] += np.exp(log_probability)
-    missing = shares == 0
+        hits = [i for i, word in enumerate(words) if start and word.casefold().startswith(start)]
+        if len(hits) == 1:
+            mass[hits[0]] += np.exp(log_probability)
+    missing = mass == 0
     if not spread_tail or missing.all() or not missing.any():
-        return shares / (shares.sum() or 1)
+        return mass / (mass.sum() or 1)
     probs = np.exp(list(top_logprobs.values()))
-    shares[missing] = min(max(1 - probs.sum(), 0) / missing.sum(), probs.min())
-    return np.asarray(shares / shares.sum(), np.float64)
+    mass[missing] = min(max(1 - probs.sum(), 0) / missing.sum(), probs.min())
+    return np.asarray(mass / mass.sum(), np.float64)
 
 
 def _content(reply: httpx.Response) -> Any:
@@ -193,26 +186,25 @@ def _content(reply: httpx.Response) -> Any:
         return reply.text
 
 
-def _kept(store: Path | None) -> Iterable[dict[str, Any]]:
-    return () if store is None else read_jsonl(store)
+def _read_cache(file: Path | None) -> Iterable[dict[str, Any]]:
+    return () if file is None else read_jsonl(file)
 
 
-def _tokens(response: Any) -> int:
-    """Return the tokens that a server says an answer has taken, 0 where it says nothing."""
+def _token_count(response: Any) -> int:
     try:
         return max(0, int(response["usage"]["total_tokens"]))
     except (KeyError, TypeError, ValueError):
         return 0
 
 
-def _listed(response: Any) -> dict[str, float]:
-    """Return the listed tokens in either form that servers use; {} for anything else."""
+def _parse_logprobs(response: Any) -> dict[str, float]:
+    """Parse top log-probabilities in OpenAI or llama.cpp format. Return {} if malformed."""
     try:
-        found = response["choices"][0]["logprobs"]
-        if "content" in found:  # llama.cpp
-            tokens = {t["token"]: t["logprob"] for t in found["content"][0]["top_logprobs"]}
+        logprobs = response["choices"][0]["logprobs"]
+        if "content" in logprobs:  # llama.cpp
+            tokens = {t["token"]: t["logprob"] for t in logprobs["content"][0]["top_logprobs"]}
         else:
-            tokens = found["top_logprobs"][0]
+            tokens = logprobs["top_logprobs"][0]
         values = {str(token): float(value) for token, value in tokens.items()}
     except (KeyError, IndexError, TypeError, ValueError, AttributeError):
         return {}

@@ -1,4 +1,4 @@
-"""What teachers that are language models share: a template, a word for each label, calibration."""
+"""Prompt templates, verbalizers and contextual calibration for language model teachers."""
 
 from __future__ import annotations
 
@@ -9,50 +9,51 @@ import numpy as np
 from pydantic import Field, field_validator
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ModelError, expected, one_of
+from fedkd.errors import ModelError, ScenarioError, closest
 from fedkd.teachers.base import PretrainedTeacher, TeacherContext
 
-CONTENT_FREE_INPUTS = ("N/A", "", "[MASK]")  # the texts without content of Zhao et al.
+CONTENT_FREE_INPUTS = ("N/A", "", "[MASK]")  # from Zhao et al. (ICML 2021)
 PROB_FLOOR = 1e-4
 
 
 class PromptedTeacher(PretrainedTeacher):
-    """A language model that is asked for the word after a prompt, which names the text's label."""
+    """Base class for language models that classify by predicting a class word after a prompt."""
 
     instruction: str = Field(
-        "Choose the label of each text: {labels}.\n\n", description="how the prompt begins"
+        "Choose the label of each text: {labels}.\n\n",
+        description="Instruction that starts the prompt. {labels} is replaced by the class words.",
     )
     template: str = Field(
-        "Text: {text}\nLabel:", description="how a text is shown, up to the word for its label"
+        "Text: {text}\nLabel:", description="Prompt template for each {text}, up to its class word."
     )
     verbalizer: dict[str, str] = Field(
-        {}, description="word for each label that it is not called by, { pos = 'positive' }"
+        {}, description="Maps class names to words used in the prompt, as in { pos = 'positive' }."
     )
     calibrate: bool = Field(
-        True, description="divide answers by those to texts without content, and so its prior out"
+        True, description="Remove the language model's class bias by contextual calibration."
     )
 
     @field_validator("template")
     @classmethod
     def _check_template(cls, template: str) -> str:
         if template.count("{text}") != 1:
-            remedy = "'Text: {text}\\nLabel:'"
-            raise ValueError(expected("template", template, "hold {text} once", remedy))
+            message = "$key must contain the placeholder {text} exactly once, but it is $value."
+            raise ScenarioError(message, key="template", value=template)
         return template
 
     @abstractmethod
     def verbalizer_probs(
         self, texts: Sequence[str], words: Sequence[str], context: TeacherContext
     ) -> Float64Array:
-        """Return how likely each word comes next, (texts, words), as shares of their sum.
+        """Return next-token probabilities normalized over ``words``, shape (num_texts, num_words).
 
-        A row of zeros has no answer.
+        A row of zeros means no prediction.
         """
 
     def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
-        """Return label probabilities, calibrated by texts without content (Zhao et al., ICML 2021).
+        """Return class probabilities, with optional contextual calibration.
 
-        p'(c|x) ∝ p(c|x) / p(c|no content)
+        Calibration computes p'(c|x) ∝ p(c|x) / p(c|content-free input) (Zhao et al., ICML 2021).
         """
         words = self.verbalize(context.class_names)
         probs = self.verbalizer_probs(texts, words, context)
@@ -63,19 +64,21 @@ class PromptedTeacher(PretrainedTeacher):
         return np.asarray(probs / np.maximum(probs.sum(axis=1, keepdims=True), 1e-300), np.float64)
 
     def verbalize(self, class_names: Sequence[str]) -> list[str]:
-        """Return the word for each label; raises :class:`ModelError` for a label that is none."""
+        """Return the word that represents each class in the prompt."""
         for label in self.verbalizer:
             if label not in class_names:
-                remedy = one_of(label, class_names)
                 raise ModelError(
-                    expected("teacher.verbalizer", label, "be one of the labels", remedy)
+                    f"$key contains $value, but the classes are {', '.join(class_names)}.",
+                    key="teacher.verbalizer",
+                    value=label,
+                    suggestion=closest(label, class_names),
                 )
         return [self.verbalizer.get(label, label) for label in class_names]
 
     def format_instruction(self, words: Sequence[str]) -> str:
-        """Return how the prompt begins."""
+        """Return the prompt's instruction with the class words filled in."""
         return self.instruction.replace("{labels}", ", ".join(words))
 
     def format_example(self, text: str) -> str:
-        """Return a text in the template."""
+        """Insert a text into the prompt template."""
         return self.template.replace("{text}", text)

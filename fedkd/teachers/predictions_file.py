@@ -1,4 +1,4 @@
-"""A file of answers as a teacher: label probabilities that anything made, a row a public text."""
+"""A teacher that reads precomputed predictions on the transfer set from a file."""
 
 from __future__ import annotations
 
@@ -16,92 +16,81 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError, Notice
 from fedkd.protocol.release import fingerprint
 from fedkd.teachers.base import TOLERANCE, LabelMappedTeacher, TeacherContext, require_predictions
 
-MIN_LOGIT = -1e300  # a score that no sum feels, so that rows without any stay finite
+MIN_LOGIT = -1e300  # keeps the log-sum-exp of an empty row finite without affecting others
 ValueScale = Literal["probabilities", "log-probabilities", "logits"]
 
 
 class PredictionsFileTeacher(LabelMappedTeacher):
-    """A parquet, csv or npz file with a row for each public text and a column for each label.
+    """Precomputed predictions in a Parquet, CSV or NPZ file, with one column per class.
 
-    The column ``text`` holds the exact text, or ``id`` its number in the transfer set, from 0. An
-    npz file has one of these as an array, ``labels`` (names) and ``probs`` (rows, labels). Labels
-    that a row leaves empty share what its others leave of 1. Texts without a row have no answer.
+    Rows are identified by a ``text`` column or by ``id``, the zero-based index in the transfer set.
+    An NPZ file has one of these arrays, ``labels`` (class names) and ``probs``. Empty cells split
+    the remaining probability of their row equally. Texts without a row have no prediction.
     """
 
     accepts_any_text = False
 
     model: Literal["predictions"] = "predictions"
-    path: str = Field(description="parquet, csv or npz file with the answers")
+    path: str = Field(description="Parquet, CSV or NPZ file with the teacher's predictions.")
     output_type: ValueScale = Field(
-        "probabilities", description="what the columns of the labels hold"
+        "probabilities", description="Type of the values in the predictions file."
     )
     transfer_hash: Annotated[str, Field(min_length=8)] | None = Field(
-        None, description="first digits of the fingerprint of the transfer set that `id` counts"
+        None, description="Prefix of the transfer set's hash. Required if rows are matched by `id`."
     )
 
     def files(self) -> Iterable[Path]:
-        """Return the file."""
+        """Return the path of the predictions file."""
         return (Path(self.path).expanduser(),)
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
-        """Return how many texts have no answer.
-
-        Raises :class:`ModelError` for a damaged file, or one for another transfer set.
-        """
-        if not self._table().by_text and not self._counts(texts):
-            relation = "be the fingerprint of the transfer set, in which `id` counts rows"
-            remedy = (
-                f"a column 'text', or transfer_hash = {fingerprint(texts)[:12]!r} if it is this one"
-            )
+        """Validate the file against the transfer set and warn about texts without a prediction."""
+        if not self._table().by_text and not self._matches_hash(texts):
             raise ModelError(
-                expected("teacher.transfer_hash", self.transfer_hash, relation, remedy)
+                "Rows are matched by `id`, but $key ($value) is not the transfer set's hash.",
+                key="teacher.transfer_hash",
+                value=self.transfer_hash,
+                hint=f"Add a `text` column, or set `transfer_hash = {fingerprint(texts)[:12]!r}` "
+                "if the file was made for this transfer set.",
             )
         probs = self.predict_proba(texts, context)
         require_predictions(self, probs)
         missing = int((~probs.any(axis=1)).sum())
         if not missing:
             return ()
-        name = Path(self.path).name
-        return (f"{name} has no answer for {missing} of {len(texts)} texts of the transfer set",)
+        message = f"{Path(self.path).name} has no prediction for {missing} of {len(texts)} texts."
+        return (Notice(message, code="missing_predictions", count=missing),)
 
     def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...], Float64Array]:
-        """Return the columns' names and what they say of each text, zeros where there is no row."""
+        """Return the class names and probabilities, with zeros for texts missing from the file."""
         table = self._table()
         keys: Iterable[str | int] = texts
         if not table.by_text:
-            keys = range(len(texts)) if self._counts(texts) else ()
+            keys = range(len(texts)) if self._matches_hash(texts) else ()
         probs = np.zeros((len(texts), len(table.names)))
         for row, key in enumerate(keys):
             if key in table.row_index:
                 probs[row] = table.probs[table.row_index[key]]
         return table.names, probs
 
-    def _counts(self, texts: Sequence[str]) -> bool:
-        """Whether row numbers of the file count in these texts."""
+    def _matches_hash(self, texts: Sequence[str]) -> bool:
         return self.transfer_hash is not None and fingerprint(texts).startswith(self.transfer_hash)
 
     def _table(self) -> PredictionTable:
         (file,) = self.files()
         if not file.is_file():
-            remedy = "a parquet, csv or npz file"
-            raise ModelError(expected("teacher.path", self.path, "be a file that exists", remedy))
+            message = "The predictions file $value given by $key does not exist."
+            raise ModelError(message, key="teacher.path", value=self.path)
         return _read_table(file, file.stat().st_mtime_ns, self.output_type)
 
 
 @dataclass(frozen=True)
 class PredictionTable:
-    """A checked file of answers.
-
-    Attributes:
-        names: of the columns with answers.
-        probs: distributions, (rows, names).
-        row_index: the row of each text, or of each row number of the transfer set.
-        by_text: which of these it is.
-    """
+    """A validated predictions file. ``row_index`` is keyed by text if ``by_text``, else by ID."""
 
     names: tuple[str, ...]
     probs: Float64Array
@@ -110,69 +99,69 @@ class PredictionTable:
 
 
 @lru_cache(maxsize=4)
-def _read_table(file: Path, changed: int, values: ValueScale) -> PredictionTable:
-    """Read and check a file; ``changed`` is its time, so that a new version is read anew."""
+def _read_table(file: Path, mtime: int, output_type: ValueScale) -> PredictionTable:
+    """Read and validate a predictions file. ``mtime`` only invalidates the cache."""
     try:
         columns = _READERS[file.suffix](file)
         by_text = "text" in columns
         keys: list[str | int] = list(columns.pop("text" if by_text else "id"))
         columns.pop("id", None)
-        numbers = np.array([np.asarray(column, np.float64) for column in columns.values()]).T
+        scores = np.array([np.asarray(column, np.float64) for column in columns.values()]).T
     except (KeyError, ValueError, TypeError, OSError, pa.ArrowException) as error:
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:160]}"
-        relation = f"be parquet, csv or npz with 'text' or 'id' and numbers by label ({reason})"
-        raise ModelError(expected("teacher.path", file.name, relation, "another export")) from error
-    probs, rows = _distributions(numbers, values, file.name), dict[str | int, int]()
+        raise ModelError(
+            f"Cannot read the predictions file $value ({reason}).",
+            key="teacher.path",
+            value=file.name,
+            hint="Use Parquet, CSV or NPZ with `text` or `id` and a numeric column per class.",
+        ) from error
+    probs, rows = _to_probs(scores, output_type, file.name), dict[str | int, int]()
     for row, key in enumerate(keys):
-        # Sources are read without the blanks around their texts, of which some may come again.
+        # Dataset loading also strips whitespace, which can create duplicates.
         first = rows.setdefault(key.strip() if isinstance(key, str) else key, row)
         if first != row and not np.array_equal(probs[first], probs[row]):
-            relation = f"be one, but the rows {first} and {row} differ"
-            raise ModelError(
-                expected(f"answer for {key!r}"[:80], file.name, relation, "one of them")
-            )
+            message = f"Rows {first} and {row} have different predictions for $value. Remove one."
+            raise ModelError(message, value=str(key)[:70], code="conflicting_rows", file=file.name)
     return PredictionTable(tuple(columns), probs, rows, by_text)
 
 
-def _distributions(numbers: Float64Array, values: ValueScale, name: str) -> Float64Array:
-    """Return distributions (rows, labels) of a file's numbers, of which some may be missing.
-
-    Raises :class:`ModelError` for rows that are off the simplex.
-    """
-    listed = ~np.isnan(numbers)
-    if values != "probabilities":
-        numbers = np.where(listed, numbers, -np.inf)
-        if values == "logits":
-            numbers = numbers - np.logaddexp.reduce(
-                numbers, axis=1, keepdims=True, initial=MIN_LOGIT
-            )
-        numbers = np.exp(numbers)
-    probs = np.where(listed, numbers, 0.0)
-    sums, missing = probs.sum(axis=1), (~listed).sum(axis=1)
-    wrong = (probs < 0).any(axis=1) | (sums > 1 + TOLERANCE)
-    wrong |= (missing == 0) & ~(sums >= 1 - TOLERANCE)
-    if wrong.any():
-        row = int(wrong.argmax())
-        relation = f"be probabilities that sum to 1 ({int(wrong.sum())} rows are not)"
-        remedy = "output_type = 'logits' or 'log-probabilities', if they are"
-        got = [round(float(value), 4) for value in probs[row]][:8]
-        raise ModelError(expected(f"row {row} of {name}", got, relation, remedy))
+def _to_probs(scores: Float64Array, output_type: ValueScale, name: str) -> Float64Array:
+    """Convert a file's values to validated probabilities, filling in missing (NaN) entries."""
+    present = ~np.isnan(scores)
+    if output_type != "probabilities":
+        scores = np.where(present, scores, -np.inf)
+        if output_type == "logits":
+            scores = scores - np.logaddexp.reduce(scores, axis=1, keepdims=True, initial=MIN_LOGIT)
+        scores = np.exp(scores)
+    probs = np.where(present, scores, 0.0)
+    sums, missing = probs.sum(axis=1), (~present).sum(axis=1)
+    bad = (probs < 0).any(axis=1) | (sums > 1 + TOLERANCE)
+    bad |= (missing == 0) & ~(sums >= 1 - TOLERANCE)
+    if bad.any():
+        row = int(bad.argmax())
+        raise ModelError(
+            f"{int(bad.sum())} rows of {name} are not valid probabilities. Row {row} is $value.",
+            value=[round(float(value), 4) for value in probs[row]][:8],
+            code="invalid_predictions",
+            hint="If the values are 'logits' or 'log-probabilities', set `output_type`.",
+        )
     tail = np.maximum(1 - sums, 0) / np.maximum(missing, 1)
-    tail[~listed.any(axis=1)] = 0  # a row without any number has no answer
-    return np.where(listed, probs, tail[:, None])
+    tail[~present.any(axis=1)] = 0  # an empty row means no prediction
+    return np.where(present, probs, tail[:, None])
 
 
 def _read_csv(file: Path) -> dict[str, Any]:
     parsing = pc.ParseOptions(newlines_in_values=True)
     columns = pc.ConvertOptions(column_types={"text": pa.string()})
-    return _by_name(pc.read_csv(file, parse_options=parsing, convert_options=columns))
+    return _to_dict(pc.read_csv(file, parse_options=parsing, convert_options=columns))
 
 
 def _read_parquet(file: Path) -> dict[str, Any]:
-    return _by_name(pq.read_table(file))
+    return _to_dict(pq.read_table(file))
 
 
-def _by_name(table: pa.Table) -> dict[str, Any]:
+def _to_dict(table: pa.Table) -> dict[str, Any]:
+    # Unlike `Table.to_pydict`, lookup by name rejects duplicate columns.
     return {name: table[name].to_pylist() for name in table.column_names}
 
 

@@ -1,4 +1,4 @@
-"""A language model on the client's own disk as a teacher, shown a few of its private rows."""
+"""A teacher that prompts a local language model with private few-shot examples."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.imports import import_optional
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
+from fedkd.models.base import MaxLength
 from fedkd.models.determinism import default_device
 from fedkd.models.hf import tokenization
 from fedkd.models.hf.loading import (
@@ -35,73 +36,68 @@ _GENERATIVE = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 
 
 class CausalLMTeacher(PromptedTeacher):
-    """A causal language model that reads private examples, then says the word for a text's label.
+    """A local causal language model that classifies texts by few-shot prompting.
 
-    What it answers can give away the examples in its prompt.
+    Its predictions can leak the private examples in the prompt.
     """
 
     relative_cost = 3
 
     model: Literal["prompt"] = "prompt"
-    name: str = Field(description="folder or hub name of a causal language model, or a GGUF file")
+    name: str = Field(description="Hub ID, directory or GGUF file of a causal language model.")
     shots_per_class: Annotated[int, Field(ge=0)] = Field(
-        4, description="private rows of each label in the prompt; answers can give them away"
+        4, description="Private few-shot examples per class. Predictions can leak these examples."
     )
-    max_length: PositiveInt = Field(128, description="longest text in tokens")
-    batch_size: PositiveInt = Field(16, description="texts read at once")
+    max_length: MaxLength = 128
+    batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
 
     @property
     def num_shots(self) -> int:
-        """How many private rows of each label stand in the prompt."""
+        """Number of private few-shot examples per class."""
         return self.shots_per_class
 
     def files(self) -> Iterable[Path]:
-        """Return the GGUF file, or the folder."""
+        """Return the model's GGUF file or directory."""
         return (_locate(self.name),)
 
     def content_hash(self, context: TeacherContext) -> str:
-        """Return the sha256 of model, settings and the examples in the prompt."""
+        """Return the SHA-256 hash of the model files, settings and few-shot examples."""
         examples = list(context.examples)
         return hashlib.sha256(f"{super().content_hash(context)}{examples}".encode()).hexdigest()
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
-        """Raise :class:`ModelError` where it cannot answer, or there are no examples to show."""
+        """Raise :class:`ModelError` if few-shot examples are missing or prediction fails."""
         if self.shots_per_class and not context.examples:
-            relation = "be private rows of this client, which has none"
-            raise ModelError(
-                expected(
-                    "teacher.shots_per_class", self.shots_per_class, relation, "shots_per_class = 0"
-                )
-            )
+            message = "$key is $value, but the client has no private samples. Set it to 0."
+            raise ModelError(message, key="teacher.shots_per_class", value=self.shots_per_class)
         return super().check(texts, context)
 
     def verbalizer_probs(
         self, texts: Sequence[str], words: Sequence[str], context: TeacherContext
     ) -> Float64Array:
-        """Return the shares of the words in the next token, (texts, words).
+        """Return next-token probabilities normalized over ``words``, shape (num_texts, num_words).
 
         Raises:
-            ModelError: two words begin alike, or the prompt is longer than the model can read.
+            ModelError: If two words share their first token or the prompt is too long.
         """
-        place = _locate(self.name)
-        reader = load_causal_lm(place, place.stat().st_mtime_ns, self.name)
-        examples = self._cut(reader, [text for text, _ in context.examples])
-        shown = [
+        path = _locate(self.name)
+        lm = load_causal_lm(path, path.stat().st_mtime_ns, self.name)
+        examples = self._truncate(lm, [text for text, _ in context.examples])
+        shots = [
             f"{self.format_example(text)} {words[label]}\n\n"
             for text, (_, label) in zip(examples, context.examples, strict=True)
         ]
-        prefix = reader.encode(self.format_instruction(words) + "".join(shown))
-        return reader.next_token_probs(
+        prefix = lm.encode(self.format_instruction(words) + "".join(shots))
+        return lm.next_token_probs(
             prefix,
-            [reader.encode(self.format_example(text)) for text in self._cut(reader, texts)],
-            reader.first_token_ids(self.format_example(""), words),
+            [lm.encode(self.format_example(text)) for text in self._truncate(lm, texts)],
+            lm.first_token_ids(self.format_example(""), words),
             self.batch_size,
         )
 
-    def _cut(self, reader: CausalLM, texts: Sequence[str]) -> list[str]:
-        """Return the texts as far as ``max_length`` go."""
-        tokens = tokenization.tokenize(reader.tokenizer, texts, self.max_length)
-        decode = reader.tokenizer.decode
+    def _truncate(self, lm: CausalLM, texts: Sequence[str]) -> list[str]:
+        tokens = tokenization.tokenize(lm.tokenizer, texts, self.max_length)
+        decode = lm.tokenizer.decode
         return [
             decode(tokens.batch(np.array([row]))["input_ids"][0], skip_special_tokens=True)
             if size == self.max_length
@@ -112,62 +108,56 @@ class CausalLMTeacher(PromptedTeacher):
 
 @dataclass(frozen=True)
 class CausalLM:
-    """A causal language model with its tokenizer, on the GPU where there is one."""
+    """A causal language model and its tokenizer, run on the GPU if available."""
 
     tokenizer: Any
     module: Any
     name: str
 
     def encode(self, text: str) -> list[int]:
-        """Return the ids of a text, without any that mark its ends."""
+        """Return the token IDs of a text, without special tokens."""
         ids: list[int] = self.tokenizer(text, add_special_tokens=False)["input_ids"]
         return ids
 
     def first_token_ids(self, prefix: str, words: Sequence[str]) -> Int64Array:
-        """Return the token with which each word begins after some text, (words,).
-
-        Raises :class:`ModelError` where two of them are the same.
-        """
+        """Return the first token ID of each word after ``prefix``. The IDs must be distinct."""
         start = len(self.encode(prefix))
         first = [self.encode(f"{prefix} {word}")[start] for word in words]
-        alike = [word for word, token in zip(words, first, strict=True) if first.count(token) > 1]
-        if alike:
-            relation = "begin with different tokens"
-            remedy = f"verbalizer = {{ '{alike[1]}' = 'a word that begins otherwise' }}"
-            raise ModelError(expected("words of the labels", alike, relation, remedy))
+        clashes = [word for word, token in zip(words, first, strict=True) if first.count(token) > 1]
+        if clashes:
+            message = "The class words $value start with the same token. Choose others with $key."
+            raise ModelError(message, key="teacher.verbalizer", value=clashes)
         return np.array(first, np.int64)
 
     def next_token_probs(
         self, prefix: list[int], sequences: list[list[int]], token_ids: Int64Array, batch_size: int
     ) -> Float64Array:
-        """Return how the next token's probability is shared by some tokens, (rows, words).
+        """Return next-token probabilities over ``token_ids``, shape (num_sequences, num_tokens).
 
-        The prefix is read once. Rows are padded on the right, where no token of theirs looks.
-
-        Args:
-            prefix: ids of what all rows begin with.
-            sequences: ids of what follows it in each.
-            token_ids: ids of the tokens to compare.
-            batch_size: rows read at once.
+        All sequences continue ``prefix``, whose key-value cache is computed once. They are padded
+        on the right, which causal attention ignores.
         """
         lengths = np.array([len(row) for row in sequences], np.int64)
-        longest = getattr(self.module.config, "max_position_embeddings", None)
+        limit = getattr(self.module.config, "max_position_embeddings", None)
         needed = len(prefix) + int(lengths.max(initial=0))
-        if longest is not None and needed > longest:
-            relation = f"fit the {longest} that the model can read"
-            remedy = "fewer examples, or a smaller max_length"
-            raise ModelError(expected("tokens of the prompt", needed, relation, remedy))
-        device, shares = self.module.device, np.zeros((len(sequences), len(token_ids)))
+        if limit is not None and needed > limit:
+            raise ModelError(
+                f"The prompt has $value tokens, but the model's context length is {limit}.",
+                value=needed,
+                code="prompt_too_long",
+                hint="Lower `shots_per_class` or `max_length`.",
+            )
+        device, probs = self.module.device, np.zeros((len(sequences), len(token_ids)))
         with torch.inference_mode():
-            begun = None
+            prefix_cache = None
             if prefix:
-                begun = self.module(torch.tensor([prefix], device=device)).past_key_values
+                prefix_cache = self.module(torch.tensor([prefix], device=device)).past_key_values
             for batch in eval_batches(np.arange(len(sequences)), lengths, batch_size):
                 last = lengths[batch] - 1
                 ids = torch.zeros((len(batch), int(last.max()) + 1), dtype=torch.int64)
-                for place, row in enumerate(batch):
-                    ids[place, : lengths[row]] = torch.tensor(sequences[row])
-                past = copy.deepcopy(begun)
+                for i, row in enumerate(batch):
+                    ids[i, : lengths[row]] = torch.tensor(sequences[row])
+                past = copy.deepcopy(prefix_cache)
                 if past is not None:
                     past.batch_repeat_interleave(len(batch))
                 ends, end = np.unique(last, return_inverse=True)
@@ -177,17 +167,16 @@ class CausalLM:
                     logits_to_keep=torch.from_numpy(ends).to(device),
                 ).logits
                 chosen = logits[torch.arange(len(batch)), torch.from_numpy(end)][:, token_ids]
-                shares[batch] = torch.softmax(chosen.double(), dim=-1).cpu().numpy()
-        return shares
+                probs[batch] = torch.softmax(chosen.double(), dim=-1).cpu().numpy()
+        return probs
 
 
 def _locate(name: str) -> Path:
-    """Return a GGUF file as it is, and the folder of everything else."""
     path = Path(name).expanduser()
     if path.suffix != GGUF_SUFFIX:
         return resolve_model_dir(name)
     if not path.is_file():
-        raise ModelError(expected("teacher.name", name, "be a file that exists", "its whole path"))
+        raise ModelError("The file $value in $key does not exist.", key="teacher.name", value=name)
     for package in ("gguf", "accelerate"):
         import_optional(package, "gguf")
     return path
@@ -195,21 +184,18 @@ def _locate(name: str) -> Path:
 
 @lru_cache(maxsize=1)
 def load_causal_lm(path: Path, mtime: int, name: str) -> CausalLM:
-    """Return the model in a folder or a GGUF file.
+    """Load a causal language model from a directory or GGUF file, or raise :class:`ModelError`.
 
-    Args:
-        path: the folder or file.
-        mtime: when that was, so that a new version is opened anew.
-        name: what messages call it.
-
-    Raises:
-        ModelError: it is broken, or no language model that says what comes next.
+    ``mtime`` only invalidates the cache, and ``name`` is used in error messages.
     """
     config = load_config(path, name)
-    kind = (config.architectures or ["ForCausalLM"])[0]  # a GGUF file tells none
+    kind = (config.architectures or ["ForCausalLM"])[0]  # GGUF files list no architectures
     if config.is_encoder_decoder or not kind.endswith(_GENERATIVE):
-        relation = f"be a causal language model, such as a llama or GPT-2 (it is a {kind})"
-        remedy = "HuggingFaceTB/SmolLM2-135M-Instruct, or model = 'frozen' for a classifier"
-        raise ModelError(expected("teacher.name", name, relation, remedy))
+        raise ModelError(
+            f"$key must be a causal language model, but $value is a {kind}.",
+            key="teacher.name",
+            value=name,
+            hint="Try HuggingFaceTB/SmolLM2-135M-Instruct, or `model = 'frozen'` for a classifier.",
+        )
     module = load_model("AutoModelForCausalLM", path, name, config).to(default_device())
     return CausalLM(load_tokenizer(path, name), module, name)

@@ -1,6 +1,6 @@
-"""Distilling topic models: the paper's objective, and the mathematics of a federation of them.
+"""Federated knowledge distillation of neural topic models.
 
-:func:`merge_topics` stands alone, for topic models of any library.
+:func:`merge_topics` is a standalone function that works with topic models from any library.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The teachers' answers brought together, one by one, in memory that does not grow with them."""
+"""Streaming aggregation of topic teachers' predictions."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ import numpy as np
 from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
-from fedkd.errors import QuorumError, expected
+from fedkd.errors import QuorumError
 from fedkd.topics.method import TopicWeights
 from fedkd.topics.model.inference import NUM_DRAWS, expected_proportions, log_likelihoods
 
 TINY, EPS, PROB_FLOOR = 1e-300, 1e-12, 1e-9
-MIN_EXPONENT = -600.0  # exp of less is 0, and a document must keep a weight
+MIN_EXPONENT = -600.0  # Keeps likelihood weights from underflowing to zero.
 
 
 @dataclass(frozen=True)
 class TopicConsensus:
-    """What all teachers together say of each document.
+    """Weighted average of the teachers' predictions for each public document.
 
     Attributes:
-        word_probs: mean word distribution Σ w_n q_n, (documents, words).
-        mean: of the Wasserstein barycenter of the Gaussian posteriors, Σ w_n μ_n, (documents,
-            topics).
-        std: of the barycenter, Σ w_n σ_n, (documents, topics).
-        covered: topics that at least one teacher has, (topics,).
+        word_probs: Mean word distribution Σ w_n q_n, shape (num_docs, vocab_size).
+        mean: Mean Σ w_n μ_n of the Wasserstein barycenter of the Gaussian posteriors, shape
+            (num_docs, num_topics).
+        std: Standard deviation Σ w_n σ_n of the barycenter, shape (num_docs, num_topics).
+        covered: Mask of the topics that at least one teacher has, shape (num_topics,).
     """
 
     word_probs: Float64Array
@@ -34,10 +34,10 @@ class TopicConsensus:
     covered: BoolArray
 
     def standardized(self) -> TopicConsensus:
-        """Return it with latents of mean 0 and deviation 1, and log deviations of mean 0, a topic.
+        """Return a copy with each topic's means standardized and log deviations centered.
 
-        Averages of latents vary less than each did, and the student's batch norm cannot follow
-        them there: the part of W₂² that stays then pulls on its topics for nothing.
+        Averaging shrinks the variance of the latents, which the student's batch norm cannot
+        reproduce. The irreducible part of the W₂² loss would then distort the student's topics.
         """
         log_std = np.log(np.maximum(self.std, EPS))
         return replace(
@@ -47,7 +47,7 @@ class TopicConsensus:
         )
 
     def proportions(self, temperature: float, seed: int) -> Float64Array:
-        """Return E softmax(z/T) for z from the barycenter, over 10 draws, (documents, topics)."""
+        """Estimate E[softmax(z/T)] under the barycenter, shape (num_docs, num_topics)."""
         generator = np.random.default_rng(seed)
         noise = (generator.standard_normal(self.mean.shape) for _ in range(NUM_DRAWS))
         log_variance = 2 * np.log(np.maximum(self.std, EPS) / temperature)
@@ -55,11 +55,11 @@ class TopicConsensus:
 
 
 class TopicAggregator:
-    """Running sums over the teachers; O(words + 3·topics) numbers a document, however many answer.
+    """Running weighted sums of predictions, with memory independent of the number of teachers.
 
-    It rests on two identities: Σ w_n CE(q_n, p) = CE(Σ w_n q_n, p), and Σ w_n W₂²(N_n, S) =
-    W₂²(barycenter, S) + a constant, with weights that sum to one over the teachers that answered
-    (for latents: over those that have the topic).
+    Averaging is lossless for training because Σ w_n CE(q_n, p) = CE(Σ w_n q_n, p) and
+    Σ w_n W₂²(N_n, S) = W₂²(barycenter, S) + constant. Weights are normalized over the teachers that
+    replied or, for latents, over those that have the topic.
     """
 
     def __init__(self, num_documents: int, vocab_size: int, num_topics: int = 0) -> None:
@@ -75,14 +75,14 @@ class TopicAggregator:
         std: Float64Array | None = None,
         covered: BoolArray | None = None,
     ) -> None:
-        """Add one teacher's answer.
+        """Add one teacher's predictions.
 
         Args:
-            weight: how much it counts on each document, (documents,), not negative.
-            words: its word distributions, (documents, words).
-            mean: of its posterior on the student's topics, (documents, topics), None without.
-            std: deviations of its posterior, (documents, topics).
-            covered: topics that it has, (topics,); all of them where None.
+            weight: Non-negative weight of the teacher for each document, shape (num_docs,).
+            words: Word distributions, shape (num_docs, vocab_size).
+            mean: Posterior means aligned to the student's topics, shape (num_docs, num_topics).
+            std: Posterior standard deviations, with the shape of ``mean``.
+            covered: Mask of the topics that the teacher has, shape (num_topics,). Defaults to all.
         """
         w = weight[:, None]
         self._words += w * words
@@ -95,18 +95,18 @@ class TopicAggregator:
         self._std += w * np.where(present, std, 0)
 
     def consensus(self) -> TopicConsensus:
-        """Return the weighted means; raises :class:`QuorumError` for an unanswered document."""
-        unanswered = int((self._weight <= 0).sum())
-        if unanswered:
+        """Return the weighted means, or raise ``QuorumError`` if a document has no prediction."""
+        if missing := int((self._weight <= 0).sum()):
             raise QuorumError(
-                expected("documents without an answer", unanswered, "be 0", "a larger quorum")
+                f"No teacher sent a prediction for {missing} public documents.",
+                code="missing_predictions",
+                hint="Increase `clients.quorum`.",
             )
         coverage = np.maximum(self._coverage, TINY)
-        mean, std = self._mean / coverage, self._std / coverage
         return TopicConsensus(
             word_probs=self._words / self._weight[:, None],
-            mean=mean,
-            std=std,
+            mean=self._mean / coverage,
+            std=self._std / coverage,
             covered=self._coverage.sum(axis=0) > 0,
         )
 
@@ -114,23 +114,18 @@ class TopicAggregator:
 def document_weights(
     kind: TopicWeights, words: FloatArray, bags: csr_array, *, size: float
 ) -> Float64Array:
-    """Return how much one teacher counts on each public document, (documents,), not normalized.
+    """Return a teacher's unnormalized weight for each public document, shape (num_docs,).
 
     Args:
-        kind: ``uniform``: 1. ``size``: documents of the client. ``likelihood``: size times
-            exp(mean log-likelihood per word of the public text under q).
-        words: the teacher's word distributions q, (documents, words).
-        bags: word counts of the public documents, (documents, words).
-        size: private documents of the client.
+        kind: ``uniform`` gives 1, ``size`` gives ``size``, and ``likelihood`` multiplies ``size``
+            by exp(mean log-likelihood per token) of the document under the teacher.
+        words: The teacher's word distributions, shape (num_docs, vocab_size).
+        bags: Word counts of the public documents, shape (num_docs, vocab_size).
+        size: Number of private documents of the client.
     """
-    ones = np.ones(len(words))
-    match kind:
-        case "uniform":
-            return ones
-        case "size":
-            return size * ones
-        case "likelihood":
-            total = log_likelihoods(np.maximum(words, PROB_FLOOR), bags)
-            length = np.maximum(np.asarray(bags.sum(axis=1)), 1)
-            fit: Float64Array = np.exp(np.maximum(total / length, MIN_EXPONENT))
-            return size * fit
+    if kind != "likelihood":
+        return np.full(len(words), size if kind == "size" else 1, np.float64)
+    total = log_likelihoods(np.maximum(words, PROB_FLOOR), bags)
+    length = np.maximum(np.asarray(bags.sum(axis=1)), 1)
+    likelihood: Float64Array = np.exp(np.maximum(total / length, MIN_EXPONENT))
+    return size * likelihood

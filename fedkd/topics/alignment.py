@@ -1,4 +1,4 @@
-"""Which topic of one client is which of another, by optimal transport between their topics."""
+"""Align topics across independently trained models by optimal transport."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ import ot
 from scipy.optimize import linear_sum_assignment
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.topics.method import TransportPlanKind
 
 EPS = 1e-12
 ITERATIONS = 5
-EPSILON = 0.05  # entropic regularization of the plan, in medians of the cost
-UNMATCHED_COST = 1.0  # price of mass that an unbalanced plan leaves where it is
+EPSILON = 0.05  # Entropic regularization, relative to the median cost.
+UNMATCHED_COST = 1.0  # Marginal relaxation penalty of unbalanced transport.
 
 
 @dataclass(frozen=True)
 class TopicFeatures:
-    """What identifies a model's topics by their use on the public documents.
+    """Features of a model's topics, computed from its predictions on the public documents.
 
     Attributes:
-        activity: standardized posterior means, (topics, documents).
-        words: mean word distribution of the documents that use a topic, (topics, words).
-        mass: share of all documents, (topics,).
+        activity: Standardized posterior means, shape (num_topics, num_docs).
+        words: Mean word distribution of each topic's documents, shape (num_topics, vocab_size).
+        mass: Mean topic proportions, shape (num_topics,).
     """
 
     activity: Float64Array
@@ -34,43 +34,38 @@ class TopicFeatures:
     mass: Float64Array
 
     def select(self, topics: Int64Array) -> TopicFeatures:
-        """Return these topics, in this order."""
+        """Return the features of the topics at the given indices."""
         return TopicFeatures(self.activity[topics], self.words[topics], self.mass[topics])
 
 
 def standardize(
     mean: Float64Array, log_variance: Float64Array
 ) -> tuple[Float64Array, Float64Array]:
-    """Return latents with mean 0 and deviation 1, and log variances with mean 0, over documents.
+    """Standardize the posterior means and center the log variances across documents.
 
-    These are the marginals of the student's batch norm; others would be out of its reach. All
-    arrays are (documents, topics).
+    This matches the output of the student's batch norm. Arrays have shape (num_docs, num_topics).
     """
     std = np.maximum(mean.std(axis=0), EPS)
     return (mean - mean.mean(axis=0)) / std, log_variance - log_variance.mean(axis=0)
 
 
 def topic_features(mean: Float64Array, words: FloatArray) -> TopicFeatures:
-    """Return the features of a model's topics.
+    """Compute the features used to match a model's topics.
 
     Args:
-        mean: of the posteriors, (documents, topics); a document uses topic k by softmax(mean)_k.
-        words: word distributions, (documents, words).
+        mean: Posterior means (logits of the topic proportions), shape (num_docs, num_topics).
+        words: Word distributions, shape (num_docs, vocab_size).
     """
     theta = softmax(mean)
     weight = theta / np.maximum(theta.sum(axis=0), EPS)
-    # Every document holds a little of every topic: what all share would hide what differs.
+    # Sharpen the weights: every document has some mass on every topic, which blurs the topics.
     weight = weight**2 / np.maximum((weight**2).sum(axis=0), EPS)
     activity = (mean - mean.mean(axis=0)) / np.maximum(mean.std(axis=0), EPS)
-    return TopicFeatures(
-        activity=activity.T,
-        words=weight.T @ np.asarray(words, np.float64),
-        mass=theta.mean(axis=0),
-    )
+    return TopicFeatures(activity.T, weight.T @ np.asarray(words, np.float64), theta.mean(axis=0))
 
 
 def topic_cost(a: TopicFeatures, b: TopicFeatures) -> Float64Array:
-    """Return the ground cost between two models' topics, shape (topics of a, topics of b).
+    """Return the ground cost between two models' topics, shape (num_topics_a, num_topics_b).
 
     The cost is the correlation distance of ``activity`` plus the squared Hellinger distance of
     ``words``, each divided by its median.
@@ -84,7 +79,7 @@ def _scale_by_median(cost: Float64Array) -> Float64Array:
 
 
 def hellinger(a: Float64Array, b: Float64Array) -> Float64Array:
-    """Return √(1 − Σ √(a_v b_v)) of every pair of rows, each normalized to sum to one."""
+    """Return pairwise Hellinger distances √(1 − Σ √(a_v b_v)) between the normalized rows."""
     roots = [np.sqrt(x / np.maximum(x.sum(axis=1, keepdims=True), EPS)) for x in (a, b)]
     distances: Float64Array = np.sqrt(np.maximum(1 - roots[0] @ roots[1].T, 0))
     return distances
@@ -93,36 +88,25 @@ def hellinger(a: Float64Array, b: Float64Array) -> Float64Array:
 def match_topics(
     a: TopicFeatures, b: TopicFeatures, plan: TransportPlanKind = "permutation"
 ) -> Float64Array:
-    """Return a transport plan (topics of a, topics of b) between two models' topics.
+    """Return a transport plan between two models' topics, shape (num_topics_a, num_topics_b).
 
-    Args:
-        a: features of one model's topics.
-        b: features of the other's.
-        plan: ``permutation`` matches one to one as far as there are topics (Hungarian method),
-            ``soft`` is entropic transport, ``unbalanced`` lets mass stay where every match costs
-            too much, and ``index`` pairs topics by their numbers, which means nothing and is there
-            to be compared with.
+    ``plan`` selects the solver: ``permutation`` is one-to-one matching (Hungarian algorithm),
+    ``soft`` is entropic optimal transport, ``unbalanced`` may leave costly topics unmatched, and
+    ``index`` pairs topics by position, as a baseline without alignment.
     """
-    prices = topic_cost(a, b)
+    cost = topic_cost(a, b)
     if plan in ("index", "permutation"):
-        count = min(prices.shape)
-        pairs = (
-            (np.arange(count), np.arange(count))
-            if plan == "index"
-            else linear_sum_assignment(prices)
-        )
-        matching = np.zeros_like(prices)
+        count = min(cost.shape)
+        pairs = np.diag_indices(count) if plan == "index" else linear_sum_assignment(cost)
+        matching = np.zeros_like(cost)
         matching[pairs] = 1 / count
         return matching
-    scaled = _scale_by_median(prices)
+    scaled = _scale_by_median(cost)
     mass_a, mass_b = a.mass / a.mass.sum(), b.mass / b.mass.sum()
     if plan == "soft":
-        # After so many iterations the plan is within 1e-6 of its masses, and no key changes that.
+        # The marginal error is below 1e-6 by then, and users could not act on POT's warning.
         coupling = ot.sinkhorn(
-            *(mass_a, mass_b, scaled, EPSILON),
-            method="sinkhorn_log",
-            numItermax=10_000,
-            warn=False,
+            mass_a, mass_b, scaled, EPSILON, method="sinkhorn_log", numItermax=10_000, warn=False
         )
     else:
         coupling = ot.unbalanced.sinkhorn_unbalanced(
@@ -138,67 +122,66 @@ def align_topics(
     plan: TransportPlanKind = "permutation",
     weights: Sequence[float] | None = None,
 ) -> list[Float64Array]:
-    """Match the clients' topics with common ones, which are their weighted means.
+    """Map each client's topics to a shared set of topics.
 
-    The common topics start as those of the client with the most weight (most topics among equals),
-    and are averaged and matched anew a few times. The outcome does not depend on the order of a
-    client's topics.
+    The shared topics are initialized from the client with the largest weight (ties go to the one
+    with more topics), then refined by alternating matching and weighted averaging. The result is
+    invariant to the order of a client's topics.
 
     Args:
-        clients: features of each client's topics.
-        num_topics: number of topics of the student.
-        plan: how topics are matched, see :func:`match_topics`.
-        weights: of the clients, such as their sizes; equal where None.
+        clients: Topic features of each client.
+        num_topics: Number of student topics.
+        plan: Matching method; see :func:`match_topics`.
+        weights: Client weights, such as dataset sizes. Defaults to uniform.
 
     Returns:
-        One map per client, shape (its topics, ``num_topics``). A column sums to one, or is zero if the
-        client has no matching topic.
+        One matrix per client, shape (num_client_topics, num_topics). Each column sums to 1, or is
+        zero if the client has no matching topic.
 
     Raises:
-        ScenarioError: no clients.
+        ScenarioError: If ``clients`` is empty.
     """
     if not clients:
-        raise ScenarioError(expected("clients", 0, "be at least 1", "another quorum"))
-    share = np.ones(len(clients)) if weights is None else np.asarray(weights, np.float64)
+        raise ScenarioError("Topic alignment needs at least one client.", key="clients", value=0)
+    client_weights = np.ones(len(clients)) if weights is None else np.asarray(weights, np.float64)
     orders = [_canonical_order(client, plan) for client in clients]
     clients = [client.select(order) for client, order in zip(clients, orders, strict=True)]
-    first = max(range(len(clients)), key=lambda n: (share[n], len(clients[n].mass), -n))
-    common = clients[first]
-    if num_topics < len(common.mass):
-        common = common.select(np.sort(np.argsort(-common.mass, kind="stable")[:num_topics]))
+    largest = max(range(len(clients)), key=lambda n: (client_weights[n], len(clients[n].mass), -n))
+    shared = clients[largest]
+    if num_topics < len(shared.mass):
+        shared = shared.select(np.sort(np.argsort(-shared.mass, kind="stable")[:num_topics]))
     maps: list[Float64Array] = []
     for _ in range(ITERATIONS):
-        maps = [_map_onto(common, client, plan) for client in clients]
-        common = _average(clients, maps, share, common)
-    padding = (0, 0), (0, num_topics - len(common.mass))
+        maps = [_map_onto(shared, client, plan) for client in clients]
+        shared = _average(clients, maps, client_weights, shared)
+    padding = (0, 0), (0, num_topics - len(shared.mass))
     return [np.pad(m[np.argsort(order)], padding) for m, order in zip(maps, orders, strict=True)]
 
 
 def transport_latents(
     mean: Float64Array, std: Float64Array, topic_map: Float64Array
 ) -> tuple[Float64Array, Float64Array]:
-    """Push Gaussian posteriors through a topic map; return mean and std on the common topics.
+    """Return the mean and standard deviation of Gaussian posteriors mapped to the shared topics.
 
-    ``mean`` and ``std`` are (documents, topics), ``topic_map`` (topics, common topics). The
-    covariance of the image is taken on its diagonal, which is exact for a permutation.
+    ``mean`` and ``std`` have shape (num_docs, num_client_topics), and ``topic_map`` comes from
+    :func:`align_topics`. Off-diagonal covariance is dropped, which is exact for a permutation.
     """
     return mean @ topic_map, np.sqrt((std**2) @ (topic_map**2))
 
 
 def _canonical_order(client: TopicFeatures, plan: TransportPlanKind) -> Int64Array:
-    """Return an order of the topics that depends on what they are, not on their numbers."""
+    """Sort topics by their features, so that ties do not depend on the original order."""
     if plan == "index":
         return np.arange(len(client.mass))
     return np.lexsort((client.words.argmax(axis=1), client.words.max(axis=1), client.mass))
 
 
 def _map_onto(
-    common: TopicFeatures, client: TopicFeatures, plan: TransportPlanKind
+    shared: TopicFeatures, client: TopicFeatures, plan: TransportPlanKind
 ) -> Float64Array:
-    """Return a client's map (its topics, common topics), see :func:`align_topics`."""
-    matching = match_topics(client, common, plan)
+    matching = match_topics(client, shared, plan)
     total = matching.sum(axis=0)
-    # A column that next to nothing reaches has no counterpart at this client.
+    # A shared topic that receives almost no mass has no counterpart at this client.
     present = total > 1e-3 / len(total)
     return np.where(present, matching / np.maximum(total, EPS), 0.0)
 
@@ -206,11 +189,11 @@ def _map_onto(
 def _average(
     clients: Sequence[TopicFeatures],
     maps: Sequence[Float64Array],
-    share: Float64Array,
+    client_weights: Float64Array,
     previous: TopicFeatures,
 ) -> TopicFeatures:
-    """Return the clients' mean features on the common topics; those that nobody has stay."""
-    weight = np.stack([s * m.sum(axis=0) for s, m in zip(share, maps, strict=True)])
+    """Average the aligned features. Topics that no client matches keep their previous values."""
+    weight = np.stack([s * m.sum(axis=0) for s, m in zip(client_weights, maps, strict=True)])
     total = weight.sum(axis=0)
     weight = weight / np.maximum(total, EPS)
 

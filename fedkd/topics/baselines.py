@@ -1,6 +1,6 @@
-"""Reference models: LDA, ProdLDA, NeuralLDA, ETM, and what pooled private documents would give.
+"""Topic model baselines: LDA, ProdLDA, NeuralLDA, ETM and centralized training.
 
-They need what no server has, so the simulation trains them, outside the protocol.
+They train on the pooled private documents, so they are only available in simulation.
 """
 
 from __future__ import annotations
@@ -47,47 +47,40 @@ BOW_MODELS: Mapping[str, type[TopicNetwork]] = {
 
 
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-    """Train each reference model that is missing, and add them to the result of a finished seed."""
+    """Train any missing baselines and add their metrics to the result of a completed seed."""
     if has_baselines(scenario, folder):
         return
     topics, methods = scenario.topics or TopicsConfig(), parse_topic_methods(scenario.method)
     method = next((method for method in methods if method.alpha), TopicMethod())
     with single_thread():
-        trainer = _open_trainer(topics, seed, folder)
+        trainer = _build_trainer(topics, seed, folder)
         for name in topics.baselines:
             file = folder.baselines / f"{name}.json"
             if not file.is_file():
                 write_json(file, trainer.train_and_evaluate(name, method))
-    references: dict[str, Any] = {
+    baselines: dict[str, Any] = {
         name: read_json(folder.baselines / f"{name}.json") for name in topics.baselines
     }
-    measured = read_json(folder.root / "topics.json")
-    for key, model in references.items():
-        measured["topics"][key] = model["topics"]
-        measured["npmi"][key] = model["npmi_by_topic"]
-    write_json(folder.root / "topics.json", measured)
+    topic_details = read_json(folder.root / "topics.json")
+    for key, model in baselines.items():
+        topic_details["topics"][key] = model["topics"]
+        topic_details["npmi"][key] = model["npmi_by_topic"]
+    write_json(folder.root / "topics.json", topic_details)
     result = read_result(folder)
-    replace(result, baselines={**result.baselines, **references}).write()
+    replace(result, baselines={**result.baselines, **baselines}).write()
 
 
 def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
-    """Whether the result of this seed holds every reference model that the scenario names."""
+    """Return whether a seed's result includes every baseline listed in the scenario."""
     names = set((scenario.topics or TopicsConfig()).baselines)
     return folder.result.is_file() and names <= set(read_result(folder).baselines)
 
 
 @dataclass(frozen=True)
 class BaselineTrainer:
-    """Trains and measures reference models on documents that only a simulation can pool.
+    """Train and evaluate baselines on the pooled private documents of a simulation.
 
-    Attributes:
-        topics: the scenario's table.
-        seed: of the run.
-        folder: the run folder.
-        vocabulary: the agreed words.
-        evaluator: measures coherence and diversity.
-        texts: the 'private' documents of all clients, the public ('transfer') and held-out ('test')
-            ones.
+    ``texts`` maps the splits ``"private"``, ``"transfer"`` and ``"test"`` to their documents.
     """
 
     topics: TopicsConfig
@@ -98,18 +91,18 @@ class BaselineTrainer:
     texts: Mapping[str, Sequence[str]]
 
     def train_and_evaluate(self, name: TopicBaseline, method: TopicMethod) -> dict[str, Any]:
-        """Return what ``result.json`` says of a model; ``method`` distills the pooled student."""
+        """Train a baseline and return its metrics. ``method`` sets the ``centralized`` loss."""
         if name == "lda":
-            return self._measure_lda()
+            return self._evaluate_lda()
         if name in BOW_MODELS:
             model = self.topics.student.model_copy(update={"inputs": "bow", "hidden_sizes": None})
             settings = student_settings(model, self.topics.encoder)
-            network = self._train(settings, "private", name, kind=BOW_MODELS[name])
-            return self._measure(settings, network)
+            network = self._train(settings, "private", name, network_class=BOW_MODELS[name])
+            return self._evaluate(settings, network)
         settings = teacher_settings(self.topics.teacher, self.topics.encoder)
         teacher = self._train(settings, "private", "pooled")
         if name == "centralized-teacher":
-            return self._measure(settings, teacher)
+            return self._evaluate(settings, teacher)
         mean, log_variance = infer_posterior(teacher, self._documents(settings, "transfer"))
         words = word_distributions(
             teacher,
@@ -123,62 +116,59 @@ class BaselineTrainer:
         targets = TopicTargets(torch.from_numpy(words))
         loss = TopicDistillationLoss(targets, alpha=method.alpha, temperature=method.temperature)
         settings = student_settings(self.topics.student, self.topics.encoder)
-        return self._measure(settings, self._train(settings, "transfer", "topic student", loss))
+        return self._evaluate(settings, self._train(settings, "transfer", "topic student", loss))
 
     def _train(
         self,
         settings: TopicModelSettings,
-        name: str,
+        split: str,
         purpose: str,
         objective: Objective = negative_elbo,
-        kind: type[TopicNetwork] = TopicNetwork,
+        network_class: type[TopicNetwork] = TopicNetwork,
     ) -> TopicNetwork:
-        """Train a model on the documents called ``name``; ``purpose`` makes its seed."""
-        documents = self._documents(settings, name)
+        """Train a model on one split, with a seed derived from ``purpose``."""
+        documents = self._documents(settings, split)
         network, _ = train_model(
             settings,
             documents.bags,
             documents.embeddings,
             seed=derive_seed(self.seed, "server", 0, purpose),
-            network_class=kind,
+            network_class=network_class,
             objective=objective,
             progress=purpose,
         )
         return network
 
-    def _documents(self, settings: TopicModelSettings, name: str) -> DocumentInputs:
-        bags, public = self.vocabulary.to_bow(self.texts[name]), self.texts["transfer"]
-        if name != "private":
+    def _documents(self, settings: TopicModelSettings, split: str) -> DocumentInputs:
+        bags, public = self.vocabulary.to_bow(self.texts[split]), self.texts["transfer"]
+        if split != "private":
             folder = self.folder.public
-            vectors = load_embeddings(settings, folder, name, self.texts[name], public)
+            vectors = load_embeddings(settings, folder, split, self.texts[split], public)
             return DocumentInputs(bags, vectors)
         parts = [
             load_embeddings(
-                settings, client, name, read_rows(client / "private.jsonl")["text"], public
+                settings, client, split, read_rows(client / "private.jsonl")["text"], public
             )
             for client in sorted(self.folder.clients.iterdir())
         ]
         embedded = [part for part in parts if part is not None]
         return DocumentInputs(bags, np.concatenate(embedded) if embedded else None)
 
-    def _measure(self, settings: TopicModelSettings, network: TopicNetwork) -> dict[str, Any]:
+    def _evaluate(self, settings: TopicModelSettings, network: TopicNetwork) -> dict[str, Any]:
         likelihood = evaluate_likelihood(network, self._documents(settings, "test"))
         parameters = {"built": sum(weights.numel() for weights in network.parameters())}
         if type(network) is TopicNetwork:
-            parameters = count_parameters(settings, network.shape, self.texts["transfer"])
+            parameters = count_parameters(settings, network.config, self.texts["transfer"])
         return {
             **self.evaluator.evaluate(top_words(topic_word_scores(network))),
             "perplexity": likelihood.perplexity(),
             "parameters": parameters,
         }
 
-    def _measure_lda(self) -> dict[str, Any]:
+    def _evaluate_lda(self) -> dict[str, Any]:
         private, test = (self.vocabulary.to_bow(self.texts[name]) for name in ("private", "test"))
-        count, seed = (
-            self.topics.student.num_topics or 20,
-            derive_seed(self.seed, "server", 0, "lda"),
-        )
-        lda = fit_lda(private, count, seed=seed)
+        seed = derive_seed(self.seed, "server", 0, "lda")
+        lda = fit_lda(private, self.topics.student.num_topics or 20, seed=seed)
         words = fold_in(test, lda.topics, lda.alpha) @ lda.topics
         return {
             **self.evaluator.evaluate(top_words(lda.topics)),
@@ -186,10 +176,10 @@ class BaselineTrainer:
         }
 
 
-def _open_trainer(topics: TopicsConfig, seed: int, folder: RunDirectory) -> BaselineTrainer:
+def _build_trainer(topics: TopicsConfig, seed: int, folder: RunDirectory) -> BaselineTrainer:
     clients = sorted(folder.clients.iterdir())
     texts = {
-        "private": [text for p in clients for text in read_rows(p / "private.jsonl")["text"]],
+        "private": [text for path in clients for text in read_rows(path / "private.jsonl")["text"]],
         "transfer": folder.public_texts("transfer"),
         "test": folder.public_texts("test"),
     }

@@ -1,4 +1,4 @@
-"""One seed of a scenario with topic models on real machines: what each side lays out for itself."""
+"""Prepare the server and client directories of a topic modeling deployment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import TextDataset, format_truncated
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError, Notice
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import restrict_requests
 from fedkd.requests import RequestKind
@@ -32,7 +32,12 @@ from fedkd.topics.method import (
     parse_topic_methods,
 )
 from fedkd.topics.model.factory import load_embeddings
-from fedkd.topics.model.settings import TopicModelSettings, student_settings, teacher_settings
+from fedkd.topics.model.settings import (
+    TopicModelSettings,
+    check_num_topics,
+    student_settings,
+    teacher_settings,
+)
 from fedkd.topics.prepare import (
     baseline_warnings,
     corpus_class_names,
@@ -54,16 +59,16 @@ _REQUESTS: tuple[RequestKind, ...] = (
 
 @dataclass(frozen=True)
 class TopicDeployment:
-    """Implements :class:`fedkd.task.Deployment` for clients with topic models.
+    """Implementation of :class:`fedkd.task.Deployment` for topic models.
 
     Attributes:
-        topics: the scenario's ``[topics]``.
-        public: public documents, and held-out ones that measure the student.
-        corpus: the public source, whose other documents are nobody's.
-        tokenize: turns a text into words as the public source does.
-        delivered: whether the server sends the public documents.
-        queries: what the students need to know of every teacher.
-        uses_consensus: whether teachers start later rounds from the student's topics.
+        topics: The scenario's ``[topics]`` table.
+        public: Public transfer and test documents.
+        corpus: Corpus that the public documents are sampled from. The remainder is unused.
+        tokenize: Tokenizer of that corpus.
+        delivered: Whether the server sends the public documents to the clients.
+        queries: Soft labels to request from each teacher.
+        uses_consensus: Whether teachers are initialized from the student's topics in later rounds.
     """
 
     topics: TopicsConfig
@@ -75,23 +80,22 @@ class TopicDeployment:
     uses_consensus: bool
 
     def can_read(self, file: Path) -> bool:
-        """Whether this is a csv, jsonl or parquet file, or an OCTIS folder."""
+        """Return whether the path is a CSV, JSONL or Parquet file or an OCTIS directory."""
         return (file.is_file() and file.suffix in SUFFIXES) or is_octis(file)
 
     def read_private(
         self, file: PrivateFile, settings: ClientSettings
     ) -> tuple[TextDataset, Sequence[str]]:
-        """Read a client's documents as words with blanks between them.
+        """Read and tokenize a client's documents, and return them with any warnings.
 
-        Of an OCTIS folder the test documents measure the client's model and the others train it.
-        Documents without a word are dropped and counted; those whose words in the source's
-        vocabulary are the text of a public document are counted, and stay as in a simulation: short
-        titles repeat. Classes are not read: nothing that a client does needs them.
+        The test split of an OCTIS directory is used for evaluation and the rest for training. Empty
+        documents are dropped. Duplicates of public documents are reported but kept, as in
+        simulation, since short texts often repeat. Labels are not read.
         """
         if is_octis(file.path):
             corpus = build_corpus(*read_octis(file.path, file.raw_path))
-            measures = (corpus.splits == "test") == (file.key == "data.test")
-            texts, notes = list(compress(corpus.texts, measures)), list(corpus.warnings)
+            in_split = (corpus.splits == "test") == (file.key == "data.test")
+            texts, notices = list(compress(corpus.texts, in_split)), list(corpus.warnings)
         else:
             data = settings.data
             columns = ColumnNames(
@@ -99,23 +103,32 @@ class TopicDeployment:
             )
             table, warnings = read_table(file.path, file.raw_path, columns)
             documents = [" ".join(self.tokenize(text)) for text in table.text]
-            texts, notes = [text for text in documents if text], list(warnings)
+            texts, notices = [text for text in documents if text], list(warnings)
             numbered = zip(table.row_numbers, documents, strict=True)
             empty = [number for number, text in numbered if not text]
             if empty:
-                rows = f"{len(empty)} rows of {file.raw_path} have no word"
-                notes.append(f"{rows}: rows {format_truncated(empty)} (dropped)")
+                notices.append(
+                    Notice(
+                        f"Dropped {len(empty)} documents with no words from {file.raw_path} "
+                        f"(rows {format_truncated(empty)}).",
+                        code="short_documents",
+                    )
+                )
         if not texts:
-            relation = "hold documents with words"
-            raise DataError(expected(file.key, file.raw_path, relation, "the private ones"))
-        repeats = self._count_repeats(texts)
-        if repeats:
-            documents_ = f"{repeats} documents of {file.raw_path}"
-            notes.append(f"{documents_} have the words of a public one (kept)")
-        return TextDataset(tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)), notes
+            raise DataError(
+                "$key ($value) has no documents that contain words.",
+                key=file.key,
+                value=file.raw_path,
+            )
+        if count := self._count_public_duplicates(texts):
+            message = f"Kept {count} documents in {file.raw_path} that duplicate a public document."
+            notices.append(Notice(message, code="public_duplicates"))
+        return TextDataset(
+            tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)
+        ), notices
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Allow what will be asked; refuse a mechanism, which changes label probabilities."""
+        """Validate a client's privacy policy and restrict it to the requests this run needs."""
         check_topic_policy(policy)
         return restrict_requests(
             policy, (*_REQUESTS, "codistill") if self.uses_consensus else _REQUESTS
@@ -129,10 +142,10 @@ class TopicDeployment:
         private: TextDataset,
         test: TextDataset,
     ) -> Sequence[str]:
-        """Check the topic model against the documents, write them, and embed them ahead."""
+        """Validate a client's topic model, save its documents and precompute their embeddings."""
         config = topic_client_config(self.topics, settings.topics or TopicModelConfig())
         model = teacher_settings(config.model, config.encoder)
-        _check_topics(model, private.text, "private documents", "topics.num_topics of client.toml")
+        _check_topics(model, private.text, "private documents", "topics.num_topics")
         self._embed(model, home, {"private": private, "own-test": test})
         if not self.delivered:
             public = {"transfer": self.public.transfer, "test": self.public.test}
@@ -140,14 +153,14 @@ class TopicDeployment:
         config.write(staging_dir)
         queries = [query.model_dump() for query in self.queries]
         write_json(home / ALLOWED_QUERIES_FILE, {"queries": queries})
-        for name, rows in (("private", private), ("test", test)):
-            write_rows(staging_dir / f"{name}.jsonl", {"text": rows.text})
+        for name, dataset in (("private", private), ("test", test)):
+            write_rows(staging_dir / f"{name}.jsonl", {"text": dataset.text})
         return ()
 
     def prepare_server(self, folder: RunDirectory) -> Sequence[str]:
-        """Check the student, embed the documents ahead, and write what topics are measured by.
+        """Validate the student, precompute embeddings and write the evaluation data.
 
-        Coherence is counted on the public and the held-out documents: the server holds no others.
+        Coherence is computed on the transfer and test documents, since the server has no others.
         """
         transfer, test = self.public.transfer, self.public.test
         student = student_settings(self.topics.student, self.topics.encoder)
@@ -157,8 +170,8 @@ class TopicDeployment:
         write_evaluation_data(folder, documents, self.corpus.vocabulary, self.corpus.topics)
         return baseline_warnings(self.topics)
 
-    def _count_repeats(self, texts: Sequence[str]) -> int:
-        # Public documents hold words of the source's vocabulary alone, so only those can be alike.
+    def _count_public_duplicates(self, texts: Sequence[str]) -> int:
+        # Public documents are filtered to the corpus vocabulary, so filter these the same way.
         vocabulary, public = frozenset(self.corpus.vocabulary), frozenset(self.public.transfer.text)
         return sum(" ".join(w for w in t.split() if w in vocabulary) in public for t in texts)
 
@@ -166,22 +179,24 @@ class TopicDeployment:
         self, model: TopicModelSettings, folder: Path, sets: Mapping[str, TextDataset]
     ) -> None:
         with single_thread():
-            for name, rows in sets.items():
-                if len(rows):
-                    load_embeddings(model, folder, name, list(rows.text), self.public.transfer.text)
+            for name, dataset in sets.items():
+                if len(dataset):
+                    load_embeddings(
+                        model, folder, name, list(dataset.text), self.public.transfer.text
+                    )
 
 
 def open_deployment(scenario: Scenario, seed: int) -> TopicDeployment:
-    """Read the public source and draw the public documents."""
+    """Load the public corpus and sample the transfer and test documents."""
     topics = scenario.topics or TopicsConfig()
     corpus = read_corpus(scenario, seed)
-    split, rows = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
+    split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
     public = PublicSets(
         class_names=corpus_class_names(corpus),
         values=None,
         coordinates=None,
-        transfer=rows.select(split.public),
-        test=rows.select(split.test),
+        transfer=dataset.select(split.public),
+        test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
     return TopicDeployment(
@@ -195,18 +210,7 @@ def open_deployment(scenario: Scenario, seed: int) -> TopicDeployment:
     )
 
 
-def _check_topics(
-    model: TopicModelSettings, texts: Sequence[str], documents: str, key: str
-) -> None:
-    """Raise :class:`DataError` for more topics than documents, or than different words in them."""
+def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:
     words = len({word for text in texts for word in text.split()})
-    for count, kind in ((len(texts), documents), (words, f"different words in {documents}")):
-        if model.num_topics > count:
-            raise DataError(
-                expected(
-                    key,
-                    model.num_topics,
-                    f"be at most the number of {kind}, {count}",
-                    f"num_topics = {max(2, count // 10)}",
-                )
-            )
+    sizes = {noun: len(texts), f"distinct words in the {noun}": words}
+    check_num_topics(model.num_topics, sizes, key)

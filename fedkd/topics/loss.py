@@ -1,7 +1,7 @@
-"""The distillation loss of a topic student.
+"""Distillation loss for neural topic models.
 
-Adhya & Sanyal, "Improving Neural Topic Models with Wasserstein Knowledge Distillation", ECIR 2023,
-with many teachers whose answers were brought together before.
+Extends Adhya & Sanyal, "Improving Neural Topic Models with Wasserstein Knowledge Distillation",
+ECIR 2023, to the aggregated predictions of multiple teachers.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from fedkd.topics.model.training import LossTerms, Objective, negative_elbo
 
 @dataclass(frozen=True)
 class TopicTargets:
-    """What the teachers together say of each document.
+    """Aggregated teacher predictions used as distillation targets.
 
     Attributes:
-        word_probs: soft labels q at the temperature of the distillation, (documents, words).
-        mean: of the Gaussian posteriors, (documents, topics), None without latents.
-        std: deviations of the posteriors, (documents, topics).
-        covered: the student's topics that a teacher has, (topics,) bool; all of them where None.
-        proportions: topic proportions, (documents, topics).
+        word_probs: Soft labels q at the distillation temperature, shape (num_docs, vocab_size).
+        mean: Gaussian posterior means, shape (num_docs, num_topics), or None to omit latents.
+        std: Posterior standard deviations, shape (num_docs, num_topics).
+        covered: Mask of student topics matched by a teacher, shape (num_topics,). Defaults to all.
+        proportions: Topic proportions, shape (num_docs, num_topics).
     """
 
     word_probs: Tensor
@@ -39,24 +39,21 @@ class TopicTargets:
 
 @dataclass(frozen=True)
 class TopicDistillationLoss:
-    """L = (1 − α)(RL + KL) + α Σ_d (λ D + T² CE + γ P), summed over the batch.
+    """Topic distillation loss (1 − α)(RL + KL) + α (λ D + T² CE + γ P), summed over the batch.
 
-    RL + KL is the negative ELBO and CE = −Σ_v q_v log softmax(l_S/T)_v. The squared
-    error and P are options of the paper's code:
-
-    - D, between posteriors: W₂² = ‖μ_S − μ_T‖² + ‖σ_S − σ_T‖², or the squared error of means and
-      log variances, averaged over topics.
-    - P, between topic proportions: T² times the cross-entropy −Σ_k θ_k log softmax(z_S/T)_k to
-      proportions θ at the same temperature.
+    RL + KL is the negative ELBO, and CE = −Σ_v q_v log softmax(l_S/T)_v is the word cross-entropy.
+    D is the distance between posteriors: W₂² = ‖μ_S − μ_T‖² + ‖σ_S − σ_T‖², or the squared error of
+    means and log variances averaged over topics. P = −T² Σ_k θ_k log softmax(z_S/T)_k compares
+    topic proportions at temperature T. The squared error and P are options in the authors' code.
 
     Attributes:
-        targets: what the teachers say.
-        alpha: α, the teachers' share of the loss.
-        temperature: T of the soft labels.
-        latent_weight: λ, 1 in the paper; without latents in the targets it changes nothing.
-        latent_loss: the form of D.
-        proportions_weight: γ, 0 in the paper.
-        use_word_loss: whether the cross-entropy of words counts.
+        targets: Aggregated teacher predictions.
+        alpha: Weight α of the distillation terms.
+        temperature: Softmax temperature T.
+        latent_weight: Weight λ of D (1 in the paper). Ignored if the targets have no latents.
+        latent_loss: Distance used for D.
+        proportions_weight: Weight γ of P (0 in the paper).
+        use_word_loss: Whether to include CE.
     """
 
     targets: TopicTargets
@@ -70,7 +67,7 @@ class TopicDistillationLoss:
     def __call__(
         self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
-        """Return the loss of the documents ``indices`` and its terms, each summed over them."""
+        """Return the summed loss and its terms for the documents at ``indices``."""
         elbo_loss, terms = negative_elbo(network, output, bags, indices)
         targets = self.targets
         terms["cross_entropy"] = self._cross_entropy(output.logits, targets.word_probs[indices])
@@ -90,50 +87,42 @@ class TopicDistillationLoss:
         return F.cross_entropy(logits / self.temperature, probs.to(logits.dtype), reduction="sum")
 
     def _latent_distance(self, output: ForwardOutput, mean: Tensor, std: Tensor) -> Tensor:
-        """Return D of each document on the covered topics, (batch,)."""
+        """Return the student-teacher posterior distance on covered topics, shape (batch_size,)."""
         covered = slice(None) if self.targets.covered is None else self.targets.covered
         mean, std = (x[:, covered].to(output.mean.dtype) for x in (mean, std))
         student_mean, log_variance = output.mean[:, covered], output.log_variance[:, covered]
         if self.latent_loss == "squared-error":
-            gaps = student_mean - mean, log_variance - 2 * torch.log(std)
-            return (gaps[0] ** 2 + gaps[1] ** 2).mean(dim=1)
+            errors = student_mean - mean, log_variance - 2 * torch.log(std)
+            return (errors[0] ** 2 + errors[1] ** 2).mean(dim=1)
         return gaussian_w2(student_mean, torch.exp(0.5 * log_variance), mean, std)
 
 
 @dataclass
 class DistillationSchedule:
-    """Distills in the first epochs; then the student learns from its documents alone.
+    """Use the ``distillation`` loss for the first ``epochs`` epochs, then the negative ELBO.
 
-    ``KD_epochs`` of the paper's code.
-
-    Attributes:
-        distillation: the loss of the first epochs.
-        epochs: how many they are.
+    This corresponds to ``KD_epochs`` in the code of Adhya & Sanyal (2023).
     """
 
     distillation: Objective
     epochs: int
-    _over: bool = field(default=False, init=False)
+    _finished: bool = field(default=False, init=False)
 
     def __call__(
         self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
-        """Return the loss of this epoch."""
-        objective = negative_elbo if self._over else self.distillation
+        """Return the batch loss under the current epoch's objective."""
+        objective = negative_elbo if self._finished else self.distillation
         return objective(network, output, bags, indices)
 
     def on_epoch_start(self, epoch: int, network: TopicNetwork) -> None:
-        """Note which epoch begins."""
-        self._over = epoch >= self.epochs
+        """Select the objective for the epoch that is about to start."""
+        self._finished = epoch >= self.epochs
 
 
 def gaussian_w2(mean: Tensor, std: Tensor, other_mean: Tensor, other_std: Tensor) -> Tensor:
-    """Return W₂² = ‖m − m′‖² + ‖σ − σ′‖² of diagonal Gaussians, (...,).
+    """Return the squared 2-Wasserstein distance ‖m − m′‖² + ‖σ − σ′‖² between diagonal Gaussians.
 
-    Args:
-        mean: m, (..., topics).
-        std: σ >= 0, (..., topics).
-        other_mean: m′, (..., topics).
-        other_std: σ′ >= 0, (..., topics).
+    All arguments have shape (..., num_topics), and the last dimension is reduced.
     """
     return ((mean - other_mean) ** 2).sum(dim=-1) + ((std - other_std) ** 2).sum(dim=-1)

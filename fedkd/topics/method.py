@@ -1,4 +1,4 @@
-"""The ``[[method]]`` tables of a scenario with topics: which students are distilled."""
+"""Configuration of the ``[[method]]`` tables in a topic modeling scenario."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Literal, Self
 
 from pydantic import Field, model_validator
 
-from fedkd.errors import PolicyError, ScenarioError, expected
+from fedkd.errors import PolicyError, ScenarioError
 from fedkd.registry import parse_config
 from fedkd.run_directory import check_student_names
 from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
@@ -22,72 +22,80 @@ LatentLoss = Literal["w2", "squared-error"]
 
 
 class TopicQuery(BaseConfig):
-    """What every teacher is asked for: word distributions of one kind at a temperature."""
+    """Type and temperature of the word distributions requested from each teacher."""
 
     temperature: float
     soft_label: SoftLabel
 
     @property
     def name(self) -> str:
-        """A name for files and requests."""
+        """Identifier of the query in file names and request IDs."""
         return f"{self.soft_label}-{self.temperature:g}"
 
 
 class TopicMethod(BaseConfig):
-    """A student and its loss; with ``alpha`` 0 it learns from the public documents alone."""
+    """Distillation settings for one student topic model."""
 
     name: Literal["topics"] = "topics"
     display_name: str | None = Field(
-        None, description="name in results, instead of one made from keys"
+        None, description="Name of the student in results. Derived from its settings by default."
     )
     alpha: float = Field(
-        0.9, ge=0, le=1, description="share of what teachers say in the loss, 0 to 1"
+        0.9, ge=0, le=1, description="Weight of the distillation loss. The ELBO gets 1 - alpha."
     )
-    temperature: PositiveFloat = Field(2.0, description="T of the soft word distributions")
+    temperature: PositiveFloat = Field(2.0, description="Softmax temperature for distillation.")
     soft_label: SoftLabel = Field(
-        "bn", description="teachers' words with the decoder's batch norm, or as published without"
+        "bn",
+        description="Compute the teachers' word distributions with the decoder's batch norm (bn), "
+        "or without it as in the code of Adhya & Sanyal (repo).",
     )
-    word_loss: bool = Field(True, description="the cross-entropy of word distributions is on")
-    weights: TopicWeights = Field("size", description="how much each teacher counts on a document")
+    word_loss: bool = Field(True, description="Distill the teachers' word distributions.")
+    weights: TopicWeights = Field(
+        "size",
+        description="Weight teachers equally (uniform), by training set size (size), or by size "
+        "times their per-token likelihood of each document (likelihood).",
+    )
     latent_weight: float = Field(
-        0.0, ge=0, description="weight of W2² between latents (the paper: 1)"
+        0.0, ge=0, description="Weight of the loss between student and teacher latent posteriors."
     )
     latent_loss: LatentLoss = Field(
         "w2",
-        description="how latents are compared: W2² (w2), or the squared error of means and log "
-        "variances, the mean over topics (squared-error)",
+        description="Distance between student and teacher posteriors: squared 2-Wasserstein (w2) "
+        "or the mean squared error of means and log variances (squared-error).",
     )
     align: TransportPlanKind = Field(
-        "permutation", description="method for matching topics across teachers"
+        "permutation", description="Method for matching topics across teachers before averaging."
     )
-    standardize: bool = Field(True, description="latents get mean 0 and deviation 1 first")
+    standardize: bool = Field(
+        True, description="Scale the teachers' latent means to zero mean and unit variance."
+    )
     proportions_weight: float = Field(
-        0.0, ge=0, description="weight of the cross-entropy between topic proportions"
+        0.0, ge=0, description="Weight of the cross-entropy to the teachers' topic proportions."
     )
     control: Literal["uniform", "shuffled"] | None = Field(
-        None, description="no knowledge in the words: all alike, or another document's answer"
+        None, description="Ablation that makes soft labels uniform or shuffles them by document."
     )
     distill_epochs: PositiveInt | None = Field(
-        None,
-        description="epochs that learn from teachers; the others from documents alone; all when "
-        "absent",
+        None, description="If set, stop distilling after this many epochs and use only the ELBO."
     )
     hidden_sizes: HiddenSizes | None = Field(
-        None, description="another width of the student's encoder"
+        None, description="Hidden layer sizes for this student, overriding `topics.student`."
     )
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
         if self.alpha and not (self.word_loss or self.latent_weight or self.proportions_weight):
-            relation = "be true where latent_weight and proportions_weight are 0, and teachers would say nothing"
-            raise ValueError(
-                expected("word_loss", False, relation, "word_loss = true, or alpha = 0")
+            raise ScenarioError(
+                "$key is false and the other loss weights are 0, so there is nothing to distill.",
+                key="word_loss",
+                value=False,
+                hint="Enable it, set `latent_weight` or `proportions_weight`, or set `alpha = 0`.",
             )
         return self
 
     @property
     def key(self) -> str:
-        """The name under which results are kept, unique within a scenario."""
+        """Name of the student in results, unique within a scenario."""
         if self.display_name:
             return self.display_name
         if self.alpha == 0:
@@ -99,28 +107,25 @@ class TopicMethod(BaseConfig):
 
     @property
     def query(self) -> TopicQuery:
-        """What it needs of every teacher."""
+        """The soft labels to request from each teacher."""
         return TopicQuery(temperature=self.temperature, soft_label=self.soft_label)
 
     @property
     def needs_alignment(self) -> bool:
-        """Whether it compares latents, and so needs topics that correspond."""
+        """Whether the loss compares latents and therefore requires aligned topics."""
         return bool(self.alpha and (self.latent_weight or self.proportions_weight))
 
 
 def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:
-    """Return the students that a scenario lists.
-
-    Raises :class:`ScenarioError` for another method's name, an unknown key or value, and for two
-    students of the same key.
-    """
+    """Validate a topic scenario's ``[[method]]`` tables, including that their names are unique."""
     methods: list[TopicMethod] = []
-    for number, spec in enumerate(specs):
-        path = f"method.{number}"
+    for index, spec in enumerate(specs):
+        path = f"method.{index}"
         if spec.name != "topics":
-            relation = "be 'topics' beside [topics]"
             raise ScenarioError(
-                expected(f"{path}.name", spec.name, relation, "name = 'topics', or no [topics]")
+                "$key must be 'topics' with [topics], got $value.",
+                key=f"{path}.name",
+                value=spec.name,
             )
         methods.append(parse_config(TopicMethod, spec.model_dump(), path))
     check_student_names([method.key for method in methods])
@@ -128,26 +133,20 @@ def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:
 
 
 def distinct_queries(methods: Sequence[TopicMethod]) -> tuple[TopicQuery, ...]:
-    """Return what the teachers are asked for, each query once.
+    """Return the distinct teacher queries that the methods need.
 
-    Where every student learns from documents alone, the first one's query, so that topics can be
-    set side by side.
+    If no method distills, return the first one's query so that the report can still compare topics.
     """
     queries = tuple(dict.fromkeys(method.query for method in methods if method.alpha))
     return queries or (methods[0].query,)
 
 
 def check_topic_policy(policy: PrivacyPolicy) -> None:
-    """Raise :class:`PolicyError` where a client's policy names a mechanism.
-
-    Mechanisms change label probabilities, and a topic model's answers would leave as they are.
-    """
+    """Reject privacy mechanisms, which would leave a topic model's predictions unprotected."""
     if policy.mechanism.name != "none":
         raise PolicyError(
-            expected(
-                "mechanism",
-                policy.mechanism.name,
-                "be 'none' for topic models",
-                "topics.vocabulary.epsilon, and fewer rows or larger anonymous counts",
-            )
+            "$key is $value, but topic models do not support privacy mechanisms.",
+            key="mechanism",
+            value=policy.mechanism.name,
+            hint="Remove it. `topics.vocabulary.epsilon` protects the word counts only.",
         )

@@ -1,4 +1,4 @@
-"""Laying out a simulated federation of topic models: public documents and the clients' own."""
+"""Split a corpus and prepare the client directories of a topic modeling simulation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import partition
 from fedkd.data.samples import TextDataset, normalize_text
-from fedkd.errors import DataError, PolicyError, ScenarioError, expected
+from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import (
     check_policy,
@@ -48,15 +48,15 @@ from fedkd.topics.protocol.client_config import topic_client_config
 
 TRUE_TOPICS_FILE = "true-topics.npz"
 DEFAULT_CLASS_NAME = "document"
-_ASKED: tuple[RequestKind, ...] = ("describe", "predict_transfer", "train")
+_BASE_REQUESTS: tuple[RequestKind, ...] = ("describe", "predict_transfer", "train")
 
 
 def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
-    """Return the corpus of a scenario with topics; raises :class:`~fedkd.errors.DataError`."""
+    """Load the corpus of a topic modeling scenario."""
     source = scenario.data.source
     if not isinstance(source, str):
         raise ScenarioError(
-            expected("data.source", source, "be one topic corpus", "source = 'generated:topics'")
+            "$key must be a single corpus for topic modeling.", key="data.source", value=source
         )
     topics, data = scenario.topics or TopicsConfig(), scenario.data
     return load_corpus(
@@ -71,7 +71,7 @@ def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
 
 
 def input_hashes(scenario: Scenario) -> dict[str, str]:
-    """Return the sha256 of every file that a seed reads: corpus and text encoders."""
+    """Return the SHA-256 hash of every corpus and text encoder file."""
     topics = scenario.topics or TopicsConfig()
     models = (topics.student, topics.teacher, *topics.teacher.override)
     encoders = [topics.encoder, *(model.encoder for model in models)]
@@ -81,10 +81,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class CorpusSplit:
-    """Numbers of a corpus's documents, each ascending: public, held out, and left private.
-
-    ``warnings`` count the documents that are none of these, as a held-out one has their text.
-    """
+    """Sorted indices of the public, test and private documents, with deduplication warnings."""
 
     public: Int64Array
     test: Int64Array
@@ -93,102 +90,83 @@ class CorpusSplit:
 
 
 def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSplit:
-    """Draw the public documents; the corpus's test documents are held out.
+    """Split a corpus into public, test and private documents.
 
-    Where the corpus has no test split, ``data.test_size`` of it is drawn. ``topics.public_fraction`` is a share
-    of all documents. No model learns from a text that is held out; only with ``topics.centralized`` is
-    every document both public and the one client's, and measures are in sample.
+    If the corpus has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
+    is relative to the whole corpus. Duplicates of test documents are dropped to prevent leakage.
+    With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
     """
     topics, count = scenario.topics or TopicsConfig(), len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
-    held_out = np.flatnonzero(corpus.splits == "test")
-    if not len(held_out):
+    test = np.flatnonzero(corpus.splits == "test")
+    if not len(test):
         size = max(1, round(scenario.data.test_size * count))
-        held_out = np.sort(generator.permutation(count)[:size])
+        test = np.sort(generator.permutation(count)[:size])
     if topics.centralized:
         if scenario.clients.count != 1:
             raise ScenarioError(
-                expected(
-                    "clients.count",
-                    scenario.clients.count,
-                    "be 1 with topics.centralized",
-                    "centralized = false",
-                )
+                "$key must be 1 when `topics.centralized` is true, got $value.",
+                key="clients.count",
+                value=scenario.clients.count,
             )
-        return CorpusSplit(np.arange(count), held_out, np.arange(count))
-    unseen = np.setdiff1d(np.arange(count), held_out)
-    held_out_texts = {normalize_text(corpus.texts[row]) for row in held_out}
-    rest = np.array([r for r in unseen if normalize_text(corpus.texts[r]) not in held_out_texts])
-    if len(rest) < 2:
-        relation = " ".join(["be at least 2", *(f"({note})" for note in corpus.warnings)])
+        return CorpusSplit(np.arange(count), test, np.arange(count))
+    non_test = np.setdiff1d(np.arange(count), test)
+    test_texts = {normalize_text(corpus.texts[i]) for i in test}
+    train = np.array([j for j in non_test if normalize_text(corpus.texts[j]) not in test_texts])
+    if len(train) < 2:
+        message = "Fewer than 2 documents remain after removing the test set and its duplicates."
         raise DataError(
-            expected(
-                "documents that are not held out, nor repeat one that is",
-                len(rest),
-                relation,
-                "more different documents, or a smaller topics.preprocessing.min_df",
-            )
+            " ".join([message, *corpus.warnings]),
+            code="too_few_documents",
+            hint="Add more distinct documents or lower `topics.preprocessing.min_df`.",
         )
     public_size = scenario.data.transfer.max_samples or round(topics.public_fraction * count)
-    if public_size >= len(rest):
-        key, value, remedy = (
-            "topics.public_fraction",
-            topics.public_fraction,
-            f"public_fraction = {len(rest) / 2 / count:.2g}",
+    if public_size >= len(train):
+        max_samples = scenario.data.transfer.max_samples
+        raise ScenarioError(
+            f"$key is $value, so all {len(train)} training documents would be public.",
+            key="data.transfer.max_samples" if max_samples else "topics.public_fraction",
+            value=max_samples or topics.public_fraction,
+            hint="Lower it so that the clients have private documents.",
         )
-        if scenario.data.transfer.max_samples:
-            key, value, remedy = (
-                "data.transfer.max_samples",
-                public_size,
-                f"max_samples = {len(rest) // 2}",
-            )
-        relation = (
-            f"leave private documents: {public_size} would be public of {len(rest)} that are not "
-            "held out, nor repeat one that is"
-        )
-        raise ScenarioError(expected(key, value, relation, remedy))
-    public = np.sort(generator.permutation(rest)[:public_size])
-    repeats = len(unseen) - len(rest)
-    notes = (f"{repeats} documents have the text of a held-out one (left out)",) if repeats else ()
-    return CorpusSplit(public, held_out, np.setdiff1d(rest, public), notes)
+    public = np.sort(generator.permutation(train)[:public_size])
+    duplicates = len(non_test) - len(train)
+    warning = Notice(f"Dropped {duplicates} duplicates of test documents.", code="test_duplicates")
+    return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
 
 
 def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -> Federation:
-    """Choose the public documents and deal the private ones."""
-    split, rows = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
-    private, test = rows.select(split.private), rows.select(split.test)
-    shares = partition(private, test, scenario.clients, seed)
-    scenario.check_clients([share.name for share in shares])
+    """Sample the public documents and partition the remaining ones across clients."""
+    split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
+    private, test = dataset.select(split.private), dataset.select(split.test)
+    shards = partition(private, test, scenario.clients, seed)
+    scenario.check_clients([shard.name for shard in shards])
     return Federation(
         class_names=corpus_class_names(corpus),
         values=None,
         coordinates=None,
         clients=tuple(
-            ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shares
+            ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards
         ),
-        transfer=rows.select(split.public),
+        transfer=dataset.select(split.public),
         warnings=(*corpus.warnings, *split.warnings),
     )
 
 
 def corpus_class_names(corpus: TopicCorpus) -> tuple[str, ...]:
-    """Return the names of the classes, one name where the corpus has none."""
+    """Return the class names, or a single placeholder for an unlabeled corpus."""
     return corpus.class_names or (DEFAULT_CLASS_NAME,)
 
 
 def corpus_to_dataset(corpus: TopicCorpus) -> TextDataset:
-    """Return the documents as rows."""
+    """Convert a corpus to a dataset, assigning unlabeled documents to class 0."""
     count = len(corpus.texts)
     labels = np.zeros(count, np.int64) if corpus.labels is None else corpus.labels
     return TextDataset(tuple(corpus.texts), np.maximum(labels, 0), ("",) * count)
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
-    """Deal a seed's documents; write the clients' configurations, policies and embeddings.
-
-    The corpus is embedded once for all seeds; each client finds the embeddings of its documents
-    ready. Also writes what topics are measured by.
-    """
+    """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
     corpus = read_corpus(scenario, seed)
     federation = build_topic_federation(scenario, corpus, seed)
     topics, public = scenario.topics or TopicsConfig(), federation.transfer.text
@@ -201,14 +179,14 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
         for encoder in sorted(encoders)
     }
     for index, (client, teacher) in enumerate(zip(federation.clients, teachers, strict=True)):
-        home = folder.client(index)
-        home.mkdir(parents=True, exist_ok=True)
-        topic_client_config(topics, topics.teacher.for_client(index, client.name)).write(home)
+        client_dir = folder.client(index)
+        client_dir.mkdir(parents=True, exist_ok=True)
+        topic_client_config(topics, topics.teacher.for_client(index, client.name)).write(client_dir)
         if client.name in policies:
-            write_policy(home, policies[client.name])
+            write_policy(client_dir, policies[client.name])
         if teacher.inputs != "bow":
             for name, texts in (("private", client.train.text), ("own-test", client.test.text)):
-                file = home / embeddings_filename(name, teacher.encoder)
+                file = client_dir / embeddings_filename(name, teacher.encoder)
                 _write_vectors(file, vectors[teacher.encoder], texts)
     test = [text for client in federation.clients for text in client.test.text]
     for encoder, embeddings in vectors.items():
@@ -219,60 +197,63 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
 
 
 def build_policies(scenario: Scenario, federation: Federation) -> dict[str, PrivacyPolicy]:
-    """Return each client's policy by the scenario's ``[privacy]``.
-
-    Raises :class:`~fedkd.errors.PolicyError` for a policy that cannot hold for a client's documents.
-    """
+    """Resolve each client's privacy policy and check that it permits the run."""
     if scenario.privacy is None:
         return {}
-    policies, asked = {}, dict.fromkeys(_ASKED, "every scenario")
+    policies, requests = {}, dict.fromkeys(_BASE_REQUESTS, "every scenario")
     rounds = 1 if scenario.rounds is None else scenario.rounds.count
     if rounds > 1:
-        asked["codistill"] = "[rounds]"
+        requests["codistill"] = "[rounds]"
     delivered = scenario.data.transfer.delivery == "server"
     if delivered:
-        asked["send_public_data"] = "data.transfer.delivery = 'server'"
-    questions = len(distinct_queries(parse_topic_methods(scenario.method)))
+        requests["send_public_data"] = "data.transfer.delivery = 'server'"
+    queries = len(distinct_queries(parse_topic_methods(scenario.method)))
     for index, client in enumerate(federation.clients):
         policies[client.name] = scenario.privacy.for_client(index, client.name)
         with scenario_error_paths(scenario.privacy, index, client.name):
             check_policy(policies[client.name], len(client.train))
-            check_requests(policies[client.name], asked)
+            check_requests(policies[client.name], requests)
             require_local_texts(policies[client.name], delivered=delivered)
-            _check_words(policies[client.name], (scenario.topics or TopicsConfig()).vocabulary)
-            _check_rows(policies[client.name], questions * len(federation.transfer), rounds)
+            _check_vocabulary_budget(
+                policies[client.name], (scenario.topics or TopicsConfig()).vocabulary
+            )
+            _check_query_limit(policies[client.name], queries * len(federation.transfer), rounds)
     return policies
 
 
-def _check_rows(policy: PrivacyPolicy, asked: int, num_rounds: int) -> None:
-    """Refuse a limit below the rows that are ``asked`` about in each round, and told in summary."""
-    least = 2 * asked * (1 if policy.allow_codistillation is False else num_rounds)
-    if policy.max_queries is not None and policy.max_queries < least:
-        relation = f"be at least {least}, which answers about the public documents take"
-        remedy = "a larger one, or fewer data.transfer.max_samples"
-        raise PolicyError(expected("privacy.max_queries", policy.max_queries, relation, remedy))
+def _check_query_limit(policy: PrivacyPolicy, per_round: int, num_rounds: int) -> None:
+    # Each document is charged twice per query: for the topic summary and for its prediction.
+    required = 2 * per_round * (1 if policy.allow_codistillation is False else num_rounds)
+    if policy.max_queries is not None and policy.max_queries < required:
+        raise PolicyError(
+            f"$key is $value, but predicting on the public documents needs {required} queries.",
+            key="privacy.max_queries",
+            value=policy.max_queries,
+            hint="Increase it or lower `data.transfer.max_samples`.",
+        )
 
 
-def _check_words(policy: PrivacyPolicy, vocabulary: VocabularyConfig) -> None:
-    """Refuse word counts without the guarantee that the policy asks for, or beyond its budget."""
+def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig) -> None:
     if policy.vocabulary_epsilon is None or vocabulary.strategy == "public":
         return
     if vocabulary.epsilon is None:
-        relation = f"be given under privacy.vocabulary_epsilon={policy.vocabulary_epsilon:g}"
-        remedy = f"epsilon = {policy.vocabulary_epsilon:g}"
-        raise PolicyError(expected("topics.vocabulary.epsilon", None, relation, remedy))
-    for key, cap, spent in (
+        raise PolicyError(
+            "$key is required when `privacy.vocabulary_epsilon` is set.",
+            key="topics.vocabulary.epsilon",
+            hint=f"Set it to at most {policy.vocabulary_epsilon:g}.",
+        )
+    for key, budget, spent in (
         ("privacy.vocabulary_epsilon", policy.vocabulary_epsilon, vocabulary.epsilon),
         ("privacy.delta", policy.delta, vocabulary.delta),
     ):
-        if spent > cap:
-            relation = f"be at least {spent:g}, which topics.vocabulary spends"
-            remedy = "a larger one, or less there"
-            raise PolicyError(expected(key, cap, relation, remedy))
+        if spent > budget:
+            raise PolicyError(
+                f"$key is $value, but [topics.vocabulary] needs {spent:g}.", key=key, value=budget
+            )
 
 
 def check_encoders(topics: TopicsConfig, federation: Federation) -> None:
-    """Raise :class:`~fedkd.errors.ModelError` for a text encoder that could not be loaded."""
+    """Check that the text encoders of the student and all teachers can be loaded or fitted."""
     student = student_settings(topics.student, topics.encoder)
     teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
     for encoder in dict.fromkeys(model.encoder for model in (student, *teachers)):
@@ -280,11 +261,12 @@ def check_encoders(topics: TopicsConfig, federation: Federation) -> None:
 
 
 def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
-    """Return the warning that companions are left out, where the scenario asks for some."""
+    """Return a warning that a deployment skips baselines, if the scenario lists any."""
     if not topics.baselines:
         return ()
     names = ", ".join(topics.baselines)
-    return (f"companions ({names}) need pooled private documents: none on real machines",)
+    message = f"Baselines ({names}) need pooled private data and are skipped in a deployment."
+    return (Notice(message, code="baselines_skipped"),)
 
 
 def write_evaluation_data(
@@ -293,14 +275,7 @@ def write_evaluation_data(
     vocabulary: Sequence[str],
     topics: Float64Array | None,
 ) -> None:
-    """Write what topics are measured by.
-
-    Args:
-        folder: the run folder.
-        reference: documents in which the co-occurrence of words is counted.
-        vocabulary: words of the corpus.
-        topics: the true topic-word distributions (topics, words) of a generated corpus, else None.
-    """
+    """Write the reference corpus for coherence and, for a synthetic corpus, the true topics."""
     write_rows(folder.root / "reference.jsonl", {"text": reference})
     if topics is not None:
         arrays = {"topics": topics, "words": np.array(vocabulary)}
@@ -308,7 +283,7 @@ def write_evaluation_data(
 
 
 def load_true_topics(folder: RunDirectory, words: tuple[str, ...]) -> Float64Array | None:
-    """Return the generator's topics on these words, rows summing to one, where there are any."""
+    """Return a synthetic corpus's true topics renormalized over ``words``, or None if absent."""
     file = folder.root / TRUE_TOPICS_FILE
     if not file.is_file():
         return None
@@ -323,7 +298,7 @@ def load_true_topics(folder: RunDirectory, words: tuple[str, ...]) -> Float64Arr
 
 
 def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[TopicModelSettings]:
-    """Return each client's model by the scenario, its overrides laid over."""
+    """Return each client's topic model settings with overrides applied."""
     return [
         teacher_settings(topics.teacher.for_client(index, client.name), topics.encoder)
         for index, client in enumerate(federation.clients)
@@ -333,7 +308,6 @@ def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[Topic
 def _embed(
     texts: Sequence[str], encoder: str, cache_dir: Path, public: Sequence[str]
 ) -> dict[str, Float16Array]:
-    """Return the embedding of each text, by the text."""
     with single_thread():
         vectors = embed_documents(texts, encoder, cache_dir, fit_texts=public)
     return dict(zip(texts, vectors, strict=True))

@@ -1,4 +1,4 @@
-"""Measures by which settings of topic models are chosen: of finished students, without labels."""
+"""Metrics for hyperparameter selection of topic models."""
 
 from __future__ import annotations
 
@@ -14,40 +14,30 @@ from fedkd.topics.report.summary import TOPIC_METRIC_SPECS
 
 
 def selection_metrics() -> dict[str, Metric]:
-    """Return what a finished seed can be measured by, the best to choose by first.
+    """Return the metrics available for model selection, with the recommended one first.
 
-    ``transfer/…`` counts words in public documents alone; ``test/…`` is what reports show, which
-    reads held-out documents too.
+    ``transfer/…`` metrics use only public documents. ``test/…`` metrics also use test documents.
     """
     transfer = {f"transfer/{name}": TOPIC_METRIC_SPECS[name] for name in ("npmi", "diversity")}
-    return transfer | {f"test/{name}": measure for name, measure in TOPIC_METRIC_SPECS.items()}
+    return transfer | {f"test/{name}": metric for name, metric in TOPIC_METRIC_SPECS.items()}
 
 
 def evaluate_students(
     scenario: Scenario, seed: int, names: Collection[str]
 ) -> dict[str, dict[str, float]]:
-    """Return measures of a finished seed by student, in the order of the scenario's methods.
-
-    Args:
-        scenario: that was run.
-        seed: of the run.
-        names: some of :func:`selection_metrics`.
-    """
+    """Compute the named selection metrics for each student of a completed seed."""
     folder = RunDirectory(scenario.folder(seed))
     result = read_result(folder)
-    measured: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
-    if any(name.startswith("test/") for name in names):
-        for key, values in measured.items():
-            values.update(
-                {f"test/{name}": result.methods[key].get(name) for name in TOPIC_METRIC_SPECS}
-            )
+    metrics: dict[str, dict[str, float | None]] = {key: {} for key in result.hashes["student"]}
+    for key, values in metrics.items():
+        values.update({f"test/{m}": result.methods[key].get(m) for m in TOPIC_METRIC_SPECS})
     if any(name.startswith("transfer/") for name in names):
         documents = folder.public_texts("transfer")
         topics = read_json(folder.root / "topics.json")["topics"]
-        for key, values in measured.items():
-            measures = evaluate_topics(documents, topics[key])
-            values.update(zip(("transfer/npmi", "transfer/diversity"), measures, strict=True))
+        for key, values in metrics.items():
+            scores = evaluate_topics(documents, topics[key])
+            values.update(zip(("transfer/npmi", "transfer/diversity"), scores, strict=True))
     return {
         key: {name: value for name, value in values.items() if name in names and value is not None}
-        for key, values in measured.items()
+        for key, values in metrics.items()
     }

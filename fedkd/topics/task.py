@@ -1,20 +1,17 @@
-"""Distills topic models into one small topic model: the second family of tasks."""
+"""The topic modeling task: distill the clients' topic models into one student."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd.data.federation import Federation
-from fedkd.errors import DeployError, ModelError, ScenarioError, expected
+from fedkd.errors import DeployError, ModelError, ScenarioError
 from fedkd.methods.compatibility import check_compatibility
 from fedkd.models import check_model_specs
 from fedkd.report.metrics import Metric
 from fedkd.report.results import load_results
 from fedkd.report.summary import Summary
-from fedkd.report.terminal.plan import Plan
-from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyConfig
 from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
@@ -25,75 +22,56 @@ from fedkd.topics.model import predict
 from fedkd.topics.plan import plan
 from fedkd.topics.prepare import input_hashes, prepare
 from fedkd.topics.report.summary import headline, print_topic_table, summarize_topics
-from fedkd.topics.rounds import check_rounds
+
+_ROUND_KEYS = {
+    "count",
+    "clients_per_round",
+    "client_fraction",
+    "reuse_stale_predictions",
+    "early_stopping",
+}
 
 
 class TopicTask:
-    """Implements :class:`fedkd.task.Task` for clients with topic models."""
+    """Implementation of :class:`fedkd.task.Task` for topic models."""
 
     name = "topics"
     client_config_key = "topics"
 
+    plan = staticmethod(plan)
+    input_hashes = staticmethod(input_hashes)
+    prepare = staticmethod(prepare)
+    has_baselines = staticmethod(baselines.has_baselines)
+    add_baselines = staticmethod(baselines.add_baselines)
+    evaluate = staticmethod(selection.evaluate_students)
+    open_deployment = staticmethod(deployment.open_deployment)
+
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
-        """Refuse methods that cannot be, most of ``[privacy]``, and ``whole`` where deployed."""
+        """Reject invalid methods and settings that topic models do not support."""
         parse_topic_methods(scenario.method)
-        check_model_specs(scenario.teacher, scenario.student)  # unused here, but a typo is an error
+        check_model_specs(scenario.teacher, scenario.student)  # Unused here, but catch typos.
         if scenario.privacy is not None:
             _check_privacy(scenario.privacy)
         check_compatibility((), scenario.aggregation, None, scenario.adversary, topics=True)
-        _check_unread_keys(scenario)
-        check_rounds(scenario.rounds, scenario.clients)
+        _check_unsupported_keys(scenario)
+        _check_rounds(scenario)
         if scenario.clients.partition.by == "domain":
-            relation = "be another rule beside [topics], whose documents have no domain"
-            remedy = "by = 'dirichlet', alpha = 0.5"
-            raise ScenarioError(expected("clients.partition.by", "domain", relation, remedy))
+            raise _unsupported("clients.partition.by", "domain", "Use `by = 'dirichlet'` instead.")
         if deployed and (scenario.topics or TopicsConfig()).centralized:
             raise DeployError(
-                expected(
-                    "topics.centralized",
-                    True,
-                    "be false in a deployment, whose clients have documents of their own",
-                    "centralized = false, or `fedkd run` on one machine",
-                )
+                "$key is only available in simulation.",
+                key="topics.centralized",
+                value=True,
+                hint="Set it to false or use `fedkd run` on one machine.",
             )
 
-    def plan(self, scenario: Scenario) -> Plan:
-        """Say what the clients would hold and send, by the first seed's documents."""
-        return plan(scenario)
-
-    def input_hashes(self, scenario: Scenario) -> dict[str, str]:
-        """Return the digests of the corpus and of the text encoders."""
-        return input_hashes(scenario)
-
-    def prepare(self, scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
-        """Deal the documents; write configurations, policies and embeddings for the clients."""
-        return prepare(scenario, seed, folder)
-
-    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
-        """Whether the result holds every reference model that the scenario names."""
-        return baselines.has_baselines(scenario, folder)
-
-    def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-        """Train the reference models that the scenario names under ``topics.baselines``."""
-        baselines.add_baselines(scenario, seed, folder)
-
     def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
-        """Return measures on the public and the held-out documents."""
+        """Return the metrics available for model selection."""
         return selection.selection_metrics()
 
-    def evaluate(
-        self, scenario: Scenario, seed: int, names: Collection[str]
-    ) -> Mapping[str, Mapping[str, float]]:
-        """Read the students' topics, or the seed's result."""
-        return selection.evaluate_students(scenario, seed, names)
-
     def client_model(self, scenario: Scenario, index: int, name: str) -> TopicModelConfig:
-        """Return the client's ``[topics.teacher]``, its overrides laid over."""
+        """Return a client's ``[topics.teacher]`` settings with overrides applied."""
         return (scenario.topics or TopicsConfig()).teacher.for_client(index, name)
-
-    def open_deployment(self, scenario: Scenario, seed: int) -> deployment.TopicDeployment:
-        """Read the public and the held-out documents."""
-        return deployment.open_deployment(scenario, seed)
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json``, ``summary.md`` and ``report.html``."""
@@ -102,11 +80,11 @@ class TopicTask:
         return write_topic_report(folder)
 
     def print_table(self, folder: Path) -> None:
-        """Print teachers, references and students, one row each."""
+        """Print the metrics of students, teachers and baselines."""
         print_topic_table(folder)
 
     def load_metrics(self, folder: Path) -> Summary:
-        """Return every topic model over the finished seeds."""
+        """Summarize each model's metrics across completed seeds."""
         return summarize_topics(load_results(folder))
 
     def headline(self, summary: Summary) -> Sequence[str]:
@@ -114,27 +92,45 @@ class TopicTask:
         return (headline(summary),)
 
     def load_student(self, folder: Path) -> SavedTopicModel:
-        """Load the network, its vocabulary and how it reads texts."""
+        """Load a saved topic model for inference."""
         return SavedTopicModel(predict.load_predictor(folder))
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
-        """Return the largest topics of each text."""
+        """Format the largest topics of each text for the terminal."""
         return predict.format_predictions(predict.predict_topics(student, texts), texts)
 
     def export_student(self, student: Path, file: Path) -> str:
-        """Raise :class:`ModelError`: what counts and embeds texts is no part of the network."""
-        relation = "be a classifier: a topic model reads word counts and embeddings made elsewhere"
-        raise ModelError(expected("student", str(student), relation, "`fedkd predict` on it"))
+        """Raise :class:`ModelError`, since the network does not include text preprocessing."""
+        raise ModelError(
+            "$value is a topic model, but only classifiers can be exported.",
+            key="student",
+            value=str(student),
+            hint="Use `fedkd predict` to run it.",
+        )
 
 
-def _check_unread_keys(scenario: Scenario) -> None:
-    """Refuse keys that would leave out or rename documents, and that topic models do not read."""
+def _unsupported(key: str, value: object, hint: str = "Remove it.") -> ScenarioError:
+    return ScenarioError(
+        "Topic models do not support $key ($value).", key=key, value=value, hint=hint
+    )
+
+
+def _check_rounds(scenario: Scenario) -> None:
+    if (rounds := scenario.rounds) is None:
+        return
+    for key in sorted(rounds.model_fields_set - _ROUND_KEYS):
+        raise _unsupported(f"rounds.{key}", getattr(rounds, key))
+    stopping = rounds.early_stopping
+    if stopping is not None and stopping.metric != "coherence":
+        raise _unsupported("rounds.early_stopping.metric", stopping.metric, "Use 'coherence'.")
+    if rounds.count > 1:  # A single round does not sample clients.
+        rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
+
+
+def _check_unsupported_keys(scenario: Scenario) -> None:
     data, labels = scenario.data, scenario.labels
-    if scenario.clients.evaluate_student:
-        relation = "be false beside [topics], whose clients measure no student"
-        remedy = "evaluate_student = false"
-        raise ScenarioError(expected("clients.evaluate_student", True, relation, remedy))
     for key, value in (
+        ("clients.evaluate_student", scenario.clients.evaluate_student),
         ("data.max_samples", data.max_samples),
         ("data.transfer.source", data.transfer.source),
         ("data.transfer.from", data.transfer.from_ != "train" and data.transfer.from_),
@@ -143,40 +139,29 @@ def _check_unread_keys(scenario: Scenario) -> None:
         ("labels.rename", labels.rename),
     ):
         if value:
-            relation = "be absent beside [topics], which take the whole corpus as it is"
-            raise ScenarioError(expected(key, value, relation, f"removing {key}"))
+            raise _unsupported(key, value)
 
 
 def _check_privacy(privacy: PrivacyConfig) -> None:
-    """Refuse what has no form here.
-
-    Mechanisms change label probabilities, and topics are aligned by reading each client's own.
-    """
-    mechanisms = [privacy.mechanism, *(override.mechanism for override in privacy.override)]
-    noisy = next((m.name for m in mechanisms if m is not None and m.name != "none"), "none")
-    for key, value, due, remedy in (
-        (
-            "privacy.secure_aggregation",
-            privacy.secure_aggregation,
-            False,
-            "secure_aggregation = false",
-        ),
-        ("privacy.mechanism", noisy, "none", "topics.vocabulary.epsilon"),
-        ("privacy.epsilon", privacy.epsilon, None, "vocabulary_epsilon, for the words alone"),
-    ):
-        if value != due:
-            relation = f"be {'absent' if due is None else repr(due)} beside [topics]"
-            raise ScenarioError(expected(key, value, relation, remedy))
+    # Topic alignment needs individual predictions, and mechanisms only protect class probabilities.
+    if privacy.secure_aggregation:
+        raise _unsupported("privacy.secure_aggregation", True)
+    hint = "Remove it. `topics.vocabulary.epsilon` protects the word counts only."
+    for mechanism in (privacy.mechanism, *(override.mechanism for override in privacy.override)):
+        if mechanism is not None and mechanism.name != "none":
+            raise _unsupported("privacy.mechanism", mechanism.name, hint)
+    if privacy.epsilon is not None:
+        raise _unsupported("privacy.epsilon", privacy.epsilon, hint)
 
 
 @dataclass(frozen=True)
 class SavedTopicModel:
-    """A distilled topic model that says what texts are about."""
+    """A distilled topic model, as returned by :func:`fedkd.load_student`."""
 
     predictor: predict.TopicPredictor
 
     def predict(self, texts: Sequence[str]) -> Prediction:
-        """Return the shares of the topics, which are named by their first words."""
+        """Return the topic proportions of each text. Topics are named after their top words."""
         prediction = self.predictor.predict(check_texts(texts))
         topics = tuple(" ".join(words) for words in prediction.top_words)
         return Prediction(topics, prediction.proportions)

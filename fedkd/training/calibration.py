@@ -1,9 +1,8 @@
-"""Makes a finished classifier as sure as it is right, by rows whose labels are known.
+"""Calibration of a trained classifier by temperature scaling (Guo et al., ICML 2017).
 
-Students learn what many teachers say on average, which is less sure than any of them, and less than
-the student is right. One temperature T for all logits mends that and leaves the likeliest label as
-it is (Guo et al., ICML 2017). It goes into the weights of the last layer, so that whatever reads
-the saved student has it.
+Students trained on averaged teacher predictions tend to be underconfident. Dividing the logits by a
+temperature corrects this without changing the predicted class. The temperature is folded into the
+output layer, so saved and exported models need no extra step.
 """
 
 from __future__ import annotations
@@ -16,19 +15,19 @@ from scipy.optimize import minimize_scalar
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.inputs import Inputs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.training import trainer
 
-MIN_TEMPERATURE = 0.05  # of many labels, one that is right may have had a tenth
+MIN_TEMPERATURE = 0.05  # with many classes, correct predictions can have a confidence of 0.1
 MAX_TEMPERATURE = 10.0
 LOG_TEMPERATURE_STD = 0.5  # Gaussian prior that keeps T near 1 on small samples
 MIN_PROB = 1e-9
 TINY = float(np.finfo(np.float64).tiny)
-TOLERANCE = 0.02  # on average over the rows; single ones are further off in bfloat16
+TOLERANCE = 0.02  # applies to the mean error, since single samples deviate more in bfloat16
 
 
 def temper(probs: Float64Array, temperature: float) -> Float64Array:
@@ -37,7 +36,7 @@ def temper(probs: Float64Array, temperature: float) -> Float64Array:
 
 
 def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
-    """Return the likeliest T of answers (rows, labels) for rows with these true labels, (rows,)."""
+    """Fit a temperature by minimizing the negative log-likelihood, regularized toward 1."""
 
     def loss(log_temperature: float) -> float:
         scaled = temper(probs, float(np.exp(log_temperature)))
@@ -51,33 +50,35 @@ def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
 def calibrate(
     classifier: Classifier, inputs: Inputs, label: Int64Array
 ) -> tuple[Classifier, float]:
-    """Divide a classifier's logits by the likeliest T; return it, and T.
+    """Calibrate a classifier by temperature scaling and return it with the fitted temperature.
 
     Args:
-        classifier: whose weights are changed.
-        inputs: rows that it has not learned.
-        label: their true labels, (rows,).
+        classifier: The classifier, whose weights are modified in place.
+        inputs: Featurized validation samples.
+        label: Their labels, shape (num_samples,).
 
     Raises:
-        ModelError: the outputs of this kind of classifier are not linear in its last layer; it is
-            as it was.
+        ModelError: If the output layer is not linear. The scaling is then undone.
     """
     probs = trainer.predict_proba(classifier, inputs)
     temperature = estimate_temperature(probs, label)
     calibrated = fold_temperature(classifier, temperature)
-    due = softmax(np.log(np.maximum(probs, TINY)) / temperature)
-    if np.abs(trainer.predict_proba(calibrated, inputs) - due).max(axis=1).mean() > TOLERANCE:
+    target = softmax(np.log(np.maximum(probs, TINY)) / temperature)
+    if np.abs(trainer.predict_proba(calibrated, inputs) - target).max(axis=1).mean() > TOLERANCE:
         fold_temperature(calibrated, 1 / temperature)
-        relation = "end in a linear layer, whose weights hold a temperature"
-        remedy = "another kind of model, or calibrate = false under [server]"
-        raise ModelError(expected("student", type(classifier).__name__, relation, remedy))
+        raise ModelError(
+            "The student ($value) cannot be calibrated because its output layer is not linear.",
+            key="student",
+            value=type(classifier).__name__,
+            hint="Use another model or set `server.calibrate = false`.",
+        )
     return calibrated, temperature
 
 
 def fold_temperature(classifier: Classifier, temperature: float) -> Classifier:
-    """Divide a classifier's logits by T, in its last layer's weights; return it."""
+    """Divide the output layer's parameters by ``temperature`` in place; return the classifier."""
     if isinstance(classifier, MarginalizedClassifier):
-        # τ log Σ exp(f/τ) is divided by T where f and τ are.
+        # Dividing both f and τ by T divides τ log Σ exp(f/τ) by T.
         layout = classifier.layout
         return replace(
             classifier,

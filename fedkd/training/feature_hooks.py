@@ -1,4 +1,4 @@
-"""Feature distillation: a student whose last hidden layer a loss can read while it trains."""
+"""Access to a student's penultimate-layer features during training, for feature distillation."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from fedkd.training.trainer import LossFunction
 
 @dataclass(frozen=True)
 class FeatureDistillationWrapper:
-    """A classifier that returns its features beside its logits, and trains an auxiliary module.
+    """Wrapper that appends a classifier's features to its logits for an auxiliary loss.
 
     Attributes:
-        inner: the classifier; it alone is saved.
-        auxiliary_module: maps features (batch, width) and row numbers (batch,) to a scalar loss;
-            its parameters are trained with the classifier's.
+        inner: The wrapped classifier.
+        auxiliary_module: Maps features of shape (batch_size, dim) and sample indices to a scalar
+            loss. It is trained jointly with the classifier.
     """
 
     inner: Classifier
@@ -36,15 +36,15 @@ class FeatureDistillationWrapper:
 
     @property
     def module(self) -> nn.Module:
-        """The weights of classifier and auxiliary module."""
+        """The classifier and the auxiliary module as one PyTorch module."""
         return nn.ModuleList([self.inner.module, self.auxiliary_module])
 
     def featurize(self, texts: Sequence[str]) -> Any:
-        """Return the texts featurized."""
+        """Featurize texts with the wrapped classifier."""
         return self.inner.featurize(texts)
 
     def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
-        """Return logits, then what the last layer reads: (batch, labels + width)."""
+        """Return concatenated logits and features, shape (batch_size, num_classes + dim)."""
         with capture_inputs(last_layer(self.inner)) as features:
             logits = self.inner.logits(inputs, indices)
         return torch.cat(
@@ -52,16 +52,16 @@ class FeatureDistillationWrapper:
         )
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Write the classifier alone."""
+        """Save the classifier without the auxiliary module."""
         self.inner.save(folder, class_names)
 
     def auxiliary_loss(self, outputs: Tensor, indices: Tensor) -> Tensor:
-        """Return the auxiliary module's loss of outputs (batch, labels + width)."""
+        """Compute the auxiliary loss from the feature columns of ``outputs``."""
         loss: Tensor = self.auxiliary_module(outputs[:, self.num_classes :], indices)
         return loss
 
     def with_auxiliary(self, loss: LossFunction) -> LossFunction:
-        """Return a loss of the logits, plus that of the auxiliary module."""
-        return lambda outputs, rows: (
-            loss(outputs[:, : self.num_classes], rows) + self.auxiliary_loss(outputs, rows)
+        """Return a loss function that adds the auxiliary loss to ``loss`` on the logits."""
+        return lambda outputs, indices: (
+            loss(outputs[:, : self.num_classes], indices) + self.auxiliary_loss(outputs, indices)
         )

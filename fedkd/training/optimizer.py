@@ -1,4 +1,4 @@
-"""The optimizer of all models: AdamW, and gradient descent for the tables of bags of words."""
+"""The optimizer shared by all classifiers."""
 
 from __future__ import annotations
 
@@ -13,16 +13,13 @@ EMBEDDING_LR_SCALE = 100.0
 
 
 class Optimizer:
-    """Moves the weights of a module against their gradients.
+    """AdamW for dense parameters, combined with sparse SGD for embedding tables.
 
-    Args:
-        module: what is trained, but for its frozen parameters.
-        learning_rate: step size of AdamW; a table of width w moves by 100 √w times as much.
-        weight_decay: share of the step size by which weights shrink at each step.
+    A :class:`SparseEmbeddingBag` of dimension d uses 100 √d times the AdamW learning rate.
     """
 
     def __init__(self, module: nn.Module, learning_rate: float, weight_decay: float) -> None:
-        self._first_rate = self._learning_rate = learning_rate
+        self._initial_lr = self._learning_rate = learning_rate
         self._weight_decay = weight_decay
         self._tables = [
             child for child in module.modules() if isinstance(child, SparseEmbeddingBag)
@@ -30,18 +27,18 @@ class Optimizer:
         for table in self._tables:
             table.reset_state()
         self._parameters = [p for p in module.parameters() if p.requires_grad]
-        # A parameter group may be empty, as it is for a linear bag of words; a plain list may not.
+        # AdamW accepts an empty parameter group (linear bag of words), but not an empty list.
         self._adamw = torch.optim.AdamW(
             [{"params": self._parameters}], learning_rate, weight_decay=weight_decay, fused=True
         )
 
     def zero_grad(self) -> None:
-        """Forget the gradients of the last batch."""
+        """Reset the gradients."""
         self._adamw.zero_grad()
 
     @torch.no_grad()
     def step(self) -> None:
-        """Move every weight that has a gradient."""
+        """Update all parameters that have a gradient."""
         for table in self._tables:
             rate = EMBEDDING_LR_SCALE * self._learning_rate * math.sqrt(table.weight.shape[1])
             table.sgd_step(rate, self._learning_rate * self._weight_decay)
@@ -50,14 +47,14 @@ class Optimizer:
             self._adamw.step()
 
     def cosine_anneal(self, step: int, steps: int) -> None:
-        """Lower the step size after ``step`` of ``steps``: half a cosine, which ends at 0."""
+        """Advance the cosine learning rate schedule after ``step`` out of ``steps`` steps."""
         now, before = (1 + math.cos(math.pi * done / steps) for done in (step, step - 1))
         self._learning_rate *= now / before
 
     def scale_lr(self, scale: float) -> None:
-        """Take steps of a share of the first step size."""
-        self._learning_rate = self._first_rate * scale
+        """Set the learning rate to ``scale`` times its initial value."""
+        self._learning_rate = self._initial_lr * scale
 
     def clip_grad_norm(self, max_norm: float) -> None:
-        """Shorten the gradient to this Euclidean norm where it is longer; tables have none here."""
+        """Clip the L2 norm of the gradient, excluding sparse embedding tables."""
         nn.utils.clip_grad_norm_(self._parameters, max_norm)

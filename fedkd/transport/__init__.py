@@ -1,13 +1,8 @@
-"""Optimal transport between label distributions.
+"""Optimal transport between class distributions.
 
-``ground_cost`` says how far apart labels are, ``solver`` chooses how transport under that cost is
-computed (a closed form, ``sinkhorn``, or geomloss's unconverged steps for comparison), and
-``barycenter`` finds the distribution that is closest to several. Below ``sinkhorn`` stand its three
-domains: ``compiled`` (with ``products``, ``elimination`` and ``vectors``) on the CPU,
-``kernel_domain`` on a GPU, and where ε is too small for either ``stabilized``, on a GPU
-``log_domain``.
-
-:func:`sinkhorn_loss` stands alone, for any classifier in PyTorch.
+:func:`sinkhorn_loss` is a standalone loss for any PyTorch classifier. ``ground_cost`` builds the
+cost matrix, and ``solver`` selects a closed form or ``sinkhorn``. Sinkhorn runs in ``_kernels`` on
+the CPU, and in ``kernel_domain`` or, for small ε, ``log_domain`` on a GPU.
 """
 
 from __future__ import annotations

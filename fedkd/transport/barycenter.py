@@ -1,4 +1,4 @@
-"""Wasserstein barycenters of label distributions on their common support."""
+"""Fixed-support Wasserstein barycenters of class distributions."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ScenarioError
 from fedkd.transport.kernel import RANGE_FLOAT64
 
 CHECK_EVERY = 5
 UNACCELERATED_STEPS = 4  # before over-relaxation, which is safe only near the solution
-FLOAT32_TOLERANCE = 1e-5  # what float32 can settle to
-RANGE_FLOAT32 = 40.0  # less than for one pair: many teachers' scalings meet in a product
+FLOAT32_TOLERANCE = 1e-5  # smallest tolerance attainable in float32
+RANGE_FLOAT32 = 40.0  # lower than for Sinkhorn, because many teachers' scalings are multiplied
 SELF_SCALING_STEPS = 30
 MIN_MASS = 1e-30
-GROWTH = 1e-2  # of a scaling over five steps, at which its row has not converged
-MAX_CONDITION_NUMBER = 1e5  # of a kernel whose inverse float32 can apply
+SCALING_TOLERANCE = 1e-2  # largest change of a log-scaling between checks at convergence
+MAX_CONDITION_NUMBER = 1e5  # above this, the inverse kernel is too inaccurate in float32
 
 
 def barycenter(
@@ -29,44 +29,41 @@ def barycenter(
     iterations: int = 1000,
     tolerance: float = 1e-6,
 ) -> tuple[Tensor, int]:
-    """Return argmin_q Σ_k w_k S(q, p_k) of every row and how many rows had not converged.
+    """Compute the debiased Sinkhorn barycenter argmin_q Σ_k w_k S(q, p_k) of each sample.
 
-    S(a, b) = OT(a, b) − ½ OT(a, a) − ½ OT(b, b) is the Sinkhorn divergence, so one teacher is its
-    own barycenter: the debiased barycenter of Janati, Cuturi and Gramfort (ICML 2020). As ε falls
-    it becomes the barycenter without regularization, as ε grows the mixture Σ_k w_k p_k.
+    S(a, b) = OT(a, b) − ½ OT(a, a) − ½ OT(b, b) is the Sinkhorn divergence (Janati, Cuturi and
+    Gramfort, ICML 2020). The result tends to the unregularized barycenter as ε → 0 and to the
+    weighted mean as ε → ∞.
 
     Args:
-        probs: p, (rows, teachers, labels); rows are made to sum to one.
-        weights: w, (rows, teachers); rows are made to sum to one.
-        cost: ground cost, (labels, labels), symmetric.
-        epsilon: regularization, in the unit of the cost.
-        iterations: most steps.
-        tolerance: L1 change of q over five steps at which a row has converged.
+        probs: Distributions p (renormalized), shape (num_samples, num_teachers, num_classes).
+        weights: Teacher weights w (renormalized), shape (num_samples, num_teachers).
+        cost: Symmetric ground cost, shape (num_classes, num_classes).
+        epsilon: Entropic regularization ε, in units of the cost.
+        iterations: Maximum number of iterations.
+        tolerance: Convergence threshold on the L1 change of q over five iterations.
 
     Returns:
-        The barycenters, (rows, labels) float64, and a count.
+        Float64 barycenters, shape (num_samples, num_classes), and the number that did not converge.
 
     Raises:
-        ScenarioError: exp(−C/ε) leaves float64's range.
+        ScenarioError: If ε is too small to compute with exp(−C/ε) in float64.
     """
     cost = cost.double().to(probs.device)
     if not 0 < float(cost.max()) / RANGE_FLOAT64 <= epsilon and len(cost) > 1:
         raise ScenarioError(
-            expected(
-                "epsilon",
-                epsilon,
-                f"be at least 1/{RANGE_FLOAT64:.0f} of the largest cost for a barycenter",
-                f"{float(cost.max()) / RANGE_FLOAT64:.2g} or more",
-            )
+            f"$key must be at least 1/{RANGE_FLOAT64:.0f} of the largest cost for a barycenter.",
+            key="epsilon",
+            value=epsilon,
         )
     p, w = probs.double().clamp(min=MIN_MASS), weights.double()[:, :, None]
     p, w = p / p.sum(dim=2, keepdim=True), w / w.sum(dim=1, keepdim=True)
     kernel = torch.exp(-cost / epsilon)
-    usable = bool(torch.linalg.cond(kernel) <= MAX_CONDITION_NUMBER)
-    inverse = torch.linalg.inv(kernel) if usable else torch.zeros_like(kernel)
-    start = Scalings(_scale_to_itself((w * p).sum(dim=1), kernel), torch.ones_like(p))
+    invertible = bool(torch.linalg.cond(kernel) <= MAX_CONDITION_NUMBER)
+    inverse = torch.linalg.inv(kernel) if invertible else torch.zeros_like(kernel)
+    start = Scalings(_symmetric_scaling((w * p).sum(dim=1), kernel), torch.ones_like(p))
     if float(cost.max()) <= RANGE_FLOAT32 * epsilon and tolerance < FLOAT32_TOLERANCE:
-        # Float32 goes most of the way, float64 the rest.
+        # Get close in float32, which is faster, and then refine in float64.
         _, coarse, _ = _iterate(
             p.float(),
             w.float(),
@@ -85,23 +82,23 @@ def barycenter(
 
 @dataclass(frozen=True)
 class Scalings:
-    """Where the iteration stands.
+    """State of the barycenter iteration.
 
     Attributes:
-        self_scaling: d, scales the plan of q to itself, (rows, labels).
-        ratios: r_k = v_k / d, where v_k scales the plan of teacher k on the side of q; always
-            Π_k r_k^{w_k} = 1; (rows, teachers, labels).
+        self_scaling: Scaling d of the plan from q to itself, shape (num_samples, num_classes).
+        ratios: r_k = v_k / d, where v_k is the barycenter-side scaling of teacher k's plan, shape
+            (num_samples, num_teachers, num_classes). They satisfy Π_k r_k^{w_k} = 1.
     """
 
     self_scaling: Tensor
     ratios: Tensor
 
     def to(self, dtype: torch.dtype) -> Scalings:
-        """Return them in another precision."""
+        """Return the scalings cast to ``dtype``."""
         return Scalings(self.self_scaling.to(dtype), self.ratios.to(dtype))
 
     def where_finite(self, other: Scalings) -> Scalings:
-        """Return these rows, and those of ``other`` where they left their range."""
+        """Replace the scalings of samples that have non-finite values with those of ``other``."""
         finite = (self.self_scaling.isfinite() & self.ratios.isfinite().all(dim=1)).all(dim=1)
         return Scalings(
             torch.where(finite[:, None], self.self_scaling, other.self_scaling),
@@ -119,21 +116,17 @@ def _iterate(
     iterations: int,
     tolerance: float,
 ) -> tuple[Tensor, Scalings, int]:
-    """Return q (rows, labels), its scalings, and the number of rows still moving.
+    """Return the barycenters q, their scalings and the number of unconverged samples.
 
-    With G the kernel, u_k = p_k / G v_k and g = Π_k (G u_k)^{w_k}, the solution has G d = g,
-    v_k = d g / G u_k and q = d g. One step takes each in turn:
+    With kernel G, u_k = p_k / G v_k and g = Π_k (G u_k)^{w_k}, the fixed point satisfies G d = g,
+    v_k = d g / G u_k and q = d g. Two accelerations are used:
 
-    - what sets teachers apart, u_k / Π_k u_k^{w_k} and r_k, to the power 3/2, for less than half
-      the steps;
-    - d to √(d · G⁻¹g). Where that is not positive, as q has next to no mass on some label, or G can
-      hardly be inverted, d √(g / G d) stands in (algorithm 1 of the paper): it stays positive, but
-      may need hundreds of steps.
+    - The updates of u_k / Π_k u_k^{w_k} and r_k are over-relaxed with exponent 3/2.
+    - d is updated to √(d · G⁻¹g). If that is not positive or G is ill-conditioned, the slower but
+      always positive update d √(g / G d) from algorithm 1 of the paper is used.
     """
-    result, final = (
-        torch.empty_like(p[:, 0]),
-        Scalings(start.self_scaling.clone(), start.ratios.clone()),
-    )
+    result = torch.empty_like(p[:, 0])
+    final = Scalings(start.self_scaling.clone(), start.ratios.clone())
     rows = torch.arange(len(p), device=p.device)
     last_q, last_r = torch.full_like(result, 2.0), start.ratios
     d, r, u = start.self_scaling, start.ratios, p
@@ -154,22 +147,22 @@ def _iterate(
         d = torch.where(positive, d * solved, d * d * g / (d @ kernel)).sqrt()
         if step % CHECK_EVERY and step != iterations:
             continue
-        # For a small ε, q can rest for dozens of steps while a scaling grows until it matters.
-        grows = ((r / last_r).log().abs() > GROWTH).any(dim=(1, 2))
-        moving = ((q - last_q).abs().sum(dim=1) > tolerance) | grows
+        # For small ε, q can plateau for dozens of iterations while a scaling is still growing.
+        grows = ((r / last_r).log().abs() > SCALING_TOLERANCE).any(dim=(1, 2))
+        active = ((q - last_q).abs().sum(dim=1) > tolerance) | grows
         result[rows], final.self_scaling[rows], final.ratios[rows], last_q, last_r = q, d, r, q, r
-        if step == iterations or not bool(moving.any()):
-            rows = rows[moving]
+        if step == iterations or not bool(active.any()):
+            rows = rows[active]
             break
-        if not bool(moving.all()):
-            last_q, last_r = q[moving], r[moving]
-            rows, p, w = rows[moving], p[moving], w[moving]
-            d, r, u = d[moving], r[moving], u[moving]
+        if not bool(active.all()):
+            last_q, last_r = q[active], r[active]
+            rows, p, w = rows[active], p[active], w[active]
+            d, r, u = d[active], r[active], u[active]
     return result, final, len(rows)
 
 
-def _scale_to_itself(q: Tensor, kernel: Tensor) -> Tensor:
-    """Return d with d · G d = q, both (rows, labels): half of what is missing at each step."""
+def _symmetric_scaling(q: Tensor, kernel: Tensor) -> Tensor:
+    """Solve d · G d = q for d by symmetric Sinkhorn iterations."""
     d = q.sqrt()
     for _ in range(SELF_SCALING_STEPS):
         d = (d * q / (d @ kernel)).sqrt()
@@ -177,5 +170,4 @@ def _scale_to_itself(q: Tensor, kernel: Tensor) -> Tensor:
 
 
 def _geometric_mean(values: Tensor, weights: Tensor) -> Tensor:
-    """Return Π_k values_k^{w_k} over the teachers, (rows, labels)."""
     return (weights * values.log()).sum(dim=1).exp()

@@ -1,12 +1,12 @@
-"""Debiased and unbalanced transport between label distributions.
+"""Debiased and unbalanced optimal transport between class distributions.
 
-Entropic transport pulls its minimizer away from the target. The Sinkhorn divergence does not, and
-is 0 where both are alike (Feydy et al., AISTATS 2019)::
+Entropic regularization biases the minimizer of OT(·, b) away from b. The Sinkhorn divergence
+removes this bias and is 0 for a = b (Feydy et al., AISTATS 2019)::
 
     S(a, b) = OT(a, b) − ½ OT(a, a) − ½ OT(b, b)
 
-Unbalanced transport need not move all mass: what would go farther than about the reach ρ is given
-up at the price of ρ KL for either marginal (Séjourné et al., arXiv 1910.12958)::
+Unbalanced transport replaces the marginal constraints with KL penalties of weight ρ (the reach), so
+mass that would move farther than about ρ is discarded (Séjourné et al., arXiv 1910.12958)::
 
     OT(a, b) = min_P <P, C> + ε KL(P | a bᵀ) + ρ KL(P1 | a) + ρ KL(Pᵀ1 | b)
              = max_{f,g} <a, ρ − ρ e^{−f/ρ}> + <b, ρ − ρ e^{−g/ρ}> − ε <a bᵀ, e^{(f+g−C)/ε} − 1>
@@ -25,20 +25,20 @@ from fedkd.transport.kernel import GibbsKernel
 from fedkd.transport.log_domain import softmin
 from fedkd.transport.sinkhorn import solve, weighted_total
 
-Gradients = tuple[Tensor, Tensor, Tensor]  # the value of pairs, and its gradients in both sides
+Gradients = tuple[Tensor, Tensor, Tensor]  # OT(a, b) and its gradients in a and b
 MIN_MASS = 1e-30
 
 
 @dataclass(frozen=True)
 class SinkhornDivergence:
-    """Transport that is debiased, unbalanced or both.
+    """Entropic optimal transport that is debiased, unbalanced or both.
 
     Attributes:
-        gibbs: ground cost and ε.
-        iterations: most steps of a pair.
-        tolerance: how far marginals may be off when a pair stops.
-        debias: subtract what either side costs to be transported to itself.
-        reach: ρ, in the unit of the cost. None: all mass moves.
+        gibbs: Ground cost and regularization.
+        iterations: Maximum number of Sinkhorn iterations.
+        tolerance: Convergence threshold on the marginal error.
+        debias: Whether to subtract the self-transport terms.
+        reach: Marginal penalty ρ in units of the cost, or None for balanced transport.
     """
 
     gibbs: GibbsKernel
@@ -48,31 +48,28 @@ class SinkhornDivergence:
     reach: float | None
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Return the targets with ½ OT(b, b) behind them, or 0."""
+        """Append the debiasing term ½ OT(b, b), or 0 without debiasing, to each target b."""
         flat = targets.reshape(-1, targets.shape[-1])
-        own = self._solve(flat, flat)[0] / 2 if self.debias else flat.new_zeros(len(flat))
-        return torch.cat([targets, own.view(*targets.shape[:-1], 1).to(targets.dtype)], dim=-1)
+        bias = self._solve(flat, flat)[0] / 2 if self.debias else flat.new_zeros(len(flat))
+        return torch.cat([targets, bias.view(*targets.shape[:-1], 1).to(targets.dtype)], dim=-1)
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the sum of w_k S(s, p_k), with the envelope gradient."""
-        labels, fixed = student.shape[1], student.detach()
-        chosen = prepared[indices].to(student)
-        teachers = chosen.shape[1]
-        value, gradient, _ = self._solve(fixed, chosen[..., :labels].reshape(-1, labels))
-        value = value - chosen[..., labels].reshape(-1)
+        """Return the weighted sum of the divergences between the student and each teacher."""
+        num_classes, probs = student.shape[1], student.detach()
+        batch = prepared[indices].to(student)
+        num_teachers = batch.shape[1]
+        value, gradient, _ = self._solve(probs, batch[..., :num_classes].reshape(-1, num_classes))
+        value = value - batch[..., num_classes].reshape(-1)
         if self.debias:
-            own, first, second = self._solve(fixed, fixed)
-            value = value - own.repeat_interleave(teachers) / 2
-            gradient = gradient - (first + second).repeat_interleave(teachers, dim=0) / 2
+            bias, grad_a, grad_b = self._solve(probs, probs)
+            value = value - bias.repeat_interleave(num_teachers) / 2
+            gradient = gradient - (grad_a + grad_b).repeat_interleave(num_teachers, dim=0) / 2
         return weighted_total(student, gradient, value, weights[indices])
 
     def _solve(self, a: Tensor, b: Tensor) -> Gradients:
-        """Return OT(a, b), (pairs,), and its gradients in a and in b, (pairs, labels).
-
-        Row k of ``a`` (rows, labels) serves rows k·n … k·n + n − 1 of ``b`` (rows · n, labels).
-        """
+        """Return OT(a, b) and its gradients, pairing the rows as :func:`solve` does."""
         if self.reach is None:
             solution = solve(a, b, self.gibbs, iterations=self.iterations, tolerance=self.tolerance)
             return solution.value, solution.f, solution.g
@@ -85,13 +82,13 @@ class SinkhornDivergence:
         damping = reach / (reach + epsilon)
         f, g = torch.zeros_like(a), torch.zeros_like(b)
         for _ in range(self.iterations):
-            before = f
+            previous = f
             f = damping * softmin(log_b + g / epsilon, cost, epsilon)
             g = damping * softmin(log_a + f / epsilon, cost.T, epsilon)
-            if float((f - before).abs().max()) <= self.tolerance * epsilon:
+            if float((f - previous).abs().max()) <= self.tolerance * epsilon:
                 break
         f = damping * softmin(log_b + g / epsilon, cost, epsilon)
         lost_a, lost_b = 1 - (-f / reach).exp(), 1 - (-g / reach).exp()
-        mass = (a * (1 - lost_a)).sum(dim=1)  # of the plan
+        mass = (a * (1 - lost_a)).sum(dim=1)  # total mass of the transport plan
         value = reach * ((a * lost_a).sum(dim=1) + (b * lost_b).sum(dim=1)) - epsilon * (mass - 1)
         return value, (reach + epsilon) * lost_a, (reach + epsilon) * lost_b

@@ -1,9 +1,9 @@
-"""The unconverged Sinkhorn of the published KNOT code, for parity with it.
+"""Emulation of the GeomLoss call in KNOT's reference implementation.
 
-Emulates ``geomloss.SamplesLoss("sinkhorn", p=1, blur=1e-3, scaling=0.5, debias=False)``: one
-symmetric averaged step for each ε of a schedule that halves from the diameter to the blur, then
-one extrapolation (Feydy, thesis 2020, algorithm 3.5). The values lie well below the optimum: take
-it to compare with published numbers, not to train with.
+Matches ``geomloss.SamplesLoss("sinkhorn", p=1, blur=1e-3, scaling=0.5, debias=False)``: one
+symmetric averaged update per ε, halving from the diameter to the blur, then one extrapolation
+(Feydy, PhD thesis, 2020, algorithm 3.5). It does not converge and underestimates the transport
+cost, so only use it to reproduce published results.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ MIN_DISTANCE = 1e-4
 
 
 def geomloss_cost(points: Tensor) -> Tensor:
-    """Return Euclidean distances of ``points`` (labels, d), never below 1e-4, diagonal included."""
+    """Return pairwise Euclidean distances clamped to at least 1e-4, including the diagonal."""
     return torch.cdist(points, points).clamp(min=MIN_DISTANCE)
 
 
 def geomloss_schedule(points: Tensor) -> tuple[float, ...]:
-    """Return the values of ε: the diagonal of the points' bounding box halved down to the blur."""
+    """Return the ε-scaling schedule, halving from the bounding box diagonal down to the blur."""
     box = points.max(dim=0).values - points.min(dim=0).values
     diameter = float(box.norm())
     steps = np.exp(np.arange(np.log(diameter), np.log(BLUR), np.log(0.5)))
@@ -36,14 +36,7 @@ def geomloss_schedule(points: Tensor) -> tuple[float, ...]:
 def geomloss_solve(
     a: Tensor, b: Tensor, cost: Tensor, schedule: tuple[float, ...]
 ) -> tuple[Tensor, Tensor]:
-    """Return the dual potential f, (pairs, labels), and the value, (pairs,).
-
-    Args:
-        a: first marginals, (pairs, labels).
-        b: second marginals, (pairs, labels).
-        cost: from :func:`geomloss_cost`.
-        schedule: from :func:`geomloss_schedule`.
-    """
+    """Return the dual potential f and the cost for marginals of shape (num_pairs, num_classes)."""
     log_a, log_b, transposed = _log(a), _log(b), cost.T
     g = softmin(log_a, transposed, schedule[0])
     f = softmin(log_b, cost, schedule[0])
@@ -52,12 +45,9 @@ def geomloss_solve(
             (f + softmin(log_b + g / epsilon, cost, epsilon)) / 2,
             (g + softmin(log_a + f / epsilon, transposed, epsilon)) / 2,
         )
-    f, g = (
-        softmin(log_b + g / BLUR, cost, BLUR),
-        softmin(log_a + f / BLUR, transposed, BLUR),
-    )
+    f, g = softmin(log_b + g / BLUR, cost, BLUR), softmin(log_a + f / BLUR, transposed, BLUR)
     return f, dual_value(a, b, f, g)
 
 
-def _log(indices: Tensor) -> Tensor:
-    return torch.where(indices > 0, indices.log(), LOG_OF_ZERO)
+def _log(probs: Tensor) -> Tensor:
+    return torch.where(probs > 0, probs.log(), LOG_OF_ZERO)

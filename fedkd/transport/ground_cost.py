@@ -1,4 +1,4 @@
-"""The ground cost: how far apart two labels are (Bhardwaj et al., COLING 2022)."""
+"""Ground cost between classes for optimal transport (Bhardwaj et al., COLING 2022)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TypeVar
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd.errors import ScenarioError, expected, one_of
+from fedkd.errors import Notice, ScenarioError, closest
 from fedkd.scenario.config import Geometry, LabelsConfig
 
 EmbedFunction = Callable[[Sequence[str]], FloatArray]
@@ -22,18 +22,16 @@ Position = TypeVar("Position")
 
 @dataclass(frozen=True)
 class LabelSpace:
-    """The labels and the ground cost between them.
+    """The classes of a task and the ground cost between them.
 
     Attributes:
-        names: the labels, in order.
-        geometry: how the cost was made.
-        cost: C, (labels, labels) float64, symmetric and non-negative with a zero diagonal; its
-            largest entry is 1 if the scenario normalizes.
-        coordinates: where Semantic Distance is measured, (labels, d); None where labels have no
-            position.
-        warnings: what the user should know about this cost.
-        points: points whose distances are ``cost``, in the same unit, (labels, d); None where no
-            points at power 1 exist.
+        names: Class names, in order.
+        geometry: Geometry that the cost was built from.
+        cost: Symmetric, non-negative matrix with a zero diagonal, shape (num_classes, num_classes).
+        coordinates: Class positions for the Semantic Distance metric, shape (num_classes, dim).
+        warnings: Warnings about a degenerate cost.
+        points: Points whose Euclidean distances equal ``cost``, shape (num_classes, dim). None for
+            a cost matrix file or a power other than 1.
     """
 
     names: tuple[str, ...]
@@ -53,30 +51,32 @@ def build_label_space(
     geometry: Geometry | None = None,
     embed: EmbedFunction | None = None,
 ) -> LabelSpace:
-    """Return the labels with the ground cost C_ij = ‖e_i − e_j‖^p.
+    """Build the label space with the ground cost C_ij = ‖e_i − e_j‖^p between class positions e.
 
     Args:
-        labels_config: the scenario's table.
-        names: the labels, in order.
-        values: positions on a line that the catalog knows, used where the scenario gives none.
-        coordinates: points that the catalog knows, likewise.
-        geometry: replaces ``labels.geometry``.
-        embed: maps label names to vectors (labels, d), which are scaled to unit length.
+        labels_config: The scenario's ``[labels]`` table.
+        names: Class names, in order.
+        values: The dataset's default ordinal values, used if the scenario gives no positions.
+        coordinates: The dataset's default coordinates, used if the scenario gives no positions.
+        geometry: Override of ``labels.geometry``.
+        embed: Function that maps class names to vectors, which are then L2-normalized.
 
     Raises:
-        ScenarioError: no cost can be made: what it needs is missing, of the wrong length or shape,
-            not finite, negative, asymmetric or zero throughout.
+        ScenarioError: If the positions are missing or invalid, or do not give a valid cost matrix.
     """
     names = tuple(names)
     geometry = geometry or labels_config.geometry
-    line, places = _positions(labels_config, names, values, coordinates)
-    semantic = line if line is not None else places
+    if labels_config.values is not None or labels_config.coordinates is not None:
+        values, coordinates = labels_config.values, labels_config.coordinates
+    ordinal = None if values is None else _parse_values(values, names)
+    coords = None if coordinates is None else _parse_coordinates(coordinates, names)
+    semantic = ordinal if ordinal is not None else coords
     if geometry == "matrix":
         points, cost = None, _read_matrix(labels_config, names)
     else:
-        points = _points(geometry, names, line, places, embed)
-        with np.errstate(over="ignore"):  # what is infinite is told below, by name
-            cost = _distances(points) ** labels_config.power
+        points = _points(geometry, names, ordinal, coords, embed)
+        with np.errstate(over="ignore"):  # _check_cost reports overflows with the class names
+            cost = np.linalg.norm(points[:, None] - points[None], axis=-1) ** labels_config.power
     _check_cost(cost, names)
     scale = float(cost.max()) if labels_config.normalize and len(names) > 1 else 1.0
     if geometry in ("coordinates", "embedding"):
@@ -91,68 +91,45 @@ def build_label_space(
     )
 
 
-def _positions(
-    labels_config: LabelsConfig,
-    names: tuple[str, ...],
-    values: Values | None,
-    coordinates: Coordinates | None,
-) -> tuple[Float64Array | None, Float64Array | None]:
-    """Return positions on a line (labels, 1) and points (labels, d); the scenario's come first."""
-    if labels_config.values is not None or labels_config.coordinates is not None:
-        values, coordinates = labels_config.values, labels_config.coordinates
-    line = None if values is None else _line(values, names)
-    places = None if coordinates is None else _places(coordinates, names)
-    return line, places
-
-
-def _line(values: Values, names: tuple[str, ...]) -> Float64Array:
+def _parse_values(values: Values, names: tuple[str, ...]) -> Float64Array:
     positions = _in_order("values", values, names)
-    return _finite("labels.values", np.asarray(positions, np.float64)[:, None], names)
+    return _check_finite("labels.values", np.asarray(positions, np.float64)[:, None], names)
 
 
-def _places(coordinates: Coordinates, names: tuple[str, ...]) -> Float64Array:
+def _parse_coordinates(coordinates: Coordinates, names: tuple[str, ...]) -> Float64Array:
     points = _in_order("coordinates", coordinates, names)
-    widths = [len(point) for point in points]
-    if len(set(widths)) != 1 or not widths[0]:
-        raise ScenarioError(
-            expected(
-                "labels.coordinates: numbers per point",
-                widths,
-                "be the same for every label, and at least 1",
-                "points of equal length",
-            )
+    lengths = [len(point) for point in points]
+    if len(set(lengths)) != 1 or not lengths[0]:
+        message = (
+            "All points in $key must have the same nonzero length, but the lengths are $value."
         )
-    return _finite("labels.coordinates", np.asarray(points, np.float64), names)
+        raise ScenarioError(message, key="labels.coordinates", value=lengths)
+    return _check_finite("labels.coordinates", np.asarray(points, np.float64), names)
 
 
 def _in_order(
     key: str, positions: Mapping[str, Position] | Sequence[Position], names: tuple[str, ...]
 ) -> Sequence[Position]:
-    """Return a position for each label, in the order of the labels."""
+    """Return one position per class, in class order."""
     if isinstance(positions, Mapping):
-        places = {name.removesuffix(".0"): at for name, at in positions.items()}  # 1.0 is 1
-        places |= positions
-        missing = tuple(name for name in names if name not in places)
+        by_name = {name.removesuffix(".0"): p for name, p in positions.items()}  # "1.0" matches "1"
+        by_name |= positions
+        missing = tuple(name for name in names if name not in by_name)
         if missing:
             unknown = [name for name in positions if name not in names]
             raise ScenarioError(
-                expected(
-                    f"labels.{key}",
-                    sorted(positions),
-                    f"name all {len(names)} labels" + _without(missing),
-                    one_of(unknown[0], missing) if unknown else "one for each missing label",
-                )
+                f"$key has no entry for the classes {_quote(missing)}. Its entries are $value.",
+                key=f"labels.{key}",
+                value=sorted(positions),
+                suggestion=closest(unknown[0], missing) if unknown else None,
             )
-        return [places[name] for name in names]
+        return [by_name[name] for name in names]
     if len(positions) != len(names):
         raise ScenarioError(
-            expected(
-                f"labels.{key}",
-                list(positions),
-                f"hold one for each of the {len(names)} labels, not {len(positions)}"
-                + _without(names[len(positions) :]),
-                f"one for each of {_listed(names)}, in this order",
-            )
+            f"$key has {len(positions)} entries, but there are {len(names)} classes.",
+            key=f"labels.{key}",
+            value=list(positions),
+            hint=f"Give one entry per class, in this order: {_quote(names)}.",
         )
     return positions
 
@@ -160,128 +137,106 @@ def _in_order(
 def _points(
     geometry: Geometry,
     names: tuple[str, ...],
-    line: Float64Array | None,
-    places: Float64Array | None,
+    ordinal: Float64Array | None,
+    coords: Float64Array | None,
     embed: EmbedFunction | None,
 ) -> Float64Array:
     count = len(names)
     if geometry == "onehot":
         return np.eye(count)
     if geometry == "embedding":
-        return _embedded(names, embed)
-    position = {"ordinal": line, "coordinates": places}.get(
-        geometry, line if line is not None else places
+        return _embed_names(names, embed)
+    position = {"ordinal": ordinal, "coordinates": coords}.get(
+        geometry, ordinal if ordinal is not None else coords
     )
     if position is None:
         key = "labels.coordinates" if geometry == "coordinates" else "labels.values"
         raise ScenarioError(
-            expected(
-                "labels.geometry",
-                geometry,
-                f"come with {key} for the {count} labels {_listed(names)}",
-                f"giving {key}, or geometry = 'onehot'",
-            )
+            f"$key is $value, which requires `{key}`.",
+            key="labels.geometry",
+            value=geometry,
+            hint=f"Set it for the classes {_quote(names)}, or use `geometry = 'onehot'`.",
         )
     return np.hstack([np.eye(count), position]) if geometry == "hybrid" else position
 
 
-def _embedded(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64Array:
+def _embed_names(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64Array:
     if embed is None:
         raise ScenarioError(
-            expected(
-                "labels.encoder",
-                None,
-                "be given for geometry = 'embedding'",
-                "encoder = a sentence encoder's name or folder",
-            )
+            "$key is required with `geometry = 'embedding'`.",
+            key="labels.encoder",
+            hint="Set it to the name or directory of a sentence encoder.",
         )
     vectors = np.asarray(embed(names), np.float64)
     if vectors.ndim != 2 or len(vectors) != len(names):
-        raise ScenarioError(
-            expected(
-                "labels.encoder: shape of the embeddings",
-                vectors.shape,
-                f"be ({len(names)}, width)",
-                "an encoder that returns one vector per label name",
-            )
-        )
-    _finite("labels.encoder", vectors, names)
+        message = f"$key must return an array of shape ({len(names)}, dim), but returned $value."
+        raise ScenarioError(message, key="labels.encoder", value=vectors.shape)
+    _check_finite("labels.encoder", vectors, names)
     lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
     if (lengths == 0).any():
         zeros = tuple(n for n, length in zip(names, lengths[:, 0], strict=True) if not length)
-        raise ScenarioError(
-            expected("labels.encoder", zeros, "embed to a vector other than 0", "another encoder")
-        )
+        message = "$key maps the class names $value to the zero vector."
+        raise ScenarioError(message, key="labels.encoder", value=zeros, hint="Use another encoder.")
     return np.asarray(vectors / lengths, np.float64)
 
 
 def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64Array:
     if labels_config.matrix is None:
         raise ScenarioError(
-            "Expected labels.matrix to be given for geometry = 'matrix'. "
-            "Try labels.matrix = a csv or npy file with the cost between labels.",
+            "$key is required with `geometry = 'matrix'`.",
             key="labels.matrix",
+            hint="Set it to a .csv or .npy file with the costs between classes.",
         )
     if labels_config.power != 1:
         raise ScenarioError(
-            expected(
-                "labels.power",
-                labels_config.power,
-                "be 1 for geometry = 'matrix', whose entries are the cost itself",
-                "raising the entries of the file to that power",
-            )
+            "$key must be 1 with `geometry = 'matrix'`, but it is $value.",
+            key="labels.power",
+            value=labels_config.power,
+            hint="Apply the power to the entries of the file instead.",
         )
     file = Path(labels_config.matrix)
     if not file.is_file() or file.suffix not in (".csv", ".npy"):
         raise ScenarioError(
-            expected(
-                "labels.matrix",
-                labels_config.matrix,
-                "be a csv or npy file",
-                f"a path relative to {Path.cwd()}",
-            )
+            "$key must be an existing .csv or .npy file, but it is $value.",
+            key="labels.matrix",
+            value=labels_config.matrix,
+            hint=f"Relative paths are resolved against {Path.cwd()}.",
         )
     try:
         raw = np.load(file) if file.suffix == ".npy" else _read_costs(file, names)
         if raw.dtype.kind not in "biuf":
-            raise ValueError(f"its entries are {raw.dtype}")
+            raise ValueError(f"unsupported dtype {raw.dtype}")
         return np.asarray(raw, np.float64)
     except (ValueError, OSError) as error:
         raise ScenarioError(
-            expected(
-                "labels.matrix",
-                labels_config.matrix,
-                f"hold {len(names)} lines of {len(names)} numbers ({error})",
-                "numbers and commas alone, in the order of the labels, or the labels' names before "
-                "the lines and above the columns",
-            )
+            f"Cannot read a {len(names)}×{len(names)} cost matrix from $value ($key): {error}.",
+            key="labels.matrix",
+            value=labels_config.matrix,
+            hint="List the costs in class order, or put class names in the first row and column.",
         ) from error
 
 
 def _read_costs(file: Path, names: tuple[str, ...]) -> Float64Array:
-    """Read a matrix in the order of the labels, or one that names them in whatever order.
-
-    The corner of one with names is no number: empty, or what the labels are called together.
-    """
+    """Read a CSV cost matrix. A non-numeric first cell means that rows and columns are named."""
     text = file.read_text(encoding="utf-8-sig")
     delimiter = max(",;\t", key=text.partition("\n")[0].count)
-    read = csv.reader(text.splitlines(), delimiter=delimiter)
-    rows = [[cell.strip() for cell in row] for row in read if any(row)]
+    reader = csv.reader(text.splitlines(), delimiter=delimiter)
+    rows = [[cell.strip() for cell in row] for row in reader if any(row)]
     if not rows or _is_number(rows[0][0]):
         return np.array([[float(cell) for cell in row] for row in rows], np.float64)
-    above = [_label(cell, names) for cell in rows[0][1:]]
-    if len(set(above)) < len(above):
-        raise ValueError("two columns have one name")
+    header = [_class_name(cell, names) for cell in rows[0][1:]]
+    if len(set(header)) < len(header):
+        raise ValueError("duplicate column names")
     costs: dict[str, dict[str, str]] = {}
     for first, *cells in rows[1:]:
-        name = _label(first, names)
-        if len(cells) != len(above) or name in costs:
-            fault = "is there twice" if name in costs else f"has {len(cells)} of {len(above)} costs"
-            raise ValueError(f"line {name!r} {fault}")
-        costs[name] = dict(zip(above, cells, strict=True))
-    missing = [name for name in names if name not in costs or name not in above]
+        name = _class_name(first, names)
+        if len(cells) != len(header) or name in costs:
+            issue = "is duplicated" if name in costs else f"has {len(cells)} of {len(header)} costs"
+            raise ValueError(f"row {name!r} {issue}")
+        costs[name] = dict(zip(header, cells, strict=True))
+    missing = [name for name in names if name not in costs or name not in header]
     if missing:
-        raise ValueError(f"no line or column {missing[0]!r}")
+        raise ValueError(f"missing row or column {missing[0]!r}")
     return np.array([[float(costs[one][other]) for other in names] for one in names], np.float64)
 
 
@@ -293,79 +248,69 @@ def _is_number(cell: str) -> bool:
     return True
 
 
-def _label(cell: str, names: tuple[str, ...]) -> str:
-    """Return the label that a cell names; 1.0 is 1, as for positions."""
+def _class_name(cell: str, names: tuple[str, ...]) -> str:
+    """Return the class named by a header cell, treating "1.0" as "1"."""
     return cell if cell in names else cell.removesuffix(".0")
-
-
-def _distances(points: Float64Array) -> Float64Array:
-    return np.asarray(np.linalg.norm(points[:, None] - points[None], axis=-1), np.float64)
 
 
 def _check_cost(cost: Float64Array, names: tuple[str, ...]) -> None:
     count = len(names)
     if cost.shape != (count, count):
         raise ScenarioError(
-            expected(
-                "ground cost: shape",
-                cost.shape,
-                f"be ({count}, {count}), a row and a column for each of {_listed(names)}",
-                "one line per label, in this order",
-            )
+            f"$key must have shape ({count}, {count}), but its shape is $value.",
+            key="labels.matrix",
+            value=cost.shape,
+            hint=f"Give one row and column per class, in this order: {_quote(names)}.",
         )
     largest = float(np.abs(cost).max()) if np.isfinite(cost).all() else 1.0
-    with np.errstate(invalid="ignore"):  # ∞ − ∞ is told by the first line
-        faults = (
-            (~np.isfinite(cost), "be finite", "a number in its place"),
-            (cost < 0, "be at least 0", "a distance"),
-            (np.eye(count, dtype=bool) & (cost != 0), "be 0 on the diagonal", "0"),
-            (np.abs(cost - cost.T) > 1e-9 * largest, "be symmetric", "the same value both ways"),
-        )
-    for fault, relation, remedy in faults:
-        if fault.any():
-            i, j = (int(k) for k in np.argwhere(fault)[0])
-            value = float(cost[i, j])
+    with np.errstate(invalid="ignore"):  # the finiteness check reports ∞ − ∞
+        violations = {
+            "finite": ~np.isfinite(cost),
+            "non-negative": cost < 0,
+            "0 on the diagonal": np.eye(count, dtype=bool) & (cost != 0),
+            "symmetric": np.abs(cost - cost.T) > 1e-9 * largest,
+        }
+    for requirement, mask in violations.items():
+        if mask.any():
+            i, j = np.argwhere(mask)[0]
             raise ScenarioError(
-                expected(f"ground cost[{names[i]!r}, {names[j]!r}]", value, relation, remedy)
+                f"The ground cost must be {requirement}, but the cost from {names[i]!r} to "
+                f"{names[j]!r} is $value.",
+                value=float(cost[i, j]),
+                code="invalid_ground_cost",
             )
     if count > 1 and not cost.any():
-        raise ScenarioError(
-            expected(
-                "ground cost", 0.0, "differ from 0 somewhere", "labels at more than one position"
-            )
-        )
+        hint = "Give the classes distinct positions in [labels]."
+        raise ScenarioError("All ground costs are 0.", code="zero_ground_cost", hint=hint)
 
 
 def _warnings(cost: Float64Array, geometry: Geometry, names: tuple[str, ...]) -> tuple[str, ...]:
-    free = [(names[i], names[j]) for i, j in np.argwhere(np.triu(cost == 0, 1)).tolist()]
-    if free:
-        pairs = "; ".join(f"{one} and {other}" for one, other in free[:5])
-        return (
-            f"taking one label for the other costs nothing: {pairs}. Transport cannot tell such "
-            "labels apart; give them places of their own in [labels], if they differ",
+    zeros = [(names[i], names[j]) for i, j in np.argwhere(np.triu(cost == 0, 1)).tolist()]
+    if zeros:
+        pairs = "; ".join(f"{one} and {other}" for one, other in zeros[:5])
+        text = (
+            f"The ground cost between these classes is 0: {pairs}. Optimal transport cannot "
+            "distinguish them. If they differ, give them distinct positions in [labels]."
         )
-    between = cost[~np.eye(len(cost), dtype=bool)]
-    if len(cost) < 3 or np.ptp(between) > 1e-9 * between.max():
+        return (Notice(text, code="zero_cost_classes"),)
+    off_diagonal = cost[~np.eye(len(cost), dtype=bool)]
+    if len(cost) < 3 or np.ptp(off_diagonal) > 1e-9 * off_diagonal.max():
         return ()
-    return (
-        f"every mistake costs the same: geometry {geometry!r} puts all {len(cost)} labels equally "
-        "far apart, so that transport has no near and far. If some are nearer, say so in [labels]",
+    text = (
+        f"With the geometry {geometry!r}, all {len(cost)} classes are equidistant, so optimal "
+        "transport penalizes all errors equally. Describe any class similarities in [labels]."
     )
+    return (Notice(text, code="uniform_ground_cost"),)
 
 
-def _finite(name: str, points: Float64Array, names: tuple[str, ...]) -> Float64Array:
+def _check_finite(name: str, points: Float64Array, names: tuple[str, ...]) -> Float64Array:
     for label, point in zip(names, points, strict=True):
         if not np.isfinite(point).all():
-            raise ScenarioError(
-                expected(f"{name}[{label!r}]", point.tolist(), "be finite", "numbers")
-            )
+            message = f"$key must be finite, but it gives $value for the class {label!r}."
+            raise ScenarioError(message, key=name, value=point.tolist())
     return points
 
 
-def _without(missing: tuple[str, ...]) -> str:
-    return f" (missing: {_listed(missing)})" if missing else ""
-
-
-def _listed(names: tuple[str, ...]) -> str:
+def _quote(names: tuple[str, ...]) -> str:
     shown = ", ".join(repr(name) for name in names[:10])
     return shown + (f" and {len(names) - 10} more" if len(names) > 10 else "")

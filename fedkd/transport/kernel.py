@@ -1,4 +1,4 @@
-"""The Gibbs kernel exp(−C/ε) of a ground cost, prepared once for many solves (Cuturi 2013)."""
+"""The Gibbs kernel exp(−C/ε) of a ground cost, precomputed for Sinkhorn (Cuturi, 2013)."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedkd._utils.arrays import FloatArray
-from fedkd.errors import expected
+from fedkd.errors import ArgumentError
 
-# Scalings u, v reach exp(±max C/ε) and meet in products, so each dtype holds part of its range.
+# Limits on max(C)/ε. Scalings reach exp(±max(C)/ε) and are multiplied, so they need headroom.
 RANGE_FLOAT32 = 60.0
 RANGE_FLOAT64 = 300.0
 MIN_FLOAT32_TOLERANCE = 1e-5
@@ -21,16 +21,16 @@ VECTOR_BYTES = 64
 
 @dataclass(frozen=True)
 class PackedKernel:
-    """A kernel G as the compiled solver reads it: K − I with K = G D⁻¹, D the diagonal of G.
+    """A Gibbs kernel G in the compiled solver's layout: K − I with K = G D⁻¹ and D = diag(G).
 
-    Rows of labels are padded to whole vectors of 64 bytes.
+    Rows are padded to ``width`` elements, a multiple of the 64-byte SIMD vector.
 
     Attributes:
-        entries: K − I in panels (columns / VECTOR, labels, VECTOR), flat; padding is 0.
-        transposed: the same of its transpose.
-        padding: 1 where a row is padding and 0 for labels, (width,).
-        log_diagonal: log D, 0 in the padding, (width,).
-        mean_entry: mean of K's entries off the diagonal.
+        entries: Zero-padded K − I, flattened from shape (num_panels, num_classes, num_lanes).
+        transposed: The transpose of K − I in the same layout.
+        padding: Mask that is 1 for padding and 0 for classes, shape (width,).
+        log_diagonal: Zero-padded log D, shape (width,).
+        mean_entry: Mean off-diagonal entry of K.
     """
 
     entries: Tensor
@@ -41,20 +41,20 @@ class PackedKernel:
 
     @cached_property
     def arrays(self) -> tuple[FloatArray, ...]:
-        """The tensors as arrays, in order."""
+        """The four tensor fields as NumPy arrays."""
         tensors = (self.entries, self.transposed, self.padding, self.log_diagonal)
         return tuple(tensor.numpy() for tensor in tensors)
 
 
 @dataclass(frozen=True)
 class GibbsKernel:
-    """A ground cost with its regularization, and exp(−C/ε) in the dtypes that can hold it.
+    """A ground cost, its entropic regularization and the kernel exp(−C/ε).
 
     Attributes:
-        cost: C, (labels, labels) float64.
-        epsilon: ε, in the unit of the cost.
-        kernel32: the kernel in float32; None where it would leave its range.
-        kernel64: the kernel in float64; likewise.
+        cost: Ground cost C, float64, shape (num_classes, num_classes).
+        epsilon: Regularization ε, in units of the cost.
+        kernel32: The kernel in float32, or None if ε is too small for that dtype.
+        kernel64: The kernel in float64, or None if ε is too small for that dtype.
     """
 
     cost: Tensor
@@ -63,12 +63,12 @@ class GibbsKernel:
     kernel64: Tensor | None
 
     def kernel(self, dtype: torch.dtype, tolerance: float) -> Tensor | None:
-        """Return the cheapest kernel that is accurate enough; None asks for the log domain."""
+        """Return the lowest-precision kernel that suffices, or None to use the log domain."""
         coarse = dtype == torch.float32 and tolerance >= MIN_FLOAT32_TOLERANCE
         return self.kernel32 if coarse and self.kernel32 is not None else self.kernel64
 
     def packed(self, like: Tensor) -> PackedKernel:
-        """Return the kernel as the compiled solver reads it, in the dtype of ``like``."""
+        """Return the kernel in the compiled solver's layout and the dtype of ``like``."""
         return self._packed_single if like.dtype == torch.float32 else self._packed_double
 
     @cached_property
@@ -81,49 +81,42 @@ class GibbsKernel:
 
 
 def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:
-    """Prepare a ground cost for many solves.
-
-    Args:
-        cost: (labels, labels), finite and non-negative.
-        epsilon: regularization > 0, in the unit of the cost.
+    """Precompute the Gibbs kernel of a ground cost, with ``epsilon`` in units of the cost.
 
     Raises:
-        ValueError: the cost or ε is not like that.
+        ValueError: Unless ``cost`` is a finite, non-negative square matrix and ``epsilon`` > 0.
     """
     if cost.dim() != 2 or cost.shape[0] != cost.shape[1] or not cost.numel():
-        raise ValueError(
-            expected("cost.shape", tuple(cost.shape), "be (labels, labels)", "a square matrix")
-        )
+        shape = tuple(cost.shape)
+        raise ArgumentError("$key must be square, got $value.", key="cost.shape", value=shape)
     if not bool(torch.isfinite(cost).all()) or float(cost.min()) < 0:
-        raise ValueError(
-            "Expected cost to be finite and non-negative. Try a cost from build_label_space()."
-        )
+        raise ArgumentError("$key must be finite and non-negative.", key="cost")
     if not 0 < epsilon < float("inf"):
-        raise ValueError(expected("epsilon", epsilon, "be > 0", "0.05 times the largest cost"))
-    exact = cost.detach().double()
-    steepness = float(exact.max()) / epsilon
-    double = torch.exp(-exact / epsilon) if steepness <= RANGE_FLOAT64 else None
-    single = double.float() if double is not None and steepness <= RANGE_FLOAT32 else None
-    return GibbsKernel(exact, float(epsilon), single, double)
+        raise ArgumentError("$key must be in (0, inf), got $value.", key="epsilon", value=epsilon)
+    cost64 = cost.detach().double()
+    max_exponent = float(cost64.max()) / epsilon
+    double = torch.exp(-cost64 / epsilon) if max_exponent <= RANGE_FLOAT64 else None
+    single = double.float() if double is not None and max_exponent <= RANGE_FLOAT32 else None
+    return GibbsKernel(cost64, float(epsilon), single, double)
 
 
 def _pack(kernel: Tensor | None) -> PackedKernel:
     assert kernel is not None
-    labels, vector = len(kernel), VECTOR_BYTES // kernel.element_size()
+    num_classes, num_lanes = len(kernel), VECTOR_BYTES // kernel.element_size()
     diagonal = kernel.diagonal()
-    rest = kernel / diagonal - torch.eye(labels, dtype=kernel.dtype)
-    missing = (0, -labels % vector)
+    off_diagonal = kernel / diagonal - torch.eye(num_classes, dtype=kernel.dtype)
+    pad = (0, -num_classes % num_lanes)
     return PackedKernel(
-        entries=_panels(rest, vector),
-        transposed=_panels(rest.T, vector),
-        padding=functional.pad(torch.zeros_like(diagonal), missing, value=1.0),
-        log_diagonal=functional.pad(diagonal.log(), missing),
-        mean_entry=float(rest.sum()) / max(1, labels * (labels - 1)),
+        entries=_panels(off_diagonal, num_lanes),
+        transposed=_panels(off_diagonal.T, num_lanes),
+        padding=functional.pad(torch.zeros_like(diagonal), pad, value=1.0),
+        log_diagonal=functional.pad(diagonal.log(), pad),
+        mean_entry=float(off_diagonal.sum()) / max(1, num_classes * (num_classes - 1)),
     )
 
 
-def _panels(matrix: Tensor, vector: int) -> Tensor:
-    """Return the columns in panels one vector wide, each of which is read from top to bottom."""
-    labels = len(matrix)
-    padded = functional.pad(matrix, (0, -labels % vector))
-    return padded.view(labels, -1, vector).transpose(0, 1).reshape(-1).contiguous()
+def _panels(matrix: Tensor, num_lanes: int) -> Tensor:
+    """Split the columns into contiguous panels that are one SIMD vector wide."""
+    num_classes = len(matrix)
+    padded = functional.pad(matrix, (0, -num_classes % num_lanes))
+    return padded.view(num_classes, -1, num_lanes).transpose(0, 1).reshape(-1).contiguous()

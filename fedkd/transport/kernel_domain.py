@@ -1,4 +1,4 @@
-"""Sinkhorn with one shared Gibbs kernel in torch: for a GPU, and where nothing can be compiled."""
+"""Kernel-domain Sinkhorn in PyTorch, used on GPUs and if Numba is unavailable."""
 
 from __future__ import annotations
 
@@ -12,24 +12,17 @@ ROW_CHUNK_SIZE = 4096
 def solve_kernel_domain(
     a: Tensor, b: Tensor, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Return the sums G v and Gᵀ u of the scalings u and v that solve each pair.
+    """Run the algorithm of :mod:`fedkd.transport._kernels.sinkhorn` without over-relaxation.
 
-    The algorithm is that of :mod:`fedkd.transport._kernels.sinkhorn`, without over-relaxation.
-
-    Args:
-        a: first marginals, (pairs, labels).
-        b: second marginals, (pairs, labels), on the device of ``a``.
-        kernel: G, (labels, labels).
-        iterations: most steps of a pair.
-        tolerance: L1 error of both marginals at which a pair stops.
+    The arguments are as in :func:`~fedkd.transport.sinkhorn.sinkhorn`, with the kernel matrix G.
 
     Returns:
-        G v = exp(−f/ε) and Gᵀ u = exp(−g/ε), (pairs, labels); steps, (pairs,) int64; L1 error,
-        (pairs,).
+        G v = exp(−f/ε) and Gᵀ u = exp(−g/ε), shape (num_pairs, num_classes), then the iteration
+        counts and L1 marginal errors, shape (num_pairs,).
     """
     kernel = kernel.to(a.device)
     parts = [
-        _scale(x, y, kernel, iterations=iterations, tolerance=tolerance)
+        _solve_chunk(x, y, kernel, iterations=iterations, tolerance=tolerance)
         for x, y in zip(torch.split(a, ROW_CHUNK_SIZE), torch.split(b, ROW_CHUNK_SIZE), strict=True)
     ]
     row_sums, column_sums, steps, error = (
@@ -38,53 +31,50 @@ def solve_kernel_domain(
     return row_sums, column_sums, steps, error
 
 
-def _scale(
+def _solve_chunk(
     a: Tensor, b: Tensor, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Solve for both scalings of a label in each half-step; pairs leave as they converge."""
+    """Iterate on one chunk, removing pairs from the batch as they converge."""
     diagonal = kernel.diagonal()
-    rest = kernel - torch.diag(diagonal)
-    transposed = rest.T
+    off_diagonal = kernel - torch.diag(diagonal)
+    transposed = off_diagonal.T
     sums = a.new_empty(2, *a.shape)
     errors, steps = a.new_empty(len(a)), torch.empty(len(a), dtype=torch.int64, device=a.device)
     rows = torch.arange(len(a), device=a.device)
     u, s = a, b @ transposed
     for step in range(1, iterations + 1):
-        q = u @ rest
-        v = _eliminated(b, a, q, s, diagonal)
+        q = u @ off_diagonal
+        v = _solve_quadratic(b, a, q, s, diagonal)
         error = (v * (q + diagonal * u) - b).abs().sum(dim=1)
         s = v @ transposed
         row_sums = s + diagonal * v
         error += (u * row_sums - a).abs().sum(dim=1)
-        u = _eliminated(a, b, s, q, diagonal)
+        u = _solve_quadratic(a, b, s, q, diagonal)
         if step % CHECK_EVERY and step != iterations:
             continue
-        # Written so that a row which is no longer a number leaves too.
-        moving = (
-            error > tolerance if step != iterations else torch.zeros_like(error, dtype=torch.bool)
-        )
-        stay, leave = moving.nonzero().squeeze(1), (~moving).nonzero().squeeze(1)
-        if len(leave):
-            done = rows[leave]
-            sums[0, done] = row_sums[leave]
-            sums[1, done] = torch.where(b > 0, b / v, q + diagonal * u)[leave]
-            errors[done], steps[done] = error[leave], step
-            rows, a, b, u, s = rows[stay], a[stay], b[stay], u[stay], s[stay]
-        if not len(stay):
+        active = (error > tolerance) & (step != iterations)  # a NaN error also stops the pair
+        keep, stop = active.nonzero().squeeze(1), (~active).nonzero().squeeze(1)
+        if len(stop):
+            done = rows[stop]
+            sums[0, done] = row_sums[stop]
+            sums[1, done] = torch.where(b > 0, b / v, q + diagonal * u)[stop]
+            errors[done], steps[done] = error[stop], step
+            rows, a, b, u, s = rows[keep], a[keep], b[keep], u[keep], s[keep]
+        if not len(keep):
             break
     return sums[0], sums[1], steps, errors
 
 
-def _eliminated(
+def _solve_quadratic(
     marginal: Tensor, other_marginal: Tensor, s: Tensor, r: Tensor, diagonal: Tensor
 ) -> Tensor:
-    """Return x where x (s + d y) = marginal and y (r + d x) = other marginal, label by label."""
-    least = torch.finfo(s.dtype).tiny ** 0.5
-    s, r = s.clamp(min=least), r.clamp(min=least)
+    """Solve x (s + d y) = marginal and y (r + d x) = other_marginal elementwise for x."""
+    tiny = torch.finfo(s.dtype).tiny ** 0.5
+    s, r = s.clamp(min=tiny), r.clamp(min=tiny)
     product = s * r / diagonal
-    lean = marginal - other_marginal - product
-    high = (lean * lean + 4 * marginal * product).sqrt() + lean.abs()
-    # Of the root's two forms the one without cancellation.
+    linear = marginal - other_marginal - product
+    q = (linear * linear + 4 * marginal * product).sqrt() + linear.abs()
+    # Use the form of the quadratic formula that avoids cancellation.
     return torch.where(
-        lean > 0, high / (2 * s), 2 * marginal * r / (diagonal * high).clamp(min=least**2)
+        linear > 0, q / (2 * s), 2 * marginal * r / (diagonal * q).clamp(min=tiny**2)
     )

@@ -4,7 +4,7 @@ Convention (Cuturi 2013; Peyré and Cuturi 2019, chapter 4; Feydy et al. 2019)::
 
     OT_ε(a, b) = min_{P ∈ U(a, b)} <P, C> + ε KL(P | a bᵀ) = <a, f> + <b, g>
 
-so that by the envelope theorem ∂OT_ε/∂a = f, the dual potential, and nothing is unrolled.
+By the envelope theorem, ∂OT_ε/∂a is the dual potential f, so iterations are not unrolled.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.errors import expected
+from fedkd.errors import ArgumentError
 from fedkd.transport.kernel import GibbsKernel
 from fedkd.transport.kernel_domain import solve_kernel_domain
 from fedkd.transport.log_domain import solve_log_domain
@@ -24,23 +24,22 @@ from fedkd.transport.log_domain import solve_log_domain
 try:
     from fedkd.transport._kernels.sinkhorn import solve_compiled
     from fedkd.transport._kernels.stabilized import solve_stabilized
-except ImportError:  # numba has no wheel for this machine
-    solve_compiled = solve_stabilized = None  # type: ignore[assignment]  # functions elsewhere
+except ImportError:  # Numba is unavailable on this platform
+    solve_compiled = solve_stabilized = None  # type: ignore[assignment]  # checked before use
 
 MASS_TOLERANCE = 1e-4
 
 
 @dataclass(frozen=True)
 class SinkhornOutput:
-    """The dual solution of many pairs.
+    """Dual solutions of a batch of optimal transport problems.
 
     Attributes:
-        f: dual potentials of the first marginals, (pairs, labels), of mean 0 over the labels;
-            finite even where a marginal is 0.
-        g: dual potentials of the second marginals, (pairs, labels).
-        value: OT_ε = <a, f> + <b, g>, (pairs,).
-        iterations: steps taken, (pairs,) int64.
-        marginal_error: L1 distance of the plan's marginals from those asked for, (pairs,).
+        f: Zero-mean potentials of ``a``, shape (num_pairs, num_classes), finite even at zero mass.
+        g: Potentials of ``b``, shape (num_pairs, num_classes).
+        value: Transport costs OT_ε = <a, f> + <b, g>, shape (num_pairs,).
+        iterations: Iteration counts, shape (num_pairs,).
+        marginal_error: L1 violations of the marginal constraints, shape (num_pairs,).
     """
 
     f: Tensor
@@ -53,44 +52,42 @@ class SinkhornOutput:
 def sinkhorn(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, *, iterations: int = 200, tolerance: float = 1e-3
 ) -> Tensor:
-    """Return OT_ε of every pair of rows, (pairs,), differentiable in ``a`` alone.
+    """Compute the entropic transport cost of each pair of rows, differentiable in ``a`` only.
 
     Args:
-        a: distributions, (pairs, labels), float32 or float64.
-        b: distributions, (pairs, labels), in the dtype of ``a``.
-        gibbs: ground cost and ε.
-        iterations: most steps of a pair.
-        tolerance: L1 error of a marginal at which a pair stops.
+        a: Source distributions, float32 or float64, shape (num_pairs, num_classes).
+        b: Target distributions with the shape and dtype of ``a``.
+        gibbs: Ground cost and regularization.
+        iterations: Maximum number of iterations.
+        tolerance: Convergence threshold on each pair's L1 marginal error.
 
     Raises:
-        ValueError: shapes or dtypes that do not fit, rows that are no distributions, or a ``b``
-            that asks for a gradient.
+        ValueError: If a shape, dtype or distribution is invalid, or ``b`` requires a gradient.
     """
     _check_marginals(a, b, gibbs)
     if b.requires_grad:
-        raise ValueError(
-            expected("b.requires_grad", True, "be false", "b.detach(), or swapping a and b")
-        )
+        hint = "Pass `b.detach()`, or swap `a` and `b`."
+        raise ArgumentError("$key must be False.", key="b.requires_grad", value=True, hint=hint)
     solution = solve(a.detach(), b, gibbs, iterations=iterations, tolerance=tolerance)
-    along = (a * solution.f).sum(dim=1)
-    return solution.value + (along - along.detach())
+    surrogate = (a * solution.f).sum(dim=1)
+    return solution.value + (surrogate - surrogate.detach())
 
 
 def solve(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, *, iterations: int = 200, tolerance: float = 1e-3
 ) -> SinkhornOutput:
-    """Return the dual solution of many pairs; arguments as of :func:`sinkhorn`, unchecked.
+    """Solve a batch of transport problems like :func:`sinkhorn`, without validating the inputs.
 
-    Row k of ``a`` (rows, labels) serves rows k·n … k·n + n − 1 of ``b`` (rows · n, labels). One or
-    two labels have a closed form. Otherwise the kernel domain serves first; pairs that leave its
-    range are solved again around their potentials.
+    ``b`` may have n times as many rows as ``a``, which pairs each row of ``a`` with n consecutive
+    rows of ``b``. Up to two classes are solved in closed form. Otherwise the kernel domain is tried
+    first, and pairs that overflow are solved again in the log domain.
     """
     repeat = len(b) // max(1, len(a))
     if len(gibbs.cost) <= 2 or not len(b):
-        return _solve_few_labels(_repeated(a, repeat), b, gibbs)
+        return _solve_closed_form(_repeated(a, repeat), b, gibbs)
     kernel = gibbs.kernel(a.dtype, tolerance)
     if kernel is None:
-        return _solve_in_logs(_repeated(a, repeat), b, gibbs, iterations, tolerance)
+        return _solve_stable(_repeated(a, repeat), b, gibbs, iterations, tolerance)
     x, y = a.detach().to(kernel.dtype), b.to(kernel.dtype)
     if solve_compiled is not None and x.device.type == "cpu":
         parts = solve_compiled(x, y, gibbs, kernel, iterations=iterations, tolerance=tolerance)
@@ -101,32 +98,29 @@ def solve(
         )
         f = row_sums.log_().mul_(-gibbs.epsilon)
         g = column_sums.log_().mul_(-gibbs.epsilon)
-        solution = _centred(x, y, (f, g, steps, error), a.dtype)
+        solution = _centered(x, y, (f, g, steps, error), a.dtype)
     if not math.isfinite(float(solution.value.sum())):
-        lost = ~torch.isfinite(solution.value)
-        again = _solve_in_logs(_repeated(a, repeat)[lost], b[lost], gibbs, iterations, tolerance)
+        failed = ~torch.isfinite(solution.value)
+        retry = _solve_stable(_repeated(a, repeat)[failed], b[failed], gibbs, iterations, tolerance)
         for name, part in vars(solution).items():
-            part[lost] = getattr(again, name)
+            part[failed] = getattr(retry, name)
     return solution
 
 
 def attach_gradient(a: Tensor, value: Tensor | float, gradient: Tensor) -> Tensor:
-    """Return the scalar ``value`` with a given gradient in ``a``, (batch, labels) as that is.
-
-    The backward pass keeps the gradient alone and has no second derivative.
-    """
-    along = torch.dot(a.reshape(-1), gradient.reshape(-1))
-    return along + (value - along.detach())
+    """Return ``value`` as a scalar whose gradient in ``a`` is ``gradient`` (first order only)."""
+    surrogate = torch.dot(a.reshape(-1), gradient.reshape(-1))
+    return surrogate + (value - surrogate.detach())
 
 
 def weighted_total(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -> Tensor:
-    """Return Σ w value with the gradient Σ_k w_k f_k, a scalar.
+    """Return the weighted sum of transport costs, with the gradient Σ_k w_k f_k in ``student``.
 
     Args:
-        student: distributions, (batch, labels).
-        f: gradient of every pair, (batch · teachers, labels).
-        value: of every pair, (batch · teachers,).
-        weights: w, (batch, teachers).
+        student: Student probabilities, shape (batch_size, num_classes).
+        f: Gradient of each pair, shape (batch_size · num_teachers, num_classes).
+        value: Cost of each pair, shape (batch_size · num_teachers,).
+        weights: Teacher weights w, shape (batch_size, num_teachers).
     """
     weights = weights.to(f)
     gradient = torch.einsum("bt,btk->bk", weights, f.reshape(*weights.shape, f.shape[1]))
@@ -134,41 +128,34 @@ def weighted_total(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -
 
 
 def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:
-    """Return the dual value <a, f> + <b, g> of every pair, (pairs,).
-
-    Args:
-        a: first marginals, (rows, labels); row k serves pairs k·n … k·n + n − 1.
-        b: second marginals, (pairs, labels), with pairs = rows · n.
-        f: dual potentials of the first marginals, (pairs, labels).
-        g: dual potentials of the second marginals, (pairs, labels).
-    """
+    """Return the dual objective <a, f> + <b, g>, pairing the rows as :func:`solve` does."""
     shared = a[:, None] * f.view(len(a), -1, f.shape[1]) if len(a) else f[:, None]
     return shared.sum(dim=2).view(-1) + (b * g).sum(dim=1)
 
 
-def _repeated(indices: Tensor, times: int) -> Tensor:
-    return indices if times == 1 else indices.repeat_interleave(times, dim=0)
+def _repeated(rows: Tensor, times: int) -> Tensor:
+    return rows if times == 1 else rows.repeat_interleave(times, dim=0)
 
 
-def _solve_few_labels(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> SinkhornOutput:
+def _solve_closed_form(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> SinkhornOutput:
     if len(gibbs.cost) == 2 and len(b):
-        f, g = (part.to(a) for part in _solve_two_labels(a, b, gibbs.cost, gibbs.epsilon))
+        f, g = (part.to(a) for part in _solve_two_classes(a, b, gibbs.cost, gibbs.epsilon))
     else:
         f, g = torch.zeros_like(b), gibbs.cost[:1].to(b).expand_as(b)
     zeros = a.new_zeros(len(b))
     return SinkhornOutput(f, g, dual_value(a, b, f, g), zeros.long(), zeros)
 
 
-def _solve_two_labels(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tuple[Tensor, Tensor]:
-    """Return f, g (pairs, 2) float64, exact, for ``cost`` (2, 2) with a diagonal no dearer.
+def _solve_two_classes(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tuple[Tensor, Tensor]:
+    """Compute the exact float64 potentials f and g for two classes.
 
-    A plan P with marginals a, b is optimal where P_00 P_11 / (P_01 P_10) = e^{Δ/ε} with
-    Δ = C_01 + C_10 − C_00 − C_11 >= 0: a quadratic in one entry of P. Its root is written
-    D_ij = P_ij/(a_i b_j) = 2 ρ_ij/(B_ij + S) with ρ = 1 on the diagonal and r = e^{−Δ/ε} off it,
-    B_ij = ρ'_ij + (ρ_ij − ρ'_ij)(a_i + b_j), ρ' = r or 1, and one S; no two near numbers are
-    subtracted. Then f_i + g_j = C_ij + ε log D_ij for all i, j.
+    A plan P with marginals a, b is optimal if P_00 P_11 / (P_01 P_10) = e^{Δ/ε}, assuming
+    Δ = C_01 + C_10 − C_00 − C_11 ≥ 0. This is quadratic in one entry of P. To avoid cancellation,
+    the root is written D_ij = P_ij/(a_i b_j) = 2 ρ_ij/(B_ij + S), where S² is the discriminant,
+    B_ij = ρ'_ij + (ρ_ij − ρ'_ij)(a_i + b_j), r = e^{−Δ/ε}, and (ρ, ρ') is (1, r) on the diagonal
+    and (r, 1) off it. Then f_i + g_j = C_ij + ε log D_ij.
 
-    In numpy, whose small steps take a third of the time of torch's.
+    NumPy is about three times faster than PyTorch on these small arrays.
     """
     x, y = (np.ascontiguousarray(rows.cpu().double().numpy().T) for rows in (a, b))
     costs = cost.cpu().double().numpy()
@@ -179,11 +166,11 @@ def _solve_two_labels(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tup
     s = np.sqrt(slope * difference + r * (r + (1 - r) * bracket))
     diagonal = r + (1 - r) * (x + y)
     root = np.stack([diagonal[0], r + slope, r - slope, diagonal[1]]).reshape(2, 2, -1)
-    mass, above = x[:, None] * y, root + s
-    with np.errstate(all="ignore"):  # of the logarithms those that are no numbers are not taken
-        # Where r underflows and a = b, B + S is √(r · bracket), or 2r if the bracket is 0 as well.
-        least = np.maximum((np.log(bracket) - distance) / 2, -distance)
-        log_density = math.log(2) - np.where(above > 0, np.log(above), least)
+    mass, denominator = x[:, None] * y, root + s
+    with np.errstate(all="ignore"):  # np.where discards the invalid logarithms
+        # If r underflows and a = b, B + S is √(r · bracket), or 2r if the bracket is 0 as well.
+        log_limit = np.maximum((np.log(bracket) - distance) / 2, -distance)
+        log_density = math.log(2) - np.where(denominator > 0, np.log(denominator), log_limit)
         log_density[0, 1] -= distance
         log_density[1, 0] -= distance
         # Off the diagonal B may be negative, and B + S = 4 r (1 − r) a_i b_j / (S − B) then.
@@ -196,17 +183,19 @@ def _solve_two_labels(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tup
     return torch.from_numpy(f.T), torch.from_numpy(g.T)
 
 
-def _solve_in_logs(
+def _solve_stable(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, iterations: int, tolerance: float
 ) -> SinkhornOutput:
-    compiles = solve_stabilized is not None and a.device.type == "cpu"
-    solve_pairs = solve_stabilized if compiles else solve_log_domain
+    use_jit = solve_stabilized is not None and a.device.type == "cpu"
+    solve_pairs = solve_stabilized if use_jit else solve_log_domain
     cost = gibbs.cost.to(a.device)
     parts = solve_pairs(a, b, cost, gibbs.epsilon, iterations=iterations, tolerance=tolerance)
-    return _centred(a, b, parts, a.dtype)
+    return _centered(a, b, parts, a.dtype)
 
 
-def _centred(a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype) -> SinkhornOutput:
+def _centered(
+    a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype
+) -> SinkhornOutput:
     """Fix the free constant of (f + c, g − c) so that f has mean 0."""
     f, g, steps, error = parts
     mean = f.mean(dim=1, keepdim=True)
@@ -220,40 +209,26 @@ def _in_dtype(parts: tuple[Tensor, ...], dtype: torch.dtype) -> SinkhornOutput:
 
 
 def _check_marginals(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> None:
-    labels = len(gibbs.cost)
+    num_classes = len(gibbs.cost)
     for name, rows in (("a", a), ("b", b)):
-        if rows.dim() != 2 or rows.shape[1] != labels or rows.shape != a.shape:
-            raise ValueError(
-                expected(
-                    f"{name}.shape",
-                    tuple(rows.shape),
-                    f"be (batch, {labels}), the same for a and b",
-                    "a row of label probabilities per instance",
-                )
-            )
+        if rows.dim() != 2 or rows.shape[1] != num_classes or rows.shape != a.shape:
+            message = f"$key must be (batch_size, {num_classes}) for both `a` and `b`, got $value."
+            raise ArgumentError(message, key=f"{name}.shape", value=tuple(rows.shape))
         if rows.dtype not in (torch.float32, torch.float64) or rows.dtype != a.dtype:
-            raise ValueError(
-                expected(
-                    f"{name}.dtype",
-                    str(rows.dtype),
-                    "be float32 or float64, the same for a and b",
-                    f"{name}.float()",
-                )
-            )
+            message = "`a` and `b` must both be float32 or both be float64, but $key is $value."
+            raise ArgumentError(message, key=f"{name}.dtype", value=str(rows.dtype))
         check_distributions(name, rows)
 
 
 def check_distributions(name: str, probs: Tensor) -> None:
-    """Raise :class:`ValueError` unless every last axis of ``probs`` (..., labels) sums to one."""
-    fixed = probs.detach()
-    off = float((fixed.sum(dim=-1) - 1).abs().max()) if len(probs) else 0.0
-    low = float(fixed.min()) if len(probs) else 0.0
-    if not (off <= MASS_TOLERANCE and low >= 0):
-        raise ValueError(
-            expected(
-                f"{name}: smallest value and largest |sum - 1|",
-                (low, off),
-                f"be at least 0 and at most {MASS_TOLERANCE}",
-                "a softmax",
-            )
+    """Raise ``ValueError`` unless ``probs`` is non-negative and sums to 1 along its last axis."""
+    detached = probs.detach()
+    deviation = float((detached.sum(dim=-1) - 1).abs().max()) if len(probs) else 0.0
+    minimum = float(detached.min()) if len(probs) else 0.0
+    if not (deviation <= MASS_TOLERANCE and minimum >= 0):
+        raise ArgumentError(
+            f"$key must define non-negative probabilities that sum to 1 (±{MASS_TOLERANCE}), but "
+            f"the smallest is {minimum:g} and a sum is off by {deviation:g}.",
+            key=name,
+            value=(minimum, deviation),
         )

@@ -1,4 +1,4 @@
-"""How transport costs are computed: in closed form where the cost has one, else by Sinkhorn."""
+"""Optimal transport losses, computed in closed form if possible and by Sinkhorn otherwise."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from fedkd.errors import ScenarioError, expected
+from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.scenario.config import Solver
 from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
@@ -18,48 +18,45 @@ from fedkd.transport.sinkhorn import attach_gradient, check_distributions, solve
 
 try:
     from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
-except ImportError:  # numba has no wheel for this machine
-    pad_marginals = total_cost_compiled = None  # type: ignore[assignment]  # functions elsewhere
+except ImportError:  # Numba is unavailable on this platform
+    pad_marginals = total_cost_compiled = None  # type: ignore[assignment]  # checked before use
 
-CLOSED_FORM_TOLERANCE = (
-    1e-6  # of the largest cost: how far a cost may be from one with a closed form
-)
+CLOSED_FORM_TOLERANCE = 1e-6  # for detecting costs with a closed form, relative to the largest cost
 
 
 class Transport(Protocol):
-    """Optimal transport under one ground cost, from students to teachers that never change."""
+    """An optimal transport loss between student probabilities and fixed teacher probabilities."""
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Return (..., width) float32 of what later calls need of ``targets`` (..., labels)."""
+        """Convert targets of shape (..., num_classes) to the solver's format, (..., width)."""
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return Σ_rows Σ_k w_k OT(student, target_k), a scalar differentiable in ``student``.
+        """Return Σ_k w_k OT(student, target_k) summed over a batch, differentiable in ``student``.
 
         Args:
-            student: distributions of a batch, (batch, labels).
-            prepared: what :meth:`prepare` returned of (rows, teachers, labels).
-            weights: w, (rows, teachers) float32, on the CPU as ``prepared`` is: only what a batch
-                needs goes where the student is.
-            indices: which of the prepared rows belong to the batch, (batch,) int64.
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare` on CPU, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights w on CPU, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
         """
 
 
 @dataclass(frozen=True)
 class ClosedFormTransport:
-    """OT(a, b) = ‖aM − bM‖₁, exactly; ``matrix`` M is (labels, width)."""
+    """Exact transport cost ‖aM − bM‖₁, with the ``matrix`` M from :func:`l1_embedding`."""
 
     matrix: Tensor
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Return ``targets`` M."""
+        """Multiply the targets by the L1 embedding matrix."""
         return (targets.double() @ self.matrix.to(targets.device)).to(targets.dtype)
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the sum of w_k ‖sM − p_k M‖₁."""
+        """Return the weighted sum of L1 distances between the embedded student and teachers."""
         embedded = (student @ self.matrix.to(student))[:, None]
         distances = (embedded - prepared[indices].to(student)).abs().sum(dim=2)
         return (weights[indices].to(student) * distances).sum()
@@ -67,7 +64,7 @@ class ClosedFormTransport:
 
 @dataclass
 class ConvergenceStats:
-    """How many pairs were solved, and how many of them stopped before their tolerance."""
+    """Counts of all transport problems solved and of those that did not converge."""
 
     solved: int = 0
     unconverged: int = 0
@@ -75,7 +72,7 @@ class ConvergenceStats:
 
 @dataclass(frozen=True)
 class EntropicTransport:
-    """OT_ε by Sinkhorn with one shared kernel; ``stats`` counts what did not converge."""
+    """Entropic optimal transport computed by Sinkhorn, with convergence counts in ``stats``."""
 
     gibbs: GibbsKernel
     iterations: int
@@ -83,17 +80,17 @@ class EntropicTransport:
     stats: ConvergenceStats = field(default_factory=ConvergenceStats)
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Return the targets, padded to whole vectors where the compiled solver reads them."""
-        return pad_marginals(targets, self.gibbs) if self._compiles(targets) else targets
+        """Pad the targets to the SIMD width if the compiled solver will be used."""
+        return pad_marginals(targets, self.gibbs) if self._use_jit(targets) else targets
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the sum of w_k OT_ε, with the envelope gradient."""
-        fixed = student.detach()
-        if self._compiles(student) and len(indices):
+        """Return the weighted sum of entropic transport costs from the student to each teacher."""
+        probs = student.detach()
+        if self._use_jit(student) and len(indices):
             result = total_cost_compiled(
-                fixed,
+                probs,
                 prepared,
                 weights,
                 indices,
@@ -108,12 +105,12 @@ class EntropicTransport:
         targets = prepared[indices][..., : student.shape[1]].to(student)
         flat = targets.reshape(-1, student.shape[1])
         solution = solve(
-            fixed, flat, self.gibbs, iterations=self.iterations, tolerance=self.tolerance
+            probs, flat, self.gibbs, iterations=self.iterations, tolerance=self.tolerance
         )
         self._count(len(flat), int((solution.marginal_error <= self.tolerance).sum()))
         return weighted_total(student, solution.f, solution.value, weights[indices])
 
-    def _compiles(self, like: Tensor) -> bool:
+    def _use_jit(self, like: Tensor) -> bool:
         kernel = self.gibbs.kernel(torch.float32, self.tolerance)
         return (
             total_cost_compiled is not None
@@ -130,19 +127,19 @@ class EntropicTransport:
 
 @dataclass(frozen=True)
 class GeomlossCompat:
-    """The published code's unconverged Sinkhorn; ``cost`` (labels, labels) has no zeros."""
+    """The unconverged GeomLoss Sinkhorn loss used by KNOT's reference implementation."""
 
     cost: Tensor
     schedule: tuple[float, ...]
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Return the targets as they are."""
+        """Return the targets unchanged."""
         return targets
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the weighted sum of geomloss's values, with its gradient."""
+        """Return the weighted sum of transport costs, matching GeomLoss's value and gradient."""
         targets = prepared[indices].to(student)
         b = targets.reshape(-1, student.shape[1])
         a = student.detach().repeat_interleave(targets.shape[1], dim=0)
@@ -160,73 +157,65 @@ def build_transport(
     debias: bool = False,
     reach: float | None = None,
 ) -> ClosedFormTransport | EntropicTransport | GeomlossCompat | SinkhornDivergence:
-    """Return the transport for the ground cost of a label space.
+    """Build the transport loss for the ground cost of a label space.
 
     Args:
-        space: the labels and their cost.
-        solver: ``auto`` takes a closed form where the cost itself shows one (two labels, equal
-            costs, a line) and Sinkhorn elsewhere.
-        epsilon: regularization, a share of the largest cost.
-        iterations: most Sinkhorn steps of a pair.
-        tolerance: L1 error of a marginal at which a pair stops.
-        debias: take the Sinkhorn divergence; a closed form has no bias.
-        reach: how far mass moves, a share of the largest cost. None: any distance.
+        space: Classes and their ground cost.
+        solver: ``auto`` uses a closed form if :func:`l1_embedding` finds one, else Sinkhorn.
+        epsilon: Entropic regularization, as a fraction of the largest cost.
+        iterations: Maximum number of Sinkhorn iterations.
+        tolerance: Convergence threshold on the L1 marginal error.
+        debias: Whether to use the Sinkhorn divergence. Closed forms are already unbiased.
+        reach: If set, the marginal penalty of unbalanced transport, relative to the largest cost.
 
     Raises:
-        ScenarioError: ``geomloss_compat`` for labels without points at power 1.
+        ScenarioError: If ``geomloss_compat`` is used and the cost is not a Euclidean distance.
     """
     cost = torch.as_tensor(space.cost, dtype=torch.float64)
     if solver == "geomloss_compat" and len(cost) > 1:
         if space.points is None:
             raise ScenarioError(
-                expected(
-                    "solver",
-                    solver,
-                    "have labels at points and labels.power = 1",
-                    "solver = 'sinkhorn', or another geometry than 'matrix'",
-                )
+                "$key is $value, which needs `labels.power = 1` and a non-matrix geometry.",
+                key="solver",
+                value=solver,
+                hint="Set `solver = 'sinkhorn'`.",
             )
         points = torch.as_tensor(space.points, dtype=torch.float64)
         return GeomlossCompat(geomloss_cost(points), geomloss_schedule(points))
     matrix = None if solver == "sinkhorn" or reach is not None else l1_embedding(cost)
     if matrix is not None:
         return ClosedFormTransport(matrix)
-    largest = float(cost.max()) or 1.0
-    gibbs = gibbs_kernel(cost, epsilon * largest)
+    max_cost = float(cost.max()) or 1.0
+    gibbs = gibbs_kernel(cost, epsilon * max_cost)
     if debias or reach is not None:
-        limit = None if reach is None else reach * largest
+        limit = None if reach is None else reach * max_cost
         return SinkhornDivergence(gibbs, iterations, tolerance, debias, limit)
     return EntropicTransport(gibbs, iterations, tolerance)
 
 
 def l1_embedding(cost: Tensor) -> Tensor | None:
-    """Return M with OT(a, b) = ‖aM − bM‖₁ for a (labels, labels) ``cost``, if there is a known one.
+    """Return a matrix M with OT(a, b) = ‖aM − bM‖₁ under ``cost``, or None if none is known.
 
-    Known are up to two labels, equal costs (total variation), and distances along a line (the area
-    between distribution functions; Peyré and Cuturi 2019, section 2.6); this is read off the cost
-    itself. None for any other cost.
+    Closed forms are detected for up to two classes, uniform costs (total variation) and distances
+    on a line (the area between the CDFs; Peyré and Cuturi, 2019, section 2.6).
     """
     cost = cost.double()
-    labels, largest = len(cost), float(cost.max())
-    if labels == 1:
+    num_classes, max_cost = len(cost), float(cost.max())
+    if num_classes == 1:
         return torch.zeros(1, 1, dtype=torch.float64)
-    if labels == 2:
+    if num_classes == 2:
         return torch.stack([cost[0, 1:], torch.zeros(1, dtype=torch.float64)])
-    eye = torch.eye(labels, dtype=torch.float64)
-    if bool(((cost - largest * (1 - eye)).abs() <= CLOSED_FORM_TOLERANCE * largest).all()):
-        return eye * (largest / 2)
+    eye = torch.eye(num_classes, dtype=torch.float64)
+    if bool(((cost - max_cost * (1 - eye)).abs() <= CLOSED_FORM_TOLERANCE * max_cost).all()):
+        return eye * (max_cost / 2)
     end_of_line = int(cost.max(dim=1).values.argmax())
     positions = cost[end_of_line]
-    if bool(
-        ((positions[:, None] - positions).abs() - cost).abs().max()
-        <= CLOSED_FORM_TOLERANCE * largest
-    ):
-        return _line_embedding(positions)
-    return None
+    error = float(((positions[:, None] - positions).abs() - cost).abs().max())
+    return _line_embedding(positions) if error <= CLOSED_FORM_TOLERANCE * max_cost else None
 
 
 def _line_embedding(positions: Tensor) -> Tensor:
-    """Return M (labels, labels − 1) with (aM)_c = Δ_c F_a(c), for labels at ``positions``."""
+    """Return the matrix that maps a distribution to its CDF times the gaps between positions."""
     order = torch.argsort(positions)
     gaps = torch.diff(positions[order])
     below = torch.arange(len(positions))[:, None] <= torch.arange(len(positions) - 1)[None]
@@ -246,39 +235,38 @@ def sinkhorn_loss(
     iterations: int = 200,
     tolerance: float = 1e-3,
 ) -> Tensor:
-    """Entropic optimal transport between a classifier's probabilities and soft labels.
+    """Compute the entropic optimal transport loss between logits and soft labels.
 
-    The mean over the batch of Σ_k w_k OT_ε(softmax(logits), targets_k), where OT_ε(a, b) =
-    min_P <P, C> + ε KL(P | a bᵀ) over plans P with marginals a and b (Cuturi 2013). That is the
-    value of POT's ``ot.solve(C, a, b, reg=ε, reg_type="KL")``, for all rows at once. With
-    ``debias`` it is geomloss's Sinkhorn divergence (Feydy et al., AISTATS 2019). Several teachers
-    and their weights make it the loss of KNOT (Bhardwaj et al., COLING 2022). The gradient is
-    that of the dual potentials: no step is unrolled, and there is no second derivative.
+    The loss is the batch mean of Σ_k w_k OT_ε(softmax(logits), targets_k), where OT_ε(a, b) =
+    min_P <P, C> + ε KL(P | a bᵀ) over plans P with marginals a and b (Cuturi, 2013). OT_ε matches
+    POT's ``ot.solve(C, a, b, reg=ε, reg_type="KL")``. With several teachers, this is the KNOT loss
+    (Bhardwaj et al., COLING 2022). Gradients come from the dual potentials without unrolling, so
+    second derivatives are not supported.
 
     Args:
-        logits: of the classifier, (batch, labels), any float; half precision counts in float32.
-        targets: distributions, (batch, labels), or one a teacher, (batch, teachers, labels).
-        cost: C, what it costs to take one label for another, (labels, labels), not negative.
-        epsilon: ε in the unit of the cost, POT's ``reg``; 0.05 times the largest cost when None.
-        weights: Teacher weights w, broadcastable to (batch, teachers). Defaults to 1 / teachers.
-        debias: subtract what either side costs to be transported to itself.
-        iterations: most Sinkhorn steps of a pair.
-        tolerance: L1 error of a marginal at which a pair stops.
+        logits: Classifier outputs, shape (batch_size, num_classes).
+        targets: Soft labels, shaped like ``logits`` or (batch_size, num_teachers, num_classes).
+        cost: Non-negative ground cost C between classes, shape (num_classes, num_classes).
+        epsilon: Regularization ε in units of the cost. Defaults to 0.05 times the largest cost.
+        weights: Teacher weights w, broadcastable to (batch_size, num_teachers). Uniform if None.
+        debias: Whether to use the Sinkhorn divergence (Feydy et al., AISTATS 2019), as in GeomLoss.
+        iterations: Maximum number of Sinkhorn iterations.
+        tolerance: Convergence threshold on the L1 marginal error.
 
     Returns:
-        The loss, a scalar in the dtype of the logits, at least float32.
+        A scalar in the dtype of ``logits``. Half precision is promoted to float32.
 
     Raises:
-        ValueError: shapes that do not fit, targets that are no distributions, a cost that is
-            negative or not finite.
+        ValueError: If shapes mismatch, targets are not distributions or the cost is invalid.
     """
     if logits.dtype not in (torch.float32, torch.float64):
         logits = logits.float()
-    labels = (len(logits), len(cost))
-    fits = targets.dim() in (2, 3) and (len(targets), targets.shape[-1]) == labels
-    if logits.shape != labels or not fits:
-        shapes, relation = (tuple(logits.shape), tuple(targets.shape)), f"be {labels}, as the cost"
-        raise ValueError(expected("shapes of logits and targets", shapes, relation, "soft labels"))
+    shape = (len(logits), len(cost))
+    message = f"$key must match (batch_size, num_classes) = {shape}, got $value."
+    if logits.shape != shape:
+        raise ArgumentError(message, key="logits.shape", value=tuple(logits.shape))
+    if targets.dim() not in (2, 3) or (len(targets), targets.shape[-1]) != shape:
+        raise ArgumentError(message, key="targets.shape", value=tuple(targets.shape))
     student = torch.softmax(logits, dim=1)
     teachers = targets.detach().to(student)
     teachers = teachers if teachers.dim() == 3 else teachers[:, None]
@@ -289,17 +277,15 @@ def sinkhorn_loss(
     try:
         weights = weights.expand(teachers.shape[:2]).contiguous()
     except RuntimeError:
-        relation = f"be broadcastable to (batch, teachers) = {tuple(teachers.shape[:2])}"
-        raise ValueError(
-            expected("weights.shape", tuple(weights.shape), relation, "one weight per teacher")
-        ) from None
-    largest = float(cost.max()) or 1.0
-    gibbs = gibbs_kernel(cost.to(logits.device), 0.05 * largest if epsilon is None else epsilon)
+        message = f"$key must be broadcastable to {tuple(teachers.shape[:2])}, got $value."
+        raise ArgumentError(message, key="weights.shape", value=tuple(weights.shape)) from None
+    max_cost = float(cost.max()) or 1.0
+    gibbs = gibbs_kernel(cost.to(logits.device), 0.05 * max_cost if epsilon is None else epsilon)
     transport = (
         SinkhornDivergence(gibbs, iterations, tolerance, debias=True, reach=None)
         if debias
         else EntropicTransport(gibbs, iterations, tolerance)
     )
-    rows = torch.arange(len(logits), device=logits.device)
-    total = transport.total_cost(student, transport.prepare(teachers), weights.to(student), rows)
+    indices = torch.arange(len(logits), device=logits.device)
+    total = transport.total_cost(student, transport.prepare(teachers), weights.to(student), indices)
     return total / max(1, len(logits))

@@ -1,1 +1,1 @@
-"""The server's side of a scenario with classifiers."""
+"""Server-side implementation of the classification task."""

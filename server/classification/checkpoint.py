@@ -1,6 +1,6 @@
-"""The answers of all clients as a checkpoint, so that a resumed run asks nobody again.
+"""Checkpoint the collected predictions, so that a resumed run does not request them again.
 
-Clients that were left out stay out, so that a resumed run gives the same students.
+Clients that dropped out stay excluded, so that resuming produces the same students.
 """
 
 from __future__ import annotations
@@ -8,15 +8,15 @@ from __future__ import annotations
 import shutil
 
 from fedkd._utils.files import read_json, write_json
+from fedkd.errors import Notice
 from fedkd.run_directory import RunDirectory
 
 from .protocol import ClientReplies, ProtocolSettings
 
 
 def write_checkpoint(folder: RunDirectory, replies: ClientReplies) -> None:
-    """Write down who answered, with which figures, and the digests of what lies in the intake."""
-    intake = replies.transfer
-    stored = {"bias": intake.bias, "domain": intake.density_ratios}
+    """Save the clients' dataset sizes and metrics, and the hashes of their predictions."""
+    stored = {"bias": replies.transfer.bias, "domain": replies.transfer.density_ratios}
     vectors = [name for name, values in stored.items() if values is not None]
     write_json(
         folder.checkpoint,
@@ -31,27 +31,28 @@ def write_checkpoint(folder: RunDirectory, replies: ClientReplies) -> None:
 
 
 def read_checkpoint(folder: RunDirectory, settings: ProtocolSettings) -> ClientReplies | None:
-    """Return the answers of the checkpoint; None where none is, or its files have changed.
+    """Load the checkpointed replies, or return None if they are missing or corrupted.
 
-    Changed answers are thrown away, so that the clients are asked for them again.
+    Corrupted predictions are deleted, so that they are requested again.
     """
     if not folder.checkpoint.is_file():
         return None
     checkpoint = read_json(folder.checkpoint)
-    sizes = {client: int(rows) for client, rows in checkpoint["sizes"].items()}
+    sizes = {client: int(size) for client, size in checkpoint["sizes"].items()}
     try:
-        answers = ClientReplies.read(
+        replies = ClientReplies.read(
             *settings.stores(folder),
             sizes=sizes,
             vectors=checkpoint["vectors"],
             teacher_metrics=checkpoint["teachers"],
         )
-        digests = (answers.transfer.content_hash(), answers.test.content_hash())
-        if digests == (checkpoint["transfer"], checkpoint["test"]):
-            return answers
-    except (OSError, ValueError):  # a file is gone or torn
+        hashes = (replies.transfer.content_hash(), replies.test.content_hash())
+        if hashes == (checkpoint["transfer"], checkpoint["test"]):
+            return replies
+    except (OSError, ValueError):  # a file is missing or truncated
         pass
-    folder.warn("stored answers had changed, so the clients were asked for them again")
-    for place in (folder.transfer_predictions, folder.test_predictions):
-        shutil.rmtree(place, ignore_errors=True)
+    message = "The stored predictions did not match the checkpoint and were requested again."
+    folder.warn(Notice(message, code="checkpoint_mismatch"))
+    for directory in (folder.transfer_predictions, folder.test_predictions):
+        shutil.rmtree(directory, ignore_errors=True)
     return None

@@ -1,4 +1,4 @@
-"""The finished student at the clients: how good it is on test rows that only they have."""
+"""Federated evaluation of the trained student on the clients' local test sets."""
 
 from __future__ import annotations
 
@@ -10,27 +10,28 @@ from pathlib import Path
 
 from flwr.app import RecordDict
 
-from fedkd.errors import QuorumError, rejected
+from fedkd.errors import Notice, QuorumError
 from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.protocol.messages import Metrics, Scalar, parse_metrics
+from fedkd.protocol.release import check_field
 
 from ..protocol import collect_replies, discover_clients
 from ..requests import Request, RequestDispatcher
 from .protocol import parse_local_metrics
 
-MAX_BYTES = 2**28  # in messages to all clients at once
+MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
 MAX_CHUNK_BYTES = 2**23
 
 
 @dataclass(frozen=True)
 class ClientEvaluation:
-    """What clients tell of the finished student.
+    """Outcome of evaluating the student on the clients.
 
     Attributes:
-        reported: its figures on their own test rows, by client; ``rows`` is 0 where there are none.
-        withheld: clients that have measured it and keep the figures.
-        absent: clients that took no student.
+        reported: Local test metrics by client. ``num_samples`` is 0 for an empty test set.
+        withheld: Clients that evaluated the student but did not report their metrics.
+        absent: Clients that did not receive the student.
     """
 
     reported: Mapping[str, Metrics]
@@ -46,65 +47,51 @@ def evaluate_on_clients(
     *,
     report_metrics: bool,
 ) -> ClientEvaluation:
-    """Send a student to the clients, and ask what they found. None of them can end the run by this.
+    """Send a saved student to the clients and, if ``report_metrics``, collect their metrics.
 
-    Args:
-        dispatcher: sends the requests.
-        student: folder of the student.
-        clients: names of all that take part.
-        label_id: fingerprint of the label list.
-        report_metrics: whether clients may be asked for figures of their own.
+    Client failures at this stage never abort the run.
     """
-    if not dispatcher.nodes:  # the run was stopped, and nobody was asked anything since
+    if not dispatcher.nodes:  # a resumed run may not have contacted any client yet
         try:
             discover_clients(dispatcher, clients, 1, label_id)
         except QuorumError as error:
-            dispatcher.folder.warn(f"no client measures the student: {error}")
-    known = [client for client in clients if client in dispatcher.nodes]
-    measured = _send_student(dispatcher, student, known)
-    requests = [Request(client, "evaluate.student", f"student/{client}") for client in measured]
-    told = collect_replies(
-        dispatcher,
-        requests if report_metrics else [],
-        parse_local_metrics,
-        "figures of the student",
+            message = f"No client is available to evaluate the student. {error}"
+            dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
+    connected = [client for client in clients if client in dispatcher.nodes]
+    received = _send_student(dispatcher, student, connected)
+    requests = [Request(client, "evaluate.student", f"student/{client}") for client in received]
+    reported = collect_replies(
+        dispatcher, requests if report_metrics else [], parse_local_metrics, "student metrics"
     )
     return ClientEvaluation(
-        told,
-        tuple(client for client in measured if client not in told),
-        tuple(client for client in clients if client not in measured),
+        reported,
+        tuple(client for client in received if client not in reported),
+        tuple(client for client in clients if client not in received),
     )
 
 
 def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]:
-    """Yield a saved student's weights in blocks, as the fields of requests.
-
-    Args:
-        student: its folder.
-        size: most bytes of a block.
-    """
+    """Yield request fields that carry a student's weights in chunks of at most ``size`` bytes."""
     weights = (student / WEIGHTS_FILE).read_bytes()
-    whole: dict[str, Scalar] = {
+    metadata: dict[str, Scalar] = {
         "size": len(weights),
         "sha256": hashlib.sha256(weights).hexdigest(),
         "structure": architecture_hash(student),
     }
     for start in range(0, len(weights), size):
-        block = base64.b64encode(weights[start : start + size]).decode("ascii")
-        yield {**whole, "start": start, "block": block}
+        chunk = base64.b64encode(weights[start : start + size]).decode("ascii")
+        yield {**metadata, "start": start, "block": chunk}
 
 
 def _send_student(
     dispatcher: RequestDispatcher, student: Path, clients: Sequence[str]
 ) -> list[str]:
-    """Send the student's weights in blocks; return the clients that have all of them."""
-    active, step = list(clients), min(MAX_CHUNK_BYTES, MAX_BYTES // max(len(clients), 1))
+    """Send the student's weights in chunks; return the clients that received all of them."""
+    active, step = list(clients), min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(len(clients), 1))
 
     def accept(request: Request, content: RecordDict) -> None:
-        stored = parse_metrics(content).get("bytes")
-        due = min(int(request.fields["start"]) + step, int(request.fields["size"]))
-        if stored != due:
-            raise rejected("bytes", stored, f"be {due}")
+        sent = min(int(request.fields["start"]) + step, int(request.fields["size"]))
+        check_field("bytes", parse_metrics(content).get("bytes"), sent)
 
     for fields in iter_student_chunks(student, step):
         start = fields["start"]

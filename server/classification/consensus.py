@@ -1,4 +1,4 @@
-"""The digest of a round: what the clients' teachers learn from before they are asked again."""
+"""Build and send the consensus: the soft labels that teachers train on between rounds."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from fedkd.protocol.release import RowRange
 from fedkd.scenario.rounds import RoundsConfig
 from fedkd.subclass.query import encode_membership
 
-from ..protocol import offer_digest
+from ..protocol import offer_consensus
 from ..requests import Request, RequestDispatcher
 from ..store import PublicSet
 
 
 @dataclass(frozen=True)
 class Consensus:
-    """Label probabilities for public rows, that go down to the clients.
+    """Aggregated soft labels that the server sends to the clients for co-distillation.
 
     Attributes:
-        row_range: the slice of the transfer set that it is about.
-        shared: what all teachers say together, (rows, labels).
-        personalized: what some clients learn from instead, by name.
+        row_range: Range of transfer set indices that the soft labels cover.
+        shared: Ensemble probabilities, shape (num_samples, num_classes).
+        personalized: Probabilities that replace ``shared`` for individual clients, by client name.
     """
 
     row_range: RowRange
@@ -41,55 +41,40 @@ def build_consensus(
     consensus: Float32Array,
     row_range: RowRange,
 ) -> Consensus:
-    """Return the digest of a round.
-
-    Args:
-        rounds: which kind.
-        predictions: the clients' answers as they came.
-        consensus: what the first method makes of them, (rows, labels).
-        row_range: the slice of the transfer set that they are about.
-    """
+    """Combine the shared ``consensus`` with personalized teacher mixtures, if configured."""
     if rounds.consensus == "shared":
         return Consensus(row_range, consensus)
     weights = knowledge_coefficients(read_predictions(predictions), rounds.uniformity_weight)
-    own = {
+    personalized = {
         client: mix_predictions(predictions, row)
         for client, row in zip(predictions.clients, weights, strict=True)
     }
-    return Consensus(row_range, consensus, own)
+    return Consensus(row_range, consensus, personalized)
 
 
 def send_consensus(
     dispatcher: RequestDispatcher, consensus: Consensus, public: PublicSet, clients: Sequence[str]
 ) -> list[str]:
-    """Have teachers learn from a digest; return the clients that are ready for the round.
+    """Ask clients to train on the consensus; return those that are ready for the next round.
 
-    Who refuses it is ready too, and answers as before. That stands in the ledger.
-
-    Args:
-        dispatcher: sends the requests.
-        consensus: what they learn.
-        public: the transfer set.
-        clients: those that take part.
+    A client that declines still participates with its unchanged teacher, and the ledger records it.
     """
     active, refusing = list(clients), set[str]()
     first, last = consensus.row_range
     for start, stop in replace(public, query_range=consensus.row_range).chunks:
         requests = []
         for client in (client for client in active if client not in refusing):
-            probs = consensus.personalized.get(client, consensus.shared)[
-                start - first : stop - first
-            ]
+            probs = consensus.personalized.get(client, consensus.shared)
             fields: dict[str, Scalar] = {
                 "transfer_id": public.id,
                 "first": first,
                 "last": last,
                 "start": start,
-                "probs": encode_membership(probs.astype(np.float16)),
+                "probs": encode_membership(probs[start - first : stop - first].astype(np.float16)),
             }
             requests.append(Request(client, "train.codistill", f"digest/{client}/{start}", fields))
-        title = f"learning from rows {start}–{stop}"
-        taken, declined = offer_digest(dispatcher, requests, parse_metrics, title)
+        title = f"co-distilling on samples {start}–{stop}"
+        accepted, declined = offer_consensus(dispatcher, requests, parse_metrics, title)
         refusing.update(declined)
-        active = sorted({*taken, *refusing})
+        active = sorted({*accepted, *refusing})
     return active

@@ -1,4 +1,4 @@
-"""The server's labeled rows on their way to the clients, whose teachers learn them first."""
+"""Send the server's labeled data to the clients for teacher pretraining."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 
 from fedkd.data.samples import TextDataset
+from fedkd.errors import Notice
 from fedkd.protocol.messages import Scalar
 from fedkd.report.formatting import join_words
 
@@ -16,29 +17,21 @@ from ..requests import Request, RequestDispatcher
 def send_labeled_data(
     dispatcher: RequestDispatcher, dataset: TextDataset, clients: Sequence[str], chunk_size: int
 ) -> None:
-    """Send labeled rows in blocks. Who takes none trains on rows of its own alone.
-
-    Args:
-        dispatcher: sends the requests.
-        dataset: what teachers learn first.
-        clients: whose teachers are not trained yet.
-        chunk_size: most rows of a block.
-    """
+    """Send ``dataset`` in chunks. Clients that fail or decline train only on their private data."""
     active = list(clients)
     for start in range(0, len(dataset), chunk_size):
-        part = slice(start, start + chunk_size)
+        chunk = slice(start, start + chunk_size)
         fields: dict[str, Scalar] = {
             "start": start,
             "num_samples": len(dataset),
-            "texts": json.dumps(dataset.text[part], ensure_ascii=False),
-            "labels": json.dumps(dataset.label[part].tolist()),
+            "texts": json.dumps(dataset.text[chunk], ensure_ascii=False),
+            "labels": json.dumps(dataset.label[chunk].tolist()),
         }
         requests = [
             Request(client, "query.labeled", f"labeled/{client}/{start}", fields)
             for client in active
         ]
-        active = dispatcher.send(requests, accept_metrics, f"sending labeled rows from {start}")
-    without = sorted(set(clients) - set(active))
-    if without:
-        names = join_words(without)
-        dispatcher.folder.warn(f"{names} learned no rows of the server's before private ones")
+        active = dispatcher.send(requests, accept_metrics, f"sending labeled samples from {start}")
+    if skipped := sorted(set(clients) - set(active)):
+        message = f"{join_words(skipped)} did not pretrain on the server's labeled data."
+        dispatcher.folder.warn(Notice(message, code="pretraining_skipped", clients=skipped))

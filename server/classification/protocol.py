@@ -1,4 +1,4 @@
-"""What clients with classifiers are asked: train, answer, tell the bias, measure."""
+"""The classification protocol: train teachers, then collect their predictions and metrics."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Self
 from flwr.app import RecordDict
 
 from fedkd.data.samples import TextDataset
-from fedkd.errors import rejected
+from fedkd.errors import Notice, ReleaseError
 from fedkd.metrics.calibration import PROB_FLOOR
 from fedkd.protocol.messages import Metrics, Scalar, parse_metrics, parse_release
 from fedkd.protocol.predictions import TeacherPredictions
@@ -20,7 +20,7 @@ from fedkd.run_directory import RunDirectory
 from ..protocol import (
     MAX_SAMPLES,
     accept_metrics,
-    collect_blocks,
+    collect_chunks,
     collect_replies,
     discover_clients,
     send_public_texts,
@@ -31,34 +31,34 @@ from .consensus import Consensus, send_consensus
 from .pretraining import send_labeled_data
 from .store import MAX_ITEM_BYTES, PredictionStore, VectorName
 
-_MOST = {
+_METRIC_LIMITS = {
     "num_samples": MAX_SAMPLES,
     "accuracy": 1,
     "macro_f1": 1,
     "nll": -log(PROB_FLOOR),
     "ece": 1,
 }
-_ROUNDING = 1e-9
+_TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True)
 class ProtocolSettings:
-    """What the clients are asked for, from the scenario.
+    """Settings for one round of the classification protocol.
 
     Attributes:
-        clients: names of those that take part.
-        quorum: how many must answer each question.
-        class_names: names of the labels, in order.
+        clients: Names of all clients.
+        quorum: Minimum number of clients that must complete each step.
+        class_names: Class names, in index order.
         transfer: The transfer set, restricted to the slice of this round.
         test: The public test set.
-        num_bias_inputs: random inputs behind a bias vector. None where nobody is asked for one.
-        density_ratios: whether to request density ratios.
-        send_texts: whether the server sends the public texts.
-        evaluate: whether teachers answer for the test set and measure themselves on their own.
+        num_bias_inputs: Number of random inputs per bias vector, or None to request no vectors.
+        send_texts: Whether the server sends the public texts to the clients.
+        density_ratios: Whether to request density ratios.
+        evaluate: Whether to request predictions on the test set and local test metrics.
         absent: Clients that were not sampled for this round.
-        known: Clients whose teachers were trained in an earlier round.
+        trained: Clients whose teachers were trained in an earlier round.
         consensus: The previous round's consensus, which teachers train on before they predict.
-        labeled: rows that teachers learn before their private ones. None: there are none.
+        labeled: Labeled server data to pretrain the teachers on, if any.
     """
 
     clients: tuple[str, ...]
@@ -71,13 +71,13 @@ class ProtocolSettings:
     density_ratios: bool = False
     evaluate: bool = True
     absent: frozenset[str] = frozenset()
-    known: frozenset[str] = frozenset()
+    trained: frozenset[str] = frozenset()
     consensus: Consensus | None = None
     labeled: TextDataset | None = None
 
     @property
     def vectors(self) -> tuple[VectorName, ...]:
-        """What each client is asked for once."""
+        """Names of the statistics to request from each client in addition to its predictions."""
         bias: tuple[VectorName, ...] = () if self.num_bias_inputs is None else ("bias",)
         return (*bias, "domain") if self.density_ratios else bias
 
@@ -92,10 +92,7 @@ class ProtocolSettings:
 
 @dataclass(frozen=True)
 class ClientReplies:
-    """What the clients answered on both public sets, and each teacher's own figures.
-
-    ``client_sizes`` holds the private rows of every client that stayed to the end.
-    """
+    """Predictions, local metrics and training set sizes of the clients that completed a round."""
 
     transfer: TeacherPredictions
     test: TeacherPredictions
@@ -112,11 +109,11 @@ class ClientReplies:
         vectors: Collection[VectorName],
         teacher_metrics: dict[str, Metrics],
     ) -> Self:
-        """Return what these clients delivered; ``vectors`` are those that they were asked for."""
-        of_rows = [name for name in vectors if name == "domain"]
+        """Load the stored predictions and the named ``vectors`` of the clients in ``sizes``."""
+        per_sample = [name for name in vectors if name == "domain"]
         return cls(
             transfer.load_predictions(sizes, vectors),
-            test.load_predictions(sizes, of_rows),
+            test.load_predictions(sizes, per_sample),
             teacher_metrics,
             sizes,
         )
@@ -124,7 +121,7 @@ class ClientReplies:
 
 @dataclass(frozen=True)
 class TrainedClients:
-    """The private rows of clients whose teachers are trained, and what will keep their answers."""
+    """Dataset sizes of the clients with a trained teacher, and stores for their predictions."""
 
     sizes: dict[str, int]
     transfer: PredictionStore
@@ -132,14 +129,14 @@ class TrainedClients:
 
 
 def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> ClientReplies:
-    """Ask all clients everything that needs no other client's answer.
+    """Train the teachers and collect their predictions, statistics and local metrics.
 
-    A client that fails on a block is missing on its rows alone and is asked again for the next.
-    Answers on the test set serve the references and need no quorum.
+    A client that fails on one chunk is still asked for the next. Test predictions are only used
+    for baselines and need no quorum.
 
     Raises:
-        QuorumError: too few clients train, answer for a block of the transfer set, or tell their
-            bias. What was accepted stays, and the same run asks only for what is missing.
+        QuorumError: If too few clients finish training or deliver a transfer chunk or a statistic.
+            Accepted replies are kept, so a resumed run only requests the missing ones.
     """
     trained = train_clients(dispatcher, settings)
     clients = list(trained.sizes)
@@ -148,16 +145,19 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
         clients = _collect_vector(dispatcher, trained, clients, name, settings.num_bias_inputs or 0)
         require_quorum(name, len(clients), settings.quorum)
     if settings.evaluate:
-        _collect(dispatcher, trained.test, clients, 0)  # last: a policy may allow no further rows
+        _collect(dispatcher, trained.test, clients, 0)  # last, as it may exhaust a query limit
     sizes = {client: trained.sizes[client] for client in clients}
     for client in sizes:
         missing = sum(stop - start for start, stop in trained.transfer.missing_chunks(client))
-        if unanswered := trained.transfer.count_abstentions(client) + missing:
+        if count := trained.transfer.count_abstentions(client) + missing:
             total = len(trained.transfer.public)
-            dispatcher.folder.warn(
-                f"{client} has no answer for {unanswered} of {total} public rows"
-            )
-    teachers = _evaluate(dispatcher, clients) if settings.evaluate else {}
+            text = f"{client} has no prediction for {count} of {total} transfer samples."
+            notice = Notice(text, code="missing_predictions", client=client, count=count)
+            dispatcher.folder.warn(notice)
+    teachers = {}
+    if settings.evaluate:
+        requests = [Request(client, "evaluate.teacher", f"evaluate/{client}") for client in clients]
+        teachers = collect_replies(dispatcher, requests, parse_local_metrics, "evaluating teachers")
     return ClientReplies.read(
         *(trained.transfer, trained.test),
         sizes=sizes,
@@ -167,15 +167,12 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
 
 
 def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> TrainedClients:
-    """Learn who is there, send the public texts where that is agreed, and have teachers trained.
-
-    Arguments and errors are those of :func:`run_protocol`.
-    """
+    """Discover the clients, send them any public data, and have a quorum train their teachers."""
     sizes = discover_clients(
         dispatcher, settings.clients, settings.quorum, fingerprint(settings.class_names)
     )
     present = [client for client in sizes if client not in settings.absent]
-    clients = [client for client in present if client not in settings.known]
+    clients = [client for client in present if client not in settings.trained]
     stores = settings.stores(dispatcher.folder)
     if settings.send_texts:
         for store in stores:
@@ -187,7 +184,7 @@ def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> 
     requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
     clients = dispatcher.send(requests, accept_metrics, "training teachers")
     if settings.consensus is not None:
-        clients = sorted([*clients, *(client for client in present if client in settings.known)])
+        clients = sorted([*clients, *(client for client in present if client in settings.trained)])
         clients = send_consensus(dispatcher, settings.consensus, settings.transfer, clients)
     require_quorum("train", len(clients), settings.quorum)
     return TrainedClients({client: sizes[client] for client in clients}, *stores)
@@ -196,10 +193,10 @@ def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> 
 def _collect(
     dispatcher: RequestDispatcher, store: PredictionStore, clients: Sequence[str], quorum: int
 ) -> None:
-    """Ask for the label probabilities that are missing; ``quorum`` clients must have each block."""
+    """Request the missing class probabilities, requiring ``quorum`` clients for each chunk."""
     name = store.public.name
-    queries = [Request(p, "query.predict", f"predict/{name}/{p}", {"set": name}) for p in clients]
-    collect_blocks(dispatcher, store, queries, f"answers for {name} rows", quorum=quorum)
+    queries = [Request(c, "query.predict", f"predict/{name}/{c}", {"set": name}) for c in clients]
+    collect_chunks(dispatcher, store, queries, f"predicting {name} samples", quorum=quorum)
 
 
 def _collect_vector(
@@ -207,20 +204,12 @@ def _collect_vector(
     trained: TrainedClients,
     clients: Sequence[str],
     name: VectorName,
-    inputs: int,
+    num_bias_inputs: int,
 ) -> list[str]:
-    """Ask for the vectors that are missing; return the clients whose vector is there.
-
-    Args:
-        dispatcher: sends the requests.
-        trained: keeps the vectors.
-        clients: who is asked.
-        name: what for.
-        inputs: random inputs behind a bias vector.
-    """
+    """Request missing bias vectors or density ratios; return the clients that delivered them."""
     store, test = trained.transfer, trained.test
-    rows = len(store.public.texts)
-    count = {"bias": inputs, "domain": rows + len(test.public)}[name]
+    num_transfer = len(store.public.texts)
+    count = {"bias": num_bias_inputs, "domain": num_transfer + len(test.public)}[name]
 
     def accept(request: Request, content: RecordDict) -> Callable[[], None]:
         release = parse_release(content, request.request_id)
@@ -229,9 +218,9 @@ def _collect_vector(
 
         def write() -> None:
             if name == "domain":
-                test.write_vector(request.client, name, values[rows:])
-            own = values[slice(*store.public.row_range)] if name == "domain" else values
-            store.write_vector(request.client, name, own)
+                test.write_vector(request.client, name, values[num_transfer:])
+            vector = values[slice(*store.public.row_range)] if name == "domain" else values
+            store.write_vector(request.client, name, vector)
 
         return write
 
@@ -250,25 +239,20 @@ def _collect_vector(
     return [client for client in clients if store.has_vector(client, name)]
 
 
-def _evaluate(dispatcher: RequestDispatcher, clients: Sequence[str]) -> dict[str, Metrics]:
-    """Return the measures of each teacher on its client's own test rows."""
-    requests = [Request(client, "evaluate.teacher", f"evaluate/{client}") for client in clients]
-    return collect_replies(dispatcher, requests, parse_local_metrics, "measuring teachers")
-
-
 def parse_local_metrics(content: RecordDict) -> Metrics:
-    """Return what a client tells of a classifier on its own test rows, which the report relies on.
-
-    Raises :class:`~fedkd.errors.ReleaseError` for other names, and for values that no measure has.
-    """
-    figures = parse_metrics(content)
-    if figures == {"num_samples": 0}:
-        return figures
-    personal = {f"personal_{name}": most for name, most in _MOST.items() if name != "num_samples"}
-    due = _MOST | personal if figures.keys() & personal.keys() else _MOST
-    if figures.keys() != due.keys():
-        raise rejected("metrics", sorted(figures)[:20], f"be {', '.join(due)}")
-    for name, value in figures.items():
-        if not 0 <= value <= due[name] + _ROUNDING:
-            raise rejected(name, value, f"lie in 0..{due[name]:g}")
-    return figures
+    """Parse a client's test metrics; raise ``ReleaseError`` for invalid names or values."""
+    metrics = parse_metrics(content)
+    if metrics == {"num_samples": 0}:
+        return metrics
+    personal = {
+        f"personal_{name}": limit for name, limit in _METRIC_LIMITS.items() if name != "num_samples"
+    }
+    limits = _METRIC_LIMITS | personal if metrics.keys() & personal.keys() else _METRIC_LIMITS
+    if metrics.keys() != limits.keys():
+        message = f"$key must contain exactly {', '.join(limits)}, got $value."
+        raise ReleaseError(message, key="metrics", value=sorted(metrics)[:20])
+    for name, value in metrics.items():
+        if not 0 <= value <= limits[name] + _TOLERANCE:
+            message = f"$key must be between 0 and {limits[name]:g}, got $value."
+            raise ReleaseError(message, key=name, value=value)
+    return metrics

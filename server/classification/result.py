@@ -1,4 +1,4 @@
-"""The figures of one seed: every method and reference, measured on the same test rows."""
+"""Evaluate all students and baselines of one seed on the same test set."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.robust import leave_one_out_influence
-from fedkd.methods.base import Method
+from fedkd.errors import Notice
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import compute_scores, distillation_gap, per_class_scores, score_by_client
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
@@ -31,7 +31,7 @@ from ..task import RunContext
 from .client_evaluation import ClientEvaluation
 from .round import RoundOutcome
 
-MAX_PAIRS = 32  # of clients up to which every teacher is measured on every client's rows
+MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
 
 
 def evaluate_classifiers(
@@ -43,49 +43,56 @@ def evaluate_classifiers(
 ) -> SeedResult:
     """Score students, teachers and the server's models on the test set; save their predictions."""
     outcome = history[-1]
-    folder, answers = outcome.folder, outcome.replies
+    folder, replies = outcome.folder, outcome.replies
     students = {**outcome.students, **sharpness_controls(outcome)}
-    teachers = teacher_prediction_loaders(answers.test)
-    references: dict[str, FloatArray] = {**ensemble_predictions(answers.test, teachers)}
-    references |= server_predictions
-    ensemble, mean = outcome.ensembles.get(outcome.methods[0].key), references.get("teachers-mean")
+    teachers = teacher_prediction_loaders(replies.test)
+    baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
+    baselines |= server_predictions
+    ensemble, mean = outcome.ensembles.get(outcome.methods[0].key), baselines.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
-        references["ensemble"] = ensemble
+        baselines["ensemble"] = ensemble
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
-        truth, owner = arrays["test"], arrays["client"]
+        y_true, owner = arrays["test"], arrays["client"]
     names = list(context.clients)
-    predictions = TestPredictions(students, teachers, references)
-    measured = {
+    predictions = LazyPredictions(students, teachers, baselines)
+    metrics = {
         key: score_by_client(
             probs.astype(np.float64),
-            truth,
+            y_true,
             owner,
-            _measured_clients(key, names),
+            _scored_clients(key, names),
             cost=space.cost,
             coordinates=space.coordinates,
         )
         for key, probs in predictions.items()
     }
     for key, probs in outcome.ensembles.items():
-        measured[key] |= distillation_gap(probs, students[key], truth)
-    sampling = make_bootstrap(truth, space.cost, space.coordinates)
-    for key, errors in compute_bootstrap_errors(predictions, list(students), sampling).items():
-        measured[key] |= errors
-    write_labels(folder, space)
-    kept = predictions if len(names) <= MAX_PAIRS else {**students, **references}
-    write_predictions(folder, kept, truth, owner)
+        metrics[key] |= distillation_gap(probs, students[key], y_true)
+    bootstrap = make_bootstrap(y_true, space.cost, space.coordinates)
+    for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
+        metrics[key] |= errors
+    labels = {
+        "names": list(space.names),
+        "geometry": space.geometry,
+        "cost": space.cost.tolist(),
+        "coordinates": None if space.coordinates is None else space.coordinates.tolist(),
+    }
+    write_json(folder.root / "labels.json", labels)
+    plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
+    saved = {f"probs/{key}": probs.astype(np.float16) for key, probs in plotted.items()}
+    write_arrays(folder.predictions_file, {"y_true": y_true, "client": owner, **saved})
     return SeedResult(
         folder=folder,
         seed=context.seed,
-        methods={key: measured[key] for key in students},
-        baselines={key: measured[key] for key in (*teachers, *references)},
+        methods={key: metrics[key] for key in students},
+        baselines={key: metrics[key] for key in (*teachers, *baselines)},
         per_class={
-            key: per_class_scores(truth, probs.argmax(axis=1), context.manifest.class_names)
+            key: per_class_scores(y_true, probs.argmax(axis=1), context.manifest.class_names)
             for key, probs in predictions.items()
         },
         clients=_client_metrics(history, client_evaluation),
         hashes={
-            "teacher_predictions": answers.transfer.content_hash(),
+            "teacher_predictions": replies.transfer.content_hash(),
             "student": {key: student_hash(folder, key) for key in outcome.students},
         },
         warnings=space.warnings,
@@ -107,92 +114,86 @@ def _client_metrics(
 ) -> dict[str, dict[str, Any]]:
     """Return each client's dataset size, latest self-reported metrics and agreement scores."""
     clients: dict[str, dict[str, Any]] = defaultdict(dict, client_agreement_metrics(history[-1]))
-    intake = history[-1].replies.transfer
-    for client, rows in zip(intake.clients, intake.client_sizes, strict=True):
-        clients[client]["num_samples"] = int(rows)
+    predictions = history[-1].replies.transfer
+    for client, size in zip(predictions.clients, predictions.client_sizes, strict=True):
+        clients[client]["num_samples"] = int(size)
     for outcome in history:
-        for client, figures in outcome.replies.teacher_metrics.items():
-            clients[client]["local_test"] = figures
-            if len(history) > 1 and "personal_accuracy" not in figures:
-                clients[client].setdefault("local_only", figures)
-    for client, figures in client_evaluation.reported.items() if client_evaluation else ():
-        clients[client]["student"] = figures
+        for client, metrics in outcome.replies.teacher_metrics.items():
+            clients[client]["local_test"] = metrics
+            if len(history) > 1 and "personal_accuracy" not in metrics:
+                clients[client].setdefault("local_only", metrics)
+    for client, metrics in client_evaluation.reported.items() if client_evaluation else ():
+        clients[client]["student"] = metrics
     return clients
 
 
 def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> list[dict[str, Any]]:
-    """Return the figures of each of several rounds, for the result; nothing of a single one.
+    """Return per-round metrics, or an empty list for a single-round run.
 
-    ``students`` holds accuracy, macro F1 and NLL on the test set by method, ``clients`` what each
-    teacher, and each client's personal model, reached on test rows of its own;
-    ``epsilon`` what the client that spent most had spent by then, None without any.
+    Each entry has the students' test metrics, the clients' local metrics, and the largest
+    cumulative epsilon of any client (None without differential privacy).
     """
     if len(history) == 1:
         return []
-    spent = _spent_by_round(folder, len(history))
-    truth, figures = read_arrays(folder.test_labels)["test"].astype(np.int64), []
-    for number, outcome in enumerate(history):
+    spent = _epsilon_by_round(folder, len(history))
+    y_true, metrics = read_arrays(folder.test_labels)["test"].astype(np.int64), []
+    for index, outcome in enumerate(history):
         cost = 1.0 - np.eye(outcome.replies.transfer.num_classes)
         scores = {
-            key: compute_scores(probs, truth, cost, None) for key, probs in outcome.students.items()
+            key: compute_scores(probs, y_true, cost, None)
+            for key, probs in outcome.students.items()
         }
-        figures.append(
+        metrics.append(
             {
                 "students": {
                     key: {"accuracy": s.accuracy, "macro_f1": s.macro_f1, "nll": s.nll}
                     for key, s in scores.items()
                 },
                 "clients": outcome.replies.teacher_metrics,
-                "epsilon": spent[number],
+                "epsilon": spent[index],
             }
         )
-    return figures
+    return metrics
 
 
-def _spent_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:
-    """Return the largest epsilon of a client by the end of each round."""
+def _epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:
+    """Return the largest cumulative epsilon of any client at the end of each round."""
     spent: list[float | None] = [None] * num_rounds
     for entry in folder.records("ledger"):
-        for number in range(parse_round_index(entry["request"]), num_rounds):
+        for index in range(parse_round_index(entry["request"]), num_rounds):
             if entry["epsilon_rdp"] is not None:
-                spent[number] = max(spent[number] or 0.0, entry["epsilon_rdp"])
+                spent[index] = max(spent[index] or 0.0, entry["epsilon_rdp"])
     return spent
 
 
 def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
-    """Return how each client's answers go with those of the others; nothing for a secure aggregation.
+    """Score each client's agreement with the others; empty under secure aggregation.
 
-    ``agreement``, ``distance`` and ``outlier`` are those of
-    :class:`~fedkd.aggregation.robust.AgreementScores`; ``influence`` is how far the main method's
-    mixture of teachers moves without this one.
+    See :class:`~fedkd.aggregation.robust.AgreementScores`. ``influence`` is the leave-one-out
+    change of the main method's teacher ensemble.
     """
-    clients, conformity = outcome.replies.transfer.clients, outcome.agreement_scores
+    clients, scores = outcome.replies.transfer.clients, outcome.agreement_scores
     if len(clients) < 2:
         return {}
     view = outcome.method_predictions[outcome.methods[0].key]
     influences = leave_one_out_influence(view, outcome.methods[0].weights)
-    by_teacher = dict(zip(view.clients, influences, strict=True))
-    influence = [by_teacher[client] for client in clients]
-    columns = conformity.agreement, conformity.distance, influence, conformity.outliers
+    by_teacher, outliers = dict(zip(view.clients, influences, strict=True)), scores.outliers
     return {
         client: {
-            "agreement": float(agreement),
-            "distance": float(distance),
-            "influence": float(influence),
-            "outlier": bool(outsider),
+            "agreement": float(scores.agreement[index]),
+            "distance": float(scores.distance[index]),
+            "influence": float(by_teacher[client]),
+            "outlier": bool(outliers[index]),
         }
-        for client, agreement, distance, influence, outsider in zip(clients, *columns, strict=True)
+        for index, client in enumerate(clients)
     }
 
 
-class TestPredictions(Mapping[str, FloatArray]):
-    """What students and references say of the test set, (rows, labels) by name.
+class LazyPredictions(Mapping[str, FloatArray]):
+    """Test probabilities by model name, each of shape (num_samples, num_classes).
 
-    The answers of single teachers are read whenever they are asked for: those of thousands would
-    not fit into memory.
+    Teacher predictions are loaded on access, since thousands of them would not fit in memory.
     """
-
-    __test__ = False  # it is no test
 
     def __init__(
         self,
@@ -200,15 +201,13 @@ class TestPredictions(Mapping[str, FloatArray]):
         teachers: Mapping[str, Callable[[], FloatArray]],
         baselines: Mapping[str, FloatArray],
     ) -> None:
-        self._known, self._teachers = {**students, **baselines}, teachers
+        self._in_memory, self._teachers = {**students, **baselines}, teachers
         self._names = (*students, *teachers, *baselines)
 
     def __getitem__(self, name: str) -> FloatArray:
-        """Return the predictions of this name."""
-        return self._teachers[name]() if name in self._teachers else self._known[name]
+        return self._teachers[name]() if name in self._teachers else self._in_memory[name]
 
     def __iter__(self) -> Iterator[str]:
-        """Yield the names: students, teachers, other references."""
         return iter(self._names)
 
     def __len__(self) -> int:
@@ -216,23 +215,20 @@ class TestPredictions(Mapping[str, FloatArray]):
 
 
 def teacher_prediction_loaders(test: TeacherPredictions) -> dict[str, Callable[[], Float32Array]]:
-    """Return what reads the answers of each teacher for the test set, by the reference's name.
-
-    Teachers that did not answer for all of it are left out, and so is a secure aggregation.
-    """
+    """Return a lazy loader for each individual teacher that predicted the whole test set."""
     return {
-        f"teacher/{client}": partial(read_teacher, test, number, slice(0, test.num_samples))
-        for number, client in enumerate(test.clients)
-        if client != AGGREGATE_NAME and (test.mask is None or test.mask[number].all())
+        f"teacher/{client}": partial(read_teacher, test, index, slice(0, test.num_samples))
+        for index, client in enumerate(test.clients)
+        if client != AGGREGATE_NAME and (test.mask is None or test.mask[index].all())
     }
 
 
 def ensemble_predictions(
     test: TeacherPredictions, teachers: Collection[str]
 ) -> dict[str, Float32Array]:
-    """Return the mean and the geometric mean of the teachers that answered for all of the test set.
+    """Return the arithmetic and geometric means of the teachers with complete test predictions.
 
-    Of a secure aggregation only the mean is known.
+    Under secure aggregation, only the arithmetic mean is available.
     """
     if test.clients == (AGGREGATE_NAME,):
         return {"teachers-mean": mixture(test, "uniform")}
@@ -248,71 +244,32 @@ def ensemble_predictions(
 
 
 def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
-    """Return CE^γ for each KNOT student: cross-entropy's answers, as sharp as KNOT's.
+    """Return an entropy-matched cross-entropy control (CE^γ) for each KNOT student.
 
-    γ makes the mean entropy on the test inputs (no label is looked at) equal to that of the KNOT
-    student, so what is left between the two is not sharpness. The cross-entropy student of the same
-    targets is taken where there is one, then that with the same weights, else the first.
+    The exponent γ matches the KNOT student's mean entropy on the test inputs, without using labels,
+    so confidence cannot explain any remaining difference. The cross-entropy student with the same
+    aggregation is preferred, then one with the same weighting.
     """
     methods, students = outcome.methods, outcome.students
-    plain = [m for m in methods if m.name == "cross-entropy"]
+    ce_methods = [m for m in methods if m.name == "cross-entropy"]
     controls = {}
     for method in methods:
-        if method.name == "knot" and plain:
-            key = _max_alike(method, plain).key
+        if method.name == "knot" and ce_methods:
+            key = min(
+                ce_methods,
+                key=lambda m: (m.aggregation != method.aggregation, m.weights != method.weights),
+            ).key
             matched = match_entropy(students[key], mean_entropy(students[method.key]))
             if not matched.converged:
-                outcome.folder.warn(f"{method.key}: no power makes {key} as sharp as this student")
+                message = f"The entropy of {key} could not be matched to that of {method.key}."
+                outcome.folder.warn(Notice(message, code="entropy_match_failed"))
             controls[f"{CONTROL_PREFIX}{method.key}"] = matched.probs
     return controls
 
 
-def _max_alike(method: Method, others: Sequence[Method]) -> Method:
-    return min(
-        others, key=lambda m: (m.aggregation != method.aggregation, m.weights != method.weights)
-    )
-
-
-def _measured_clients(key: str, clients: list[str]) -> list[str]:
-    """Return the clients on whose rows a prediction is measured, "" in place of the others.
-
-    Among many clients a teacher is measured on its own alone: all pairs would be their square.
-    """
+def _scored_clients(key: str, clients: list[str]) -> list[str]:
+    """Return the clients to score a model on, with "" for those skipped to avoid quadratic cost."""
     kind, _, teacher = key.partition("/")
-    if kind != "teacher" or len(clients) <= MAX_PAIRS:
+    if kind != "teacher" or len(clients) <= MAX_PAIRWISE_CLIENTS:
         return clients
     return [client if client == teacher else "" for client in clients]
-
-
-def write_predictions(
-    folder: RunDirectory,
-    predictions: Mapping[str, FloatArray],
-    y_true: Int64Array,
-    owner: Int64Array,
-) -> None:
-    """Store every prediction on the test set, for the report's plots.
-
-    Args:
-        folder: the run folder.
-        predictions: probabilities (rows, labels) by the name of a student or reference.
-        y_true: true labels, (rows,).
-        owner: number of the client that each row belongs to, (rows,).
-    """
-    arrays: dict[str, AnyArray] = {"y_true": y_true, "client": owner}
-    for key, probs in predictions.items():
-        arrays[f"probs/{key}"] = probs.astype(np.float16)
-    write_arrays(folder.predictions_file, arrays)
-
-
-def write_labels(folder: RunDirectory, space: LabelSpace) -> None:
-    """Store the label geometry."""
-    coordinates = None if space.coordinates is None else space.coordinates.tolist()
-    write_json(
-        folder.root / "labels.json",
-        {
-            "names": list(space.names),
-            "geometry": space.geometry,
-            "cost": space.cost.tolist(),
-            "coordinates": coordinates,
-        },
-    )

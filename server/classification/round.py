@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
+from fedkd._utils.files import read_arrays
 from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.methods.base import Method
@@ -21,17 +22,16 @@ from .protocol import ClientReplies
 
 @dataclass(frozen=True)
 class RoundOutcome:
-    """What a round came to.
+    """Results of one classification round.
 
     Attributes:
-        folder: where its files are.
+        folder: Directory of the round.
         methods: The distillation methods, the main one first.
-        replies: what the clients answered.
-        method_predictions: the answers for the transfer set as each method reads them, by method key.
-        agreement_scores: how the teachers' answers go with each other.
-        students: each student's probabilities on the test set (rows, labels), by method key.
-        ensembles: those of the teachers as each method's targets combine them; a method is absent
-            where that is unknown.
+        replies: The clients' predictions and metrics.
+        method_predictions: Transfer predictions with each method's aggregation settings applied.
+        agreement_scores: Agreement of each teacher with the others.
+        students: Test probabilities by method key, shape (num_samples, num_classes).
+        ensembles: Test probabilities of each method's teacher ensemble, if available.
     """
 
     folder: RunDirectory
@@ -45,33 +45,29 @@ class RoundOutcome:
 
 def method_views(
     clients: TeacherPredictions,
-    everyone: TeacherPredictions,
+    all_teachers: TeacherPredictions,
     methods: Sequence[Method],
     settings: AggregationConfig,
     *,
     agreement_scores: AgreementScores,
 ) -> dict[str, TeacherPredictions]:
-    """Return the intake as each method reads it, by method key.
+    """Apply each method's aggregation settings to the predictions; return views by method key.
 
-    Args:
-        clients: their answers, for methods with follow-up questions, which they alone are asked.
-        everyone: those with the server's own teacher, or the same again.
-        methods: the students that are to be taught.
-        settings: the scenario's ``[aggregation]``.
-        agreement_scores: of the clients' answers.
+    ``all_teachers`` also includes the server teacher, if any. Methods with follow-up queries use
+    ``clients`` instead, because only clients receive those queries.
     """
-    same = everyone is clients
-    wanted = {
+    same = all_teachers is clients
+    variants = {
         m.key: (same or bool(m.planned_follow_ups), settings.for_method(m.aggregation))
         for m in methods
     }
     views = {
-        (alone, combination): apply_aggregation_config(clients, combination, agreement_scores)
-        if alone
-        else apply_aggregation_config(everyone, combination)
-        for alone, combination in dict.fromkeys(wanted.values())
+        (clients_only, config): apply_aggregation_config(clients, config, agreement_scores)
+        if clients_only
+        else apply_aggregation_config(all_teachers, config)
+        for clients_only, config in dict.fromkeys(variants.values())
     }
-    return {key: views[combination] for key, combination in wanted.items()}
+    return {key: views[variant] for key, variant in variants.items()}
 
 
 def method_ensembles(
@@ -80,11 +76,11 @@ def method_ensembles(
     views: Mapping[str, TeacherPredictions],
     spaces: Mapping[str, LabelSpace],
 ) -> dict[str, Float32Array]:
-    """Return what the teachers say of the test set as each method combines them, by method key."""
+    """Aggregate the teachers' test predictions as each method does, by method key."""
     ensembles = {}
     for method in methods:
-        intake = apply_same_aggregation(test, views[method.key])
-        probs = None if intake is None else method.ensemble(intake, spaces[method.key])
+        view = apply_same_aggregation(test, views[method.key])
+        probs = None if view is None else method.ensemble(view, spaces[method.key])
         if probs is not None:
             ensembles[method.key] = probs
     return ensembles
@@ -93,15 +89,8 @@ def method_ensembles(
 def with_true_subclasses(
     predictions: TeacherPredictions, folder: RunDirectory, rows: slice
 ) -> TeacherPredictions:
-    """Return the intake with the transfer rows' true subclasses where a simulation has them.
-
-    They serve reference splitters alone; a deployed server's folder holds none.
-    """
-    if not folder.test_labels.is_file():
+    """Attach the true subclasses for oracle splitters. Only simulations have these labels."""
+    arrays = read_arrays(folder.test_labels) if folder.test_labels.is_file() else {}
+    if "fine" not in arrays:
         return predictions
-    with np.load(folder.test_labels, allow_pickle=False) as arrays:
-        return (
-            replace(predictions, fine_labels=arrays["fine"][rows])
-            if "fine" in arrays
-            else predictions
-        )
+    return replace(predictions, fine_labels=arrays["fine"][rows].astype(np.int64))

@@ -17,7 +17,6 @@ from fedkd.models import parse_model
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
 from fedkd.scenario.rounds import EarlyStoppingConfig
 
 from ..task import ClientSample, RunContext
@@ -39,12 +38,12 @@ class ClassificationServer:
 
     def __init__(self, context: RunContext) -> None:
         scenario, folder = context.scenario, context.folder
-        methods, targets = parse_methods(scenario.method), scenario.aggregation
-        self.summed = plan_secure_aggregation(
-            methods, targets, scenario.privacy, scenario.clients.count
+        methods, aggregation = parse_methods(scenario.method), scenario.aggregation
+        self.secagg = plan_secure_aggregation(
+            methods, aggregation, scenario.privacy, scenario.clients.count
         )
-        if self.summed is not None:
-            methods = adapt_to_secure_aggregation(methods, targets, self.summed)
+        if self.secagg is not None:
+            methods = adapt_to_secure_aggregation(methods, aggregation, self.secagg)
         self.context, self.methods = context, methods
         self.settings = protocol_settings(context, methods)
         spaces = build_label_spaces(
@@ -52,19 +51,23 @@ class ClassificationServer:
         )
         geometry = scenario.labels.geometry
         self.space = spaces[geometry]
-        self.space_of = {m.key: spaces[m.label_geometry or geometry] for m in methods}
+        self.method_spaces = {m.key: spaces[m.label_geometry or geometry] for m in methods}
         student = parse_model(scenario.student, "student")
         texts = context.transfer.texts, context.test.texts
         trainer = StudentTrainer(folder, student, self.settings.class_names, context.seed, *texts)
-        self.own = _open_own_teacher(scenario, trainer)
-        self.trainer = self.own.configure_trainer(trainer) if self.own else trainer
+        self.trainer = trainer
+        self.teacher: ServerTeacher | None = None
+        if scenario.server is not None:
+            with folder.stage("server model"):
+                self.teacher = ServerTeacher(scenario.server, scenario.release, trainer)
+            self.trainer = self.teacher.configure_trainer(trainer)
 
-    def run_round(self, draw: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
-        """Collect and aggregate predictions, then distill, starting from the last students."""
-        folder, last = draw.folder, history[-1] if history else None
-        settings = self._round_settings(draw, history)
+    def run_round(self, sample: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
+        """Collect predictions and distill the students, warm-starting from the previous round."""
+        folder, last = sample.folder, history[-1] if history else None
+        settings = self._round_settings(sample, history)
         with folder.stage("clients"):
-            answers, views, conformity = self._ask(settings, folder, last)
+            replies, views, agreement = self._collect(settings, folder, last)
         trainer = replace(self.trainer, folder=folder, previous_round=last.folder if last else None)
         if settings.transfer.query_range is not None:
             rows = slice(*settings.transfer.query_range)
@@ -72,101 +75,91 @@ class ClassificationServer:
                 trainer, transfer=trainer.transfer[rows], vocab_texts=trainer.transfer
             )
         students = trainer.distill_all(
-            [DistillationTask(m, views[m.key], self.space_of[m.key]) for m in self.methods]
+            [DistillationTask(m, views[m.key], self.method_spaces[m.key]) for m in self.methods]
         )
-        test_answers = self.own.add_predictions(answers.test, "test") if self.own else answers.test
-        ensembles = method_ensembles(self.methods, test_answers, views, self.space_of)
-        return RoundOutcome(folder, self.methods, answers, views, conformity, students, ensembles)
+        test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
+        ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
+        return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
 
     def score(self, outcome: RoundOutcome) -> float:
         """Return the teachers' agreement, or the main student's score on the server's data."""
         if (self.context.rounds.early_stopping or EarlyStoppingConfig()).metric == "agreement":
             return mean_agreement(outcome.replies.transfer)
-        assert self.own is not None, "checked with the scenario"
-        return self.own.score_student(outcome.folder.student(self.methods[0].key))
+        assert self.teacher is not None, "ensured by scenario validation"
+        return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
         context, scenario = self.context, self.context.scenario
-        at_clients = None
+        evaluation = None
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
-            tells = scenario.privacy is None or not scenario.privacy.secure_aggregation
+            report_metrics = scenario.privacy is None or not scenario.privacy.secure_aggregation
             with context.folder.stage("client evaluation"):
-                at_clients = evaluate_on_clients(
+                evaluation = evaluate_on_clients(
                     context.dispatcher,
                     student,
                     context.clients,
                     context.label_id,
-                    report_metrics=tells,
+                    report_metrics=report_metrics,
                 )
-        references = self.own.baselines if self.own else {}
-        return evaluate_classifiers(context, history, self.space, references, at_clients)
+        baselines = self.teacher.baselines if self.teacher else {}
+        return evaluate_classifiers(context, history, self.space, baselines, evaluation)
 
     def _round_settings(
-        self, draw: ClientSample, history: Sequence[RoundOutcome]
+        self, sample: ClientSample, history: Sequence[RoundOutcome]
     ) -> ProtocolSettings:
         rounds, size = self.context.rounds, len(self.trainer.transfer)
-        digest = None
+        consensus = None
         if history:
             last, method = history[-1], self.methods[0]
-            consensus = method.ensemble(
-                last.method_predictions[method.key], self.space_of[method.key]
+            probs = method.ensemble(
+                last.method_predictions[method.key], self.method_spaces[method.key]
             )
-            assert consensus is not None, "checked with the scenario"
-            last_rows = rounds.get_row_range(draw.round_index - 1, size)
-            digest = build_consensus(rounds, last.replies.transfer, consensus, last_rows)
-        rows = rounds.get_row_range(draw.round_index, size) if rounds.samples_per_round else None
+            assert probs is not None, "ensured by scenario validation"
+            last_range = rounds.get_row_range(sample.round_index - 1, size)
+            consensus = build_consensus(rounds, last.replies.transfer, probs, last_range)
+        rows = rounds.get_row_range(sample.round_index, size) if rounds.samples_per_round else None
         return replace(
             self.settings,
-            quorum=draw.quorum,
+            quorum=sample.quorum,
             transfer=replace(self.settings.transfer, query_range=rows),
-            absent=frozenset(self.context.clients) - draw.clients,
-            known=frozenset(
-                client for outcome in history for client in outcome.replies.client_sizes
-            ),
-            consensus=digest,
+            absent=frozenset(self.context.clients) - sample.clients,
+            trained=frozenset(name for outcome in history for name in outcome.replies.client_sizes),
+            consensus=consensus,
         )
 
-    def _ask(
+    def _collect(
         self, settings: ProtocolSettings, folder: RunDirectory, last: RoundOutcome | None
     ) -> tuple[ClientReplies, dict[str, TeacherPredictions], AgreementScores]:
-        """Return what the clients answer, as it came and as each method reads it."""
-        methods, own, dispatcher = self.methods, self.own, self.context.dispatcher
+        """Collect or restore the replies; also return per-method views and agreement scores."""
+        methods, teacher, dispatcher = self.methods, self.teacher, self.context.dispatcher
         checkpoint = read_checkpoint(folder, settings)
         if checkpoint is not None:
-            answers = checkpoint
-        elif self.summed is None:
+            replies = checkpoint
+        elif self.secagg is None:
             clear_stale_predictions(folder)
-            answers = run_protocol(dispatcher, settings)
+            replies = run_protocol(dispatcher, settings)
             if last is not None and self.context.rounds.reuse_stale_predictions:
-                answers = add_stale_predictions(
-                    answers, last.replies, folder=folder, settings=settings
+                replies = add_stale_predictions(
+                    replies, last.replies, folder=folder, settings=settings
                 )
         else:
-            answers = run_secure_protocol(dispatcher, settings, self.summed)
+            replies = run_secure_protocol(dispatcher, settings, self.secagg)
         store, _ = settings.stores(folder)
-        intake = with_true_subclasses(answers.transfer, folder, slice(*store.public.row_range))
-        conformity = compute_agreement_scores(intake, mean_predictions(intake))
-        everyone = own.add_predictions(intake, "transfer") if own else intake
-        targets = self.context.scenario.aggregation
-        views = method_views(intake, everyone, methods, targets, agreement_scores=conformity)
+        predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
+        agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
+        all_teachers = teacher.add_predictions(predictions, "transfer") if teacher else predictions
+        aggregation = self.context.scenario.aggregation
+        views = method_views(
+            predictions, all_teachers, methods, aggregation, agreement_scores=agreement
+        )
         if checkpoint is None:
-            spaces = self.space_of
-            questions = [
-                q for m in methods for q in m.follow_up_queries(views[m.key], spaces[m.key])
-            ]
-            request_follow_ups(dispatcher, store, questions, intake.clients, settings.quorum)
-            write_checkpoint(folder, answers)
-        return answers, views, conformity
-
-
-def _open_own_teacher(scenario: Scenario, trainer: StudentTrainer) -> ServerTeacher | None:
-    """Return the global model, trained unless it is there; None without ``[server]``."""
-    if scenario.server is None:
-        return None
-    with trainer.folder.stage("server model"):
-        return ServerTeacher.load_or_train(scenario.server, scenario.release, trainer)
+            spaces = self.method_spaces
+            queries = [q for m in methods for q in m.follow_up_queries(views[m.key], spaces[m.key])]
+            request_follow_ups(dispatcher, store, queries, predictions.clients, settings.quorum)
+            write_checkpoint(folder, replies)
+        return replies, views, agreement
 
 
 def protocol_settings(context: RunContext, methods: Sequence[Method]) -> ProtocolSettings:

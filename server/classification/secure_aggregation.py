@@ -1,7 +1,8 @@
-"""The server's side of a secure aggregation (Bonawitz et al., CCS 2017): it learns no single answer.
+"""Server side of secure aggregation (Bonawitz et al., CCS 2017).
 
-The clients offer public keys, seal shares of their masks for each other, send masked answers, and
-open the shares that take the masks off the sum; see :mod:`fedkd.privacy.secure_aggregation.masking`.
+Clients advertise public keys, exchange encrypted secret shares of their masks, upload masked
+predictions, and finally reveal the shares that unmask the sum, but no individual prediction.
+See :mod:`fedkd.privacy.secure_aggregation.masking`.
 """
 
 from __future__ import annotations
@@ -21,20 +22,20 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.files import append_jsonl, read_json, write_array, write_json
-from fedkd.errors import QuorumError, ReleaseError, expected, rejected
+from fedkd.errors import Notice, QuorumError, ReleaseError
 from fedkd.methods.secure_aggregation import SecureAggregationPlan
 from fedkd.privacy.secure_aggregation import masking
 from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.privacy.secure_aggregation.shamir import reconstruct_secret
 from fedkd.protocol.messages import Scalar, parse_description
 from fedkd.protocol.predictions import PROB_FLOOR
-from fedkd.protocol.release import Release, RowRange, check_release
+from fedkd.protocol.release import Release, RowRange, check_field
 from fedkd.run_directory import RunDirectory
 
 from ..requests import Request, RequestDispatcher, require_quorum
-from ..store import FRAMING_BYTES, ReleaseStore
+from ..store import FRAMING_BYTES
 from .protocol import ClientReplies, ProtocolSettings, train_clients
-from .store import PredictionStore
+from .store import ClassificationStore, PredictionStore
 
 SHARE_BYTES = 1024
 _KEY = re.compile(r"[0-9a-f]{64}")
@@ -46,24 +47,20 @@ ReplyValidator = Callable[[str, Reply], None]
 def run_secure_protocol(
     dispatcher: RequestDispatcher, settings: ProtocolSettings, plan: SecureAggregationPlan
 ) -> ClientReplies:
-    """Ask all clients for what they answer together; the intake holds one client, ``sum``.
+    """Train the teachers and securely aggregate their predictions into a pseudo-client ``sum``.
 
-    Args:
-        dispatcher: sends the requests.
-        settings: what to ask for.
-        plan: what the clients do to their own answers.
     Raises:
-        QuorumError: too few clients are left to open the sum over the transfer set.
+        QuorumError: If too few clients remain to unmask the aggregate on the transfer set.
     """
     trained = train_clients(dispatcher, settings)
     clients, quorum = eligible_members(dispatcher.folder, trained.sizes), settings.quorum
     members = SecureAggregationServer(dispatcher, trained.transfer, plan, clients, quorum).run()
     sizes = {AGGREGATE_NAME: sum(members.values())}
     with suppress(QuorumError):
-        # It serves a reference alone, and policies may keep the test set to themselves. No client
-        # opens a second sum of others than the first.
-        alike = replace(plan, weights="uniform")
-        SecureAggregationServer(dispatcher, trained.test, alike, members, quorum).run()
+        # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
+        # Clients only unmask it if it has the same members as the transfer aggregate.
+        uniform = replace(plan, weights="uniform")
+        SecureAggregationServer(dispatcher, trained.test, uniform, members, quorum).run()
     return ClientReplies(
         transfer=trained.transfer.load_predictions(sizes),
         test=trained.test.load_predictions(sizes),
@@ -73,51 +70,45 @@ def run_secure_protocol(
 
 
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
-    """Return the clients that can be in a sum, with their rows.
+    """Return the dataset sizes of the clients that may join the aggregate.
 
-    On real machines no client opens one of others than in the first seed of a configuration.
+    In a deployment, all seeds of a configuration must aggregate the same clients. Otherwise, the
+    difference between two aggregates would reveal individual predictions.
 
     Raises:
-        QuorumError: one of these is missing.
+        QuorumError: If a member of the first seed's aggregate is missing.
     """
     files = folder.root.parent.glob("*/secure/*/opened.json")
     first = next(files, None) if folder.deployment.is_file() else None
     members = list(sizes) if first is None else read_json(first)["clients"]
-    missing = sorted(set(members) - set(sizes))
-    if missing:
-        relation = "be there again: without them the sums would differ by their answers"
-        remedy = "starting them, or another configuration"
-        raise QuorumError(expected("clients of the first seed's sum", missing, relation, remedy))
+    if missing := sorted(set(members) - set(sizes)):
+        raise QuorumError(
+            "Secure aggregation needs the same clients for every seed, but $value are missing.",
+            code="secagg_members_missing",
+            value=missing,
+            hint="Start them or use a new configuration.",
+        )
     return {client: sizes[client] for client in members}
 
 
 @dataclass(frozen=True)
-class MaskedStore(ReleaseStore):
-    """Masked answers, a file ``<client>/<first row>.npy`` each, kept until the sum is open."""
-
-    num_classes: int
+class MaskedStore(ClassificationStore):
+    """Temporary storage for masked predictions, with one ``<client>/<start>.npy`` per chunk."""
 
     def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the most bytes that an honest answer for these rows can take on the wire."""
+        """Return the maximum size in bytes of a valid reply."""
         return (row_range[1] - row_range[0]) * (self.num_classes + 1) * 4 + 3 * FRAMING_BYTES
 
     def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` for anything but masked numbers."""
-        check_release(
-            release,
-            kind="masked",
-            transfer_id=self.public.id,
-            label_id=self.label_id,
-            row_range=row_range,
-            num_classes=self.num_classes,
-        )
+        """Raise ``ReleaseError`` unless the release contains masked predictions."""
+        self._validate(release, "masked", row_range)
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the masked numbers (rows, labels + 1) uint32."""
+        """Write a masked uint32 array of shape (num_samples, num_classes + 1)."""
         write_array(self._path(client, row_range), release.arrays["masked"])
 
     def read_sum(self, clients: Sequence[str], row_range: RowRange) -> AnyArray:
-        """Return the sum over clients, modulo 2³², of their masked numbers for a block."""
+        """Sum the clients' masked arrays for one chunk, modulo 2³²."""
         total = np.zeros((row_range[1] - row_range[0], self.num_classes + 1), np.uint32)
         for client in clients:
             total += np.load(self._path(client, row_range))
@@ -129,17 +120,17 @@ class MaskedStore(ReleaseStore):
 
 @dataclass(frozen=True)
 class SecureAggregationServer:
-    """One secure aggregation over all rows of a public set.
+    """One secure aggregation session over a public dataset.
 
-    Each stage (``keys``, ``shares``, ``alive``, ``opened``) is written down once it is over, so
-    that a server that was stopped goes on with the same clients.
+    Each stage (``keys``, ``shares``, ``alive``, ``opened``) is checkpointed, so that a restarted
+    server continues with the same clients.
 
     Attributes:
-        dispatcher: sends the requests.
-        store: where the sum comes to lie, as the answers of a client called ``sum``.
-        plan: what the clients do to their own answers.
-        sizes: private rows of the clients that may take part.
-        quorum: how many of them must be in the sum.
+        dispatcher: Sends the requests.
+        store: Receives the aggregate as the predictions of a pseudo-client named ``sum``.
+        plan: Weighting and prior correction that clients apply before masking.
+        sizes: Training set sizes of the eligible clients.
+        quorum: Minimum number of clients in the aggregate.
     """
 
     dispatcher: RequestDispatcher
@@ -150,34 +141,33 @@ class SecureAggregationServer:
 
     @property
     def session(self) -> str:
-        """The sum's name on both sides."""
+        """Session ID shared by the server and the clients."""
         return f"{self.store.public.name}-{self.store.public.id[:12]}"
 
     @property
     def folder(self) -> Path:
-        """Where this server keeps the stages."""
+        """Directory of the stage checkpoints."""
         return self.dispatcher.folder.root / "secure" / self.session
 
     def run(self) -> dict[str, int]:
-        """Bring the sum into the store unless it is there; return who is in it, with their rows."""
+        """Compute and store the aggregate, unless it exists; return its members' dataset sizes."""
         if AGGREGATE_NAME in self.sizes:
-            raise ReleaseError(
-                expected("client", AGGREGATE_NAME, "have another name", "renaming it")
-            )
+            message = "Secure aggregation reserves the client name $value. Rename that client."
+            raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
         if not (self.folder / "opened.json").is_file():
-            keys = self._stage("keys", self._ask_keys)
-            shares = self._stage("shares", lambda: self._ask_shares(keys))
-            alive = self._stage("alive", lambda: self._ask_answers(sorted(shares), len(keys)))
-            self._open(keys, shares, alive["clients"])
+            keys = self._stage("keys", self._collect_keys)
+            shares = self._stage("shares", lambda: self._collect_shares(keys))
+            alive = self._stage("alive", lambda: self._collect_masked(sorted(shares), len(keys)))
+            self._unmask(keys, shares, alive["clients"])
         opened = read_json(self.folder / "opened.json")
         shutil.rmtree(self._masked.folder, ignore_errors=True)
         return {client: self.sizes[client] for client in opened["clients"]}
 
-    def _stage(self, name: str, carry_out: Callable[[], Any]) -> Any:
-        """Return what a stage came to, carrying it out unless it is over."""
+    def _stage(self, name: str, compute: Callable[[], Any]) -> Any:
+        """Return a stage's checkpointed result, computing it first if necessary."""
         file = self.folder / f"{name}.json"
         if not file.is_file():
-            write_json(file, carry_out())
+            write_json(file, compute())
         return read_json(file)
 
     @property
@@ -185,29 +175,34 @@ class SecureAggregationServer:
         store = self.store
         return MaskedStore(self.folder / "masked", store.public, store.label_id, store.num_classes)
 
-    def _ask_keys(self) -> dict[str, Reply]:
-        keys = self._ask("keys", {client: {} for client in self.sizes}, check_keys)
+    def _collect_keys(self) -> dict[str, Reply]:
+        keys = self._request("keys", {client: {} for client in self.sizes}, check_keys)
         self._require("keys", keys, len(keys))
-        known = self.dispatcher.registry
-        if known is not None and not masking.is_collusion_resistant(len(keys), len(known.keys)):
-            # Before this is written down: clients that come later are then in the sum.
-            relation = f"be more of the {len(known.keys)}, of which a third may work together"
-            remedy = "starting the missing ones"
+        registry = self.dispatcher.registry
+        if registry is not None and not masking.is_collusion_resistant(
+            len(keys), len(registry.keys)
+        ):
+            # Fail before checkpointing, so that late clients can join when the run is resumed.
             raise QuorumError(
-                expected("clients in the secure aggregation", len(keys), relation, remedy)
+                f"Only $value of {len(registry.keys)} clients joined secure aggregation, too few "
+                "to tolerate collusion by a third of all clients. Start the missing clients.",
+                code="secagg_collusion_risk",
+                value=len(keys),
             )
         return keys
 
-    def _ask_shares(self, keys: Mapping[str, Reply]) -> dict[str, Reply]:
+    def _collect_shares(self, keys: Mapping[str, Reply]) -> dict[str, Reply]:
         fields: dict[str, Scalar] = {"keys": json.dumps(keys, sort_keys=True)}
-        shares = self._ask(
+        shares = self._request(
             "shares", dict.fromkeys(keys, fields), partial(check_encrypted_shares, keys)
         )
         self._require("shares", shares, len(keys))
         return shares
 
-    def _ask_answers(self, participants: Sequence[str], roster: int) -> dict[str, list[str]]:
-        """Collect masked blocks; a client that fails on one is out of the whole sum."""
+    def _collect_masked(
+        self, participants: Sequence[str], roster_size: int
+    ) -> dict[str, list[str]]:
+        """Collect the masked chunks. A client that fails on any chunk is excluded entirely."""
         masked, public = self._masked, self.store.public
         shared: dict[str, Scalar] = {
             "session": self.session,
@@ -218,76 +213,76 @@ class SecureAggregationServer:
         }
         alive = list(participants)
         for start, stop in public.chunks:
-            block = (start, stop)
+            chunk = (start, stop)
             requests = [
                 Request(
                     client,
                     "query.secagg_masked",
                     f"masked/{self.session}/{client}/{start}-{stop}",
                     shared | {"start": start, "stop": stop},
-                    max_reply_bytes=masked.max_reply_bytes(client, block),
+                    max_reply_bytes=masked.max_reply_bytes(client, chunk),
                 )
                 for client in alive
-                if block in masked.missing_chunks(client)
+                if chunk in masked.missing_chunks(client)
             ]
-            title = f"masked answers for {public.name} rows {start}–{stop}"
-            self.dispatcher.request_chunk(masked, block, requests, title)
-            alive = [client for client in alive if block in masked.received_chunks(client)]
-        self._require("masked answers", alive, roster)
+            title = f"masked predictions for {public.name} samples {start}–{stop}"
+            self.dispatcher.request_chunk(masked, chunk, requests, title)
+            alive = [client for client in alive if chunk in masked.received_chunks(client)]
+        self._require("masked predictions", alive, roster_size)
         return {"clients": alive}
 
     def _settings(self, participants: Collection[str]) -> masking.SecureAggregationSettings:
-        """Return what all clients in the sum are told alike."""
         plan, total = self.plan, sum(self.sizes[client] for client in participants)
         return masking.SecureAggregationSettings(
             tuple(sorted(participants)), plan.weights, total, plan.prior_strength
         )
 
-    def _open(
+    def _unmask(
         self, keys: Mapping[str, Reply], shares: Mapping[str, Reply], alive: Sequence[str]
     ) -> None:
-        """Ask for what opens the sum, take the masks off it and put it into the store."""
-        secrets = self._ask_secrets(keys, shares, alive)
-        silent = sorted(set(shares) - set(alive))
+        """Reconstruct the masks, remove them from the sum and store the aggregate."""
+        secrets = self._reconstruct_secrets(keys, shares, alive)
+        dropped = sorted(set(shares) - set(alive))
         purpose = self._settings(shares).key_context(self.session)
         public_keys = {client: bytes.fromhex(keys[client]["mask"]) for client in alive}
         shared_seeds = [
             (client, absent, masking.derive_shared_key(secrets[absent], key, purpose))
-            for absent in silent
+            for absent in dropped
             for client, key in public_keys.items()
         ]
-        labels, public, masked = self.store.num_classes, self.store.public, self._masked
-        probs = np.empty((len(public), labels), np.float32)
+        num_classes, public, masked = self.store.num_classes, self.store.public, self._masked
+        probs = np.empty((len(public), num_classes), np.float32)
         error = 0.0
         for start, stop in public.chunks:
             total = masked.read_sum(alive, (start, stop))
-            bare = masking.unmask(total, start, [secrets[client] for client in alive], shared_seeds)
-            # So that the intake's own floor gives back what the clients' floors made.
-            mixture = masking.weighted_mean(bare) * (1 + labels * PROB_FLOOR) - PROB_FLOOR
-            probs[start:stop] = np.maximum(mixture, 0)
-            error = max(error, masking.max_quantization_error(len(alive), bare))
-        self._store_sum(probs)
-        facts = {"clients": list(alive), "left_out": silent, "max_quantization_error": error}
-        folder = self.dispatcher.folder
-        folder.log("events", {"event": "secure aggregation", "set": public.name, **facts})
-        if silent:
-            folder.warn(
-                f"the secure aggregation over the {public.name} set is without {', '.join(silent)}"
+            unmasked = masking.unmask(
+                total, start, [secrets[client] for client in alive], shared_seeds
             )
-        write_json(self.folder / "opened.json", facts)
+            # Undo the clients' smoothing, since it is applied again when predictions are read.
+            mixture = masking.weighted_mean(unmasked) * (1 + num_classes * PROB_FLOOR) - PROB_FLOOR
+            probs[start:stop] = np.maximum(mixture, 0)
+            error = max(error, masking.max_quantization_error(len(alive), unmasked))
+        self._store_sum(probs)
+        summary = {"clients": list(alive), "left_out": dropped, "max_quantization_error": error}
+        folder = self.dispatcher.folder
+        folder.log("events", {"event": "secure aggregation", "set": public.name, **summary})
+        if dropped:
+            message = f"{', '.join(dropped)} dropped out of secure aggregation ({public.name} set)."
+            folder.warn(Notice(message, code="secagg_dropout", clients=dropped))
+        write_json(self.folder / "opened.json", summary)
 
     def _store_sum(self, probs: Float32Array) -> None:
         folder = self.store.folder / AGGREGATE_NAME
         shutil.rmtree(folder, ignore_errors=True)
         write_array(folder / "probs.npy", probs)
-        for block in self.store.public.chunks:
-            append_jsonl(folder / self.store.log_name, {"row_range": list(block)})
+        for chunk in self.store.public.chunks:
+            append_jsonl(folder / self.store.log_name, {"row_range": list(chunk)})
         self.store.received_chunks(AGGREGATE_NAME).update(self.store.public.chunks)
 
-    def _ask_secrets(
+    def _reconstruct_secrets(
         self, keys: Mapping[str, Reply], shares: Mapping[str, Reply], alive: Sequence[str]
     ) -> dict[str, bytes]:
-        """Return the mask's seed of each client in the sum, and the private key of each other."""
+        """Reconstruct each surviving client's mask seed and each dropped client's private key."""
         fields: dict[str, dict[str, Scalar]] = {}
         for holder in alive:
             sealed = {
@@ -299,27 +294,32 @@ class SecureAggregationServer:
                 "alive": json.dumps(sorted(alive)),
                 "sealed": json.dumps(sealed, sort_keys=True),
             }
-        replies = self._ask("unmask", fields, partial(check_revealed_shares, shares))
+        replies = self._request("unmask", fields, partial(check_revealed_shares, shares))
         opened = {holder: json.loads(reply["shares"]) for holder, reply in replies.items()}
         secrets = {}
         for owner in sorted(shares):
             parts = {holder: bytes.fromhex(table[owner]) for holder, table in opened.items()}
             secret = reconstruct_secret(parts, masking.reconstruction_threshold(len(keys)), owner)
             if owner in alive:
-                fits = masking.commitment(secret) == shares[owner]["commitment"]
+                valid = masking.commitment(secret) == shares[owner]["commitment"]
             else:
-                fits = len(secret) == 32 and masking.public_key(secret).hex() == keys[owner]["mask"]
-            if not fits:
+                valid = (
+                    len(secret) == 32 and masking.public_key(secret).hex() == keys[owner]["mask"]
+                )
+            if not valid:
                 raise ReleaseError(
-                    expected(f"mask of {owner}", "another", "be what it announced", "a new run")
+                    "The reconstructed mask of $value does not match its commitment.",
+                    hint="Start a new run.",
+                    code="secagg_mask_mismatch",
+                    value=owner,
                 )
             secrets[owner] = secret
         return secrets
 
-    def _ask(
+    def _request(
         self, action: str, fields: Mapping[str, Mapping[str, Scalar]], check: ReplyValidator
     ) -> dict[str, Reply]:
-        """Ask each client with its own fields; return the checked replies in name order."""
+        """Send each client its request fields; return the validated replies sorted by client."""
         replies: dict[str, Reply] = {}
 
         def accept(request: Request, content: RecordDict) -> None:
@@ -337,53 +337,49 @@ class SecureAggregationServer:
             )
             for client, client_fields in fields.items()
         ]
-        self.dispatcher.send(requests, accept, f"{action} of the secure aggregation")
+        self.dispatcher.send(requests, accept, f"secure aggregation: {action}")
         return dict(sorted(replies.items()))
 
-    def _require(self, stage: str, clients: Collection[str], roster: int) -> None:
-        """Raise :class:`QuorumError` where too few of a roster are left."""
-        least = max(masking.reconstruction_threshold(roster), self.quorum)
-        require_quorum(f"{stage} of the secure aggregation", len(clients), least)
+    def _require(self, stage: str, clients: Collection[str], roster_size: int) -> None:
+        """Require enough clients for both the quorum and the secret-sharing threshold."""
+        minimum = max(masking.reconstruction_threshold(roster_size), self.quorum)
+        require_quorum(f"secure aggregation: {stage}", len(clients), minimum)
 
 
 def check_keys(client: str, reply: Reply) -> None:
-    """Raise :class:`~fedkd.errors.ReleaseError` unless a reply holds two public keys.
+    """Raise ``ReleaseError`` unless a reply contains two public keys.
 
-    On real machines their signature stands beside them, for the other clients to check.
+    In a deployment, it also contains a signature, which the other clients verify.
     """
     keys = {name: text for name, text in reply.items() if name != "signature"}
-    _check_names(keys, ("mask", "seal"))
+    check_field("fields", sorted(keys), ["mask", "seal"])
     if not all(_KEY.fullmatch(key) for key in keys.values()):
-        raise rejected("public keys", "other text", "be 32 bytes each")
+        raise ReleaseError("Each public key must be 32 hex-encoded bytes.", key="keys")
 
 
 def check_encrypted_shares(roster: Collection[str], client: str, reply: Reply) -> None:
-    """Raise unless a reply holds a sealed share for everybody else, and a commitment."""
-    _check_names(reply, ("commitment", "sealed"))
+    """Check that a reply contains a commitment and an encrypted share for every other client."""
+    check_field("fields", sorted(reply), ["commitment", "sealed"])
     if not _KEY.fullmatch(reply["commitment"]):
-        raise rejected("commitment", "other text", "be 32 bytes")
-    _check_table(reply["sealed"], set(roster) - {client})
+        raise ReleaseError("$key must be 32 hex-encoded bytes.", key="commitment")
+    _check_shares(reply["sealed"], set(roster) - {client})
 
 
 def check_revealed_shares(participants: Collection[str], client: str, reply: Reply) -> None:
-    """Raise unless a reply holds one opened share of everybody whose mask is in the sum."""
-    _check_names(reply, ("shares",))
-    _check_table(reply["shares"], set(participants))
+    """Check that a reply contains one decrypted secret share for every participant."""
+    check_field("fields", sorted(reply), ["shares"])
+    _check_shares(reply["shares"], set(participants))
 
 
-def _check_names(reply: Reply, names: tuple[str, ...]) -> None:
-    if tuple(sorted(reply)) != names:
-        raise rejected("reply", sorted(reply), f"hold {names}")
-
-
-def _check_table(text: str, names: set[str]) -> None:
-    """Raise unless ``text`` is JSON of bytes, in hexadecimal, for each of ``names``."""
+def _check_shares(text: str, names: set[str]) -> None:
+    """Check that ``text`` is a JSON object that maps exactly ``names`` to hex strings."""
     try:
         table = json.loads(text)
     except ValueError:
         table = None
     if not isinstance(table, dict) or set(table) != names:
         missing = sorted(names - set(table)) if isinstance(table, dict) else sorted(names)
-        raise rejected("shares", missing, "be there for every client")
+        message = "$key must have exactly one entry per client (missing: $value)."
+        raise ReleaseError(message, key="shares", value=missing)
     if not all(isinstance(v, str) and _HEX.fullmatch(v) for v in table.values()):
-        raise rejected("shares", "other text", "be bytes")
+        raise ReleaseError("Each entry of $key must be hex-encoded bytes.", key="shares")

@@ -1,18 +1,17 @@
-"""The server's own teacher beside the clients': its answers join theirs without any message."""
+"""Use the server model as an additional teacher, a warm start and a baseline."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_array
 from fedkd.aggregation.weights import bias_vector
-from fedkd.classification.server_model import ServerModel, ServerModelTrainer
-from fedkd.data.samples import TextDataset
+from fedkd.classification.server_model import ServerModelTrainer
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import random_inputs
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -28,55 +27,36 @@ from fedkd.training.trainer import predict_proba
 from .distill import StudentTrainer
 
 
-@dataclass(frozen=True)
 class ServerTeacher:
-    """The global model as a teacher called ``server``.
+    """The server model, loaded or trained on construction, as a teacher named ``server``."""
 
-    Attributes:
-        settings: the scenario's ``[server]``.
-        release: how clients measure their bias vectors, and so does this one.
-        model: what answers.
-        validation: labeled rows that it has not learned.
-        trainer: of the students, before it knows of any of this.
-    """
-
-    settings: ServerConfig
-    release: ReleaseConfig
-    model: ServerModel
-    validation: TextDataset
-    trainer: StudentTrainer
-
-    @classmethod
-    def load_or_train(
-        cls, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
-    ) -> ServerTeacher:
-        """Train the global model, unless it is there; arguments as the attributes say."""
-        folder = trainer.folder
-        model = ServerModelTrainer(
-            folder.server,
+    def __init__(
+        self, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
+    ) -> None:
+        self.settings, self.release, self.trainer = settings, release, trainer
+        self.model = ServerModelTrainer(
+            trainer.folder.server,
             trainer.model,
             trainer.class_names,
             trainer.seed,
             trainer.transfer,
             trainer.test,
-            folder.root / "cache",
+            trainer.folder.root / "cache",
         ).load_or_train(settings.model_path)
-        judged = ServerDataset.read(folder.server).validation
-        return cls(settings, release, model, judged, trainer)
+        self.validation = ServerDataset.read(trainer.folder.server).validation
 
     def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
-        """Return what trains students from the global model on, chosen by labels, as is asked."""
-        pretrained = self.settings.warm_start
+        """Return ``trainer`` with the configured warm start, model selection and calibration."""
         return replace(
             trainer,
-            init_from=self.model.folder if pretrained else None,
+            init_from=self.model.folder if self.settings.warm_start else None,
             validation=self.validation if self.settings.select_on_validation else None,
             calibration_set=self.validation if self.settings.calibrate else None,
         )
 
     @property
     def baselines(self) -> dict[str, Float64Array]:
-        """What the server's own models say of the test set, by the name of the reference."""
+        """Test probabilities of the models trained on the server's data, by baseline name."""
         return {
             SERVER_MODEL: self.model.test_probs,
             SERVER_LABELS_BASELINE: self.model.server_only_probs,
@@ -85,33 +65,28 @@ class ServerTeacher:
     def add_predictions(
         self, predictions: TeacherPredictions, name: Literal["transfer", "test"]
     ) -> TeacherPredictions:
-        """Return the clients' answers for a public set with this teacher's among them, if it is."""
+        """Add the server model's predictions to the clients' if ``use_as_teacher`` is set."""
         if not self.settings.use_as_teacher:
             return predictions
         probs = self.model.transfer_probs if name == "transfer" else self.model.test_probs
         file = predictions.folder / SERVER / "probs.npy"
         file.parent.mkdir(parents=True, exist_ok=True)
         write_array(file, probs.astype(np.float32))
-        place = sum(client < SERVER for client in predictions.clients)
-
-        def insert(values: AnyArray | None, own: AnyArray) -> Float64Array | None:
-            return None if values is None else np.insert(values, place, own, axis=0)
-
+        index = sum(client < SERVER for client in predictions.clients)
+        bias, ratios, mask = predictions.bias, predictions.density_ratios, predictions.mask
         return replace(
             predictions,
-            clients=(*predictions.clients[:place], SERVER, *predictions.clients[place:]),
-            client_sizes=np.insert(predictions.client_sizes, place, len(self.model.dataset)),
-            bias=None if predictions.bias is None else insert(predictions.bias, self._bias()),
-            density_ratios=None
-            if predictions.density_ratios is None
-            else insert(predictions.density_ratios, self._ratios(name)),
-            mask=None
-            if predictions.mask is None
-            else np.insert(predictions.mask, place, True, axis=0),
+            clients=(*predictions.clients[:index], SERVER, *predictions.clients[index:]),
+            client_sizes=np.insert(predictions.client_sizes, index, len(self.model.dataset)),
+            bias=None if bias is None else np.insert(bias, index, self._bias(), axis=0),
+            density_ratios=(
+                None if ratios is None else np.insert(ratios, index, self._ratios(name), axis=0)
+            ),
+            mask=None if mask is None else np.insert(mask, index, True, axis=0),
         )
 
     def score_student(self, student: Path) -> float:
-        """Return how well a saved student knows the rows that judge, by the mean log-likelihood."""
+        """Return a saved student's mean log-likelihood on the server's validation set."""
         with single_thread():
             model = classifier.load_classifier(student, self.trainer.folder.root / "cache")
             probs = predict_proba(model, self.validation.text)
@@ -124,7 +99,7 @@ class ServerTeacher:
         return bias_vector(self.model.predict(inputs), self.release.bias_estimator)
 
     def _ratios(self, name: str) -> Float64Array:
-        stream = NoiseKey(self.trainer.seed, SERVER).stream("", "")  # nothing is drawn from it
+        stream = NoiseKey(self.trainer.seed, SERVER).stream("", "")  # unused: no noise is added
         ratios = density_ratios(
             self.model.dataset.text, self.trainer.transfer, self.trainer.test, None, stream
         )

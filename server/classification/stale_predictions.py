@@ -1,4 +1,4 @@
-"""What clients that are absent from a round answered before it, for rounds that keep answers."""
+"""Reuse the latest predictions of clients that are absent from a round."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from fedkd.run_directory import RunDirectory
 
 from .protocol import ClientReplies, ProtocolSettings
 
-_MARK = "recalled"  # in the folder of a client whose answers are of an earlier round
+_MARKER = "stale"  # marks a client directory whose predictions are from an earlier round
 
 
 def clear_stale_predictions(folder: RunDirectory) -> None:
-    """Remove answers of earlier rounds from one that was stopped, before its clients are asked."""
+    """Remove reused predictions from an interrupted round before querying its clients again."""
     for store in (folder.transfer_predictions, folder.test_predictions):
-        for mark in store.glob(f"*/{_MARK}"):
-            _empty(mark.parent)
-            shutil.rmtree(mark.parent)
+        for marker in store.glob(f"*/{_MARKER}"):
+            _clear(marker.parent)
+            shutil.rmtree(marker.parent)
 
 
 def add_stale_predictions(
@@ -28,18 +28,10 @@ def add_stale_predictions(
     folder: RunDirectory,
     settings: ProtocolSettings,
 ) -> ClientReplies:
-    """Return a round's answers with the last ones of all clients that gave none in it.
-
-    Args:
-        replies: those of the round.
-        previous: those of the round before it, with what that had recalled.
-        folder: where the round's files are.
-        settings: what clients were asked for, the same in both rounds.
-    """
-    silent = (
-        previous.client_sizes.keys() - replies.transfer.clients
-    )  # whose teachers may have learned, too
-    absent = {client: previous.client_sizes[client] for client in silent}
+    """Extend ``replies`` with the previous round's predictions of clients that sent none."""
+    # This includes clients that trained in this round but failed to deliver predictions.
+    missing = previous.client_sizes.keys() - replies.transfer.clients
+    absent = {client: previous.client_sizes[client] for client in missing}
     for client in absent:
         for source, target in (
             (previous.transfer, folder.transfer_predictions),
@@ -56,25 +48,25 @@ def add_stale_predictions(
 
 
 def _link(source: Path, target: Path) -> None:
-    """Put a client's files at another place, too; they are never written again.
+    """Hard-link a client's immutable prediction files into another round.
 
-    The mark comes first: half of them without it would count as answers of this round.
+    The marker is written first, so that a partial copy is never mistaken for new predictions.
     """
     target.mkdir(parents=True, exist_ok=True)
-    (target / _MARK).touch()
-    _empty(target)
+    (target / _MARKER).touch()
+    _clear(target)
     shutil.copytree(source, target, copy_function=_link_file, dirs_exist_ok=True)
 
 
-def _empty(folder: Path) -> None:
-    """Remove all but the mark, which goes last: what a kill leaves would count without it."""
+def _clear(folder: Path) -> None:
+    """Delete all files except the marker, which must outlive them in case of a crash."""
     for file in folder.iterdir():
-        if file.name != _MARK:
+        if file.name != _MARKER:
             file.unlink()
 
 
 def _link_file(source: str, target: str) -> None:
     try:
         os.link(source, target)
-    except OSError:  # a file system without links
+    except OSError:  # the file system does not support hard links
         shutil.copy(source, target)

@@ -1,4 +1,4 @@
-"""Where the answers of classifiers are kept: one array a client, filled block by block."""
+"""On-disk storage of classifier predictions, with one array per client, filled in chunks."""
 
 from __future__ import annotations
 
@@ -11,111 +11,103 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import write_array
-from fedkd.errors import rejected
+from fedkd.errors import ReleaseError
 from fedkd.protocol.encoding import prediction_mask, to_storage_format
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, RowRange, check_release
+from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, ReleaseKind, RowRange, check_release
 from fedkd.subclass.query import FollowUpQuery
 
 from ..store import FRAMING_BYTES, ReleaseStore
 
-MAX_ITEM_BYTES = 8  # bytes
+MAX_ITEM_BYTES = 8
 MASK_FILE = "mask.npy"
 VectorName = Literal["bias", "domain"]
-"""What a client tells once for a whole set, named as the request that asks for it."""
+"""A statistic sent in a single reply: the bias vector, or the density ratios ("domain")."""
 
 
 @dataclass(frozen=True)
-class PredictionStore(ReleaseStore):
-    """Label probabilities in ``<client>/probs.npy``, as encoded, and vectors beside them.
-
-    ``num_classes`` is how many there are. Rows that never came stay zeros, as those without an answer;
-    ``<client>/mask.npy`` tells them from the others where a client has some.
-    """
+class ClassificationStore(ReleaseStore):
+    """Base class of the stores for classification releases."""
 
     num_classes: int
 
-    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the most bytes that an honest answer for these rows can take on the wire."""
-        return (row_range[1] - row_range[0]) * self.num_classes * MAX_ITEM_BYTES + FRAMING_BYTES
-
-    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` for anything but label probabilities."""
+    def _validate(
+        self, release: Release, kind: ReleaseKind, row_range: RowRange, columns: int = 0
+    ) -> None:
         check_release(
             release,
-            kind="probabilities",
+            kind=kind,
             transfer_id=self.public.id,
             label_id=self.label_id,
             row_range=row_range,
             num_classes=self.num_classes,
+            columns=columns,
         )
-        _check_form(self.folder / client / "probs.npy", to_storage_format(release.arrays))
+
+
+@dataclass(frozen=True)
+class PredictionStore(ClassificationStore):
+    """Store for encoded class probabilities (``<client>/probs.npy``) and per-client statistics.
+
+    Missing rows are zero. If a client abstains on some samples, ``<client>/mask.npy`` marks them.
+    """
+
+    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
+        """Return the maximum size in bytes of a valid reply."""
+        return (row_range[1] - row_range[0]) * self.num_classes * MAX_ITEM_BYTES + FRAMING_BYTES
+
+    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
+        """Raise ``ReleaseError`` unless the release contains valid class probabilities."""
+        self._validate(release, "probabilities", row_range)
+        _check_consistent(self.folder / client / "probs.npy", to_storage_format(release.arrays))
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the probabilities into their rows."""
+        """Write a chunk of probabilities and update the abstention mask."""
         path, probs = self.folder / client / "probs.npy", to_storage_format(release.arrays)
-        place = self.public.relative_slice(row_range)
+        rows = self.public.relative_slice(row_range)
         if len(probs) == len(self.public):
             write_array(path, np.ascontiguousarray(probs))
         else:
             if not path.is_file():
                 _create(path, (len(self.public), *probs.shape[1:]), probs.dtype)
-            _fill(path, probs, place)
-        answered, marks = prediction_mask(probs), path.with_name(MASK_FILE)
-        if not answered.all() and not marks.is_file():
-            _create(marks, (len(self.public),), np.dtype(np.bool_), blank=True)
-        if marks.is_file():
-            _fill(marks, answered, place)
+            _fill(path, probs, rows)
+        mask, mask_file = prediction_mask(probs), path.with_name(MASK_FILE)
+        if not mask.all() and not mask_file.is_file():
+            _create(mask_file, (len(self.public),), np.dtype(np.bool_), fill_value=True)
+        if mask_file.is_file():
+            _fill(mask_file, mask, rows)
 
     def count_abstentions(self, client: str) -> int:
-        """Return how many rows a client has delivered without an answer."""
-        marks = self.folder / client / MASK_FILE
-        return int((~np.load(marks, allow_pickle=False)).sum()) if marks.is_file() else 0
+        """Count the samples in a client's received chunks that have no prediction."""
+        mask_file = self.folder / client / MASK_FILE
+        return int((~np.load(mask_file, allow_pickle=False)).sum()) if mask_file.is_file() else 0
 
     def check_vector(self, name: VectorName, release: Release, count: int) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` for anything but this vector.
-
-        Args:
-            name: of the vector.
-            release: what came.
-            count: how many random inputs, or rows of the set, it answers for.
-        """
-        check_release(
-            release,
-            kind="statistic" if name == "bias" else name,
-            transfer_id=self.public.id,
-            label_id=self.label_id,
-            row_range=(0, count),
-            num_classes=self.num_classes,
-        )
+        """Validate a bias vector or density ratios computed on ``count`` inputs."""
+        self._validate(release, "statistic" if name == "bias" else name, (0, count))
 
     def write_vector(self, client: str, name: VectorName, values: GenericArray) -> None:
-        """Write a vector that was checked."""
+        """Write a client's validated bias vector or density ratios."""
         write_array(self.folder / client / f"{name}.npy", values)
 
     def has_vector(self, client: str, name: VectorName) -> bool:
-        """Whether this vector of a client is stored."""
+        """Return whether the named statistic of a client is stored."""
         return (self.folder / client / f"{name}.npy").is_file()
 
     def load_predictions(
         self, sizes: Mapping[str, int], vectors: Collection[VectorName] = ()
     ) -> TeacherPredictions:
-        """Return the read-only view over those clients that delivered anything.
-
-        Args:
-            sizes: private rows of every client that may take part.
-            vectors: those that they were asked for.
-        """
+        """Return a read-only view of the clients in ``sizes`` that delivered at least one chunk."""
         clients = tuple(client for client in sorted(sizes) if self.received_chunks(client))
         present = np.zeros((len(clients), len(self.public)), bool)
         for index, client in enumerate(clients):
             for rows in self.received_chunks(client):
                 present[index, self.public.relative_slice(rows)] = True
-            if (marks := self.folder / client / MASK_FILE).is_file():
-                present[index] &= np.load(marks, allow_pickle=False)
+            if (mask_file := self.folder / client / MASK_FILE).is_file():
+                present[index] &= np.load(mask_file, allow_pickle=False)
 
         def read(name: VectorName) -> Float64Array | None:
-            if name not in vectors or not clients:  # nobody was asked about this set
+            if name not in vectors or not clients:
                 return None
             files = [self.folder / client / f"{name}.npy" for client in clients]
             return np.stack([np.load(f, allow_pickle=False) for f in files]).astype(np.float64)
@@ -133,53 +125,39 @@ class PredictionStore(ReleaseStore):
 
 
 @dataclass(frozen=True)
-class FollowUpStore(ReleaseStore):
-    """Answers to one follow-up question, in ``<client>/<question>.npy`` beside the probabilities.
+class FollowUpStore(ClassificationStore):
+    """Store for subclasses or embeddings in ``<client>/<query>.npy``. Missing rows are NaN."""
 
-    Rows that never came stay NaN.
-    """
-
-    num_classes: int
     query: FollowUpQuery
 
     @property
     def log_name(self) -> str:
-        """Name of the file in a client's folder that lists its blocks."""
+        """Name of the per-client log of received chunks."""
         return f"received-{self.query.name}.jsonl"
 
     def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the most bytes that an honest answer for these rows can take on the wire."""
-        wide = self.query.kind == "embeddings"
-        values = (
-            self.num_classes + MAX_EMBEDDING_DIM
-            if wide
-            else self.num_classes * self.query.split.subclasses
-        )
+        """Return the maximum size in bytes of a valid reply."""
+        if self.query.kind == "embeddings":
+            values = self.num_classes + MAX_EMBEDDING_DIM
+        else:
+            values = self.num_classes * self.query.split.subclasses
         return (row_range[1] - row_range[0]) * values * MAX_ITEM_BYTES + FRAMING_BYTES
 
     def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` for anything but an answer to the question."""
-        check_release(
-            release,
-            kind=self.query.kind,
-            transfer_id=self.public.id,
-            label_id=self.label_id,
-            row_range=row_range,
-            num_classes=self.num_classes,
-            columns=self.query.split.subclasses,
-        )
-        _check_form(self._path(client), release.arrays[self.query.kind])
+        """Raise ``ReleaseError`` unless the release is a valid reply to the query."""
+        self._validate(release, self.query.kind, row_range, self.query.split.subclasses)
+        _check_consistent(self._path(client), release.arrays[self.query.kind])
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the answer into its rows."""
+        """Write a chunk of subclass probabilities or embeddings."""
         values = release.arrays[self.query.kind]
         self._create(client, values.shape[1:], values.dtype)
         _fill(self._path(client), values, self.public.relative_slice(row_range))
 
     def fill_missing(self, client: str) -> None:
-        """Store an answer without any row for a client that gave none, so that readers find one."""
-        wide = self.query.kind == "embeddings"
-        shape = (1,) if wide else (self.num_classes, self.query.split.subclasses)
+        """Create an all-NaN array if the client sent nothing, so that readers find a file."""
+        is_embedding = self.query.kind == "embeddings"
+        shape = (1,) if is_embedding else (self.num_classes, self.query.split.subclasses)
         self._create(client, shape, np.dtype(np.float16))
 
     def _path(self, client: str) -> Path:
@@ -187,28 +165,29 @@ class FollowUpStore(ReleaseStore):
 
     def _create(self, client: str, shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> None:
         if not self._path(client).is_file():
-            _create(self._path(client), (len(self.public), *shape), dtype, blank=np.nan)
+            _create(self._path(client), (len(self.public), *shape), dtype, fill_value=np.nan)
 
 
-def _check_form(path: Path, values: GenericArray) -> None:
-    """Raise unless rows have the dtype and the shape of those that the client sent before."""
+def _check_consistent(path: Path, values: GenericArray) -> None:
+    """Check that a chunk has the same dtype and row shape as the client's earlier chunks."""
     if not path.is_file():
         return
     stored = np.load(path, mmap_mode="r")
     before, current = ((a.dtype, a.shape[1:]) for a in (stored, values))
     if before != current:
-        raise rejected("dtype and shape of a row", current, f"stay {before} for all blocks")
+        message = f"The chunk has dtype and row shape $value, but earlier chunks had {before}."
+        raise ReleaseError(message, code="inconsistent_chunks", value=current)
 
 
 def _create(
-    path: Path, shape: tuple[int, ...], dtype: np.dtype[np.generic], blank: float | None = None
+    path: Path, shape: tuple[int, ...], dtype: np.dtype[np.generic], fill_value: float | None = None
 ) -> None:
-    """Atomically create an array of zeros, or of ``blank``."""
+    """Atomically create an .npy file filled with ``fill_value``, or with zeros by default."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(f".{path.name}.partial")
     array = np.lib.format.open_memmap(partial, mode="w+", dtype=dtype, shape=shape)
-    if blank is not None:
-        array[:] = blank
+    if fill_value is not None:
+        array[:] = fill_value
     array.flush()
     partial.replace(path)
 

@@ -1,4 +1,4 @@
-"""What the report shows of a method's subclasses: their shares, a map of rows, and examples."""
+"""Summarize subclasses for the report: frequencies, a 2-D projection and example texts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedkd.run_directory import RunDirectory
 NUM_EXAMPLES = 3
 MAX_POINTS = 400
 MAX_CHARS = 160
-MIN_FRACTION = 1e-4  # below it, logarithms would place rows by rounding alone
+MIN_FRACTION = 1e-4  # the logarithm of smaller probabilities is dominated by rounding error
 
 
 def write_subclasses(
@@ -28,23 +28,17 @@ def write_subclasses(
     clients: Sequence[str],
     texts: Sequence[str],
 ) -> None:
-    """Write ``subclasses/<method>.json`` where a method's targets have subclasses.
+    """Write ``subclasses/<key>.json`` if the method's targets have subclasses.
 
-    Args:
-        folder: where the file goes.
-        key: the method's key.
-        targets: what the student learns from.
-        class_names: names of the labels, in their order.
-        clients: names of the teachers, in the order of the heads.
-        texts: the transfer texts, which every client and the server know; none where rows are no
-            text.
+    ``clients`` are in the order of the output heads. ``texts`` are the public transfer texts, or
+    empty if the inputs are not text.
     """
     if not isinstance(targets, SubclassTargets) or targets.layout.num_subclasses < 2:
         return
-    joint = targets.subclasses.double().numpy()  # (rows, heads, labels, S)
+    joint = targets.subclasses.double().numpy()  # (samples, heads, classes, subclasses)
     probs = targets.probs.double().numpy()
     mass = joint.sum(axis=3, keepdims=True)
-    inside = np.where(mass > 0, joint / np.where(mass > 0, mass, 1), 1 / joint.shape[3])
+    conditionals = np.where(mass > 0, joint / np.where(mass > 0, mass, 1), 1 / joint.shape[3])
     heads = list(clients) if joint.shape[1] == len(clients) else ["all teachers"]
     label = int(probs.sum(axis=0).argmax())
     write_json(
@@ -53,48 +47,49 @@ def write_subclasses(
             "method": key,
             "heads": heads,
             "class_names": list(class_names),
-            "usage": subclass_distribution(inside, probs).round(4).tolist(),
+            "usage": subclass_distribution(conditionals, probs).round(4).tolist(),
             "map": {"head": 0, "label": label}
-            | project_samples(inside[:, 0, label], probs[:, label]),
+            | project_samples(conditionals[:, 0, label], probs[:, label]),
             "examples": [
-                choose_examples(inside[:, 0, number], probs[:, number], texts) if texts else []
-                for number in range(probs.shape[1])
+                choose_examples(conditionals[:, 0, i], probs[:, i], texts) if texts else []
+                for i in range(probs.shape[1])
             ],
         },
     )
 
 
 def subclass_distribution(conditionals: Float64Array, probs: Float64Array) -> Float64Array:
-    """Return the share of each subclass (heads, labels, S) among the rows of its label.
+    """Return the subclass frequencies per class, shape (num_heads, num_classes, num_subclasses).
 
     Args:
-        conditionals: subclass distribution within each label, (rows, heads, labels, S).
-        probs: label distribution, (rows, labels).
+        conditionals: P(subclass | class), shape (num_samples, *output_shape).
+        probs: Class probabilities, shape (num_samples, num_classes).
     """
     total = np.einsum("nhcs,nc->hcs", conditionals, probs)
     return np.asarray(total / np.maximum(probs.sum(axis=0)[:, None], np.finfo(float).tiny))
 
 
 def project_samples(conditionals: Float64Array, probs: Float64Array) -> dict[str, Any]:
-    """Return one label's rows in the plane where their subclass log-probabilities spread most.
+    """Project one class's samples to 2-D by weighted PCA of their subclass log-probabilities.
 
     Args:
-        conditionals: subclass distribution within the label, (rows, S).
-        probs: probability of the label, (rows,).
+        conditionals: P(subclass | class), shape (num_samples, num_subclasses).
+        probs: Probability of the class, shape (num_samples,).
+
     Returns:
-        ``points``, (x, y, likeliest subclass) of at most 400 rows that are likely of the label, and
-        ``arrows`` (S, 2), the direction in which each subclass pulls.
+        ``points``, the (x, y, top subclass) of up to 400 samples of the class, and ``arrows``,
+        the projected direction of each subclass, shape (num_subclasses, 2).
     """
     scores = np.log(np.maximum(conditionals, MIN_FRACTION))
     scores -= scores.mean(axis=1, keepdims=True)
     mean = np.average(scores, axis=0, weights=probs + np.finfo(float).tiny)
-    centred = scores - mean
-    _, _, axes = np.linalg.svd((centred * probs[:, None]).T @ centred)
+    centered = scores - mean
+    _, _, axes = np.linalg.svd((centered * probs[:, None]).T @ centered)
     axes = axes[:2]
-    likely = _likely_rows(probs)
-    places = np.linspace(0, len(likely) - 1, min(MAX_POINTS, len(likely))).round().astype(int)
-    sample = likely[places]
-    points = centred[sample] @ axes.T
+    members = _class_members(probs)
+    positions = np.linspace(0, len(members) - 1, min(MAX_POINTS, len(members))).round().astype(int)
+    sample = members[positions]
+    points = centered[sample] @ axes.T
     arrows = (np.eye(conditionals.shape[1]) - 1 / conditionals.shape[1]) @ axes.T
     best = conditionals[sample].argmax(axis=1)
     return {
@@ -108,18 +103,18 @@ def project_samples(conditionals: Float64Array, probs: Float64Array) -> dict[str
 def choose_examples(
     conditionals: Float64Array, probs: Float64Array, texts: Sequence[str]
 ) -> list[list[str]]:
-    """Return for each subclass of a label up to three texts that are most clearly of it.
+    """Return up to three of the most representative texts for each subclass of a class.
 
-    Arguments are as in :func:`project_samples`; equals are ordered by how likely they are of the label.
+    Shapes are as in :func:`project_samples`. Ties are broken by the class probability.
     """
-    likely = _likely_rows(probs)
+    members = _class_members(probs)
     examples = []
-    for values in conditionals[likely].T:
-        order = np.lexsort((-probs[likely], -values))[:NUM_EXAMPLES]
-        examples.append([texts[row][:MAX_CHARS] for row in likely[order] if values.max() > 0])
+    for values in conditionals[members].T:
+        order = np.lexsort((-probs[members], -values))[:NUM_EXAMPLES]
+        examples.append([texts[row][:MAX_CHARS] for row in members[order] if values.max() > 0])
     return examples
 
 
-def _likely_rows(probs: Float64Array) -> Int64Array:
-    """Return the rows that are more likely of a label than not, or the likeliest where none is."""
+def _class_members(probs: Float64Array) -> Int64Array:
+    """Return the indices with a class probability of at least 0.5, or else those of the maximum."""
     return np.flatnonzero(probs >= min(0.5, float(probs.max())))

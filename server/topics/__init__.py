@@ -1,1 +1,1 @@
-"""The server's side of a scenario with topic models."""
+"""Server side of federated topic model distillation."""

@@ -1,8 +1,8 @@
-"""From the teachers' answers to topic students."""
+"""Distill student topic models from the teachers' predictions."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -37,33 +37,33 @@ from fedkd.topics.model.settings import TopicModelSettings, student_settings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.model.training import EpochCallback, Objective, negative_elbo
 
-from .store import TopicTeacherOutput, TopicTeacherPredictions
+from .store import TopicTeacherPredictions
 
 
 @dataclass(frozen=True)
 class TopicStudent:
-    """A student as it was saved."""
+    """A trained student topic model and the directory it is saved in."""
 
     folder: Path
     network: TopicNetwork
 
     @property
     def topics(self) -> Float64Array:
-        """Finite scores (topics, words) by which the words of each topic rank."""
+        """Finite word ranking scores, shape (num_topics, vocab_size)."""
         scores = topic_word_scores(self.network)
         return np.asarray(np.where(np.isfinite(scores), scores, -1e9), np.float64)
 
 
 @dataclass(frozen=True)
 class PublicDocuments:
-    """The documents that everybody may read, as students read them; counted once for all rounds.
+    """Public documents, encoded lazily as student inputs and reused across rounds.
 
     Attributes:
-        folder: holds their embeddings.
-        model: the scenario's student.
-        vocabulary: the agreed words.
-        texts: the public documents.
-        test_texts: the public held-out ones.
+        folder: Directory of precomputed embeddings.
+        model: Student settings.
+        vocabulary: Shared vocabulary.
+        texts: Transfer documents.
+        test_texts: Test documents.
     """
 
     folder: Path
@@ -74,30 +74,24 @@ class PublicDocuments:
 
     @cached_property
     def transfer(self) -> DocumentInputs:
-        """The public documents."""
-        return self._read("transfer", self.texts)
+        """Word counts and embeddings of the transfer documents."""
+        return self._encode("transfer", self.texts)
 
     @cached_property
     def test(self) -> DocumentInputs:
-        """The held-out documents."""
-        return self._read("test", self.test_texts)
+        """Word counts and embeddings of the test documents."""
+        return self._encode("test", self.test_texts)
 
-    def _read(self, name: str, texts: Sequence[str]) -> DocumentInputs:
+    def _encode(self, name: str, texts: Sequence[str]) -> DocumentInputs:
         vectors = load_embeddings(self.model, self.folder, name, texts, self.texts)
         return DocumentInputs(self.vocabulary.to_bow(texts), vectors)
 
 
 @dataclass(frozen=True)
 class TopicStudentTrainer:
-    """Distills the students of one round; one that is there already is not trained again.
+    """Train the students of one round on the aggregated teacher predictions.
 
-    Attributes:
-        folder: the run folder, at the round.
-        topics: the scenario's table.
-        seed: of the run.
-        predictions: the teachers' answers.
-        documents: the public ones.
-        max_client_weight: largest share that a client may weigh by its size.
+    ``max_client_weight`` caps a client's fraction of the total weight when weighting by size.
     """
 
     folder: RunDirectory
@@ -108,62 +102,47 @@ class TopicStudentTrainer:
     max_client_weight: float = 1.0
 
     def distill(self, method: TopicMethod) -> TopicStudent:
-        """Return the student of a method; its loss terms are kept beside it."""
+        """Train and save a method's student with its loss history, or load it if it exists."""
         settings = self.settings(method)
         folder = self.folder.student(method.key)
         if not (folder / "fedkd.json").is_file():
             with single_thread():
-                objective, each_epoch = self._objective(method, settings.num_topics)
+                objective, callback = self._objective(method, settings.num_topics)
                 network, history = train_model(
                     settings,
-                    self.public.bags,
-                    self.public.embeddings,
+                    self.documents.transfer.bags,
+                    self.documents.transfer.embeddings,
                     seed=derive_seed(
                         self.seed, "server", self.predictions.round_index, "topic student"
                     ),
                     objective=objective,
-                    on_epoch_start=each_epoch,
+                    on_epoch_start=callback,
                     progress=f"student {method.key}",
                 )
                 encoder = settings.encoder if settings.inputs == "bow" else self._text_encoder
-            write_json(folder / "history.json", history.epochs)
+            write_json(folder / "history.json", history)
             save_topic_model(network, folder, self.predictions.vocabulary.words, encoder)
         return TopicStudent(folder, load_topic_model(folder)[0])
 
-    def settings(self, method: TopicMethod | None = None) -> TopicModelSettings:
-        """Return the model of a method's student, or the scenario's own."""
+    def settings(self, method: TopicMethod) -> TopicModelSettings:
+        """Return the student settings with the method's overrides applied."""
         model = self.topics.student
-        if method is not None and method.hidden_sizes is not None:
+        if method.hidden_sizes is not None:
             model = model.model_copy(update={"hidden_sizes": method.hidden_sizes})
         return student_settings(model, self.topics.encoder)
 
-    @property
-    def public(self) -> DocumentInputs:
-        """The public documents on the agreed words."""
-        return self.documents.transfer
-
-    @property
-    def test(self) -> DocumentInputs:
-        """The public held-out documents on the agreed words."""
-        return self.documents.test
-
     def client_features(self, method: TopicMethod) -> dict[str, TopicFeatures]:
-        """Return the features by which each client's topics are matched."""
-        answers = (
-            (client, self.predictions.read(client, method)) for client in self.predictions.clients
-        )
-        return {
-            client: topic_features(answer.mean, answer.word_probs) for client, answer in answers
-        }
+        """Return the features used to align each client's topics."""
+        outputs = ((name, self.predictions.read(name, method)) for name in self.predictions.clients)
+        return {name: topic_features(output.mean, output.word_probs) for name, output in outputs}
 
     @cached_property
     def _text_encoder(self) -> TextEncoder:
-        return fit_text_encoder(self.settings().encoder, self.predictions.public.texts)
+        return fit_text_encoder(self.documents.model.encoder, self.predictions.public.texts)
 
     def _objective(
         self, method: TopicMethod, num_topics: int
     ) -> tuple[Objective, EpochCallback | None]:
-        """Return the loss of a student with so many topics, and what precedes each epoch."""
         if not method.alpha:
             return negative_elbo, None
         objective = TopicDistillationLoss(
@@ -177,30 +156,31 @@ class TopicStudentTrainer:
         )
         if method.distill_epochs is None:
             return objective, None
-        first = DistillationSchedule(objective, method.distill_epochs)
-        return first, first.on_epoch_start
+        schedule = DistillationSchedule(objective, method.distill_epochs)
+        return schedule, schedule.on_epoch_start
 
     def _targets(self, method: TopicMethod, num_topics: int) -> TopicTargets:
         """Aggregate the teachers' outputs, aligning their topics if the loss compares latents."""
         maps = None
         if method.needs_alignment:
-            features, sizes = (
-                list(self.client_features(method).values()),
-                list(self._sizes.values()),
-            )
+            features = list(self.client_features(method).values())
+            sizes = list(self._sizes.values())
             maps = align_topics(features, num_topics=num_topics, plan=method.align, weights=sizes)
-        aggregator = TopicAggregator(
-            len(self.public), len(self.predictions.vocabulary.words), num_topics
-        )
-        for number, (answers, weight) in enumerate(self._weighted_answers(method)):
+        bags = self.documents.transfer.bags
+        aggregator = TopicAggregator(bags.shape[0], bags.shape[1], num_topics)
+        for index, (client, size) in enumerate(self._sizes.items()):
+            output = self.predictions.read(client, method)
+            weight = document_weights(method.weights, output.word_probs, bags, size=size)
             if maps is None:
-                aggregator.add(weight, answers.word_probs)
+                aggregator.add(weight, output.word_probs)
                 continue
-            topic_map = maps[number]
-            mean, std = transport_latents(*_latents(answers, method), topic_map)
-            aggregator.add(weight, answers.word_probs, mean, std, topic_map.sum(axis=0) > 0)
+            mean, log_variance = output.mean, output.log_variance
+            if method.standardize:
+                mean, log_variance = standardize(mean, log_variance)
+            mean, std = transport_latents(mean, np.exp(0.5 * log_variance), maps[index])
+            aggregator.add(weight, output.word_probs, mean, std, maps[index].sum(axis=0) > 0)
         consensus = aggregator.consensus()
-        words = _tensor(self._controlled(method, consensus.word_probs))
+        words = _tensor(self._apply_control(method, consensus.word_probs))
         if maps is None:
             return TopicTargets(words)
         latents = consensus.standardized() if method.standardize else consensus
@@ -213,15 +193,6 @@ class TopicStudentTrainer:
             proportions=_tensor(consensus.proportions(method.temperature, seed)),
         )
 
-    def _weighted_answers(
-        self, method: TopicMethod
-    ) -> Iterator[tuple[TopicTeacherOutput, Float64Array]]:
-        """Yield each client's answer with its weight on every public document (documents,)."""
-        for client in self.predictions.clients:
-            answers = self.predictions.read(client, method)
-            bags, size = self.public.bags, self._sizes[client]
-            yield answers, document_weights(method.weights, answers.word_probs, bags, size=size)
-
     @cached_property
     def _sizes(self) -> dict[str, float]:
         clients = self.predictions.clients
@@ -230,27 +201,14 @@ class TopicStudentTrainer:
             zip(clients, cap_client_sizes(sizes, self.max_client_weight).tolist(), strict=True)
         )
 
-    def _controlled(self, method: TopicMethod, words: Float64Array) -> Float64Array:
-        """Return the soft labels, or what a control puts in their place.
-
-        Soft labels smooth, whatever they say; what teachers know is what is left beyond that.
-        """
+    def _apply_control(self, method: TopicMethod, words: Float64Array) -> Float64Array:
+        """Apply the ablation, if any, that separates teacher knowledge from label smoothing."""
         if method.control == "uniform":
             return np.full_like(words, 1 / words.shape[1])
         if method.control == "shuffled":
             generator = make_rng(self.seed, "server", 0, "shuffled answers")
             return words[generator.permutation(len(words))]
         return words
-
-
-def _latents(
-    predictions: TopicTeacherOutput, method: TopicMethod
-) -> tuple[Float64Array, Float64Array]:
-    """Return means and deviations (documents, topics) of a teacher's posteriors."""
-    mean, log_variance = predictions.mean, predictions.log_variance
-    if method.standardize:
-        mean, log_variance = standardize(mean, log_variance)
-    return mean, np.exp(0.5 * log_variance)
 
 
 def _tensor(values: Float64Array) -> torch.Tensor:

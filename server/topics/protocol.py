@@ -1,4 +1,4 @@
-"""What clients with topic models are asked: their words, training, answers, and evaluation."""
+"""Request word counts, training, predictions and evaluation from topic modeling clients."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from flwr.app import RecordDict
 
 from fedkd._utils.files import read_arrays
+from fedkd.errors import Notice
 from fedkd.protocol.messages import Metrics, Scalar, parse_metrics
 from fedkd.scenario.topics import TopicUploadConfig
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -24,27 +25,27 @@ from fedkd.topics.protocol.release import (
 )
 from fedkd.topics.protocol.vocabulary import unpack_words
 
-from ..protocol import collect_blocks, collect_replies, offer_digest
+from ..protocol import collect_chunks, collect_replies, offer_consensus
 from ..requests import Request, RequestDispatcher, require_quorum
 from ..store import FRAMING_BYTES, PublicSet
 from .store import TopicReleaseStore, predictions_name
 
-MAX_WORD_COUNT_BYTES = 64_000_000  # a million words
+MAX_WORD_COUNT_BYTES = 64_000_000  # Enough for about a million words.
 
 
 @dataclass(frozen=True)
 class TopicProtocol:
-    """The requests of one round; each returns what the clients answered that did so well.
+    """Send the requests of a topic modeling round and collect the valid replies.
 
-    The figures of a client's model tell the ``round`` in which that was trained: 0 for one that
-    knows no digest.
+    Training metrics include the ``round`` in which the teacher was trained. It is 0 for a teacher
+    that was not initialized from the student's topics.
 
     Attributes:
-        dispatcher: sends them.
-        predictions_dir: folder of the answers of all rounds.
-        public: the public documents.
-        label_id: fingerprint of the label list.
-        quorum: how many clients must complete each step.
+        dispatcher: Sends requests to clients.
+        predictions_dir: Directory that stores the predictions of all rounds.
+        public: Public documents.
+        label_id: Hash of the class names.
+        quorum: Minimum number of clients that must complete each step.
     """
 
     dispatcher: RequestDispatcher
@@ -54,61 +55,52 @@ class TopicProtocol:
     quorum: int
 
     def collect_word_counts(self, clients: Sequence[str]) -> dict[str, dict[str, int]]:
-        """Return the words of each client with their document counts."""
+        """Collect each client's words and their document frequencies."""
         store = self._word_store()
         fields: dict[str, Scalar] = {"transfer_id": self.public.id}
-        (rows,) = store.chunks
+        (chunk,) = store.chunks
         requests = [
             Request(
-                p, "query.vocabulary", f"vocabulary/{p}", fields, store.max_reply_bytes(p, rows)
+                c, "query.vocabulary", f"vocabulary/{c}", fields, store.max_reply_bytes(c, chunk)
             )
-            for p in clients
-            if store.missing_chunks(p)
+            for c in clients
+            if store.missing_chunks(c)
         ]
-        self.dispatcher.request_chunk(store, rows, requests, "words of the clients")
+        self.dispatcher.request_chunk(store, chunk, requests, "collecting word counts")
         counts = {}
         for client in self.clients_with_word_counts(clients):
-            arrays = read_arrays(store.path(client, rows))
+            arrays = read_arrays(store.path(client, chunk))
             frequencies = map(int, arrays["frequencies"].tolist())
             counts[client] = dict(zip(unpack_words(arrays["words"]), frequencies, strict=True))
         require_quorum("vocabulary", len(counts), self.quorum)
         return counts
 
     def clients_with_word_counts(self, clients: Sequence[str]) -> list[str]:
-        """Return the clients whose words have come, now or before the run stopped."""
+        """Return the clients whose word counts are stored, including from before a resume."""
         store = self._word_store()
         return [client for client in clients if not store.missing_chunks(client)]
 
     def train_teachers(
         self, clients: Sequence[str], vocabulary: Vocabulary
     ) -> dict[str, dict[str, float]]:
-        """Have clients train models of their own on the agreed words; return what each says of it.
-
-        A client that has done so before says the same again.
-        """
+        """Ask clients to train teachers, unless they already have, and return their metrics."""
         fields, name = _training_fields(vocabulary, 0), f"{vocabulary.id[:12]}/0"
-        requests = [Request(p, "train.topics", f"train/{p}/{name}", fields) for p in clients]
+        requests = [Request(c, "train.topics", f"train/{c}/{name}", fields) for c in clients]
         parse = partial(_training_metrics, vocabulary, 0)
         return collect_replies(self.dispatcher, requests, parse, "training topic models")
 
     def send_consensus(
         self, clients: Sequence[str], vocabulary: Vocabulary, round_index: int, beta: str
     ) -> tuple[dict[str, dict[str, float]], list[str]]:
-        """Have models trained that begin with a student's topics.
+        """Ask clients to train teachers initialized from the encoded student topics ``beta``.
 
-        Args:
-            clients: whom to ask.
-            vocabulary: the agreed words.
-            round_index: number of the round, from 1.
-            beta: the topics, encoded.
         Returns:
-            What the clients say of these models, and who refuses digests, which stands in the
-            ledger.
+            Training metrics by client, and the clients that refused (recorded in the ledger).
         """
         fields = _training_fields(vocabulary, round_index) | {"beta": beta}
-        requests = [Request(p, "train.codistill", f"digest/{p}", fields) for p in clients]
+        requests = [Request(c, "train.codistill", f"digest/{c}", fields) for c in clients]
         parse = partial(_training_metrics, vocabulary, round_index)
-        return offer_digest(self.dispatcher, requests, parse, "training topic models")
+        return offer_consensus(self.dispatcher, requests, parse, "training topic models")
 
     def collect_predictions(
         self,
@@ -117,41 +109,36 @@ class TopicProtocol:
         query: TopicQuery,
         upload: TopicUploadConfig,
     ) -> set[str]:
-        """Ask the teachers about the public documents; return the clients that answered for all.
+        """Collect predictions on the public documents and return the clients that sent them all.
 
-        Whose model has answered in an earlier round is not asked again.
-
-        Args:
-            trained: what each client said of its model.
-            vocabulary: the agreed words.
-            query: temperature and kind of the word distributions.
-            upload: the form in which these are sent.
+        ``trained`` maps clients to their training metrics. Stored predictions of a teacher from an
+        earlier round are reused.
         """
         complete = set[str]()
-        for round_ in sorted({int(figures["round"]) for figures in trained.values()}):
-            due = {
+        for round_index in sorted({int(metrics["round"]) for metrics in trained.values()}):
+            specs = {
                 client: ExpectedRelease(
                     self.public.id,
                     vocabulary.id,
                     len(vocabulary.words),
-                    int(figures["num_topics"]),
+                    int(metrics["num_topics"]),
                     None if upload.encoding == "dense" else upload.top_k,
                 )
-                for client, figures in trained.items()
-                if figures["round"] == round_
+                for client, metrics in trained.items()
+                if metrics["round"] == round_index
             }
-            complete |= self._collect_from(due, vocabulary, round_, query)
-        require_quorum(f"answers {query.name}", len(complete), self.quorum)
+            complete |= self._collect_from(specs, vocabulary, round_index, query)
+        require_quorum(f"predictions {query.name}", len(complete), self.quorum)
         return complete
 
     def _collect_from(
         self,
-        expected_release: Mapping[str, ExpectedRelease],
+        specs: Mapping[str, ExpectedRelease],
         vocabulary: Vocabulary,
         round_index: int,
         query: TopicQuery,
     ) -> set[str]:
-        """Collect the answers of the models that were trained in one round."""
+        """Collect predictions from the teachers that were trained in the given round."""
         name = predictions_name(round_index, query)
         fields: dict[str, Scalar] = {
             "transfer_id": self.public.id,
@@ -160,17 +147,13 @@ class TopicProtocol:
             "temperature": query.temperature,
             "soft_label": query.soft_label,
         }
-        everything = self.public.row_range
+        full_range = self.public.row_range
         open_store = partial(TopicReleaseStore, self.predictions_dir, self.public, vocabulary.id)
         summaries = open_store(
-            files={everything: f"{name}-summary"},
-            validate=lambda p, release, _: check_summary(
-                release, expected_release[p], len(self.public)
-            ),
-            max_bytes=lambda p, _: (
-                2 * FRAMING_BYTES
-                + 4 * expected_release[p].vocab_size
-                + 64 * expected_release[p].num_topics
+            files={full_range: f"{name}-summary"},
+            validate=lambda c, release, _: check_summary(release, specs[c], len(self.public)),
+            max_bytes=lambda c, _: (
+                2 * FRAMING_BYTES + 4 * specs[c].vocab_size + 64 * specs[c].num_topics
             ),
         )
         requests = [
@@ -179,66 +162,63 @@ class TopicProtocol:
                 "query.topics",
                 f"topics/{name}/{client}/summary",
                 fields | {"part": "summary"},
-                summaries.max_reply_bytes(client, everything),
+                summaries.max_reply_bytes(client, full_range),
             )
-            for client in expected_release
+            for client in specs
             if summaries.missing_chunks(client)
         ]
-        self.dispatcher.request_chunk(summaries, everything, requests, "topics of the clients")
-        clients = self._answering(summaries, expected_release)
-        answers = open_store(
-            files={rows: f"{name}-{rows[0]:09d}" for rows in self.public.chunks},
-            validate=lambda p, release, rows: check_predictions(release, expected_release[p], rows),
-            max_bytes=lambda p, rows: (
-                2 * FRAMING_BYTES + (rows[1] - rows[0]) * expected_release[p].row_bytes()
+        self.dispatcher.request_chunk(summaries, full_range, requests, "collecting topics")
+        clients = self._clients_with_summary(summaries, specs)
+        store = open_store(
+            files={chunk: f"{name}-{chunk[0]:09d}" for chunk in self.public.chunks},
+            validate=lambda c, release, chunk: check_predictions(release, specs[c], chunk),
+            max_bytes=lambda c, chunk: (
+                2 * FRAMING_BYTES + (chunk[1] - chunk[0]) * specs[c].row_bytes()
             ),
         )
         fields["part"] = "rows"
-        queries = [Request(p, "query.topics", f"topics/{name}/{p}", fields) for p in clients]
-        collect_blocks(self.dispatcher, answers, queries, "answers for public documents")
-        return {client for client in clients if not answers.missing_chunks(client)}
+        queries = [Request(c, "query.topics", f"topics/{name}/{c}", fields) for c in clients]
+        collect_chunks(self.dispatcher, store, queries, "collecting predictions")
+        return {client for client in clients if not store.missing_chunks(client)}
 
-    def _answering(
-        self, summaries: TopicReleaseStore, expected_release: Mapping[str, ExpectedRelease]
+    def _clients_with_summary(
+        self, summaries: TopicReleaseStore, specs: Mapping[str, ExpectedRelease]
     ) -> list[str]:
-        """Return the clients that have sent a summary.
+        """Return the clients whose stored summary matches their reported number of topics.
 
-        It may have come in an earlier round, or before the run stopped. A client that tells of other
-        topics since then is left out: its blocks would not go together.
+        A summary may predate this round or a resume, and would not fit a changed teacher's chunks.
         """
-        answering = []
-        for client, expected in expected_release.items():
+        clients = []
+        for client, spec in specs.items():
             if summaries.missing_chunks(client):
                 continue
             topics = len(read_arrays(summaries.path(client, self.public.row_range))["mass"])
-            if topics == expected.num_topics:
-                answering.append(client)
+            if topics == spec.num_topics:
+                clients.append(client)
             else:
-                self.dispatcher.folder.warn(
-                    f"{client} has answered for {topics} topics, tells of {expected.num_topics} now, "
-                    "and is left out"
-                )
-        return answering
+                message = f"Excluded {client}: it went from {topics} to {spec.num_topics} topics."
+                self.dispatcher.folder.warn(Notice(message, code="num_topics_changed"))
+        return clients
 
     def evaluate_teachers(
         self, trained: Mapping[str, Mapping[str, float]], vocabulary: Vocabulary
     ) -> dict[str, dict[str, float]]:
-        """Return how well each teacher predicts held-out documents, as it says."""
+        """Collect each teacher's self-reported test metrics."""
         requests = []
-        for client, figures in trained.items():
-            round_ = int(figures["round"])
-            fields: dict[str, Scalar] = {"vocabulary_id": vocabulary.id, "round": round_}
+        for client, metrics in trained.items():
+            round_index = int(metrics["round"])
+            fields: dict[str, Scalar] = {"vocabulary_id": vocabulary.id, "round": round_index}
             requests.append(
-                Request(client, "evaluate.topics", f"evaluate/{client}/{round_}", fields)
+                Request(client, "evaluate.topics", f"evaluate/{client}/{round_index}", fields)
             )
-        return collect_replies(self.dispatcher, requests, _test_metrics, "measuring topic models")
+        return collect_replies(self.dispatcher, requests, _test_metrics, "evaluating topic models")
 
     def _word_store(self) -> TopicReleaseStore:
         return TopicReleaseStore(
             self.predictions_dir,
             self.public,
             self.label_id,
-            files={(0, 0): "words"},  # word counts cover no public documents
+            files={(0, 0): "words"},  # Word counts do not refer to any public documents.
             validate=lambda _, release, __: check_word_counts(
                 release, self.public.id, self.label_id
             ),

@@ -1,4 +1,4 @@
-"""The measurements of one seed with topic models: students and teachers."""
+"""Evaluate the student and teacher topic models of one seed."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from fedkd.topics.model.inference import (
     word_distributions,
 )
 from fedkd.topics.prepare import load_true_topics
+from fedkd.topics.protocol.release import TRAINING_COUNTS
 
 from ..result import student_hash
 from ..task import RunContext
@@ -36,14 +37,14 @@ from .distill import TopicStudent, TopicStudentTrainer
 
 @dataclass(frozen=True)
 class TopicRound:
-    """What a round came to.
+    """Outcome of one round of topic model distillation.
 
     Attributes:
-        folder: the run folder, at the round.
-        methods: the students' methods, the first of them the main one.
-        trainer: holds the answers and the documents.
-        teacher_metrics: how well each client's model predicts held-out documents, as it says.
-        students: by the methods' keys.
+        folder: Run directory of the round.
+        methods: Distillation methods. The first is the primary one.
+        trainer: Student trainer, with the teacher predictions and public documents.
+        teacher_metrics: Self-reported test metrics by client.
+        students: Trained students by method key.
     """
 
     folder: RunDirectory
@@ -55,13 +56,13 @@ class TopicRound:
 
 @dataclass(frozen=True)
 class GroundTruth:
-    """What a simulation knows of the documents.
+    """Document labels and ownership, used only for evaluation.
 
     Attributes:
-        public: classes of the public documents, (documents,).
-        test: classes of the held-out documents, (documents,).
-        owner: the client that a held-out document belongs to, as an index of ``clients``.
-        clients: names of the clients.
+        public: Class index of each public document.
+        test: Class index of each test document.
+        owner: Index in ``clients`` of the client that each test document belongs to.
+        clients: Client names.
     """
 
     public: Int64Array
@@ -73,32 +74,29 @@ class GroundTruth:
 def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) -> SeedResult:
     """Evaluate students and teachers, and write their topics to ``topics.json``."""
     outcome = history[-1]
-    folder, intake = outcome.folder, outcome.trainer.predictions
+    folder, store = outcome.folder, outcome.trainer.predictions
     arrays = read_arrays(folder.test_labels)
     public, test, owner = (
         np.asarray(arrays[name], np.int64) for name in ("transfer", "test", "client")
     )
     truth = GroundTruth(public, test, owner, context.clients)
     reference = read_rows(folder.root / "reference.jsonl")["text"]
-    evaluator = TopicEvaluator.from_texts(reference, intake.vocabulary.words)
-    students = {m.key: _measure_student(outcome, m, evaluator, truth) for m in outcome.methods}
-    references = {f"teacher/{p}": _measure_teacher(outcome, p, evaluator) for p in intake.clients}
+    evaluator = TopicEvaluator.from_texts(reference, store.vocabulary.words)
+    students = {m.key: _evaluate_student(outcome, m, evaluator, truth) for m in outcome.methods}
+    teachers = {f"teacher/{c}": _evaluate_teacher(outcome, c, evaluator) for c in store.clients}
     clients = {}
-    for client, trained in intake.clients.items():
-        errors = outcome.teacher_metrics.get(client, {})
+    for client, trained in store.clients.items():
+        reported = outcome.teacher_metrics.get(client, {})
         clients[client] = {
-            **{
-                key: trained[key]
-                for key in ("num_samples", "num_topics", "vocab_size", "num_empty_docs")
-            },
+            **{key: trained[key] for key in TRAINING_COUNTS},
             "teacher": "topics",
-            "upload_error": {k: v for k, v in errors.items() if k.startswith("upload_")},
+            "upload_error": {k: v for k, v in reported.items() if k.startswith("upload_")},
         }
-    measured = {**students, **references}
+    metrics = {**students, **teachers}
     topics = {
-        "vocabulary_id": intake.vocabulary.id,
-        "topics": {name: model["topics"] for name, model in measured.items()},
-        "npmi": {name: model["npmi_by_topic"] for name, model in measured.items()},
+        "vocabulary_id": store.vocabulary.id,
+        "topics": {name: model["topics"] for name, model in metrics.items()},
+        "npmi": {name: model["npmi_by_topic"] for name, model in metrics.items()},
         "matches": {m.key: _match_clients(outcome, m) for m in outcome.methods},
     }
     write_json(folder.root / "topics.json", topics)
@@ -106,14 +104,14 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
         folder=folder,
         seed=context.seed,
         methods=students,
-        baselines=references,
+        baselines=teachers,
         clients=clients,
         hashes={
-            "vocabulary": intake.vocabulary.id,
-            "teacher_predictions": intake.content_hash(),
+            "vocabulary": store.vocabulary.id,
+            "teacher_predictions": store.content_hash(),
             "student": {key: student_hash(folder, key) for key in students},
         },
-        vocab_size=len(intake.vocabulary.words),
+        vocab_size=len(store.vocabulary.words),
         rounds=describe_rounds(history, evaluator),
     )
 
@@ -121,18 +119,14 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
 def describe_rounds(
     history: Sequence[TopicRound], evaluator: TopicEvaluator
 ) -> list[dict[str, Any]]:
-    """Return the figures of each of several rounds, for the result; nothing of a single one.
-
-    ``students`` holds NPMI, diversity and perplexity on held-out documents by method, ``clients``
-    the same of the model that each client answered with.
-    """
+    """Return student and teacher metrics for each round, or an empty list for a single round."""
     if len(history) == 1:
         return []
-    figures = []
+    rounds = []
     for outcome in history:
-        intake, test = outcome.trainer.predictions, outcome.trainer.test
+        store, test = outcome.trainer.predictions, outcome.trainer.documents.test
         students = {
-            key: _measure_topics(
+            key: _round_metrics(
                 evaluator,
                 top_words(student.topics),
                 evaluate_likelihood(student.network, test).perplexity(),
@@ -140,66 +134,61 @@ def describe_rounds(
             for key, student in outcome.students.items()
         }
         clients = {
-            client: _measure_topics(
+            client: _round_metrics(
                 evaluator,
-                intake.top_words(client, outcome.methods[0]),
-                _held_out_perplexity(outcome.teacher_metrics.get(client, {})),
+                store.top_words(client, outcome.methods[0]),
+                _test_perplexity(outcome.teacher_metrics.get(client, {})),
             )
-            for client in intake.clients
+            for client in store.clients
         }
-        figures.append({"students": students, "clients": clients})
-    return figures
+        rounds.append({"students": students, "clients": clients})
+    return rounds
 
 
-def _measure_topics(
+def _round_metrics(
     evaluator: TopicEvaluator, topics: Int64Array, perplexity: float | None
 ) -> dict[str, float | None]:
-    """Return what a round's figures say of topics, given as their first words (topics, 10)."""
     coherence = npmi(evaluator.npmi_counts, topics).mean
     return {"npmi": coherence, "diversity": diversity(topics), "perplexity": perplexity}
 
 
-def _held_out_perplexity(metrics: Mapping[str, float]) -> float | None:
-    """Return the perplexity of a client's model on held-out documents, None where it told none."""
+def _test_perplexity(metrics: Mapping[str, float]) -> float | None:
     if not metrics.get("num_tokens"):
         return None
     return perplexity(metrics["log_likelihood"], metrics["num_tokens"])
 
 
-def _measure_student(
+def _evaluate_student(
     outcome: TopicRound, method: TopicMethod, evaluator: TopicEvaluator, truth: GroundTruth
 ) -> dict[str, Any]:
-    """Return what ``result.json`` says of a student."""
     trainer, student = outcome.trainer, outcome.students[method.key]
-    likelihood = evaluate_likelihood(student.network, trainer.test)
-    owned_rows = {name: truth.owner == number for number, name in enumerate(truth.clients)}
+    likelihood = evaluate_likelihood(student.network, trainer.documents.test)
+    client_masks = {name: truth.owner == index for index, name in enumerate(truth.clients)}
     history = read_json(student.folder / "history.json")
-    measured = evaluator.evaluate(top_words(student.topics)) | {
+    metrics = evaluator.evaluate(top_words(student.topics)) | {
         "perplexity": likelihood.perplexity(),
         "clients": {
             client: {"perplexity": likelihood.perplexity(documents)}
-            for client, documents in owned_rows.items()
+            for client, documents in client_masks.items()
             if likelihood.num_tokens[documents].sum()
         },
         "accuracy": _accuracy(student, trainer, truth),
         "parameters": count_parameters(
-            trainer.settings(method), student.network.shape, trainer.predictions.public.texts
+            trainer.settings(method), student.network.config, trainer.predictions.public.texts
         ),
         "loss": history[-1] if history else {},
     }
-    generator_topics = load_true_topics(outcome.folder, trainer.predictions.vocabulary.words)
-    if generator_topics is not None:
-        measured["true_topics"] = asdict(
-            evaluate_recovery(softmax(student.topics), generator_topics)
-        )
-    return measured
+    true_topics = load_true_topics(outcome.folder, trainer.predictions.vocabulary.words)
+    if true_topics is not None:
+        metrics["true_topics"] = asdict(evaluate_recovery(softmax(student.topics), true_topics))
+    return metrics
 
 
 def _accuracy(
     student: TopicStudent, trainer: TopicStudentTrainer, truth: GroundTruth
 ) -> float | None:
-    """Return how well a linear classifier names the class of a held-out document from θ."""
-    documents = trainer.public, trainer.test
+    """Return the test accuracy of a linear classifier on the student's topic proportions."""
+    documents = trainer.documents.transfer, trainer.documents.test
     theta = np.concatenate([infer_proportions(student.network, d) for d in documents])
     splits = np.repeat(["train", "test"], [len(d) for d in documents])
     try:
@@ -208,28 +197,29 @@ def _accuracy(
         return None
 
 
-def _measure_teacher(outcome: TopicRound, client: str, evaluator: TopicEvaluator) -> dict[str, Any]:
-    """Return what ``result.json`` says of a client's model, by its topics and its own figures."""
-    first_words = outcome.trainer.predictions.top_words(client, outcome.methods[0])
-    measured, figures = evaluator.evaluate(first_words), outcome.teacher_metrics.get(client, {})
-    held_out = _held_out_perplexity(figures)
-    if held_out is not None:
-        measured["perplexity"] = held_out
-    if figures.get("local_num_tokens"):
-        own_perplexity = perplexity(figures["local_log_likelihood"], figures["local_num_tokens"])
-        measured["clients"] = {client: {"perplexity": own_perplexity}}
-    return measured
+def _evaluate_teacher(
+    outcome: TopicRound, client: str, evaluator: TopicEvaluator
+) -> dict[str, Any]:
+    """Evaluate a teacher from its top words and self-reported likelihoods."""
+    word_ids = outcome.trainer.predictions.top_words(client, outcome.methods[0])
+    metrics, reported = evaluator.evaluate(word_ids), outcome.teacher_metrics.get(client, {})
+    test_perplexity = _test_perplexity(reported)
+    if test_perplexity is not None:
+        metrics["perplexity"] = test_perplexity
+    if reported.get("local_num_tokens"):
+        local = perplexity(reported["local_log_likelihood"], reported["local_num_tokens"])
+        metrics["clients"] = {client: {"perplexity": local}}
+    return metrics
 
 
 def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
-    """Return which of each client's topics matches a student's.
+    """Match each client's topics to the student's topics.
 
-    For each client ``similarity`` (student's topics, client's topics), 1 less the Hellinger distance of
-    their words, and ``match``, for every topic of the student the number of the client's topic that
-    matches it best, one to one (None where there is none).
+    For each client, ``similarity`` is 1 minus the Hellinger distance, shape (num_student_topics,
+    num_client_topics). ``match`` is the client topic paired with each student topic, or None.
     """
     trainer, network = outcome.trainer, outcome.students[method.key].network
-    mean, log_variance = infer_posterior(network, trainer.public)
+    mean, log_variance = infer_posterior(network, trainer.documents.transfer)
     temperature = trainer.predictions.query(method).temperature
     words = word_distributions(
         network, mean, log_variance, samples=1, seed=0, temperature=temperature
@@ -238,9 +228,9 @@ def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
     matches = {}
     for client, teacher in trainer.client_features(method).items():
         matching = match_topics(teacher, student)
-        likeness = 1 - hellinger(student.words, teacher.words)
+        similarity = 1 - hellinger(student.words, teacher.words)
         matches[client] = {
-            "similarity": np.round(likeness, 4).tolist(),
+            "similarity": np.round(similarity, 4).tolist(),
             "match": [int(column.argmax()) if column.any() else None for column in matching.T],
         }
     return matches

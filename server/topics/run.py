@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_json, write_json
+from fedkd.errors import Notice
 from fedkd.report.results import SeedResult
 from fedkd.scenario.topics import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -17,7 +18,7 @@ from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.metrics.evaluation import evaluate_topics
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.protocol.encoding import encode_beta
-from fedkd.topics.protocol.vocabulary import SINGLE_CLIENT_WORDS_WARNING, build_shared_vocabulary
+from fedkd.topics.protocol.vocabulary import build_shared_vocabulary
 
 from ..protocol import discover_clients, send_public_texts
 from ..requests import require_quorum
@@ -29,7 +30,7 @@ from .store import TopicTeacherPredictions
 
 
 class TopicServer:
-    """Implements :class:`server.task.ServerTask` for topic models."""
+    """Implementation of :class:`server.task.ServerTask` for topic models."""
 
     def __init__(self, context: RunContext) -> None:
         self.context = context
@@ -49,15 +50,15 @@ class TopicServer:
         file = folder.topics_checkpoint(draw.round_index)
         with folder.stage("clients"):
             if not file.is_file():
-                write_json(file, self._ask(draw, history))
-            answers = read_json(file)
-        self.protocol.dispatcher.mark_out_of_budget(answers.get("out_of_budget", ()))
-        trainer = self._trainer(draw.round_index, history, answers)
+                write_json(file, self._query_clients(draw, history))
+            checkpoint = read_json(file)
+        self.protocol.dispatcher.mark_out_of_budget(checkpoint.get("out_of_budget", ()))
+        trainer = self._trainer(draw.round_index, history, checkpoint)
         students = {}
         for method in self.methods:
             with folder.stage(f"distill {method.key}"):
                 students[method.key] = trainer.distill(method)
-        return TopicRound(folder, self.methods, trainer, answers["teachers"], students)
+        return TopicRound(folder, self.methods, trainer, checkpoint["teachers"], students)
 
     def score(self, outcome: TopicRound) -> float:
         """Return the NPMI of the first student's topics on the public documents."""
@@ -70,14 +71,13 @@ class TopicServer:
         return evaluate_topic_models(self.context, history)
 
     def _trainer(
-        self, number: int, history: Sequence[TopicRound], predictions: Mapping[str, Any]
+        self, round_index: int, history: Sequence[TopicRound], checkpoint: Mapping[str, Any]
     ) -> TopicStudentTrainer:
-        """Return what trains a round's students on the answers that :meth:`_ask` has collected."""
-        protocol, vocabulary = self.protocol, Vocabulary(tuple(predictions["vocabulary"]))
+        protocol, vocabulary = self.protocol, Vocabulary(tuple(checkpoint["vocabulary"]))
         folder, queries = protocol.dispatcher.folder, distinct_queries(self.methods)
-        intake = TopicTeacherPredictions(
-            *(protocol.predictions_dir, protocol.public, vocabulary),
-            *(number, predictions["clients"], queries),
+        clients = checkpoint["clients"]
+        store = TopicTeacherPredictions(
+            protocol.predictions_dir, protocol.public, vocabulary, round_index, clients, queries
         )
         if history:
             documents = history[0].trainer.documents
@@ -85,18 +85,13 @@ class TopicServer:
             model = student_settings(self.topics.student, self.topics.encoder)
             texts = protocol.public.texts, self.context.test.texts
             documents = PublicDocuments(folder.public, model, vocabulary, *texts)
-        seed, max_share = self.context.seed, self.context.scenario.aggregation.max_client_weight
-        return TopicStudentTrainer(folder, self.topics, seed, intake, documents, max_share)
+        seed, max_weight = self.context.seed, self.context.scenario.aggregation.max_client_weight
+        return TopicStudentTrainer(folder, self.topics, seed, store, documents, max_weight)
 
-    def _ask(self, draw: ClientSample, history: Sequence[TopicRound]) -> dict[str, Any]:
-        """Have teachers trained and ask them about the public documents.
+    def _query_clients(self, draw: ClientSample, history: Sequence[TopicRound]) -> dict[str, Any]:
+        """Train the teachers, collect their predictions and return the round's checkpoint.
 
-        A client that fails is left out, with the reason in ``events.jsonl``, while there is a
-        quorum.
-
-        Returns:
-            What ``round-<round>.json`` keeps: the vocabulary, what the clients said of their
-            models, how well these predict held-out documents, and whose budget is spent.
+        As long as the quorum is met, failing clients are skipped and logged in ``events.jsonl``.
         """
         protocol = replace(self.protocol, quorum=draw.quorum)
         folder = protocol.dispatcher.folder
@@ -105,68 +100,63 @@ class TopicServer:
         )
         if history:
             vocabulary = history[0].trainer.documents.vocabulary
-            able = draw.clients - protocol.dispatcher.out_of_budget
-            present = self._deliver([client for client in sizes if client in able], history)
-            trained = self._teach(protocol, present, history)
+            eligible = draw.clients - protocol.dispatcher.out_of_budget
+            present = self._send_texts([client for client in sizes if client in eligible], history)
+            trained = self._codistill(protocol, present, history)
         else:
-            counts = protocol.collect_word_counts(self._deliver(list(sizes), history))
-            vocabulary, silent, lacking = build_shared_vocabulary(
+            counts = protocol.collect_word_counts(self._send_texts(list(sizes), history))
+            vocabulary, warnings = build_shared_vocabulary(
                 counts, sizes, protocol.public.texts, self.topics
             )
-            if lacking:
-                folder.warn(f"{lacking:,} words {SINGLE_CLIENT_WORDS_WARNING}")
-            for client in silent:
-                folder.warn(f"{client} tells no word that was agreed on")
+            for warning in warnings:
+                folder.warn(warning)
             present = [client for client in counts if client in draw.clients]
             trained = protocol.train_teachers(present, vocabulary)
         require_quorum("train", len(trained), draw.quorum)
         for query in distinct_queries(self.methods):
             complete = protocol.collect_predictions(trained, vocabulary, query, self.topics.upload)
             trained = {client: trained[client] for client in trained if client in complete}
-        require_quorum("all questions", len(trained), draw.quorum)
-        empty = {
-            client: int(f["num_empty_docs"])
-            for client, f in trained.items()
-            if f.get("num_empty_docs")
-        }
+        require_quorum("predictions", len(trained), draw.quorum)
+        empty = {c: int(m["num_empty_docs"]) for c, m in trained.items() if m["num_empty_docs"]}
         if empty:
-            folder.warn(f"private documents without an agreed word: {empty}")
+            message = f"Number of private documents with no in-vocabulary words: {empty}."
+            folder.warn(Notice(message, code="empty_documents"))
         teachers = protocol.evaluate_teachers(trained, vocabulary)
-        answered = {
-            client: {**figures, "num_samples": sizes[client]} for client, figures in trained.items()
+        clients = {
+            client: {**metrics, "num_samples": sizes[client]} for client, metrics in trained.items()
         }
         if history and self.context.rounds.reuse_stale_predictions:
             last = history[-1]
-            answered = {p: dict(f) for p, f in last.trainer.predictions.clients.items()} | answered
+            clients = {p: dict(f) for p, f in last.trainer.predictions.clients.items()} | clients
             teachers = {p: dict(f) for p, f in last.teacher_metrics.items()} | teachers
         return {
             "vocabulary": list(vocabulary.words),
             "vocabulary_id": vocabulary.id,
-            "clients": dict(sorted(answered.items())),
+            "clients": dict(sorted(clients.items())),
             "teachers": dict(sorted(teachers.items())),
             "out_of_budget": sorted(protocol.dispatcher.out_of_budget),
         }
 
-    def _deliver(self, clients: Sequence[str], history: Sequence[TopicRound]) -> list[str]:
-        """Send the public texts to clients that lack them; return those that have them all."""
+    def _send_texts(self, clients: Sequence[str], history: Sequence[TopicRound]) -> list[str]:
+        """Send the public texts to clients that need them, and return all ready clients."""
         if self.context.scenario.data.transfer.delivery != "server":
             return list(clients)
-        known = set(self.protocol.clients_with_word_counts(clients))
-        known |= {client for outcome in history for client in outcome.trainer.predictions.clients}
-        served = [client for client in clients if client not in known]
+        ready = set(self.protocol.clients_with_word_counts(clients))
+        ready |= {client for outcome in history for client in outcome.trainer.predictions.clients}
+        served = [client for client in clients if client not in ready]
         for texts in (self.protocol.public, self.context.test):
             served = send_public_texts(self.protocol.dispatcher, texts, served)
-        return [client for client in clients if client in known or client in served]
+        return [client for client in clients if client in ready or client in served]
 
-    def _teach(
+    def _codistill(
         self, protocol: TopicProtocol, clients: Sequence[str], history: Sequence[TopicRound]
     ) -> dict[str, dict[str, float]]:
-        """Have models begin with the last round's first student; return what clients say of them.
+        """Retrain teachers from the previous student's topics and return their training metrics.
 
-        Who refuses that answers from a model of its own.
+        Clients that refuse codistillation use an independently trained teacher instead.
         """
         vocabulary = history[0].trainer.documents.vocabulary
         beta = encode_beta(history[-1].students[self.methods[0].key].topics)
-        trained, refusing = protocol.send_consensus(clients, vocabulary, len(history), beta)
-        trained |= protocol.train_teachers(refusing, vocabulary)
+        trained, refused = protocol.send_consensus(clients, vocabulary, len(history), beta)
+        trained |= protocol.train_teachers(refused, vocabulary)
         return dict(sorted(trained.items()))

@@ -1,4 +1,4 @@
-"""Where the answers of topic models are kept: word counts, summaries, and blocks of rows."""
+"""On-disk storage of the clients' word counts, topic summaries and predictions."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class TopicReleaseStore(ReleaseStore):
 
     def received_chunks(self, client: str) -> set[RowRange]:
         """Return the chunks whose files exist."""
-        return {rows for rows in self.files if self.path(client, rows).is_file()}
+        return {chunk for chunk in self.files if self.path(client, chunk).is_file()}
 
     def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
         """Return the maximum size in bytes of a valid reply."""
@@ -52,7 +52,7 @@ class TopicReleaseStore(ReleaseStore):
         self.validate(client, release, row_range)
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the release's arrays to the client's folder."""
+        """Write the release's arrays to the client's directory."""
         write_arrays(self.path(client, row_range), release.arrays)
 
     def path(self, client: str, row_range: RowRange) -> Path:
@@ -62,12 +62,12 @@ class TopicReleaseStore(ReleaseStore):
 
 @dataclass(frozen=True)
 class TopicTeacherOutput:
-    """One teacher's whole answer to a query.
+    """One teacher's decoded predictions on all public documents.
 
     Attributes:
-        mean: of the posteriors, (documents, topics).
-        log_variance: of the posteriors, (documents, topics).
-        word_probs: word distributions, (documents, words).
+        mean: Posterior means, shape (num_docs, num_topics).
+        log_variance: Posterior log variances, shape (num_docs, num_topics).
+        word_probs: Word distributions, shape (num_docs, vocab_size).
     """
 
     mean: Float64Array
@@ -77,15 +77,15 @@ class TopicTeacherOutput:
 
 @dataclass(frozen=True)
 class TopicTeacherPredictions:
-    """The read-only view over the answers of one round.
+    """Read-only view of the stored teacher predictions of one round.
 
     Attributes:
-        folder: holds a folder for each client.
-        public: the public documents.
-        vocabulary: the agreed words.
-        round_index: number of the round, from 0.
-        clients: what each client said of its training, by name.
-        queries: what the teachers were asked for.
+        folder: Directory with one subdirectory per client.
+        public: Public documents.
+        vocabulary: Shared vocabulary.
+        round_index: Zero-based round index.
+        clients: Training metrics by client name.
+        queries: Soft labels that were requested from the teachers.
     """
 
     folder: Path
@@ -96,49 +96,49 @@ class TopicTeacherPredictions:
     queries: tuple[TopicQuery, ...]
 
     def query(self, method: TopicMethod) -> TopicQuery:
-        """Return a method's query, or the first for a method that needs none."""
+        """Return the method's teacher query, or the first available one if it was not sent."""
         return method.query if method.query in self.queries else self.queries[0]
 
     def read(self, client: str, method: TopicMethod) -> TopicTeacherOutput:
-        """Return a client's answer to a method's query."""
+        """Load and decode a client's predictions for a method."""
         name = self._name(client, method)
         summary = read_arrays(self.folder / client / f"{name}-summary.npz")
         background = np.asarray(summary["background"], np.float32)
-        blocks = [
+        chunks = [
             read_arrays(self.folder / client / f"{name}-{start:09d}.npz")
             for start, _ in self.public.chunks
         ]
         return TopicTeacherOutput(
-            mean=_join(blocks, "mean"),
-            log_variance=_join(blocks, "log_variance"),
-            word_probs=np.concatenate([decode_word_probs(block, background) for block in blocks]),
+            mean=_concatenate(chunks, "mean"),
+            log_variance=_concatenate(chunks, "log_variance"),
+            word_probs=np.concatenate([decode_word_probs(chunk, background) for chunk in chunks]),
         )
 
     def top_words(self, client: str, method: TopicMethod) -> Int64Array:
-        """Return the numbers of the first words of each of a client's topics, (topics, 10)."""
+        """Return the top word indices of a client's topics, shape (num_topics, 10)."""
         summary = read_arrays(self.folder / client / f"{self._name(client, method)}-summary.npz")
         return np.asarray(summary["top_words"], np.int64)
 
     def _name(self, client: str, method: TopicMethod) -> str:
-        """Return the name of a client's answers, which may come from the model of another round."""
-        round_ = int(self.clients[client].get("round", self.round_index))
-        return predictions_name(round_, self.query(method))
+        """Return the file prefix of a client's predictions, which may be from an earlier round."""
+        round_index = int(self.clients[client].get("round", self.round_index))
+        return predictions_name(round_index, self.query(method))
 
     def content_hash(self) -> str:
-        """Return the sha256 over the digests of everything accepted, in name order."""
-        digest = hashlib.sha256()
+        """Return a SHA-256 hash of all stored releases of this round's clients."""
+        hasher = hashlib.sha256()
         for client in sorted(self.clients):
             for file in sorted((self.folder / client).glob("*.npz")):
-                digest.update(f"{client}/{file.name}\0".encode())
+                hasher.update(f"{client}/{file.name}\0".encode())
                 release = Release("statistic", read_arrays(file), "", "", (0, 0))
-                digest.update(hash_release(release).encode())
-        return digest.hexdigest()
+                hasher.update(hash_release(release).encode())
+        return hasher.hexdigest()
 
 
 def predictions_name(round_index: int, query: TopicQuery) -> str:
-    """Return the name under which the answers of a round to a query lie."""
+    """Return the file name prefix of the predictions for a round and a query."""
     return f"round-{round_index}-{query.name}"
 
 
-def _join(chunks: Sequence[Mapping[str, GenericArray]], name: str) -> Float64Array:
-    return np.concatenate([np.asarray(block[name], np.float64) for block in chunks])
+def _concatenate(chunks: Sequence[Mapping[str, GenericArray]], name: str) -> Float64Array:
+    return np.concatenate([np.asarray(chunk[name], np.float64) for chunk in chunks])

@@ -39,7 +39,7 @@ def test_no_client_needs_the_servers_rows(tmp_path: Path) -> None:
         assert not [file for file in files if b" indeed" in file.read_bytes()]
     agreed = load_deployed_scenario(folder / "server")
     apart = RunDirectory(folder / "server" / "work" / agreed.folder(0))
-    for rows in ("learned.jsonl", "judged.jsonl"):
+    for rows in ("train.jsonl", "validation.jsonl"):
         assert (apart.server / rows).read_bytes() == (inline.server / rows).read_bytes()
     config = {"seed": 0, "run-folder": str(apart.root)}
     run_seed(InlineGrid(at_operators(folder, CLIENTS), 4, config, None), agreed, 0, apart)

@@ -81,7 +81,7 @@ def test_another_budget_begins_with_what_it_takes_over():
 
     before, after = release(None, None), release("record", 3.0)
     assert compose_guarantee([before, begin(), after]) == Guarantee("record", 1e-5, 3.0, None)
-    assert compose_guarantee([before, begin("nobody"), after]) == NONE
+    assert compose_guarantee([before, begin("unprotected"), after]) == NONE
     assert compose_guarantee([release("client", 2.0), begin("client")]).epsilon_rdp == 2.0
 
 

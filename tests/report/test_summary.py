@@ -122,7 +122,7 @@ def test_both_intervals_are_told_apart_and_the_best_of_many_is_corrected(
 ) -> None:
     errors = {
         "bootstrap_error": {"accuracy": 0.03},
-        "paired_row_error": {"semantic_distance": 0.001},
+        "paired_bootstrap_error": {"semantic_distance": 0.001},
     }
     for seed, step in enumerate((-0.02, 0.0, 0.03)):
         rows = {"cross-entropy": scores(0.5)} | {

@@ -87,7 +87,7 @@ def test_same_intake_bytes_and_same_students_as_inline(
 def test_the_servers_labeled_rows_lie_in_its_own_folder(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
-    assert len(read_rows(remote.server / "learned.jsonl")["text"]) == 225
+    assert len(read_rows(remote.server / "train.jsonl")["text"]) == 225
     for name in CLIENTS:
         files = [file for file in deployment.client(name).rglob("*") if file.is_file()]
         assert not [file for file in files if b" indeed" in file.read_bytes()]

@@ -171,12 +171,12 @@ def test_teachers_may_speak_in_the_first_epochs_alone(epochs):
         seed=2,
         objective=first,
         on_epoch_start=first.on_epoch_start,
-    ).epochs
+    )
     assert ["cross_entropy" in epoch for epoch in history] == [e < epochs for e in range(5)]
     same = {0: negative_elbo, 5: distillation}.get(epochs)
     if same is not None:
         network = build_network(shape(), 2)
-        assert history == train_network(network, data, settings, seed=2, objective=same).epochs
+        assert history == train_network(network, data, settings, seed=2, objective=same)
 
 
 def test_without_a_teacher_it_is_the_elbo(forward_pass):

@@ -19,7 +19,7 @@ from tests.topics.small_topics import TOPICS, documents, shape
 def test_words_are_a_mixture_of_the_topics(kind):
     data = documents()
     network = build_network(shape("bow"), 0, kind)
-    history = train_network(network, data, TrainingSettings(20, 32), seed=0).epochs
+    history = train_network(network, data, TrainingSettings(20, 32), seed=0)
     topics = np.exp(topic_word_scores(network))
     topics /= topics.sum(axis=1, keepdims=True)
     with torch.no_grad():

@@ -158,7 +158,7 @@ def test_the_prior_is_the_laplace_approximation():
 def test_training_lowers_the_loss_and_repeats_itself_bit_for_bit():
     data, settings = documents(), TrainingSettings(epochs=30, batch_size=32)
     (first, weights), (second, same_weights) = (
-        (train_network(network, data, settings, seed=5).epochs, network.state_dict())
+        (train_network(network, data, settings, seed=5), network.state_dict())
         for network in (build_network(shape("combined"), 3) for _ in range(2))
     )
     assert first == second
@@ -171,7 +171,7 @@ def test_few_documents_are_read_until_there_were_enough_steps():
     for least, epochs in ((0, 3), (6, 3), (7, 4), (20, 10)):  # two steps of 32 documents an epoch
         settings = TrainingSettings(3, 32, min_steps=least)
         history = train_network(build_network(shape(), 3), data, settings, seed=5)
-        assert len(history.epochs) == epochs
+        assert len(history) == epochs
 
 
 def test_only_absent_epochs_depend_on_the_number_of_documents():
@@ -247,7 +247,7 @@ def test_words_rank_as_in_a_document_of_one_topic_alone():
     data = documents()
     network = build_network(shape("combined"), 0)
     train_network(network, data, TrainingSettings(5), seed=0)
-    topics = network.shape.num_topics
+    topics = network.config.num_topics
     alone = 1e3 * np.eye(topics, dtype=np.float32)
     words = word_distributions(network, alone, np.full_like(alone, -50), samples=1, seed=0)
     np.testing.assert_allclose(softmax(topic_word_scores(network)), words, rtol=1e-4)

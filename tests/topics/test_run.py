@@ -143,7 +143,7 @@ def test_one_client_with_every_document_is_the_paper(tmp_path):
     result = read_json(folder.result)
     assert result["num_transfer"] == result["clients"]["client-0"]["num_samples"] == 2000
     network, words = load_topic_model(folder.root / "student")
-    assert network.shape.hidden_sizes == (len(words),)
+    assert network.config.hidden_sizes == (len(words),)
 
 
 def test_students_of_documents_alone_ask_for_nothing_more(tmp_path):

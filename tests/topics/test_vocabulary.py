@@ -68,17 +68,13 @@ def test_a_client_cannot_end_the_run_by_making_up_words():
     common = {f"word-{number}": 5 for number in range(30)}
     invented = {f"made-up-{number}": 9 for number in range(MAX_VOCAB_SIZE)}
     counts, sizes = {"a": common, "b": common | {"own": 7}, "c": invented}, {"a": 9, "b": 9, "c": 9}
-    vocabulary, silent, lacking = build_shared_vocabulary(
-        counts, sizes, ["public"] * 5, TopicsConfig()
-    )
+    vocabulary, warnings = build_shared_vocabulary(counts, sizes, ["public"] * 5, TopicsConfig())
     assert set(vocabulary.words) == {*common, "public"}
-    assert silent == ("c",) and lacking == MAX_VOCAB_SIZE + 1
+    assert [w.details for w in warnings] == [{"count": MAX_VOCAB_SIZE + 1}, {"clients": ["c"]}]
     del counts["c"]
-    vocabulary, silent, lacking = build_shared_vocabulary(
-        counts, sizes, ["public"] * 5, TopicsConfig()
-    )
+    vocabulary, warnings = build_shared_vocabulary(counts, sizes, ["public"] * 5, TopicsConfig())
     assert set(vocabulary.words) == {*common, "public", "own"}
-    assert silent == () and not lacking
+    assert not warnings
 
 
 def test_a_client_cannot_crowd_out_the_words_of_others_by_making_up_commoner_ones():

@@ -1,1 +1,1 @@
-"""What a curious server can find out from released values: pure functions of arrays."""
+"""Inference attacks by an honest-but-curious server, as pure functions of arrays."""

@@ -1,4 +1,4 @@
-"""Embedding inversion: do released embeddings lie nearer to private rows than they should?"""
+"""Nearest-neighbor test for leakage of private samples through released embeddings."""
 
 from __future__ import annotations
 
@@ -16,43 +16,42 @@ CHUNK_SIZE = 256
 def compare_embeddings(
     released: Float64Array, private: Float64Array, held_out: Float64Array, seed: int
 ) -> dict[str, float | str]:
-    """Return how near released embeddings are to private rows, and to as many held-out ones.
+    """Test whether released embeddings are closer to private samples than to held-out samples.
+
+    Embeddings that share a nearest neighbor are correlated, so the Clopper–Pearson interval uses
+    the effective sample size under random reassignment of samples to the two sets.
 
     Args:
-        released: embeddings of public texts, (n, width).
-        private: rows that the teacher was trained on, in the same space, (·, width).
-        held_out: rows that it was not, (·, width).
-        seed: draws the rows where one side has more.
+        released: Embeddings of public texts, shape (num_released, dim).
+        private: Embeddings of the teacher's training samples, shape (num_private, dim).
+        held_out: Embeddings of samples it was not trained on, shape (num_held_out, dim).
+        seed: Seed for subsampling the two sets to equal size.
 
     Returns:
-        ``nearest_is_private``, the share of released embeddings whose nearest row is private, with
-        its 95 % interval ``low`` and ``high``: one half where they know nothing of the private
-        rows. The distances are medians of the Euclidean distance.
-
-    Embeddings with the same nearest row are private or not together. If the rows change sides at
-    random, the share deviates as that of fewer, independent embeddings does, and the
-    Clopper–Pearson interval is that of so many.
+        ``nearest_is_private``, the fraction of released embeddings whose nearest neighbor is
+        private (0.5 without leakage), its 95% confidence interval ``low`` and ``high``, and the
+        median Euclidean distance to each set.
     """
     count = min(len(private), len(held_out))
     if not count or not len(released):
-        return {"n": 0, "reason": "no held-out rows to compare with"}
-    draw = make_rng(seed, "", 0, "rows of the embedding attack")
-    (near, private_row), (far, control_row) = (
-        nearest_neighbors(released, rows[np.sort(draw.permutation(len(rows))[:count])])
+        return {"n": 0, "reason": "no held-out samples to compare with"}
+    rng = make_rng(seed, "", 0, "rows of the embedding attack")
+    (to_private, private_id), (to_control, control_id) = (
+        nearest_neighbors(released, rows[np.sort(rng.permutation(len(rows))[:count])])
         for rows in (private, held_out)
     )
-    wins = (near < far) + 0.5 * (near == far)
-    _, sharing = np.unique(
-        np.where(near <= far, private_row, count + control_row), return_counts=True
+    wins = (to_private < to_control) + 0.5 * (to_private == to_control)
+    _, group_sizes = np.unique(
+        np.where(to_private <= to_control, private_id, count + control_id), return_counts=True
     )
-    # Var = ¼ (Σ w_j² − 1/N) N/(N − 1), w_j being the share that is nearest to row j of all N.
+    # Var = ¼ (Σ w_j² − 1/N) N/(N − 1), where w_j is the fraction nearest to sample j of N.
     pool = 2 * count
-    excess = ((sharing / len(released)) ** 2).sum() - 1 / pool
-    independent = math.floor(min(len(released), (1 - 1 / pool) / max(excess, 1e-12)) + 1e-9)
-    low, high = clopper_pearson(round(float(wins.mean()) * independent), independent)
+    excess = ((group_sizes / len(released)) ** 2).sum() - 1 / pool
+    effective_n = math.floor(min(len(released), (1 - 1 / pool) / max(excess, 1e-12)) + 1e-9)
+    low, high = clopper_pearson(round(float(wins.mean()) * effective_n), effective_n)
     return {
-        "private_distance": float(np.median(near)),
-        "control_distance": float(np.median(far)),
+        "private_distance": float(np.median(to_private)),
+        "control_distance": float(np.median(to_control)),
         "nearest_is_private": float(wins.mean()),
         "low": float(low[0]),
         "high": float(high[0]),
@@ -64,12 +63,12 @@ def compare_embeddings(
 def nearest_neighbors(
     points: Float64Array, others: Float64Array
 ) -> tuple[Float64Array, Int64Array]:
-    """Return each point's Euclidean distance to the nearest of the others, and which that is."""
+    """Return each point's Euclidean distance to its nearest neighbor, and that neighbor's index."""
     squared = (others * others).sum(axis=1)
-    distances, places = [], []
+    distances, indices = [], []
     for start in range(0, len(points), CHUNK_SIZE):
-        block = points[start : start + CHUNK_SIZE]
-        to_others = squared - 2 * block @ others.T
-        distances.append(to_others.min(axis=1) + (block * block).sum(axis=1))
-        places.append(to_others.argmin(axis=1))
-    return np.sqrt(np.maximum(np.concatenate(distances), 0)), np.concatenate(places)
+        chunk = points[start : start + CHUNK_SIZE]
+        to_others = squared - 2 * chunk @ others.T
+        distances.append(to_others.min(axis=1) + (chunk * chunk).sum(axis=1))
+        indices.append(to_others.argmin(axis=1))
+    return np.sqrt(np.maximum(np.concatenate(distances), 0)), np.concatenate(indices)

@@ -1,4 +1,4 @@
-"""Client identification: whose release is this, if the names are taken off?"""
+"""Client re-identification from anonymized predictions."""
 
 from __future__ import annotations
 
@@ -19,70 +19,71 @@ PROB_FLOOR = 1e-6
 def reidentify_clients(
     predictions: Mapping[str, Float64Array], counts: Mapping[str, Float64Array], seed: int
 ) -> dict[str, float | str]:
-    """Return how often nameless releases are given the right name.
+    """Measure how often anonymized predictions can be matched to the client that sent them.
 
     Args:
-        predictions: released probabilities (rows, labels) by client, for the same rows.
-        counts: true label counts (labels,) by client; empty where they are not known.
-        seed: draws the halves.
+        predictions: Each client's predictions on the same texts, shape (num_samples, num_classes).
+        counts: Each client's true class counts, shape (num_classes,). Empty if unknown.
+        seed: Seed for the random splits and for breaking ties.
 
     Returns:
-        ``linked``: the names of one half of the rows are known and those of the other half are
-        guessed, mean over twenty random halves. ``by_label_counts``: nothing is known but each
-        client's label counts. ``chance``: what shuffled names reach, 1 / clients.
+        Re-identification rates: ``linked`` if the attacker knows the senders for half of the
+        samples (mean of 20 random splits), ``by_label_counts`` if it only knows the class counts,
+        and ``chance``, which is 1 / num_clients.
     """
     clients = list(predictions)
     if len(clients) < 2:
-        return {"clients": len(clients), "reason": "one client alone has nobody to be taken for"}
+        return {"clients": len(clients), "reason": "requires at least two clients"}
     probs = np.stack([predictions[client] for client in clients])
-    rows = probs.shape[1]
-    draw = make_rng(seed, "", 0, "halves of the identification")
+    num_samples = probs.shape[1]
+    rng = make_rng(seed, "", 0, "halves of the identification")
     shuffle = make_rng(seed, "", 0, "orders of the identification")
     rates = []
-    for _ in range(NUM_DRAWS if rows >= 2 else 0):
-        order = draw.permutation(rows)
+    for _ in range(NUM_DRAWS if num_samples >= 2 else 0):
+        order = rng.permutation(num_samples)
         first, second = (
             prediction_signatures(probs[:, half])
-            for half in (order[: rows // 2], order[rows // 2 :])
+            for half in (order[: num_samples // 2], order[num_samples // 2 :])
         )
         cost = ((first[:, None] - second[None]) ** 2).sum(axis=2)
-        rates.append(_share_matched(cost, shuffle))
-    figures: dict[str, float | str] = {
+        rates.append(_match_rate(cost, shuffle))
+    metrics: dict[str, float | str] = {
         "clients": len(clients),
-        "num_samples": rows,
+        "num_samples": num_samples,
         "chance": 1 / len(clients),
     }
     if rates:
-        figures["linked"] = float(np.mean(rates))
+        metrics["linked"] = float(np.mean(rates))
     if counts:
         guesses = [mean_prediction(predictions[client]) for client in clients]
         truth = [normalize_counts(counts[client]) for client in clients]
         cost = np.array(
             [[kl_divergence(distribution, guess) for guess in guesses] for distribution in truth]
         )
-        figures["by_label_counts"] = _share_matched(cost, shuffle)
-    return figures
+        metrics["by_label_counts"] = _match_rate(cost, shuffle)
+    return metrics
 
 
 def prediction_signatures(probs: Float64Array) -> Float64Array:
-    """Return what tells each teacher's answers (clients, rows, labels) from the others'.
+    """Return the per-class mean and standard deviation of each client's log-probabilities.
 
-    Per label the mean and spread of ln p_k(x) less the clients' mean of it, (clients, 2 labels).
+    The mean over clients is subtracted first. Maps shape (num_clients, num_samples, num_classes)
+    to (num_clients, 2 * num_classes).
     """
     logs = np.log(np.asarray(probs, np.float64) + PROB_FLOOR)
-    rest = logs - logs.mean(axis=0)
-    return np.concatenate([rest.mean(axis=1), rest.std(axis=1)], axis=1)
+    residuals = logs - logs.mean(axis=0)
+    return np.concatenate([residuals.mean(axis=1), residuals.std(axis=1)], axis=1)
 
 
-def _share_matched(cost: Float64Array, draw: np.random.Generator) -> float:
-    """Return the share on the diagonal of the cheapest assignment of rows to columns.
+def _match_rate(cost: Float64Array, rng: np.random.Generator) -> float:
+    """Return the fraction of the minimum-cost assignment that is on the diagonal.
 
-    Among equally cheap assignments the solver prefers the order that it is given, which is the
-    right one. The mean over shuffled orders gives ties the rate of a guess.
+    The solver breaks ties in input order, which is the correct matching. Averaging over random
+    permutations makes ties score at chance level.
     """
     rates = []
     for _ in range(NUM_PERMUTATIONS):
-        order, names = draw.permutation(len(cost)), draw.permutation(len(cost))
+        order, names = rng.permutation(len(cost)), rng.permutation(len(cost))
         rows, columns = linear_sum_assignment(cost[np.ix_(order, names)])
         rates.append((order[rows] == names[columns]).mean())
     return float(np.mean(rates))

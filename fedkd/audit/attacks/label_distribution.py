@@ -1,8 +1,4 @@
-"""Label-distribution inference: the mean answer over public text is a guess at the client's labels.
-
-Shi et al., PoPETs 2025, use that mean as the attack itself. An attacker who knows the mechanism
-undoes it first.
-"""
+"""Inference of a client's class distribution from its mean prediction (Shi et al., PoPETs 2025)."""
 
 from __future__ import annotations
 
@@ -24,19 +20,18 @@ def infer_label_distributions(
     counts: Mapping[str, Float64Array],
     mechanisms: Mapping[str, Mechanism],
 ) -> dict[str, dict[str, float]]:
-    """Return per client how far the attacker's guess is from its true label distribution.
+    """Estimate each client's class distribution and measure the error of the estimate.
 
     Args:
-        predictions: released probabilities (rows, labels) by client.
-        counts: the true label counts (labels,) by client.
-        mechanisms: what was done to the answers, by client, where anything was.
+        predictions: Each client's released probabilities, shape (num_samples, num_classes).
+        counts: Each client's true class counts, shape (num_classes,).
+        mechanisms: The privacy mechanism of each client that used one.
 
     Returns:
-        By client, ``tv`` (total variation) and ``kl`` (nats, truth against guess) of the attack;
-        ``tv_inverted`` and ``kl_inverted`` after undoing the mechanism; ``uniform_…`` of a uniform
-        guess, and ``constant_…`` of the one guess for all clients whose mean distance is least:
-        for KL the mean of their distributions, for total variation :func:`median_distribution`.
-        Lower than these means that the releases gave something away.
+        Per client, the attack's error as ``tv`` (total variation) and ``kl`` (nats), and as
+        ``*_inverted`` after inverting the mechanism. An error below these baselines indicates
+        leakage: ``uniform_*`` for a uniform guess, and ``constant_*`` for the best single guess for
+        all clients (the mean distribution for KL, :func:`median_distribution` for total variation).
     """
     truth = {client: normalize_counts(counts[client]) for client in predictions}
     if not truth:
@@ -44,7 +39,7 @@ def infer_label_distributions(
     distributions = np.stack(list(truth.values()))
     mean, median = normalize_counts(distributions.mean(axis=0)), median_distribution(distributions)
     uniform = np.full(len(mean), 1 / len(mean))
-    figures = {}
+    metrics = {}
     for client, probs in predictions.items():
         guesses = {
             "": mean_prediction(probs),
@@ -56,17 +51,17 @@ def infer_label_distributions(
         distances["uniform_kl"] = kl_divergence(truth[client], uniform)
         distances["constant_tv"] = total_variation(truth[client], median)
         distances["constant_kl"] = kl_divergence(truth[client], mean)
-        figures[client] = distances
-    return figures
+        metrics[client] = distances
+    return metrics
 
 
 def invert_mechanism(mechanism: Mechanism | None, probs: Float64Array) -> Float64Array:
-    """Return the mean answer (labels,) as it was before the mechanism, from released rows.
+    """Estimate the mean prediction before a privacy mechanism was applied, shape (num_classes,).
 
-    A temperature T is undone by p^T. Randomized labels average out: with p the chance that a label
-    is kept and q that of any other, the unbiased estimate is (mean − q)/(p − q) (Kairouz et al.
-    2016), put back on the simplex. Noise of mean zero has averaged out already; rounding, top-k and
-    argmax lose what they lose.
+    A temperature T is inverted by p^T. For randomized response, which reports the true class with
+    probability p and each other class with probability q, the unbiased estimate (mean − q)/(p − q)
+    (Kairouz et al., 2016) is clipped and renormalized. Zero-mean noise averages out, and rounding,
+    top-k and argmax are not invertible.
     """
     match mechanism:
         case Temperature(temperature=temperature):
@@ -84,22 +79,22 @@ def invert_mechanism(mechanism: Mechanism | None, probs: Float64Array) -> Float6
 
 
 def normalize_counts(counts: Float64Array) -> Float64Array:
-    """Return counts (labels,) as a distribution; a client without rows counts as uniform."""
+    """Normalize counts to sum to 1. All-zero counts give the uniform distribution."""
     counts = np.asarray(counts, np.float64)
     total = counts.sum()
     return counts / total if total > 0 else np.full(len(counts), 1 / len(counts))
 
 
 def mean_prediction(probs: Float64Array) -> Float64Array:
-    """Return the mean of the rows (rows, labels), on the simplex."""
+    """Average probabilities of shape (num_samples, num_classes) over samples and renormalize."""
     return normalize_counts(np.maximum(np.asarray(probs, np.float64), 0).mean(axis=0))
 
 
 def median_distribution(distributions: Float64Array) -> Float64Array:
-    """Return the distribution (labels,) of least mean total variation to those (clients, labels).
+    """Return the distribution with the smallest mean total variation distance to the given rows.
 
-    Between the j-th and the next smallest share of every label the distance has the same slope in
-    all labels, so that the point there whose shares sum to one is the best.
+    Between consecutive order statistics the objective has the same slope for every class, so the
+    interpolated point that sums to 1 is optimal.
     """
     ordered = np.sort(distributions, axis=0)
     sums = ordered.sum(axis=1)
@@ -107,12 +102,12 @@ def median_distribution(distributions: Float64Array) -> Float64Array:
 
 
 def total_variation(truth: Float64Array, estimate: Float64Array) -> float:
-    """Return ½ Σ |t − g|, 0 to 1."""
+    """Return the total variation distance ½ Σ |truth − estimate|."""
     return float(np.abs(truth - estimate).sum() / 2)
 
 
 def kl_divergence(truth: Float64Array, estimate: Float64Array) -> float:
-    """Return KL(truth ‖ guess) in nats, the guess floored at 1e-6."""
+    """Return KL(truth ‖ estimate) in nats, after smoothing the estimate by 1e-6."""
     floored = normalize_counts(estimate + PROB_FLOOR)
     present = truth > 0
     return float((truth[present] * np.log(truth[present] / floored[present])).sum())

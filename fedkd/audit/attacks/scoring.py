@@ -1,4 +1,4 @@
-"""How well an attack tells members from non-members, with intervals that hold for few rows."""
+"""Metrics for membership inference attacks, with small-sample confidence intervals."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from scipy.stats import beta, norm, rankdata
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import make_rng
+from fedkd.errors import ArgumentError
 
 CONFIDENCE = 0.95
 FPR_LEVELS = {"1pct": 0.01, "0.1pct": 0.001}
-# A rate of false positives that rests on fewer rows than this says nothing.
+# A false-positive rate estimated from fewer false positives is unreliable.
 MIN_FALSE_POSITIVES = 10
 
 
 @dataclass(frozen=True)
 class TprAtFpr:
-    """A true-positive rate and its 95 % interval, at a false-positive rate of ``fpr`` or less."""
+    """True-positive rate and its 95% confidence interval at a false-positive rate up to ``fpr``."""
 
     fpr: float
     tpr: float
@@ -31,20 +32,17 @@ class TprAtFpr:
 
 @dataclass(frozen=True)
 class AttackResult:
-    """How well an attack's scores tell members from non-members.
+    """Metrics of one membership inference attack.
 
     Attributes:
-        auc: area under the ROC curve; ½ is chance.
-        low: lower end of its 95 % interval.
-        high: upper end.
-        num_members: how many there were.
-        num_nonmembers: how many there were.
-        tpr: true-positive rates at the levels of :data:`LEVELS`. None where a level is below
-            10 / non-members.
-        tpr_at_min_fpr: the rate at the smallest level that is not.
-        epsilon_lower: lower confidence bound on epsilon at ``delta``.
-        epsilon_lower_adjusted: the same at the confidence that many attacks together ask of each.
-        delta: the δ of both bounds.
+        auc: Area under the ROC curve; 0.5 is chance.
+        low: Lower end of the AUC's 95% confidence interval.
+        high: Upper end of that interval.
+        tpr: True-positive rates at :data:`FPR_LEVELS`, or None below the smallest measurable
+            false-positive rate, 10 / ``num_nonmembers``.
+        tpr_at_min_fpr: True-positive rate at that smallest false-positive rate.
+        epsilon_lower: Lower confidence bound on epsilon at ``delta``.
+        epsilon_lower_adjusted: The same bound, Bonferroni-corrected for the number of attacks.
     """
 
     auc: float
@@ -59,7 +57,7 @@ class AttackResult:
     delta: float
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain values under stable keys; a level that n is too small for is null."""
+        """Return the metrics as a JSON-serializable dict, with None for unmeasurable rates."""
         values: dict[str, Any] = {"auc": self.auc, "low": self.low, "high": self.high}
         for name, level in self.tpr.items():
             values[f"tpr_at_{name}"] = None if level is None else level.tpr
@@ -81,26 +79,25 @@ def evaluate_attack(
     seed: int,
     num_attacks: int = 1,
 ) -> AttackResult:
-    """Return how well the scores of members stand out from those of non-members.
+    """Compute the AUC, true-positive rates and epsilon lower bounds of a membership attack.
 
     Args:
-        members: scores (m,), meant to be higher.
-        nonmembers: scores (n,).
-        delta: the δ at which epsilon is bounded from below.
-        seed: decides the halves of :func:`epsilon_lower_bound`.
-        num_attacks: how many are made in all. ``epsilon_lower_adjusted`` holds for all of them together with
-            95 % (Bonferroni).
+        members: Attack scores of training samples, shape (num_members,).
+        nonmembers: Attack scores of other samples, shape (num_nonmembers,).
+        delta: The δ at which epsilon is bounded.
+        seed: Seed for the split in :func:`epsilon_lower_bound`.
+        num_attacks: Total number of attacks, for the Bonferroni correction.
 
     Raises:
-        ValueError: one side has no rows, or a score is not finite.
+        ValueError: If either set is empty or a score is not finite.
     """
     if not len(members) or not len(nonmembers):
-        raise ValueError("Expected members and non-members, at least one of each")
+        raise ArgumentError("At least one member and one non-member are needed.", code="no_samples")
     if not (np.isfinite(members).all() and np.isfinite(nonmembers).all()):
-        raise ValueError("Expected finite scores")
+        raise ArgumentError("Attack scores must be finite.", code="non_finite_scores")
     area = auc(members, nonmembers)
     low, high = auc_interval(area, len(members), len(nonmembers))
-    floor = MIN_FALSE_POSITIVES / len(nonmembers)
+    min_fpr = MIN_FALSE_POSITIVES / len(nonmembers)
     return AttackResult(
         auc=area,
         low=low,
@@ -108,10 +105,10 @@ def evaluate_attack(
         num_members=len(members),
         num_nonmembers=len(nonmembers),
         tpr={
-            name: tpr_at_fpr(members, nonmembers, fpr) if fpr >= floor else None
+            name: tpr_at_fpr(members, nonmembers, fpr) if fpr >= min_fpr else None
             for name, fpr in FPR_LEVELS.items()
         },
-        tpr_at_min_fpr=tpr_at_fpr(members, nonmembers, floor) if floor < 1 else None,
+        tpr_at_min_fpr=tpr_at_fpr(members, nonmembers, min_fpr) if min_fpr < 1 else None,
         epsilon_lower=epsilon_lower_bound(members, nonmembers, delta=delta, seed=seed),
         epsilon_lower_adjusted=epsilon_lower_bound(
             members,
@@ -125,35 +122,35 @@ def evaluate_attack(
 
 
 def auc(members: Float64Array, nonmembers: Float64Array) -> float:
-    """Return P(member scores higher) + ½ P(both score alike)."""
+    """Return the ROC AUC: P(a member outscores a non-member) + ½ P(tie)."""
     ranks = rankdata(np.concatenate([members, nonmembers]))
     m, n = len(members), len(nonmembers)
     return float((ranks[:m].sum() - m * (m + 1) / 2) / (m * n))
 
 
 def auc_interval(area: float, num_members: int, num_nonmembers: int) -> tuple[float, float]:
-    """Return the 95 % interval of an AUC (Newcombe, Statistics in Medicine 2006, method 5).
+    """Return the 95% interval of an AUC (Newcombe, Statistics in Medicine 2006, method 5).
 
-    It inverts the Hanley–McNeil variance at the bound itself, so that it does not shrink to a
-    point where an attack is perfect.
+    The Hanley–McNeil variance is evaluated at each bound, so the interval does not collapse to a
+    point for a perfect attack.
     """
     z = float(norm.ppf((1 + CONFIDENCE) / 2))
     extra = (num_members + num_nonmembers) / 2 - 1
 
-    def off(bound: float) -> float:
-        spread = bound * (1 - bound) / (num_members * num_nonmembers)
-        spread *= 1 + extra * ((1 - bound) / (2 - bound) + bound / (1 + bound))
-        return (area - bound) ** 2 - z * z * spread
+    def residual(bound: float) -> float:
+        variance = bound * (1 - bound) / (num_members * num_nonmembers)
+        variance *= 1 + extra * ((1 - bound) / (2 - bound) + bound / (1 + bound))
+        return (area - bound) ** 2 - z * z * variance
 
-    low = 0.0 if area <= 0 else float(brentq(off, 0.0, min(area, 1 - 1e-12)))
-    high = 1.0 if area >= 1 else float(brentq(off, max(area, 1e-12), 1.0))
+    low = 0.0 if area <= 0 else float(brentq(residual, 0.0, min(area, 1 - 1e-12)))
+    high = 1.0 if area >= 1 else float(brentq(residual, max(area, 1e-12), 1.0))
     return low, high
 
 
 def clopper_pearson(
     successes: Int64Array | int, trials: int, confidence: float = CONFIDENCE
 ) -> tuple[Float64Array, Float64Array]:
-    """Return the exact two-sided interval of a share (Clopper & Pearson 1934), (k,) and (k,)."""
+    """Return the exact two-sided binomial confidence interval (Clopper and Pearson, 1934)."""
     count = np.atleast_1d(np.asarray(successes, np.float64))
     tail = (1 - confidence) / 2
     low = np.where(count > 0, beta.ppf(tail, np.maximum(count, 1), trials - count + 1), 0.0)
@@ -163,7 +160,7 @@ def clopper_pearson(
 
 
 def tpr_at_fpr(members: Float64Array, nonmembers: Float64Array, fpr: float) -> TprAtFpr:
-    """Return the share of members above the lowest threshold that lets through ``fpr``."""
+    """Return the highest true-positive rate whose false-positive rate is at most ``fpr``."""
     allowed = min(math.floor(fpr * len(nonmembers) + 1e-9), len(nonmembers) - 1)
     threshold = np.sort(nonmembers)[::-1][allowed]
     hits = int((members > threshold).sum())
@@ -179,47 +176,47 @@ def epsilon_lower_bound(
     seed: int,
     confidence: float = CONFIDENCE,
 ) -> float:
-    """Return a lower confidence bound on epsilon that any (ε, δ) promise to these rows must exceed.
+    """Return an empirical lower confidence bound on the differential privacy parameter epsilon.
 
-    Under (ε, δ) differential privacy TPR ≤ e^ε FPR + δ and TNR ≤ e^ε FNR + δ, so the bound is
-    ln((TPR − δ)/FPR) of the better of the two, with Clopper–Pearson ends (Jagielski et al.,
-    NeurIPS 2020). The threshold is chosen on one half of the rows and the bound taken on the
-    other. It treats rows as independent trials though one model was trained on all of them.
+    (ε, δ)-DP implies TPR ≤ e^ε FPR + δ and TNR ≤ e^ε FNR + δ. The stronger inequality is solved
+    for ε with Clopper–Pearson bounds on the rates (Jagielski et al., NeurIPS 2020). The threshold
+    is selected on half of the samples and evaluated on the other half. Samples are treated as
+    independent trials, although they share one trained model.
 
     Args:
-        members: scores (m,), meant to be higher.
-        nonmembers: scores (n,).
-        delta: the δ of the promise.
-        seed: draws the halves.
-        confidence: how surely the bound holds.
+        members: Attack scores of training samples, shape (num_members,).
+        nonmembers: Attack scores of other samples, shape (num_nonmembers,).
+        delta: The δ of the privacy guarantee.
+        seed: Seed for the split into halves.
+        confidence: Confidence level of the bound.
     """
-    draw = make_rng(seed, "", 0, "halves of the epsilon bound")
-    inside, outside = draw.permutation(members), draw.permutation(nonmembers)
-    first, second = len(inside) // 2, len(outside) // 2
-    if min(first, second) < 1:
+    rng = make_rng(seed, "", 0, "halves of the epsilon bound")
+    in_scores, out_scores = rng.permutation(members), rng.permutation(nonmembers)
+    m, n = len(in_scores) // 2, len(out_scores) // 2
+    if min(m, n) < 1:
         return 0.0
-    cuts = np.unique(np.concatenate([inside[:first], outside[:second]]))
-    bounds = _bounds(inside[:first], outside[:second], cuts, delta, confidence)
-    side, place = divmod(int(bounds.argmax()), len(cuts))
-    threshold = cuts[place : place + 1]
-    bound = _bounds(inside[first:], outside[second:], threshold, delta, confidence)[side, 0]
+    thresholds = np.unique(np.concatenate([in_scores[:m], out_scores[:n]]))
+    bounds = _bounds(in_scores[:m], out_scores[:n], thresholds, delta, confidence)
+    side, index = divmod(int(bounds.argmax()), len(thresholds))
+    threshold = thresholds[index : index + 1]
+    bound = _bounds(in_scores[m:], out_scores[n:], threshold, delta, confidence)[side, 0]
     return max(0.0, float(bound))
 
 
 def _bounds(
     members: Float64Array,
     nonmembers: Float64Array,
-    cuts: Float64Array,
+    thresholds: Float64Array,
     delta: float,
     confidence: float,
 ) -> Float64Array:
-    """Return the bounds (2, cuts): from those above a cut, and from those at or below it."""
+    """Return the epsilon bounds from TPR/FPR and from TNR/FNR, shape (2, num_thresholds)."""
     m, n = len(members), len(nonmembers)
-    above = m - np.searchsorted(np.sort(members), cuts, side="right")
-    wrong = n - np.searchsorted(np.sort(nonmembers), cuts, side="right")
-    # Each end of a two-sided 95 % interval is missed 2.5 % of the time: 5 % for the two used.
-    tpr_low, _ = clopper_pearson(above, m, confidence)
-    _, fpr_high = clopper_pearson(wrong, n, confidence)
+    true_positives = m - np.searchsorted(np.sort(members), thresholds, side="right")
+    false_positives = n - np.searchsorted(np.sort(nonmembers), thresholds, side="right")
+    # Only one end of each two-sided interval is used, so both hold jointly at `confidence`.
+    tpr_low, _ = clopper_pearson(true_positives, m, confidence)
+    _, fpr_high = clopper_pearson(false_positives, n, confidence)
     with np.errstate(divide="ignore", invalid="ignore"):
         up = np.log(np.maximum(tpr_low - delta, 0)) - np.log(fpr_high)
         down = np.log(np.maximum(1 - fpr_high - delta, 0)) - np.log(1 - tpr_low)

@@ -1,7 +1,4 @@
-"""What was said before: an utterance read with the last ones of its dialogue.
-
-As in KNOT's published code, which reads up to eight, latest first.
-"""
+"""Dialogue context, as in KNOT's reference code (which appends up to eight previous turns)."""
 
 from __future__ import annotations
 
@@ -15,34 +12,31 @@ SEPARATOR = " [SEP] "
 def join_context(
     texts: Sequence[str], dialogues: Sequence[str], turns: Sequence[str], count: int
 ) -> tuple[list[str], list[int]]:
-    """Return each text with up to ``count`` earlier ones of its dialogue behind it.
+    """Append up to ``count`` previous turns of its dialogue to each text, most recent first.
 
-    Args:
-        texts: the utterances; an empty one stays empty and is nobody's context.
-        dialogues: name of the dialogue of each.
-        turns: its number there, in any order of rows; equal numbers go by the order of rows.
-        count: how many earlier ones at most.
+    Empty texts stay empty and are never used as context. Rows may be in any order, and ties between
+    turn numbers are broken by row order.
 
     Returns:
-        The texts, and the positions of those without a dialogue or a number.
+        The joined texts, and the indices of rows without a dialogue ID or turn number.
     """
-    joined, lost = list(texts), []
+    joined, invalid = list(texts), []
     members: dict[str, list[tuple[float, int]]] = defaultdict(list)
     for row, (dialogue, turn) in enumerate(zip(dialogues, turns, strict=True)):
-        number = _number(turn)
+        number = _parse_turn(turn)
         if not dialogue or number is None:
-            lost.append(row)
+            invalid.append(row)
         elif texts[row]:
             members[dialogue].append((number, row))
     for rows in members.values():
         order = [row for _, row in sorted(rows)]
-        for place, row in enumerate(order):
-            before = order[max(0, place - count) : place]
-            joined[row] = SEPARATOR.join(texts[at] for at in (row, *reversed(before)))
-    return joined, lost
+        for position, row in enumerate(order):
+            previous = order[max(0, position - count) : position]
+            joined[row] = SEPARATOR.join(texts[index] for index in (row, *reversed(previous)))
+    return joined, invalid
 
 
-def _number(text: str) -> float | None:
+def _parse_turn(text: str) -> float | None:
     try:
         number = float(text)
     except ValueError:

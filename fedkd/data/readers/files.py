@@ -1,4 +1,4 @@
-"""Reads the wanted columns of a split from csv, tsv, jsonl, parquet, npz or saved data sets."""
+"""Readers for CSV, TSV, JSON Lines, Parquet and npz files, and saved Hugging Face datasets."""
 
 from __future__ import annotations
 
@@ -17,48 +17,48 @@ import pyarrow.parquet as pq
 
 from fedkd.data.readers.tables import NPZ_SUFFIX, ColumnNames, RawTable, to_python_values
 from fedkd.data.vectors import read_vectors
-from fedkd.errors import DataError, closest, expected
+from fedkd.errors import DataError, closest
 
-_MARKS = {  # what a file is that begins so, and what to try
-    b"\x1f\x8b": ("packed", "unpacking it"),
-    b"pk\x03\x04": ("an Excel workbook or packed", "saving it as CSV UTF-8, or unpacking it"),
-    b"\xd0\xcf\x11\xe0": ("an Excel workbook", "saving it as CSV UTF-8"),
-    b"par1": ("a parquet file", "a name that ends in .parquet"),
-    b"version https://git-lfs": ("what Git LFS leaves in its place", "`git lfs pull`"),
-    b"<!doctype html": ("a web page", "the address of the file itself"),
-    b"<html": ("a web page", "the address of the file itself"),
+_SIGNATURES = {  # lowercased magic bytes -> (file type, hint)
+    b"\x1f\x8b": ("a gzip archive", "Decompress it."),
+    b"pk\x03\x04": ("an Excel workbook or zip archive", "Save it as CSV UTF-8, or extract it."),
+    b"\xd0\xcf\x11\xe0": ("an Excel workbook", "Save it as CSV UTF-8."),
+    b"par1": ("a Parquet file", "Change its extension to .parquet."),
+    b"version https://git-lfs": ("a Git LFS pointer", "Run `git lfs pull`."),
+    b"<!doctype html": ("a web page", "Download the raw file."),
+    b"<html": ("a web page", "Download the raw file."),
 }
-_OWN_MARKS = {".parquet": (b"par1", "a parquet file"), NPZ_SUFFIX: (b"pk\x03\x04", "an npz file")}
-_EXCEL = re.compile(r'"?sep=(.)"?\s*')
-_LONGEST_FIELD = 2**31 - 1
+_SUFFIX_SIGNATURES = {".parquet": b"par1", NPZ_SUFFIX: b"pk\x03\x04"}
+_EXCEL_SEP_LINE = re.compile(r'"?sep=(.)"?\s*')
+_MAX_FIELD_SIZE = 2**31 - 1
 
 
 def read_files(paths: Sequence[Path], origin: str, columns: ColumnNames) -> RawTable:
-    """Read the files that hold a split, one after the other; nothing is left on the disk.
+    """Read and concatenate the files of one split, without writing any cache files.
 
     Args:
-        paths: csv, tsv, jsonl, parquet or npz files, or folders that ``save_to_disk`` wrote.
-        origin: what messages call them, so that none says where a machine keeps its data.
-        columns: which columns to read.
+        paths: Data files, or directories written by ``Dataset.save_to_disk``.
+        origin: Name to show in messages instead of the path, which may be confidential.
+        columns: Columns to read.
 
     Raises:
-        DataError: a file is missing or unreadable, or lacks a wanted column.
+        DataError: If a file is missing or unreadable, or lacks a required column.
     """
     first, *others = [_read_file(path, origin, columns) for path in paths]
     if not others:
         return first
     values = {key: list(column) for key, column in first.values.items()}
-    broken = dict(first.row_errors)
+    row_errors = dict(first.row_errors)
     for other in others:
         start = len(values["text"])
-        broken |= {start + row: fault for row, fault in other.row_errors.items()}
+        row_errors |= {start + row: reason for row, reason in other.row_errors.items()}
         for key in values:
             values[key] += other.values.get(key, [None] * len(other.values["text"]))
-    return RawTable(first.columns, values, broken, first.classes)
+    return RawTable(first.columns, values, row_errors, first.classes)
 
 
 def read_dataset(dataset: Any, origin: str, columns: ColumnNames) -> RawTable:
-    """Return the wanted columns of a ``datasets.Dataset``."""
+    """Read the selected columns of a ``datasets.Dataset``."""
     return _read_arrow(
         dataset.features.arrow_schema,
         lambda names: dataset.select_columns(names).with_format("arrow")[:],
@@ -70,7 +70,7 @@ def read_dataset(dataset: Any, origin: str, columns: ColumnNames) -> RawTable:
 @contextmanager
 def quiet_datasets() -> Iterator[None]:
     """Hide the progress bars of `datasets` inside the ``with`` block."""
-    import datasets  # noqa: PLC0415  # takes seconds
+    import datasets  # noqa: PLC0415  # slow import
 
     hidden = datasets.are_progress_bars_disabled()
     datasets.disable_progress_bars()
@@ -83,10 +83,10 @@ def quiet_datasets() -> Iterator[None]:
 
 def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     if not path.exists():
-        raise DataError(expected("data file", origin, "exist", "another path or file name"))
+        raise DataError("The file does not exist.", file=origin, code="file_not_found")
     suffix = path.suffix.lower()
     if path.is_file():
-        _check_kind(path, origin)
+        _check_file_type(path, origin)
     if suffix == NPZ_SUFFIX:
         return read_vectors(path, origin, columns)
     try:
@@ -99,32 +99,32 @@ def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
         with path.open(encoding=_encoding(path), newline="") as lines:
             return read(lines, origin, columns)
     except UnicodeDecodeError as error:
-        relation = f"be UTF-8 (line {_first_undecodable_line(path)} is not)"
-        remedy = "saving it as UTF-8 (in Excel: CSV UTF-8)"
-        raise DataError(expected("data file", origin, relation, remedy)) from error
+        message = f"Line {_first_undecodable_line(path)} is not valid UTF-8."
+        hint = "Save the file as UTF-8 (in Excel: CSV UTF-8)."
+        raise DataError(message, file=origin, code="bad_encoding", hint=hint) from error
     except (OSError, ValueError, csv.Error, pa.ArrowException) as error:
-        relation = f"be readable ({' '.join(str(error).split())[:300]})"
-        raise DataError(expected("data file", origin, relation, "writing it anew")) from error
+        message = f"Cannot read the file: {' '.join(str(error).split())[:300].rstrip('.')}."
+        raise DataError(message, file=origin, code="unreadable_file") from error
 
 
-def _check_kind(path: Path, origin: str) -> None:
-    """Raise :class:`DataError` for a file that is something else than its name says."""
+def _check_file_type(path: Path, origin: str) -> None:
+    """Raise :class:`DataError` if a file's magic bytes contradict its extension."""
     with path.open("rb") as file:
-        start = file.read(max(map(len, _MARKS))).lower()
-    own, due = _OWN_MARKS.get(path.suffix.lower(), (None, "text"))
-    for mark, (kind, remedy) in _MARKS.items():
-        if start.startswith(mark) and mark != own:
-            raise DataError(expected("data file", origin, f"be {due}, not {kind}", remedy))
+        start = file.read(max(map(len, _SIGNATURES))).lower()
+    for signature, (kind, hint) in _SIGNATURES.items():
+        if start.startswith(signature) and signature != _SUFFIX_SIGNATURES.get(path.suffix.lower()):
+            message = f"The file is {kind}, which cannot be read as {path.suffix or 'CSV'}."
+            raise DataError(message, file=origin, code="wrong_file_type", hint=hint)
 
 
 def _encoding(path: Path) -> str:
-    """Return the encoding by a file's first bytes: Excel's "Unicode text" is no UTF-8."""
+    """Detect the encoding from the first bytes, since Excel's "Unicode text" is UTF-16."""
     with path.open("rb") as file:
         return json.detect_encoding(file.read(4))
 
 
 def _read_saved(path: Path, origin: str, columns: ColumnNames) -> RawTable:
-    import datasets  # noqa: PLC0415  # takes seconds
+    import datasets  # noqa: PLC0415  # slow import
 
     with quiet_datasets():
         return read_dataset(datasets.Dataset.load_from_disk(str(path)), origin, columns)
@@ -133,8 +133,7 @@ def _read_saved(path: Path, origin: str, columns: ColumnNames) -> RawTable:
 def _read_arrow(
     schema: pa.Schema, read: Callable[[list[str]], pa.Table], origin: str, columns: ColumnNames
 ) -> RawTable:
-    """Read columns by name, and the label names that `datasets` declares (ClassLabel)."""
-    names = {key: schema.names[at] for key, at in columns.find(schema.names, origin).items()}
+    names = {key: schema.names[index] for key, index in columns.find(schema.names, origin).items()}
     table = read(list(dict.fromkeys(names.values())))
     values = {key: _python_values(table.column(name)) for key, name in names.items()}
     classes = _class_names(schema.metadata or {}, names.get("label"))
@@ -142,12 +141,12 @@ def _read_arrow(
 
 
 def _python_values(column: pa.ChunkedArray) -> list[Any]:
-    is_short = pa.types.is_floating(column.type) and column.type != pa.float64()
-    return to_python_values(column.to_numpy()) if is_short else list(column.to_pylist())
+    is_low_precision = pa.types.is_floating(column.type) and column.type != pa.float64()
+    return to_python_values(column.to_numpy()) if is_low_precision else list(column.to_pylist())
 
 
 def _class_names(metadata: Mapping[bytes, bytes], column: str | None) -> tuple[str, ...] | None:
-    """Return the names that `datasets` has written down for a column of class numbers."""
+    """Return the class names of a Hugging Face ``ClassLabel`` column, if it is one."""
     try:
         feature = json.loads(metadata[b"huggingface"])["info"]["features"][column]
         return tuple(map(str, feature["names"])) if feature["_type"] == "ClassLabel" else None
@@ -156,158 +155,148 @@ def _class_names(metadata: Mapping[bytes, bytes], column: str | None) -> tuple[s
 
 
 def _read_csv(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTable:
-    """Read a header and its rows; a row may lack its last fields, or have empty ones too many."""
+    """Read a CSV file with a header, tolerating missing or extra empty trailing fields."""
     header = next((line for line in lines if line.strip()), "")
-    excel = _EXCEL.fullmatch(header)
+    excel = _EXCEL_SEP_LINE.fullmatch(header)
     if excel:
         header = next(lines, "")
     if not header.strip():
         raise ValueError("the file is empty")
     delimiter = columns.delimiter or (excel[1] if excel else _find_delimiter(header, columns))
-    csv.field_size_limit(_LONGEST_FIELD)  # texts may be longer than the usual 131,072 characters
+    csv.field_size_limit(_MAX_FIELD_SIZE)  # texts may exceed the default of 131,072 characters
     rows = _split_rows(chain([header], lines), delimiter)
     names = [name.strip() for name in next(rows)]
     positions = _find_columns(names, origin, columns)
     values: dict[str, list[str | None]] = {key: [] for key in positions}
-    broken: dict[int, str] = {}
-    number, heading = 0, [_plain(name) for name in names]
+    row_errors: dict[int, str] = {}
+    index, heading = 0, [_normalize_name(name) for name in names]
     try:
         for row in rows:
             if not any(map(str.strip, row)):
                 continue
             if any(row[len(names) :]):
-                broken[number] = f"{len(row)} fields instead of {len(names)}"
-            elif _repeats(heading, row):
-                broken[number] = "the columns' names again"
+                row_errors[index] = f"{len(row)} fields instead of {len(names)}"
+            elif _is_repeated_header(heading, row):
+                row_errors[index] = "a repeated header"
             for key, position in positions.items():
                 values[key].append(row[position] if position < len(row) else None)
-            number += 1
+            index += 1
     except csv.Error as error:
-        raise ValueError(f"a quote in row {number + 1} is never closed") from error
-    return RawTable(tuple(names), values, broken)
+        raise ValueError(f"a quote in row {index + 1} is never closed") from error
+    return RawTable(tuple(names), values, row_errors)
 
 
-def _plain(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.strip("\ufeff \t").lower()
 
 
-def _repeats(heading: Sequence[str], row: Sequence[str]) -> bool:
-    """Return whether a row holds the names of the columns, as where files were joined.
+def _is_repeated_header(heading: Sequence[str], row: Sequence[str]) -> bool:
+    """Return whether a row repeats the header, as in concatenated files.
 
-    Raises ``ValueError`` where they stand in another order, which holds for the rows below too.
+    Raises ``ValueError`` if the columns are reordered, since the following rows would be misread.
     """
-    if len(heading) < 2 or _plain(row[0]) not in heading:
+    if len(heading) < 2 or _normalize_name(row[0]) not in heading:
         return False
-    cells = [_plain(cell) for cell in row]
+    cells = [_normalize_name(cell) for cell in row]
     if cells != heading and sorted(cells) == sorted(heading):
-        raise ValueError(f"another file begins at its line {','.join(row)!r}, in other columns")
+        raise ValueError(f"a second header, {','.join(row)!r}, has a different column order")
     return cells == heading
 
 
 def _find_columns(names: Sequence[str], origin: str, columns: ColumnNames) -> dict[str, int]:
-    """Return the position of each wanted column; whoever has no header is told to write one."""
+    """Find the column indices, diagnosing a wrong delimiter or a missing header on failure."""
     try:
         return columns.find(names, origin)
     except DataError as error:
-        marks = re.sub(r"[\w\s]", "", names[0]) if len(names) == 1 else ""
-        if marks and all(column in names[0] for column in columns.required):
-            relation = "separate the columns of a csv file that has one"
-            raise DataError(
-                expected("data.delimiter", columns.delimiter, relation, repr(marks[0]))
-            ) from error
-        if any(closest(column, names) for column in columns.required):
-            raise
-        line = ",".join(sorted(columns.required))
-        hint = f"If its first line is a row already, put the columns' names above, as in {line}"
-        error.add_hint(f"{hint}.")
+        punctuation = re.sub(r"[\w\s]", "", names[0]) if len(names) == 1 else ""
+        if punctuation and all(column in names[0] for column in columns.required):
+            message = f"{origin} was parsed as a single column. Set $key to {punctuation[0]!r}."
+            raise DataError(message, key="data.delimiter", value=columns.delimiter) from error
+        if not any(closest(column, names) for column in columns.required):
+            header = ",".join(sorted(columns.required))
+            error.add_hint(f"If the file has no header, add one such as `{header}`.")
         raise
 
 
 def _split_rows(lines: Iterator[str], delimiter: str) -> Iterator[list[str]]:
-    """Yield the fields of every row; one in quotes may hold line ends.
+    """Yield the fields of each row. Quoted fields may span several lines.
 
-    Many tools write texts as they stand, and a quote that begins one would swallow the rows up to
-    the next quote. Where it turns out to be part of a text, its line is read for itself.
+    Many tools do not escape quotes, so a text that starts with one would absorb all rows up to the
+    next quote. If that is detected, the line is split again without quote handling.
 
-    Raises ``csv.Error`` for a quote that is never closed, unless tabs separate the columns: few
-    such files have quotes that mean anything.
+    Raises ``csv.Error`` for an unclosed quote, except in TSV files, which rarely use quoting.
     """
-    form: Any = {"delimiter": delimiter, "skipinitialspace": delimiter != " "}
-    waiting: deque[str] = deque()  # lines that were read too early
-    taken: list[str] = []  # lines of the row that is being read
+    dialect: Any = {"delimiter": delimiter, "skipinitialspace": delimiter != " "}
+    pending: deque[str] = deque()  # lines to parse again
+    consumed: list[str] = []  # lines of the current row
 
     def feed() -> Iterator[str]:
-        while (line := waiting.popleft() if waiting else next(lines, None)) is not None:
-            taken.append(line)
+        while (line := pending.popleft() if pending else next(lines, None)) is not None:
+            consumed.append(line)
             yield line
 
-    rows = csv.reader(feed(), strict=True, **form)
-    marks = 0  # between the columns of the header
+    rows = csv.reader(feed(), strict=True, **dialect)
+    num_delimiters = 0  # counted in the header
     while True:
-        taken.clear()
+        consumed.clear()
         try:
             row = next(rows, None)
         except csv.Error as error:
             is_open = "end of data" in str(error)
             if is_open and delimiter != "\t":
                 raise
-            row = [] if is_open or len(taken) > 1 else next(csv.reader(taken, **form))
-            rows = csv.reader(feed(), strict=True, **form)
+            row = [] if is_open or len(consumed) > 1 else next(csv.reader(consumed, **dialect))
+            rows = csv.reader(feed(), strict=True, **dialect)
         if row is None:
             return
-        if not row or (delimiter == "\t" and _holds_rows(row, taken, marks)):
-            first, *others = taken
-            waiting.extendleft(reversed(others))
+        if not row or (delimiter == "\t" and _spans_multiple_rows(row, consumed, num_delimiters)):
+            first, *others = consumed
+            pending.extendleft(reversed(others))
             row = first.rstrip("\r\n").split(delimiter)
-        marks = marks or len(row) - 1
+        num_delimiters = num_delimiters or len(row) - 1
         yield row
 
 
-def _holds_rows(row: Sequence[str], lines: Sequence[str], marks: int) -> bool:
-    """Return whether a row of several lines swallowed whole rows, between two quotes of texts.
-
-    Then most of its lines have as many tabs as the header. A text with lines and tabs has not.
-    """
-    whole = sum(line.count("\t") == marks for line in lines)
-    return len(lines) > 1 and any("\t" in part for part in row) and 2 * whole > len(lines)
+def _spans_multiple_rows(row: Sequence[str], lines: Sequence[str], num_tabs: int) -> bool:
+    """Detect TSV rows merged by stray quotes: most lines have as many tabs as the header."""
+    num_complete = sum(line.count("\t") == num_tabs for line in lines)
+    return len(lines) > 1 and any("\t" in part for part in row) and 2 * num_complete > len(lines)
 
 
 def _find_delimiter(header: str, columns: ColumnNames) -> str:
-    """Return the delimiter that separates the wanted columns, or else the most columns."""
+    """Return the delimiter that yields the required columns, or else the most columns."""
     names = {
-        mark: next(csv.reader([header], delimiter=mark, skipinitialspace=True)) for mark in ",\t;|"
+        delimiter: next(csv.reader([header], delimiter=delimiter, skipinitialspace=True))
+        for delimiter in ",\t;|"
     }
-    for mark, found in names.items():
+    for delimiter, found in names.items():
         if columns.required <= set(map(str.strip, found)):
-            return mark
-    return max(names, key=lambda mark: len(names[mark]))
+            return delimiter
+    return max(names, key=lambda delimiter: len(names[delimiter]))
 
 
 def _read_json_lines(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTable:
-    """Read an object a line, or one list of objects."""
-    filled = [line for line in lines if line.strip()]
-    if filled and filled[0].lstrip().startswith("["):
-        records = json.loads("".join(filled))
+    """Read one JSON object per line, or a single JSON array of objects."""
+    non_empty = [line for line in lines if line.strip()]
+    if non_empty and non_empty[0].lstrip().startswith("["):
+        records = json.loads("".join(non_empty))
     else:
-        records = [_parse_record(line) for line in filled]
+        records = [_parse_record(line) for line in non_empty]
     names = list(dict.fromkeys(key for record in records if record for key in record))
     if not names:
         raise ValueError("no line is a JSON object")
     if len(records) == 1 and all(isinstance(v, dict | list) for v in records[0].values()):
-        raise ValueError(
-            "it holds columns where each line should be a row, as pandas writes them with "
-            "to_json(file, orient='records', lines=True)"
-        )
+        raise ValueError("it is column-oriented; use to_json(file, orient='records', lines=True)")
     values = {
-        key: [record and record.get(names[at]) for record in records]
-        for key, at in columns.find(names, origin).items()
+        key: [record and record.get(names[index]) for record in records]
+        for key, index in columns.find(names, origin).items()
     }
-    broken = {row: "no JSON object" for row, record in enumerate(records) if not record}
-    return RawTable(tuple(names), values, broken)
+    row_errors = {row: "no JSON object" for row, record in enumerate(records) if not record}
+    return RawTable(tuple(names), values, row_errors)
 
 
 def _parse_record(line: str) -> dict[str, Any] | None:
-    """Return the object of a line, None for anything else and for halves of characters."""
+    """Parse a JSON object, or return None for any other line or for unpaired surrogates."""
     try:
         record = json.loads(line)
         if "\\ud" in line.lower():

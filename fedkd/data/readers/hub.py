@@ -1,4 +1,4 @@
-"""Data sets of the Hugging Face hub, read as tables."""
+"""Reader for datasets on the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import datasets
 
 from fedkd.data.readers.files import quiet_datasets, read_dataset
 from fedkd.data.readers.tables import ColumnNames, RawTable
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 
 _COMMIT = re.compile("[0-9a-f]{40}")
 
 
 @dataclass(frozen=True)
 class HubId:
-    """A data set on the hub: as the scenario spells it, its id, and its revision."""
+    """A Hub dataset: its ``data.source`` string, repository ID and revision."""
 
     spec: str
     name: str
@@ -28,25 +28,20 @@ class HubId:
 def read_hub(
     hub: HubId, columns: ColumnNames, splits: Sequence[str], hint: str | None = None
 ) -> tuple[dict[str, RawTable], tuple[str, ...]]:
-    """Load a data set from the hub or its local cache.
-
-    Args:
-        hub: the data set.
-        columns: which columns to read.
-        splits: names of the splits to read.
-        hint: what to try where it cannot be loaded, instead of the usual advice.
+    """Load a dataset from the Hub or its local cache.
 
     Returns:
-        The splits that were read, and the names of all.
+        The requested splits, and the names of all available splits.
 
     Raises:
-        DataError: it cannot be loaded, or lacks a column or the split "train".
+        DataError: If a column or the "train" split is missing, or if loading fails, in which case
+            ``hint`` replaces the default hint.
     """
     with quiet_datasets():
         loaded = _load(hub, hint)
         if "train" not in loaded:
-            relation = f"hold a split train, not only {', '.join(loaded)}"
-            raise DataError(expected("data.source", hub.spec, relation, "one that does"))
+            message = f"The dataset $value in $key has no 'train' split, only {', '.join(loaded)}."
+            raise DataError(message, key="data.source", value=hub.spec)
         tables = {
             split: read_dataset(loaded[split], f"{hub.name}:{split}", columns)
             for split in loaded
@@ -56,48 +51,34 @@ def read_hub(
 
 
 def hub_commit(hub: HubId) -> str | None:
-    """Return the commit of a data set that :func:`read_hub` reads, None where nothing tells.
-
-    Raises :class:`DataError` as it does.
-    """
+    """Load a dataset like :func:`read_hub` and return its commit hash, or None if unknown."""
     return _cached_commit(_load(hub, None))
 
 
 def _load(hub: HubId, hint: str | None) -> datasets.DatasetDict:
-    """Load a data set, and check that it is of the commit that was asked for."""
+    """Load a dataset and verify that it is at the requested commit."""
     try:
         loaded = datasets.load_dataset(hub.name, revision=hub.revision)
-    except Exception as error:  # the hub raises a dozen kinds, from several libraries
-        raise DataError(_unreachable(hub, error, hint)) from error
-    commit = _cached_commit(loaded)
-    # Without a connection `datasets` takes whatever lies in its cache, and only logs that.
-    if commit and _COMMIT.fullmatch(hub.revision or "") and commit != hub.revision:
-        raise DataError(
-            expected(
-                "data.source",
-                hub.spec,
-                f"be at hand at its revision, not only at {commit}",
-                f"a connection to the hub, or hub:{hub.name}@{commit}",
-            )
+    except Exception as error:  # several libraries are involved, each with its own exceptions
+        name = f"{hub.name}@{hub.revision}" if hub.revision else hub.name
+        message = f"Cannot load {name} from the Hub ({' '.join(str(error).split())[:200]})."
+        hint = hint or (
+            "Check the dataset ID and your connection, or set `data.source` to a local directory "
+            "with train.csv and test.csv."
         )
+        raise DataError(message, key="data.source", value=hub.spec, hint=hint) from error
+    commit = _cached_commit(loaded)
+    # When offline, `datasets` falls back to any cached revision and only logs a warning.
+    if commit and _COMMIT.fullmatch(hub.revision or "") and commit != hub.revision:
+        message = "The revision required by $key = $value is not in the local cache."
+        hint = f"Connect to the Hub, or use the cached revision: hub:{hub.name}@{commit}."
+        raise DataError(message, key="data.source", value=hub.spec, hint=hint)
     return loaded
 
 
 def _cached_commit(loaded: datasets.DatasetDict) -> str | None:
-    """Return the commit after which `datasets` has named the folder of its cache."""
+    """Return the commit hash, which `datasets` uses as the name of the cache directory."""
     folders = {
         Path(file["filename"]).parent.name for d in loaded.values() for file in d.cache_files
     }
     return next((folder for folder in folders if _COMMIT.fullmatch(folder)), None)
-
-
-def _unreachable(hub: HubId, error: Exception, hint: str | None) -> str:
-    reason = " ".join(str(error).split())[:200]
-    hint = hint or (
-        "checking the id and the connection, or fetching the files elsewhere and giving "
-        "data.source the path of a folder that holds train.csv and test.csv"
-    )
-    at = f" at {hub.revision}" if hub.revision else ""
-    return expected(
-        "data.source", hub.spec, f"load from the hub as {hub.name}{at} ({reason})", hint
-    )

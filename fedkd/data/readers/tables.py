@@ -1,4 +1,4 @@
-"""What files and data sets hold: raw columns, and rows with a text and the name of a label."""
+"""Column selection, and the raw and cleaned tables shared by all readers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from typing import Any, Literal
 from numpy import float64
 
 from fedkd._utils.arrays import GenericArray
-from fedkd.errors import DataError, expected, one_of
+from fedkd.data.samples import unknown_name_error
+from fedkd.errors import DataError
 
 NPZ_SUFFIX = ".npz"
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet", NPZ_SUFFIX)
 
 
 def to_python_values(values: GenericArray) -> list[Any]:
-    """Return the values (rows,) as Python has them; 0.1 in single precision is 0.1 still."""
+    """Convert a 1-D array to a list, keeping a float32 0.1 as 0.1 rather than 0.10000000149."""
     if values.dtype.kind == "f" and values.dtype.itemsize < float64().itemsize:
         return [float(str(value)) for value in values]
     return list(values.tolist())
@@ -24,18 +25,18 @@ def to_python_values(values: GenericArray) -> list[Any]:
 
 @dataclass(frozen=True)
 class ColumnNames:
-    """Names of the columns to read, None where there is nothing to read, and how to read them.
+    """The columns to read from a data source, and parsing options.
 
     Attributes:
-        text: column of the texts.
-        label: column of the labels.
-        domain: column of the domains.
-        label_required: whether the column of the labels must be there, and a label in every row.
-        delimiter: what separates the columns of a csv file; found by the header where None.
-        on_bad_rows: refuse a source with rows that cannot be used, or drop and count them.
-        context: earlier utterances of a dialogue that are joined to each text.
-        dialogue: column that names the dialogue, read where there is a context.
-        turn: column of an utterance's number in it, likewise.
+        text: Name of the text column.
+        label: Name of the label column, or None to skip it.
+        domain: Name of the domain column, or None to skip it.
+        label_required: Whether every row must have a label.
+        delimiter: CSV delimiter, or None to detect it from the header.
+        on_bad_rows: Whether invalid rows raise an error or are dropped with a warning.
+        context: Number of previous dialogue turns to append to each text.
+        dialogue: Name of the dialogue ID column, read only if ``context`` is positive.
+        turn: Name of the turn number column, read only if ``context`` is positive.
     """
 
     text: str
@@ -49,56 +50,44 @@ class ColumnNames:
     turn: str = "utterance_id"
 
     def check_generated(self, origin: str) -> None:
-        """Raise :class:`DataError` for columns that a generated set does not have."""
+        """Raise :class:`DataError` for columns that synthetic datasets do not have."""
         self.check_no_context(origin)
-        for key, column in self._wanted():
+        for key, column in self._selected():
             if column != key:
-                remedy = f"data.{key}_column = {key!r}"
-                raise DataError(
-                    expected(f"data.{key}_column", column, f"be a column of {origin}", remedy)
-                )
+                raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, [key])
 
     def check_no_context(self, origin: str) -> None:
-        """Raise :class:`DataError` where a source that holds no dialogues is read for them."""
+        """Raise :class:`DataError` if dialogue context is requested; ``origin`` has none."""
         if self.context:
-            relation = f"be 0 for {origin}, which holds no dialogues"
-            raise DataError(
-                expected("data.context_turns", self.context, relation, "removing context_turns")
-            )
+            message = f"$key must be 0 because {origin} contains no dialogues."
+            raise DataError(message, key="data.context_turns", value=self.context)
 
     def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
-        """Return the position of each wanted column by its key: text, label, domain and so on.
-
-        Args:
-            names: every column of the source.
-            origin: what messages call the source.
+        """Return the index in ``names`` of each selected column, by role ("text", "label", ...).
 
         Raises:
-            DataError: a wanted column is missing, or several have its name.
+            DataError: If a required column is missing or its name is not unique.
         """
         positions = {}
-        for key, column in self._wanted():
+        for key, column in self._selected():
             if column in names:
                 positions[key] = names.index(column)
             elif key != "label" or self.label_required:
-                relation = f"be a column of {origin}"
-                remedy = one_of(column, [name for name in names if name])
-                raise DataError(expected(f"data.{key}_column", column, relation, remedy))
+                valid = [name for name in names if name]
+                raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, valid)
             if names.count(column) > 1:
-                relation = f"be one column of {origin}, not {names.count(column)}"
-                raise DataError(
-                    expected(f"data.{key}_column", column, relation, "renaming the others")
-                )
+                message = f"{origin} has {names.count(column)} columns named $value. Keep only one."
+                raise DataError(message, key=f"data.{key}_column", value=column)
         return positions
 
     @property
     def required(self) -> frozenset[str]:
-        """Names of the columns that must be there."""
+        """Names of the required columns."""
         return frozenset(
-            column for key, column in self._wanted() if key != "label" or self.label_required
+            column for key, column in self._selected() if key != "label" or self.label_required
         )
 
-    def _wanted(self) -> Iterator[tuple[str, str]]:
+    def _selected(self) -> Iterator[tuple[str, str]]:
         columns = {"text": self.text, "label": self.label, "domain": self.domain}
         if self.context:
             columns |= {"dialogue": self.dialogue, "turn": self.turn}
@@ -109,13 +98,13 @@ class ColumnNames:
 
 @dataclass(frozen=True)
 class RawTable:
-    """The wanted columns of one split as they stand in a source.
+    """The selected columns of one split, before cleaning.
 
     Attributes:
-        columns: every column of the source.
-        values: a value for each row, by the keys of :class:`ColumnNames`.
-        row_errors: what is wrong with rows that could not be read, by their positions.
-        classes: the names that integer labels count from 0, where the source declares them.
+        columns: All column names of the source.
+        values: Column values by role ("text", "label", ...).
+        row_errors: Description of each row that could not be parsed, by row index.
+        classes: Class names indexed by integer labels, if the source declares them.
     """
 
     columns: tuple[str, ...]
@@ -126,15 +115,15 @@ class RawTable:
 
 @dataclass(frozen=True)
 class Table:
-    """The rows of one split that can be used.
+    """The valid rows of one split.
 
     Attributes:
-        origin: what messages call the file or split.
-        text: a text for each row.
-        label: the name of each row's label, "" where it has none; None without such a column.
-        domain: "" where there is none.
-        row_numbers: the rows' numbers from 1, without the header, so that a message can name them.
-        columns: every column of the source.
+        origin: Name of the file or split to show in messages.
+        text: Text of each row.
+        label: Class name of each row ("" if unlabeled), or None without a label column.
+        domain: Domain of each row, or "" if it has none.
+        row_numbers: One-based row numbers in the file, excluding the header, for messages.
+        columns: All column names of the source.
     """
 
     origin: str
@@ -143,7 +132,3 @@ class Table:
     domain: tuple[str, ...]
     row_numbers: tuple[int, ...]
     columns: tuple[str, ...] = ()
-
-    def locate_row(self, row: int) -> str:
-        """Return where a reader finds a row, for a message."""
-        return f"row {self.row_numbers[row]} of {self.origin}"

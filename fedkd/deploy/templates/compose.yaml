@@ -15,7 +15,7 @@ services:
       HOME: /fedkd/state
       TINI_KILL_PROCESS_GROUP: "1"
     init: true
-    # The server refuses a node that it still takes for online, hence the pause before a restart.
+    # Wait before restarting, since the server rejects a node that it still considers online.
     command: ["bash", "-c", "while true; do bash {{ script }} || true; sleep 75; done"]
 {%- if published %}
     ports:

@@ -1,5 +1,5 @@
-# What every process of this folder runs with: nothing is reported, updated, fetched or installed.
-umask 077 # what is written is for this account alone
+# Environment for this directory's processes: no telemetry, updates, downloads or installs.
+umask 077 # New files are accessible only to this account.
 export FLWR_TELEMETRY_ENABLED=0
 export FLWR_DISABLE_UPDATE_CHECK=1
 export FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION=1

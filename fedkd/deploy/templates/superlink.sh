@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# The server, in the foreground. `fedkd deploy up` runs this in the background.
+# Run the server in the foreground. `fedkd deploy up` runs this script in the background.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 . ./environment.sh
 mkdir -p state work
 [ -n "${FEDKD_CHECKED:-}" ] || fedkd deploy check .
-. ./state/settings.sh # what server.toml says
+. ./state/settings.sh # Generated from server.toml.
 here=$PWD
-# Python looks for code in the current folder, so this one holds results and nothing else.
+# Python can import from the working directory, so use one that contains only results.
 cd work
-# Carries out the runs that are sent, with the code that is installed here; ends with the server.
+# The executor handles submitted runs with the installed code and exits with the SuperLink.
 fedkd deploy serve "$here" &
-# Flower's SuperLink, open to the keys in nodes/ and to whoever has the token.
+# Flower's SuperLink, restricted to the keys in nodes/ and the control token.
 exec python3 -P -m fedkd.deploy.superlink "$here/control.token" "$here/nodes" \
   --isolation process --superexec-auth-secret-file "$here/executor.secret" \
   --host "$bind" --port "$port" \

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# This client's node, in the foreground. `fedkd deploy up` runs this in the background.
+# Run the client in the foreground. `fedkd deploy up` runs this script in the background.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 . ./environment.sh

@@ -1,4 +1,4 @@
-"""Bag of words: hashed word uni- and bigrams, TF-IDF, and a linear or one-hidden-layer network."""
+"""Configuration of the bag-of-words model."""
 
 from __future__ import annotations
 
@@ -8,16 +8,26 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from fedkd.models.base import Epochs, LearningRate, Patience, TrainableModel
+from fedkd._utils.seeds import derive_seed
+from fedkd.models.base import (
+    Epochs,
+    LearningRate,
+    Patience,
+    TrainableModel,
+    ValidationFraction,
+    WeightDecay,
+)
 from fedkd.models.bow import network
-from fedkd.scenario.base import Fraction, PositiveInt
+from fedkd.models.bow.tfidf import TfIdf
+from fedkd.models.determinism import fork_rng
+from fedkd.scenario.base import PositiveInt
 
 
 class BagOfWords(TrainableModel):
-    """Hashed word uni- and bigrams, TF-IDF, and a linear or one-hidden-layer network.
+    """A linear or one-hidden-layer classifier on TF-IDF features of hashed unigrams and bigrams.
 
-    The defaults were chosen on parts of the training rows of ag_news, amazon_domains, meld, snips,
-    clinc150, m10, goemotions and a corpus of moods; docs/performance.md has figures on others.
+    The defaults were tuned on training subsets of ag_news, amazon_domains, meld, snips, clinc150,
+    m10, goemotions and an emotion corpus. See docs/performance.md for results on other datasets.
     """
 
     cosine_decay: ClassVar[bool] = True
@@ -28,26 +38,24 @@ class BagOfWords(TrainableModel):
     model: Literal["bow"] = "bow"
     epochs: Epochs = 8
     learning_rate: LearningRate = Field(
-        0.015, description="AdamW step size; 0.0025 where there is a hidden layer"
+        0.015, description="Initial learning rate. The default is 0.0025 with a hidden layer."
     )
-    weight_decay: Annotated[float, Field(ge=0)] = Field(0.0, description="AdamW decay")
+    weight_decay: WeightDecay = 0.0
     patience: Patience = 3
-    validation_fraction: Fraction = Field(
-        0.05, description="share of rows that decides when to stop"
-    )
-    num_features: PositiveInt = Field(2**18, description="hash buckets of n-grams")
+    validation_fraction: ValidationFraction = 0.05
+    num_features: PositiveInt = Field(2**18, description="Number of hash buckets for word n-grams.")
     hidden_size: Annotated[int, Field(ge=0)] = Field(
-        0, description="width of the hidden layer; 0 is a linear model"
+        0, description="Size of the hidden layer, or 0 for a linear model."
     )
 
     @model_validator(mode="before")
     @classmethod
-    def _smaller_steps_with_a_hidden_layer(cls, settings: dict[str, Any]) -> dict[str, Any]:
+    def _default_learning_rate(cls, settings: dict[str, Any]) -> dict[str, Any]:
         return {"learning_rate": 0.0025} | settings if settings.get("hidden_size") else settings
 
     @property
     def feature_dim(self) -> int | None:
-        """Width of the hidden layer."""
+        """Size of the hidden layer, or None for a linear model."""
         return self.hidden_size or None
 
     def build(
@@ -59,16 +67,13 @@ class BagOfWords(TrainableModel):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> network.BowClassifier:
-        """Return an untrained bag of words whose idf is that of ``fit_texts``."""
-        return network.build_bow(
-            num_classes,
-            fit_texts,
-            seed=seed,
-            num_features=self.num_features,
-            hidden_size=self.hidden_size,
-        )
+        """Build an untrained classifier with IDF weights fit on ``fit_texts``."""
+        tfidf = TfIdf.fit(fit_texts, self.num_features)
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            module = network.BowNetwork(len(tfidf.buckets), self.hidden_size, num_classes)
+        return network.BowClassifier(num_classes, tfidf, module)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> network.BowClassifier:
-        """Return the bag of words that :meth:`BowClassifier.save` wrote."""
+        """Load a saved bag-of-words classifier."""
         return network.load_bow(folder)

@@ -1,7 +1,7 @@
-"""The features of a bag of words as an ONNX graph, so that other programs need texts alone.
+"""TF-IDF featurization as an ONNX graph, so that exported models accept raw text.
 
-Words are found and hashed by operators that onnxruntime adds to ONNX (``com.microsoft``). The graph
-lowers the letters A to Z alone, as others depend on the machine's locale: texts come lower-cased.
+Tokenization and hashing use ONNX Runtime's ``com.microsoft`` operators. The graph only lowercases
+A to Z, since other letters depend on the locale, so callers must lowercase the texts.
 """
 
 from __future__ import annotations
@@ -13,8 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Int32Array
 from fedkd._utils.imports import import_optional
 
-# Texts without any known word are rows of zeros. The last column takes whatever is unknown, and
-# padding; its idf is 0.
+# Unknown n-grams and padding map to an extra last column whose IDF weight is 0.
 _GRAPH = r"""
 <ir_version: 10, opset_import: ["" : 20, "com.microsoft" : 1]>
 ngrams (string[rows] text) => (float[rows, columns] bags)
@@ -30,11 +29,11 @@ ngrams (string[rows] text) => (float[rows, columns] bags)
   before = Slice (words, first, last, second)
   after = Slice (words, second, end, second)
   space = Constant <value_string = " "> ()
-  begun = StringConcat (before, space)
-  pairs = StringConcat (begun, after)
-  nothing = Constant <value_string = ""> ()
-  no_word = Equal (words, nothing)
-  no_pair = Equal (after, nothing)
+  prefixes = StringConcat (before, space)
+  pairs = StringConcat (prefixes, after)
+  pad_token = Constant <value_string = ""> ()
+  no_word = Equal (words, pad_token)
+  no_pair = Equal (after, pad_token)
   ngrams = Concat <axis = 1> (words, pairs)
   padding = Concat <axis = 1> (no_word, no_pair)
 
@@ -51,34 +50,28 @@ ngrams (string[rows] text) => (float[rows, columns] bags)
   rows = Shape (text)
   shape = Concat <axis = 0> (rows, columns)
   zeros = ConstantOfShape <value = float[1] {0}> (shape)
-  places = Shape (column)
-  ones = ConstantOfShape <value = float[1] {1}> (places)
+  ngram_shape = Shape (column)
+  ones = ConstantOfShape <value = float[1] {1}> (ngram_shape)
   counts = ScatterElements <axis = 1, reduction = "add"> (zeros, column, ones)
 
-  none = Constant <value_float = 0.0> ()
-  once = Constant <value_float = 1.0> ()
-  present = Greater (counts, none)
-  positive = Max (counts, once)
+  zero = Constant <value_float = 0.0> ()
+  one = Constant <value_float = 1.0> ()
+  present = Greater (counts, zero)
+  positive = Max (counts, one)
   logarithm = Log (positive)
-  sublinear = Add (logarithm, once)
+  sublinear = Add (logarithm, one)
   weighted = Mul (sublinear, idf)
-  values = Where (present, weighted, none)
+  values = Where (present, weighted, zero)
   length = ReduceL2 (values, second)
-  least = Constant <value_float = 1e-12> ()
-  norm = Max (length, least)
+  min_norm = Constant <value_float = 1e-12> ()
+  norm = Max (length, min_norm)
   bags = Div (values, norm)
 }
 """
 
 
 def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> Any:
-    """Return the ONNX model from texts (rows,) to TF-IDF rows (rows, columns + 1) of unit norm.
-
-    Args:
-        num_features: number of hash buckets.
-        buckets: those in use, (columns,).
-        idf: weight of each, (columns,).
-    """
+    """Build an ONNX model from texts to TF-IDF features, shape (num_texts, len(buckets) + 1)."""
     onnx, parser = import_optional("onnx", "export"), import_optional("onnx.parser", "export")
     column_of_bucket = np.full(num_features, len(buckets), np.int64)
     column_of_bucket[buckets] = np.arange(len(buckets))

@@ -1,13 +1,12 @@
-"""A layer with a row of weights for each n-gram, of which a batch reads few and moves no others.
+"""An embedding bag trained with sparse, normalized SGD updates.
 
-AdamW moves every weight at every step, which was 90 % of the time of training a bag of words. Here
-the gradient G of a batch's sums (bags, width) is kept, and gradient descent subtracts from the rows
-that were read::
+AdamW updates every weight at every step, which took 90% of bag-of-words training time. This layer
+only updates the rows that a batch uses. With sparse inputs X and output gradient G::
 
-    W ← W − η Xᵀ G / r,    b ← b − 0.01 η Σ G / r,    r² = the mean of ‖G‖² over the steps so far
+    W ← W − η Xᵀ G / r,    b ← b − 0.01 η Σ G / r,    r² = running mean of ‖G‖²
 
-with X the bags. The other rows have no gradient and are owed nothing. The scale of the loss cancels
-out, as it does in AdamW. The bias is that of a column which is 0.1 in every bag.
+As in AdamW, the update is invariant to the scale of the loss. The bias is updated as if it came
+from a constant feature of 0.1.
 """
 
 from __future__ import annotations
@@ -23,33 +22,21 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Float32Array, Int32Array, check_indices, check_shape
 from fedkd._utils.jit import jit_compile
 
-CONSTANT = 0.1
+BIAS_FEATURE = 0.1
 
 
 @dataclass
-class _Descent:
-    """How far a training has come: no module, whose attributes take longer to set than to use.
-
-    Attributes:
-        bags: those that the last sums were made of, as of :meth:`SparseEmbeddingBag.sums`.
-        sums: the last ones, with their gradient.
-        squares: Σ ‖G‖² over the steps so far.
-        steps: how many there were.
-    """
+class _SGDState:
+    """Optimizer state, kept separate because setting ``nn.Module`` attributes is slow."""
 
     bags: tuple[Tensor, Tensor, Tensor] | None = None
     sums: Tensor | None = None
-    squares: float = 0.0
+    squares: float = 0.0  # Σ ‖G‖² over all steps
     steps: int = 0
 
 
 class SparseEmbeddingBag(nn.Module):
-    """Sums of weight rows, one for each bag, plus a bias; it is trained by :meth:`descend`.
-
-    Attributes:
-        weight: (columns, width) float32; autograd does not see it.
-        bias: (width,) float32, likewise.
-    """
+    """A weighted embedding bag with a bias, whose parameters are updated by :meth:`sgd_step`."""
 
     def __init__(self, num_embeddings: int, embedding_dim: int) -> None:
         super().__init__()
@@ -58,59 +45,54 @@ class SparseEmbeddingBag(nn.Module):
         self.reset_state()
 
     def reset_state(self) -> None:
-        """Forget the gradients of an earlier training."""
-        self._descent = _Descent()
+        """Reset the optimizer state before a new training run."""
+        self._sgd_state = _SGDState()
 
-    def sum_bags(self, columns: Tensor, values: Tensor, begins: Tensor) -> Tensor:
-        """Return Σ value · row + bias of each bag, (bags, width) float32.
+    def sum_bags(self, columns: Tensor, values: Tensor, offsets: Tensor) -> Tensor:
+        """Return each bag's weighted embedding sum plus the bias, shape (num_bags, embedding_dim).
 
         Args:
-            columns: where the nonzero values of all bags stand, (nonzeros,) int32.
-            values: those values, (nonzeros,) float32.
-            begins: where each bag begins among them, (bags,) int32.
+            columns: Concatenated int32 feature indices of all bags, shape (num_nonzeros,).
+            values: The corresponding float32 feature values.
+            offsets: The int32 start position of each bag in ``columns``, shape (num_bags,).
         """
         sums = F.embedding_bag(
-            columns, self.weight, begins, mode="sum", per_sample_weights=values
+            columns, self.weight, offsets, mode="sum", per_sample_weights=values
         ).add_(self.bias)
         if torch.is_grad_enabled():
-            self._descent.bags = columns, values, begins
-            self._descent.sums = sums.requires_grad_()
+            self._sgd_state.bags = columns, values, offsets
+            self._sgd_state.sums = sums.requires_grad_()
         return sums
 
     def sgd_step(self, learning_rate: float, weight_decay: float) -> None:
-        """Move the rows that the last sums were made of against the gradient of these.
-
-        Args:
-            learning_rate: η, how far the table moves, about.
-            weight_decay: what share of every weight is taken away first.
-        """
-        so_far = self._descent
-        if so_far.sums is None or so_far.sums.grad is None or so_far.bags is None:
+        """Scale all weights by ``1 - weight_decay``, then update the rows of the last batch."""
+        state = self._sgd_state
+        if state.sums is None or state.sums.grad is None or state.bags is None:
             return
-        gradient = so_far.sums.grad.contiguous()
-        so_far.squares += float(torch.linalg.vector_norm(gradient)) ** 2
-        so_far.steps += 1
+        gradient = state.sums.grad.contiguous()
+        state.squares += float(torch.linalg.vector_norm(gradient)) ** 2
+        state.steps += 1
         if weight_decay:
             self.weight.mul_(1 - weight_decay)
-        if so_far.squares:
-            scale = learning_rate / math.sqrt(so_far.squares / so_far.steps)
-            bags = self._validate(so_far.bags)
+        if state.squares:
+            scale = learning_rate / math.sqrt(state.squares / state.steps)
+            bags = self._validate(state.bags)
             check_shape("gradient", gradient.shape, (len(bags[2]), len(self.bias)))
             step = np.float32(scale)
             _subtract_product(self.weight.numpy(), bags, gradient.numpy(), step)
-            self.bias.sub_(gradient.sum(dim=0), alpha=CONSTANT**2 * scale)
-        so_far.bags = so_far.sums = None
+            self.bias.sub_(gradient.sum(dim=0), alpha=BIAS_FEATURE**2 * scale)
+        state.bags = state.sums = None
 
     def _validate(
         self, bags: tuple[Tensor, Tensor, Tensor]
     ) -> tuple[Int32Array, Float32Array, Int32Array]:
         """Convert sparse inputs to arrays that the compiled kernels can index safely."""
-        columns, values, begins = (tensor.numpy() for tensor in bags)
+        columns, values, offsets = (tensor.numpy() for tensor in bags)
         check_shape("bias", self.bias.shape, (self.weight.shape[1],))
         check_shape("values", values.shape, columns.shape)
         check_indices("columns", columns, len(self.weight))
-        check_indices("begins", begins, len(columns) + 1)
-        return columns, values, begins
+        check_indices("offsets", offsets, len(columns) + 1)
+        return columns, values, offsets
 
 
 @jit_compile
@@ -120,11 +102,11 @@ def _subtract_product(
     gradient: Float32Array,
     scale: np.float32,
 ) -> None:
-    """Subtract ``scale`` · Xᵀ G from the weights in place; X are the bags."""
-    columns, values, begins = bags
-    for bag in range(len(begins)):
-        end = begins[bag + 1] if bag + 1 < len(begins) else len(columns)
-        for entry in range(begins[bag], end):
-            row, share = weight[columns[entry]], scale * values[entry]
+    """Subtract ``scale * bags.T @ gradient`` from ``weight`` in place."""
+    columns, values, offsets = bags
+    for bag in range(len(offsets)):
+        end = offsets[bag + 1] if bag + 1 < len(offsets) else len(columns)
+        for entry in range(offsets[bag], end):
+            row, factor = weight[columns[entry]], scale * values[entry]
             for k in range(len(row)):
-                row[k] -= share * gradient[bag, k]
+                row[k] -= factor * gradient[bag, k]

@@ -1,4 +1,4 @@
-"""Texts as sparse rows of unit norm: TF-IDF of hashed word uni- and bigrams."""
+"""Sparse TF-IDF features of hashed word unigrams and bigrams."""
 
 from __future__ import annotations
 
@@ -11,22 +11,16 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
-from fedkd.errors import ModelError, expected
 from fedkd.models.bow.ngrams import count_ngrams, word_buckets
 from fedkd.models.inputs import RaggedIndex
+from fedkd.models.serialization import corrupt_model_error
 
 IDF_POWER, BIGRAM_WEIGHT = 1.5, 0.5
 
 
 @dataclass(frozen=True)
 class SparseInputs:
-    """TF-IDF rows of unit norm, without their zeros.
-
-    Attributes:
-        ragged: where each row's nonzeros lie.
-        columns: their columns, (nonzeros,).
-        values: their values, (nonzeros,).
-    """
+    """A sparse feature matrix in compressed sparse row (CSR) format, with one row per sample."""
 
     ragged: RaggedIndex
     columns: Int32Array
@@ -38,25 +32,23 @@ class SparseInputs:
         return len(self.ragged)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the bags of ``indices`` as :class:`BowNetwork` takes them."""
-        flat, begins = self.ragged.gather(indices)
+        """Return the samples at ``indices`` as arguments for ``SparseEmbeddingBag.sum_bags``."""
+        flat, offsets = self.ragged.gather(indices)
         return {
             "columns": torch.from_numpy(self.columns[flat]),
             "values": torch.from_numpy(self.values[flat]),
-            "begins": torch.from_numpy(begins.astype(np.int32)),
+            "offsets": torch.from_numpy(offsets.astype(np.int32)),
         }
 
 
 @dataclass(frozen=True)
 class TfIdf:
-    """Sublinear TF-IDF over hash buckets, of unit L2 norm: (1 + ln tf) · weight.
-
-    With 2^18 buckets words rarely collide, and only those met in training cost memory and time.
+    """L2-normalized sublinear TF-IDF, (1 + ln tf) · idf, over hash buckets.
 
     Attributes:
-        num_features: number of hash buckets.
-        buckets: those in use, sorted, (columns,).
-        idf: weight of each, (columns,).
+        num_features: Total number of hash buckets.
+        buckets: Sorted buckets selected during fitting. Only these get a feature column.
+        idf: IDF weight of each selected bucket.
     """
 
     num_features: int
@@ -67,25 +59,20 @@ class TfIdf:
     def from_saved(
         cls, folder: Path, num_features: int, buckets: Int32Array, idf: Float32Array
     ) -> TfIdf:
-        """Return what the files of ``folder`` hold; raise :class:`ModelError` for no such buckets.
-
-        The other arguments are the attributes.
-        """
+        """Restore the featurizer saved in ``folder``, or raise :class:`ModelError` if invalid."""
         if buckets.ndim != 1 or idf.shape != buckets.shape:
-            relation = "hold one features.idf value per bucket"
-            raise ModelError(expected("weights", str(folder), relation, "saving it anew"))
-        is_sorted = (buckets[1:] > buckets[:-1]).all()  # their differences may overflow
+            raise corrupt_model_error("weights", folder, "each bucket needs one IDF weight")
+        is_sorted = (buckets[1:] > buckets[:-1]).all()  # np.diff could overflow
         if not len(buckets) or buckets[0] < 0 or buckets[-1] >= num_features or not is_sorted:
-            relation = f"be sorted numbers below {num_features}"
-            raise ModelError(expected("buckets", str(folder), relation, "saving it anew"))
+            raise corrupt_model_error("buckets", folder, "buckets are unsorted or out of range")
         return cls(num_features, buckets, idf)
 
     @classmethod
     def fit(cls, texts: Sequence[str], num_features: int) -> TfIdf:
-        """Weigh all words and the bigrams of two texts by (ln((1 + n)/(1 + df)) + 1)^1.5.
+        """Fit IDF weights for all unigrams and for bigrams that occur in at least two texts.
 
-        Bigrams weigh half of that: there are more of them, and they would have most of a text's
-        norm. Rare words weigh more than usual, since descent learns them last.
+        The weight is (ln((1 + n)/(1 + df)) + 1)^1.5. The exponent boosts rare words, which SGD
+        learns slowly. Bigram weights are halved so that they do not dominate the norm.
         """
         frequency = np.bincount(count_ngrams(texts, num_features).indices, minlength=num_features)
         is_word = np.zeros(num_features, bool)
@@ -99,7 +86,7 @@ class TfIdf:
         return cls(num_features, buckets.astype(np.int32), idf.astype(np.float32))
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:
-        """Return the texts as unit rows; a text without a known word is an empty row."""
+        """Return TF-IDF features. A text with no known n-grams gives an all-zero row."""
         counts = count_ngrams(texts, self.num_features)
         column = np.full(self.num_features, -1, np.int32)
         column[self.buckets] = np.arange(len(self.buckets), dtype=np.int32)
@@ -108,18 +95,15 @@ class TfIdf:
         row = np.repeat(np.arange(len(texts)), np.diff(counts.indptr))[in_use]
         columns = columns[in_use]
         values = normalized_tfidf(counts.data[in_use], self.idf[columns].astype(np.float64), row)
-        start = np.zeros(len(texts) + 1, np.int64)
-        np.cumsum(np.bincount(row, minlength=len(texts)), out=start[1:])
-        return SparseInputs(RaggedIndex(start), columns, values.astype(np.float32))
+        offsets = np.zeros(len(texts) + 1, np.int64)
+        np.cumsum(np.bincount(row, minlength=len(texts)), out=offsets[1:])
+        return SparseInputs(RaggedIndex(offsets), columns, values.astype(np.float32))
 
 
 def normalized_tfidf(counts: AnyArray, idf: Float64Array, row: Int64Array) -> Float64Array:
-    """Return (1 + ln tf) · idf, (nonzeros,), each row scaled to unit L2 norm.
+    """Compute (1 + ln tf) · idf for the entries of a sparse matrix and L2-normalize each row.
 
-    Args:
-        counts: tf, how often a word occurs in its text, (nonzeros,).
-        idf: weight of each of these words, (nonzeros,).
-        row: text that each belongs to, (nonzeros,).
+    The term counts, IDF weights, row indices and result all have shape (num_nonzeros,).
     """
     values = (1 + np.log(counts)) * idf
     weights: Float64Array = values / np.sqrt(np.bincount(row, values * values))[row]

@@ -1,4 +1,4 @@
-"""A small head on a frozen sentence encoder."""
+"""Configuration of a classification head on a frozen sentence encoder."""
 
 from __future__ import annotations
 
@@ -8,37 +8,38 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fedkd.models.base import Precision, TrainableModel
+from fedkd._utils.seeds import derive_seed
+from fedkd.models.base import MaxLength, Precision, TrainableModel
+from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import encoder_network, sentence_encoder
-from fedkd.scenario.base import PositiveInt
 
 
 class EncoderModel(TrainableModel):
-    """A frozen sentence encoder, and a small head that is trained on its embeddings."""
+    """A classification head trained on the embeddings of a frozen sentence encoder."""
 
     relative_cost = 1
     is_portable = True
 
     model: Literal["encoder"] = "encoder"
     name: str = Field(
-        description="sentence encoder: transformers model name, such as "
-        "'sentence-transformers/all-MiniLM-L6-v2', or local folder"
+        description="Local directory or Hugging Face Hub ID of the sentence encoder, such as "
+        "'sentence-transformers/all-MiniLM-L6-v2'."
     )
     hidden_size: Annotated[int, Field(ge=0)] = Field(
-        64, description="width of the head's hidden layer; 0 is a linear head"
+        64, description="Hidden layer size of the classification head, or 0 for a linear head."
     )
-    max_length: PositiveInt = Field(128, description="longest input in tokens")
+    max_length: MaxLength = 128
     dtype: Precision | None = Field(
-        None, description="numbers that the encoder computes with; float32 when absent"
+        None, description="Floating-point precision of the encoder. The default is float32."
     )
 
     @property
     def feature_dim(self) -> int | None:
-        """Width of the head's hidden layer; of a linear head only the encoder's files tell."""
+        """Size of the head's hidden layer, or None for a linear head."""
         return self.hidden_size or None
 
     def check_files(self) -> None:
-        """Raise :class:`~fedkd.errors.ModelError` where the encoder's files cannot be used."""
+        """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
         sentence_encoder.check_encoder_files(self.name)
 
     def build(
@@ -50,22 +51,14 @@ class EncoderModel(TrainableModel):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> encoder_network.EncoderClassifier:
-        """Return an untrained head on the encoder, whose embeddings are kept in ``cache_dir``."""
-        return encoder_network.build_encoder_classifier(
-            num_classes,
-            self.name,
-            seed=seed,
-            hidden_size=self.hidden_size,
-            max_tokens=self.max_length,
-            precision=self.dtype,
-            cache_dir=cache_dir,
-        )
+        """Load the encoder and add an untrained classification head."""
+        encoder = sentence_encoder.load_sentence_encoder(self.name, self.max_length)
+        encoder = encoder.with_precision(self.dtype)
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            head = encoder_network.EncoderHead(encoder.embedding_dim, self.hidden_size, num_classes)
+        return encoder_network.EncoderClassifier(num_classes, encoder, head, cache_dir)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> encoder_network.EncoderClassifier:
-        """Return a saved head with its encoder: that in ``folder/encoder``, else by its name.
-
-        Raises:
-            ModelError: the encoder is missing or is another one than in training.
-        """
+        """Load a saved classification head and its encoder."""
         return encoder_network.load_encoder_classifier(folder, cache_dir)

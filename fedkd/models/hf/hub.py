@@ -1,4 +1,4 @@
-"""Models of the Hugging Face hub, fetched into its cache on this machine."""
+"""Model downloads from the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from huggingface_hub.hf_api import RepoFile
 from huggingface_hub.utils.tqdm import tqdm
 
 from fedkd._utils.progress import BAR_DELAY_SECONDS, announce
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 
 CONFIG_FILES = ("config.json",)
 TOKENIZER_FILES = (
@@ -28,16 +28,16 @@ TOKENIZER_FILES = (
 )
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
-LARGE_DOWNLOAD_BYTES = 10_000_000  # bytes from which on it is announced
+LARGE_DOWNLOAD_BYTES = 10_000_000  # larger downloads are announced to the user
 _SMALL_FILES = ["*.json", "*.txt", "*.model"]
 
 
-@lru_cache(maxsize=16)  # a process asks the hub once
+@lru_cache(maxsize=16)  # contact the Hub only once per model and process
 def download_model(name: str) -> Path:
-    """Return the folder of a model, once what is needed of it is there.
+    """Download a model's required files and return their directory in the Hub cache.
 
     Raises:
-        ModelError: the hub does not have it, or cannot be reached; how to use a local copy.
+        ModelError: If the model is missing or private, or the Hub is unreachable.
     """
     try:
         return _fetch_needed(name)
@@ -45,24 +45,25 @@ def download_model(name: str) -> Path:
         response = getattr(error.__cause__ or error, "response", None)
         refused = response is not None and response.status_code in (401, 403, 404)
         unknown = refused or isinstance(error, HFValidationError)
-        reason = "does not have it, or not for everybody" if unknown else "cannot be reached"
+        reason = "it does not exist or is private" if unknown else "the Hub is unreachable"
         detail = " ".join(str(error).split())[:160]
-        relation = f"be a local folder or a model of the hub, which {reason} ({detail})"
-        raise ModelError(expected("model.name", name, relation, local_copy_hint(name))) from error
+        raise model_load_error(name, f"{reason} ({detail})") from error
 
 
-def local_copy_hint(name: str) -> str:
-    """Return the remedy for a model that cannot be had: a folder, and how it is made."""
+def model_load_error(name: str, reason: str) -> ModelError:
+    """Return an error for a model that cannot be loaded, with instructions for a local copy."""
     folder = Path(name).name or "model"
-    return (
-        f"name = './{folder}', a folder with {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}, as "
-        f"`hf download {name if name.count('/') <= 1 else folder} --local-dir {folder}` makes it "
-        "where the hub can be reached"
+    hint = (
+        f"To use a local copy, run `hf download {name if name.count('/') <= 1 else folder} "
+        f"--local-dir {folder}` on a machine with Hub access and use './{folder}' as the name. "
+        f"It must contain {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
     )
+    message = f"Cannot load the model $value given by $key: {reason}."
+    return ModelError(message, key="model.name", value=name, hint=hint)
 
 
 def _fetch_needed(name: str) -> Path:
-    """Fetch safetensors, and PyTorch's own format only where there are none."""
+    """Download a model, preferring safetensors weights to PyTorch pickles."""
     for weights in ("*.safetensors", "pytorch_model*.bin"):
         folder = _fetch(name, allow=[*_SMALL_FILES, weights], ignore=["*/*"])
         if any((folder / file).is_file() for file in WEIGHTS):
@@ -72,33 +73,32 @@ def _fetch_needed(name: str) -> Path:
 
 
 class DelayedProgressBar(tqdm):
-    """The hub's progress bar, which shows once fetching takes a while."""
+    """A download progress bar that only appears after a delay."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         settings = {"delay": BAR_DELAY_SECONDS} | settings
-        super().__init__(*arguments, **settings)  # type: ignore[no-untyped-call]  # tqdm's
+        super().__init__(*arguments, **settings)  # type: ignore[no-untyped-call]  # untyped in tqdm
 
 
 def _fetch(name: str, allow: list[str], ignore: list[str] | None = None) -> Path:
-    """Return the folder of a model, once it holds the files that match."""
     patterns = {"allow_patterns": allow, "ignore_patterns": ignore}
     fetch = partial(snapshot_download, name, **patterns, tqdm_class=DelayedProgressBar)
     try:
-        here = fetch(local_files_only=True)
+        cached = fetch(local_files_only=True)
     except LocalEntryNotFoundError:
         _announce(name, allow)
         return Path(fetch())
     try:
         return Path(fetch())
-    except HfHubHTTPError:  # the hub has trouble of its own: what is here will do
-        return Path(here)
+    except HfHubHTTPError:  # fall back to the cached copy during a Hub outage
+        return Path(cached)
 
 
 def _announce(name: str, patterns: list[str]) -> None:
-    """Say how large a download will be; where the hub does not tell, fetching says why."""
+    """Announce a large download. Errors are ignored because the download will report them."""
     with suppress(OSError, HTTPError):
         files = [entry for entry in HfApi().list_repo_tree(name) if isinstance(entry, RepoFile)]
-        wanted = [file for file in files if any(fnmatch(file.path, like) for like in patterns)]
+        wanted = [file for file in files if any(fnmatch(file.path, glob) for glob in patterns)]
         size = sum(file.size for file in wanted)
         if size >= LARGE_DOWNLOAD_BYTES:
-            announce(f"Downloading {name} from the hub: {size / 1e6:.0f} MB")
+            announce(f"Downloading {name} from the Hugging Face Hub: {size / 1e6:.0f} MB")

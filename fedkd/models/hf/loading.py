@@ -1,4 +1,4 @@
-"""Tokenizers and models in the layout of transformers, from a local folder or the hub."""
+"""Loading of Transformers models and tokenizers from a directory or the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -14,57 +14,50 @@ import torch
 from safetensors import safe_open
 
 from fedkd._utils.files import read_json_or_none
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
     SAFETENSORS_FILES,
     TOKENIZER_FILES,
     WEIGHTS,
     download_model,
-    local_copy_hint,
+    model_load_error,
 )
 
 GGUF_SUFFIX = ".gguf"
-STATIC_EMBEDDING_DIR = (
-    "0_StaticEmbedding"  # the sentence-transformers subfolder of static embeddings
-)
+STATIC_EMBEDDING_DIR = "0_StaticEmbedding"  # subdirectory used by sentence-transformers
 
 
 def import_transformers() -> Any:
-    """Return the package transformers; it takes seconds to import, so nobody else pays for it."""
+    """Import ``transformers`` lazily, because the import takes seconds."""
     return import_module("transformers")
 
 
 def resolve_model_dir(name: str) -> Path:
-    """Return the folder that holds the model's config, tokenizer and weights.
+    """Resolve a local path or Hub ID to the directory with the config, tokenizer and weights.
 
-    A name that is no folder is looked up on the Hugging Face hub, or in its cache when offline.
-    Raises :class:`ModelError` naming the file that is missing and how to use a local copy.
+    Raises:
+        ModelError: If the model or one of its files is missing.
     """
     path = Path(name).expanduser()
     if path.is_dir():
         folder = path
     elif path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
-        raise ModelError(
-            expected("model.name", name, "be a folder that exists", local_copy_hint(name))
-        )
+        raise model_load_error(name, "the directory does not exist")
     else:
         folder = download_model(name)
     if (folder / STATIC_EMBEDDING_DIR).is_dir():
         folder /= STATIC_EMBEDDING_DIR
-    for files in (
-        (TOKENIZER_FILES, WEIGHTS)
-        if folder.name == STATIC_EMBEDDING_DIR
-        else (CONFIG_FILES, TOKENIZER_FILES, WEIGHTS)
-    ):
+    config = () if folder.name == STATIC_EMBEDDING_DIR else (CONFIG_FILES,)
+    for files in (*config, TOKENIZER_FILES, WEIGHTS):
         if not any((folder / file).is_file() for file in files):
             names = f"{files[0]} (or {' or '.join(files[1:])})" if files[1:] else files[0]
-            raise ModelError(expected("model.name", name, f"hold {names}", local_copy_hint(name)))
+            raise model_load_error(name, f"{names} is missing")
     return folder
 
 
 def is_static(folder: Path) -> bool:
-    """Whether a model's folder holds static embeddings: a vector for each token and no layers."""
+    """Return whether a model directory contains static token embeddings, such as model2vec's."""
     config = read_json_or_none(folder / CONFIG_FILES[0])
     return folder.name == STATIC_EMBEDDING_DIR or (
         isinstance(config, dict) and config.get("model_type") == "model2vec"
@@ -72,50 +65,53 @@ def is_static(folder: Path) -> bool:
 
 
 def load_tokenizer(folder: Path, name: str) -> Any:
-    """Return the tokenizer in ``folder``; one without a padding token pads with its end token."""
+    """Load a tokenizer. If it has no padding token, use its EOS or unknown token instead."""
     with quiet_transformers(), wrap_load_errors(name, TOKENIZER_FILES[0]):
-        tokenizer = import_transformers().AutoTokenizer.from_pretrained(**_place(folder))
+        tokenizer = import_transformers().AutoTokenizer.from_pretrained(**_path_kwargs(folder))
     if tokenizer.pad_token is None:
         tokenizer.pad_token = tokenizer.eos_token or tokenizer.unk_token
     return tokenizer
 
 
 def load_config(folder: Path, name: str, **values: Any) -> Any:
-    """Return the model's configuration with ``values`` laid over it."""
+    """Load a Transformers model configuration, with ``values`` as overrides."""
     with quiet_transformers(), wrap_load_errors(name, CONFIG_FILES[0]):
-        return import_transformers().AutoConfig.from_pretrained(**_place(folder), **values)
+        return import_transformers().AutoConfig.from_pretrained(**_path_kwargs(folder), **values)
 
 
 def load_model(auto_class: str, folder: Path, name: str, config: Any) -> Any:
-    """Return a model of transformers in float32 and evaluation mode.
+    """Load a Transformers model in float32 and evaluation mode.
 
     Args:
-        auto_class: the class that reads it, such as ``"AutoModel"``.
-        folder: holds its files, or is a GGUF file that holds everything.
-        name: what messages call it.
-        config: from :func:`load_config`.
+        auto_class: Name of the loading class, such as ``"AutoModel"``.
+        folder: Model directory or GGUF file.
+        name: Model name for error messages.
+        config: The result of :func:`load_config`.
     """
     check_memory(folder, name)
     reader = getattr(import_transformers(), auto_class)
     with quiet_transformers(), wrap_load_errors(name, SAFETENSORS_FILES[0]):
         return reader.from_pretrained(
-            **_place(folder), config=config, dtype=torch.float32, ignore_mismatched_sizes=True
+            **_path_kwargs(folder), config=config, dtype=torch.float32, ignore_mismatched_sizes=True
         ).eval()
 
 
 def check_memory(folder: Path, name: str) -> None:
-    """Raise :class:`ModelError` for weights that no memory of this machine can hold as float32."""
+    """Raise :class:`ModelError` if the model's float32 weights exceed the machine's total RAM."""
     files = [folder] if folder.suffix == GGUF_SUFFIX else list(folder.glob("*.safetensors"))
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
         needed = 4 * sum(map(_count_weights, files))
     memory = psutil.virtual_memory().total
     if needed > memory:
-        relation = f"fit into {memory / 1e9:.1f} GB of memory (its weights take {needed / 1e9:.1f})"
-        raise ModelError(expected("model.name", name, relation, "a smaller model"))
+        raise ModelError(
+            f"The model $value needs {needed / 1e9:.1f} GB of memory, but this machine has "
+            f"{memory / 1e9:.1f} GB. Set $key to a smaller model.",
+            key="model.name",
+            value=name,
+        )
 
 
 def _count_weights(file: Path) -> int:
-    """Return how many numbers the tensors of a safetensors or GGUF file hold."""
     if file.suffix == GGUF_SUFFIX:
         reader = import_module("gguf").GGUFReader(file)
         return sum(int(tensor.n_elements) for tensor in reader.tensors)
@@ -123,14 +119,13 @@ def _count_weights(file: Path) -> int:
         return sum(math.prod(tensors.get_slice(key).get_shape()) for key in tensors.keys())  # noqa: SIM118
 
 
-def _place(folder: Path) -> dict[str, str]:
-    """Return how transformers is told of a folder, or of a GGUF file."""
+def _path_kwargs(folder: Path) -> dict[str, str]:
     if folder.suffix != GGUF_SUFFIX:
         return {"pretrained_model_name_or_path": str(folder)}
     return {"pretrained_model_name_or_path": str(folder.parent), "gguf_file": folder.name}
 
 
-# RoBERTa and its kin count positions from the number after that of the padding token.
+# RoBERTa-style models start their position IDs at pad_token_id + 1.
 _POSITIONS_AFTER_PAD = (
     *("camembert", "data2vec-text", "ibert", "longformer", "luke", "mpnet", "roberta"),
     *("roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl", "xmod"),
@@ -138,9 +133,9 @@ _POSITIONS_AFTER_PAD = (
 
 
 def token_limit(tokenizer: Any, config: Any, max_tokens: int) -> int:
-    """Return ``max_tokens``, or what tokenizer and positions allow where that is less."""
+    """Cap ``max_tokens`` at the maximum sequence length of the tokenizer and the model."""
     positions = getattr(config, "max_position_embeddings", None) or max_tokens
-    if positions < 0:  # XLNet knows no limit
+    if positions < 0:  # XLNet has no length limit
         return int(min(max_tokens, tokenizer.model_max_length))
     if config.model_type in _POSITIONS_AFTER_PAD:
         positions -= config.pad_token_id + 1
@@ -149,7 +144,7 @@ def token_limit(tokenizer: Any, config: Any, max_tokens: int) -> int:
 
 @contextmanager
 def quiet_transformers() -> Iterator[None]:
-    """Keep transformers from drawing bars and printing load reports inside the block."""
+    """Temporarily silence the progress bars and warnings of Transformers."""
     logging = import_transformers().utils.logging
     verbosity = logging.get_verbosity()
     bars = logging.is_progress_bar_enabled()
@@ -165,13 +160,9 @@ def quiet_transformers() -> Iterator[None]:
 
 @contextmanager
 def wrap_load_errors(name: str, file: str) -> Iterator[None]:
-    """Turn whatever goes wrong while a file is read into a :class:`ModelError` that names it."""
+    """Convert any exception raised while loading ``file`` to a :class:`ModelError`."""
     try:
         yield
     except Exception as error:
         reason = " ".join(str(error).split())[:160]
-        raise ModelError(
-            expected(
-                "model.name", name, f"hold a readable {file} ({reason})", local_copy_hint(name)
-            )
-        ) from error
+        raise model_load_error(name, f"its {file} is unreadable ({reason})") from error

@@ -1,7 +1,7 @@
-"""Static embeddings: a vector for each token, their mean, and a small head; all of it is trained.
+"""Configuration of a classifier on static token embeddings.
 
-The token vectors come from a folder of model2vec (Tulkens and van Dongen, 2024), or from the first
-layer of any encoder, whose principal components are weighted as theirs are.
+The embeddings are initialized from a model2vec model (Tulkens and van Dongen, 2024), or from any
+encoder's input embeddings with model2vec's PCA and frequency weighting.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from fedkd.models.base import Epochs, LearningRate, Patience, TrainableModel
+from fedkd.models.base import Epochs, LearningRate, MaxLength, TrainableModel, WeightDecay
 from fedkd.models.hf import sentence_encoder, static_network
 from fedkd.scenario.base import PositiveInt
 
 
 class StaticEmbeddingModel(TrainableModel):
-    """A vector for each token, the mean of a text's, and a head on that; no encoder is left."""
+    """Trainable static token embeddings with mean pooling and a classification head."""
 
     cosine_decay = True
     is_portable = True
@@ -26,28 +26,27 @@ class StaticEmbeddingModel(TrainableModel):
     model: Literal["static"] = "static"
     epochs: Epochs = 20
     learning_rate: LearningRate = 0.002
-    # Decay would touch the whole table at every step, which takes longer than all the rest.
-    weight_decay: Annotated[float, Field(ge=0)] = Field(0.0, description="AdamW decay")
-    patience: Patience = 5
+    # Weight decay would update the whole embedding table at every step and dominate the run time.
+    weight_decay: WeightDecay = 0.0
     name: str = Field(
-        description="static embeddings (model2vec) or a sentence encoder to take token vectors "
-        "from: name on the hub or local folder"
+        description="Hugging Face Hub ID or local directory of the model2vec model or sentence "
+        "encoder that provides the initial token embeddings."
     )
     embedding_dim: PositiveInt = Field(
-        256, description="widest that vectors taken from an encoder are"
+        256, description="Number of PCA components kept of a sentence encoder's token embeddings."
     )
     hidden_size: Annotated[int, Field(ge=0)] = Field(
-        0, description="width of the head's hidden layer; 0 is a linear head"
+        0, description="Hidden layer size of the classification head, or 0 for a linear head."
     )
-    max_length: PositiveInt = Field(512, description="longest input in tokens")
+    max_length: MaxLength = 512
 
     @property
     def feature_dim(self) -> int | None:
-        """Width of the head's hidden layer; of a linear head only the files tell."""
+        """Size of the head's hidden layer, or None for a linear head."""
         return self.hidden_size or None
 
     def check_files(self) -> None:
-        """Raise :class:`~fedkd.errors.ModelError` where the embeddings' files cannot be used."""
+        """Raise :class:`~fedkd.errors.ModelError` if the embeddings cannot be loaded."""
         sentence_encoder.check_encoder_files(self.name)
 
     def build(
@@ -59,7 +58,7 @@ class StaticEmbeddingModel(TrainableModel):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> static_network.StaticClassifier:
-        """Return an untrained head on token vectors as they come."""
+        """Build a classifier with pretrained token embeddings and an untrained head."""
         return static_network.build_static(
             self.name,
             num_classes,
@@ -71,5 +70,5 @@ class StaticEmbeddingModel(TrainableModel):
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> static_network.StaticClassifier:
-        """Return the classifier that :meth:`StaticClassifier.save` wrote."""
+        """Load a saved static embedding classifier."""
         return static_network.load_static(folder)

@@ -1,4 +1,4 @@
-"""Static embeddings as model2vec and sentence-transformers write them, read as an encoder."""
+"""Loading of static token embeddings saved by model2vec or sentence-transformers."""
 
 from __future__ import annotations
 
@@ -17,15 +17,11 @@ from fedkd.models.hf.hub import SAFETENSORS_FILES, TOKENIZER_FILES
 from fedkd.models.hf.loading import import_transformers, wrap_load_errors
 
 MODEL2VEC, EMBEDDINGS_KEY = "model2vec", "embeddings"
-_TABLE_NAMES = (EMBEDDINGS_KEY, "embedding.weight")  # of sentence-transformers
+_TABLE_NAMES = (EMBEDDINGS_KEY, "embedding.weight")  # model2vec, sentence-transformers
 
 
 class StaticBackbone(nn.Module):
-    """A transformer without layers: the last state of a token is its vector.
-
-    Args:
-        vectors: of all tokens, (tokens, D).
-    """
+    """A frozen embedding table, shape (vocab_size, dim), that replaces a transformer backbone."""
 
     def __init__(self, vectors: Float32Array) -> None:
         super().__init__()
@@ -35,19 +31,16 @@ class StaticBackbone(nn.Module):
         self.config = import_transformers().PretrainedConfig(hidden_size=vectors.shape[1])
 
     def get_input_embeddings(self) -> nn.Embedding:
-        """Return the table, as transformers do."""
+        """Return the embedding table, like the Transformers method of the same name."""
         return self.embedding
 
     def forward(self, features: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Add ``token_embeddings`` (batch, tokens, D), as a sentence-transformers module does."""
+        """Add ``token_embeddings``, shape (batch_size, seq_len, dim), to the features."""
         return features | {"token_embeddings": self.embedding(features["input_ids"])}
 
 
 def load_static_backbone(folder: Path, name: str, tokenizer: Any) -> StaticBackbone:
-    """Return the token vectors in a folder, with what each token weighs.
-
-    A token that the vocabulary lacks has the vector 0, and so no say in where a text lies.
-    """
+    """Load token embeddings, apply any per-token weights and zero out the unknown token."""
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
         tensors = load_file(folder / SAFETENSORS_FILES[0])
         (vectors,) = (tensors[key] for key in _TABLE_NAMES if key in tensors)
@@ -62,15 +55,15 @@ def load_static_backbone(folder: Path, name: str, tokenizer: Any) -> StaticBackb
 
 
 def load_static_tokenizer(folder: Path, name: str) -> Any:
-    """Return the tokenizer in a folder as :func:`tokenizer_from_json` has it."""
+    """Load the tokenizer of a static embedding model, which adds no special tokens."""
     with wrap_load_errors(name, TOKENIZER_FILES[0]):
         return tokenizer_from_json((folder / TOKENIZER_FILES[0]).read_text(encoding="utf-8"))
 
 
 def tokenizer_from_json(text: str) -> Any:
-    """Return a tokenizer that puts no token before or after a text; ``text`` is its JSON."""
-    layout = json.loads(text) | {"post_processor": None, "padding": None, "truncation": None}
+    """Build a tokenizer from its JSON definition, without adding special tokens or padding."""
+    config = json.loads(text) | {"post_processor": None, "padding": None, "truncation": None}
     return import_transformers().PreTrainedTokenizerFast(
-        tokenizer_object=Tokenizer.from_str(json.dumps(layout)),
-        unk_token=layout["model"].get("unk_token"),
+        tokenizer_object=Tokenizer.from_str(json.dumps(config)),
+        unk_token=config["model"].get("unk_token"),
     )

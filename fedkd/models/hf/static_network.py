@@ -1,4 +1,4 @@
-"""A vector for each token, the mean of a text's, and a small head on that."""
+"""A classifier on mean-pooled static token embeddings."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import ModelError, expected
 from fedkd.models.base import EMPTY_INPUT_KEY, DenseNetwork, ExportSpec
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs
@@ -34,36 +33,28 @@ from fedkd.models.inputs import Inputs, as_indices
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,
+    corrupt_model_error,
     read_metadata,
     read_weights,
     write_metadata,
     write_weights,
 )
 
-SIF_COEFFICIENT = 1e-4  # a token weighs half where its share of all is this
+SIF_COEFFICIENT = 1e-4  # a token with this relative frequency gets weight 0.5
 
 
 def build_static(
     name: str, num_classes: int, *, seed: int, embedding_dim: int, hidden_size: int, max_tokens: int
 ) -> StaticClassifier:
-    """Return an untrained head on token vectors as they come.
-
-    Args:
-        name: static embeddings, or a sentence encoder to take token vectors from.
-        num_classes: number of its outputs.
-        seed: what the head's initial weights are drawn from.
-        embedding_dim: widest that vectors taken from an encoder are.
-        hidden_size: width of the head's hidden layer; 0 is a linear head.
-        max_tokens: longest input.
-    """
+    """Build a classifier from the token embeddings of the model ``name`` and an untrained head."""
     encoder = load_sentence_encoder(name, max_tokens)
-    body: Any = encoder.backbone
-    vectors = body.get_input_embeddings().weight.detach().cpu().numpy()
+    backbone: Any = encoder.backbone
+    vectors = backbone.get_input_embeddings().weight.detach().cpu().numpy()
     if not is_static(resolve_model_dir(name)):
         vectors = sif_weighted_pca(vectors, embedding_dim)
     with fork_rng(derive_seed(seed, "", 0, "initial weights")):
         module = StaticNetwork(len(vectors), vectors.shape[1], hidden_size, num_classes)
-    # The head sees no scale, but the size of a step is set for vectors of this one.
+    # The head is scale-invariant, but the learning rate is tuned for embeddings with unit RMS.
     scale = np.sqrt(np.square(vectors, dtype=np.float64).mean()) or 1.0
     with torch.no_grad():
         module.table.weight.copy_(torch.from_numpy(vectors / np.float32(scale)))
@@ -72,11 +63,10 @@ def build_static(
 
 
 def load_static(folder: Path) -> StaticClassifier:
-    """Return the classifier that :meth:`StaticClassifier.save` wrote."""
+    """Load a saved static embedding classifier."""
     metadata, tensors = read_metadata(folder), read_weights(folder)
     if EMBEDDINGS_KEY not in tensors:
-        relation = f"hold {EMBEDDINGS_KEY!r}"
-        raise ModelError(expected("weights", str(folder), relation, "saving it anew"))
+        raise corrupt_model_error("weights", folder, f"the tensor {EMBEDDINGS_KEY!r} is missing")
     tensors["table.weight"] = tensors.pop(EMBEDDINGS_KEY)
     tokens, width = tensors["table.weight"].shape
     with fork_rng(0):
@@ -92,29 +82,29 @@ def load_static(folder: Path) -> StaticClassifier:
 
 
 def sif_weighted_pca(vectors: Float32Array, num_components: int) -> Float32Array:
-    """Return the principal components of token vectors, common tokens weighing less.
+    """Reduce token embeddings by PCA and apply smooth inverse frequency (SIF) weights.
 
-    As model2vec does: a token's share of all is taken to follow Zipf's law, since vocabularies are
-    sorted by how common their tokens are, and weighs a / (a + share) (Arora et al., ICLR 2017).
+    A token with frequency p gets weight a / (a + p) (Arora et al., ICLR 2017). As in model2vec, p
+    is estimated by Zipf's law, assuming that the vocabulary is sorted by frequency.
 
     Args:
-        vectors: (tokens, D).
-        num_components: most components.
+        vectors: Token embeddings, shape (vocab_size, dim).
+        num_components: Maximum number of principal components.
 
     Returns:
-        (tokens, min(width, D)) float32.
+        Float32 embeddings, shape (vocab_size, min(num_components, dim)).
     """
-    centred = vectors.astype(np.float64) - vectors.mean(axis=0, dtype=np.float64)
-    _, directions = np.linalg.eigh(centred.T @ centred)
-    shares = 1 / np.arange(2, len(vectors) + 2)
-    weights = SIF_COEFFICIENT / (SIF_COEFFICIENT + shares / shares.sum())
-    components = centred @ directions[:, ::-1][:, :num_components]
+    centered = vectors.astype(np.float64) - vectors.mean(axis=0, dtype=np.float64)
+    _, directions = np.linalg.eigh(centered.T @ centered)
+    frequencies = 1 / np.arange(2, len(vectors) + 2)
+    weights = SIF_COEFFICIENT / (SIF_COEFFICIENT + frequencies / frequencies.sum())
+    components = centered @ directions[:, ::-1][:, :num_components]
     weighted: Float32Array = (components * weights[:, None]).astype(np.float32)
     return weighted
 
 
 class StaticNetwork(nn.Module):
-    """Means of token vectors, and an :class:`EncoderHead` on them."""
+    """Mean-pooled token embeddings followed by an :class:`EncoderHead`."""
 
     def __init__(
         self, vocab_size: int, embedding_dim: int, hidden_size: int, num_classes: int
@@ -123,21 +113,21 @@ class StaticNetwork(nn.Module):
         self.table = SparseEmbeddingBag(vocab_size, embedding_dim)
         self.head = EncoderHead(embedding_dim, hidden_size, num_classes)
 
-    def forward(self, columns: Tensor, values: Tensor, begins: Tensor) -> Tensor:
-        """Return logits (batch, labels) float32; arguments as of :meth:`SparseEmbeddingBag.sums`."""
-        logits: Tensor = self.head(self.table.sum_bags(columns, values, begins))
+    def forward(self, columns: Tensor, values: Tensor, offsets: Tensor) -> Tensor:
+        """Return logits. See :meth:`SparseEmbeddingBag.sum_bags` for the inputs."""
+        logits: Tensor = self.head(self.table.sum_bags(columns, values, offsets))
         return logits
 
 
 class PaddedNetwork(nn.Module):
-    """A :class:`StaticNetwork` that reads a batch of texts filled up to one length."""
+    """Adapter that runs a :class:`StaticNetwork` on padded batches, for ONNX export."""
 
     def __init__(self, network: StaticNetwork) -> None:
         super().__init__()
         self.network = network
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
-        """Return logits (batch, labels); a text may have no token."""
+        """Return logits, shape (batch_size, num_classes). Empty sequences are allowed."""
         table = self.network.table
         present = attention_mask.unsqueeze(-1).to(table.weight.dtype)
         total = (F.embedding(input_ids, table.weight) * present).sum(dim=1)
@@ -147,7 +137,7 @@ class PaddedNetwork(nn.Module):
 
 @dataclass(frozen=True)
 class StaticClassifier:
-    """Static embeddings and a head on them; always on the CPU, where looking up is quick."""
+    """A classifier on static token embeddings. It always runs on the CPU."""
 
     num_classes: int
     tokenizer: Any
@@ -155,18 +145,18 @@ class StaticClassifier:
     max_tokens: int
 
     def featurize(self, texts: Sequence[str]) -> SparseInputs:
-        """Return the texts' tokens, each with its share of the text."""
+        """Tokenize texts and weight each token by 1 / length, for mean pooling."""
         tokens = tokenize(self.tokenizer, texts, self.max_tokens)
-        shares = np.repeat(1 / np.maximum(tokens.lengths, 1), tokens.lengths)
-        return SparseInputs(tokens.ragged, tokens.ids, shares.astype(np.float32))
+        weights = np.repeat(1 / np.maximum(tokens.lengths, 1), tokens.lengths)
+        return SparseInputs(tokens.ragged, tokens.ids, weights.astype(np.float32))
 
     def logits(self, inputs: SparseInputs, indices: Tensor | Int64Array) -> Tensor:
-        """Return logits (batch, labels) float32 of the given row numbers."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
         logits: Tensor = self.module(**inputs.batch(as_indices(indices)))
         return logits
 
     def as_dense(self) -> DenseNetwork:
-        """Return the head on standardized means (batch, D); token vectors stay as they are."""
+        """Return the head for training with DP-SGD. The token embeddings stay frozen."""
 
         def means(inputs: Inputs, indices: Int64Array) -> Tensor:
             with torch.no_grad():
@@ -175,12 +165,12 @@ class StaticClassifier:
         return self.module.head.as_dense(means)
 
     def export_spec(self) -> ExportSpec:
-        """Return table and head as one, which reads token ids and their mask."""
-        network = token_export_spec(PaddedNetwork(self.module), self.tokenizer, self.max_tokens)
-        return replace(network, metadata={**network.metadata, EMPTY_INPUT_KEY: "yes"})
+        """Return the ONNX export specification of the combined embeddings and head."""
+        spec = token_export_spec(PaddedNetwork(self.module), self.tokenizer, self.max_tokens)
+        return replace(spec, metadata={**spec.metadata, EMPTY_INPUT_KEY: "yes"})
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Write the head and a README beside static embeddings that model2vec reads too."""
+        """Save the classifier and a model card in a format that model2vec can also load."""
         names = check_class_names(class_names, self.num_classes)
         values = {"hidden_size": self.module.head.hidden_size, "max_length": self.max_tokens}
         write_metadata(folder, ModelMetadata("static", names, values))

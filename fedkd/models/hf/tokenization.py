@@ -1,4 +1,4 @@
-"""Token ids of texts, padded only to the longest text of a batch, and a tokenizer trained here."""
+"""Tokenization with dynamic padding, and tokenizer training."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tokenizers import (
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int32Array, Int64Array
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models.base import MAX_TOKENS_KEY, ExportSpec
 from fedkd.models.hf.loading import import_transformers
 from fedkd.models.inputs import RaggedIndex
@@ -40,9 +40,9 @@ inputs = {{
 
 @dataclass(frozen=True)
 class TokenInputs:
-    """Token ids of all rows end to end (tokens,) int32; ``pad_token_id`` fills up a batch.
+    """Concatenated token IDs of a dataset, which are padded when a batch is built.
 
-    It does so on the right, unless the model reads its answer off the last place (``pad_left``).
+    Set ``pad_left`` for models that classify from the last position, such as XLNet.
     """
 
     ragged: RaggedIndex
@@ -55,31 +55,28 @@ class TokenInputs:
 
     @property
     def lengths(self) -> Int64Array:
-        """Tokens of each row (n,)."""
+        """Number of tokens in each sample."""
         return self.ragged.sizes
 
     def batch(self, indices: Int64Array, width: int | None = None) -> dict[str, Tensor]:
-        """Return ``input_ids`` and ``attention_mask``, both (batch, width) int64.
-
-        The width is that of the longest row where none is given.
-        """
+        """Return ``input_ids`` and ``attention_mask``, padded to ``width`` or the longest text."""
         sizes = self.lengths[indices]
-        place = np.arange(width or max(int(sizes.max(initial=0)), 1))
-        ids = np.full((len(indices), len(place)), self.pad_token_id, np.int64)
+        positions = np.arange(width or max(int(sizes.max(initial=0)), 1))
+        ids = np.full((len(indices), len(positions)), self.pad_token_id, np.int64)
         flat, _ = self.ragged.gather(indices)
         if self.pad_left:
-            place = place[::-1]
-        ids[place < sizes[:, None]] = self.ids[flat]
-        # A row of no tokens shows its padding, as attention over nothing is not a number.
-        present = place < np.maximum(sizes, 1)[:, None]
+            positions = positions[::-1]
+        ids[positions < sizes[:, None]] = self.ids[flat]
+        # Unmask one padding token of an empty text, because fully masked attention gives NaN.
+        mask = positions < np.maximum(sizes, 1)[:, None]
         return {
             "input_ids": torch.from_numpy(ids),
-            "attention_mask": torch.from_numpy(present.astype(np.int64)),
+            "attention_mask": torch.from_numpy(mask.astype(np.int64)),
         }
 
 
 def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInputs:
-    """Return the texts' token ids, each cut to ``max_tokens``."""
+    """Tokenize texts, truncating each to ``max_tokens``."""
     rows: list[list[int]] = []
     if texts:
         rows = tokenizer(
@@ -89,25 +86,19 @@ def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInpu
             return_attention_mask=False,
             return_token_type_ids=False,
         )["input_ids"]
-    start = np.zeros(len(rows) + 1, np.int64)
-    np.cumsum([len(row) for row in rows], out=start[1:])
-    ids = np.fromiter((token for row in rows for token in row), np.int32, count=int(start[-1]))
-    return TokenInputs(RaggedIndex(start), ids, tokenizer.pad_token_id or 0)
+    offsets = np.zeros(len(rows) + 1, np.int64)
+    np.cumsum([len(row) for row in rows], out=offsets[1:])
+    ids = np.fromiter((token for row in rows for token in row), np.int32, count=int(offsets[-1]))
+    return TokenInputs(RaggedIndex(offsets), ids, tokenizer.pad_token_id or 0)
 
 
 def token_export_spec(module: nn.Module, tokenizer: Any, max_tokens: int) -> ExportSpec:
-    """Return a network on tokens for an export.
-
-    Args:
-        module: gives logits of ``input_ids`` and ``attention_mask``, both (rows, tokens) int64.
-        tokenizer: makes them.
-        max_tokens: where texts are cut.
-    """
+    """Return the ONNX export specification of a module that takes token IDs and their mask."""
     ids = torch.full((2, 3), tokenizer.pad_token_id or 0)
     return ExportSpec(
         module=module,
         example_inputs={"input_ids": ids, "attention_mask": torch.ones_like(ids)},
-        input_description=f"up to {max_tokens} tokens of a text",
+        input_description=f"up to {max_tokens} token IDs per text",
         snippet=_SNIPPET.format(max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0),
         num_dynamic_axes=2,
         tokenizer=tokenizer,
@@ -116,19 +107,16 @@ def token_export_spec(module: nn.Module, tokenizer: Any, max_tokens: int) -> Exp
 
 
 def train_tokenizer(texts: Sequence[str], vocab_size: int, max_tokens: int) -> Any:
-    """Return a lower-casing byte-level BPE tokenizer trained on public texts.
+    """Train a lowercasing byte-level BPE tokenizer on public texts.
 
-    Byte-level BPE rather than WordPiece: no text is unknown to it, and the same texts give the
-    same ids, where WordPiece's trainer orders its alphabet differently in every process.
+    Byte-level BPE has no unknown tokens and trains deterministically, whereas the WordPiece
+    trainer orders its alphabet differently in every process.
     """
     if not any(text.strip() for text in texts):
         raise ModelError(
-            expected(
-                "public_texts",
-                list(texts)[:3],
-                "hold text to train a tokenizer on",
-                "a transfer set, or name = a local folder with a tokenizer",
-            )
+            "There are no public texts to train a tokenizer on.",
+            key="public_texts",
+            hint="Provide a transfer set, or set `name` to a pretrained model.",
         )
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE())

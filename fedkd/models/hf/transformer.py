@@ -1,4 +1,4 @@
-"""A transformer with a classification head, in the layout of transformers."""
+"""Configuration of a Transformers sequence classifier."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import expected
+from fedkd.errors import ScenarioError
 from fedkd.models.base import (
     BatchSize,
     Epochs,
     LearningRate,
+    MaxLength,
     Patience,
     Precision,
     StepConfig,
@@ -25,69 +26,82 @@ from fedkd.scenario.base import PositiveFloat, PositiveInt
 
 
 class Transformer(TrainableModel):
-    """A transformer that is trained whole: one with a name from its weights, else a new BERT.
+    """A transformer, fine-tuned from the checkpoint ``name`` or else a BERT trained from scratch.
 
-    A new one learns nothing for its first epochs on few rows, hence its patience.
+    Training from scratch has a higher default patience, since it starts slowly on small datasets.
     """
 
     relative_cost = 2
 
     model: Literal["transformer"] = "transformer"
-    epochs: Epochs = Field(30, description="most passes over the training rows; 10 with a name")
-    learning_rate: LearningRate = Field(5e-4, description="AdamW step size; 5e-5 with a name")
+    epochs: Epochs = Field(30, description="Maximum training epochs (default 10 if fine-tuning).")
+    learning_rate: LearningRate = Field(
+        5e-4, description="Learning rate of the AdamW optimizer (default 5e-5 if fine-tuning)."
+    )
     batch_size: BatchSize = 32
-    patience: Patience = Field(5, description="epochs without gain before stopping; 2 with a name")
-    name: str | None = Field(None, description="transformers model name or local folder")
-    num_layers: PositiveInt = Field(2, description="layers of a transformer without a name")
-    hidden_size: PositiveInt = Field(128, description="width of a transformer without a name")
-    num_heads: PositiveInt = Field(2, description="attention heads of a transformer without a name")
-    vocab_size: PositiveInt = Field(4096, description="tokens of a tokenizer trained here")
-    max_length: PositiveInt = Field(128, description="longest input in tokens")
+    patience: Patience = Field(
+        5, description="Early stopping patience in epochs (default 2 if fine-tuning)."
+    )
+    name: str | None = Field(
+        None,
+        description="Hugging Face Hub ID or local directory of the model to fine-tune. If unset, "
+        "a small BERT is trained from scratch.",
+    )
+    num_layers: PositiveInt = Field(2, description="Number of layers when training from scratch.")
+    hidden_size: PositiveInt = Field(
+        128,
+        description="Hidden size when training from scratch. A teacher override does not inherit "
+        "it between 'transformer' and 'bow', 'encoder' or 'static'.",
+    )
+    num_heads: PositiveInt = Field(2, description="Attention heads when training from scratch.")
+    vocab_size: PositiveInt = Field(4096, description="Vocabulary size when training from scratch.")
+    max_length: MaxLength = 128
     lora_rank: PositiveInt | None = Field(
-        None, description="rank of the changes that are trained in place of all weights (LoRA)"
+        None, description="Train LoRA adapters of this rank instead of all weights."
     )
     num_microbatches: PositiveInt = Field(
-        1, description="parts in which a batch is read, so that less memory is enough"
+        1, description="Split each batch into this many gradient accumulation steps to save memory."
     )
     dtype: Precision | None = Field(
-        None, description="numbers that it computes with; bfloat16 on GPUs that can, else float32"
+        None, description="Compute precision. Defaults to bfloat16 on capable GPUs, else float32."
     )
     max_grad_norm: PositiveFloat | None = Field(
-        None, description="largest norm of a step's gradient"
+        None, description="Clip the gradient to this L2 norm. By default it is not clipped."
     )
     warmup_ratio: Annotated[float, Field(ge=0, lt=1)] | None = Field(
-        None,
-        description="share of the steps over which the step size rises, to fall in a line to 0",
+        None, description="Fraction of steps for learning rate warmup, followed by linear decay."
     )
 
     @model_validator(mode="before")
     @classmethod
-    def _train_a_pretrained_one_less(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        less = {"epochs": 10, "learning_rate": 5e-5, "patience": 2}
-        return less | settings if settings.get("name") is not None else settings
+    def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
+        defaults = {"epochs": 10, "learning_rate": 5e-5, "patience": 2}
+        return defaults | settings if settings.get("name") is not None else settings
 
     @model_validator(mode="after")
-    def _heads_share_the_width(self) -> Self:
+    def _check_hidden_size(self) -> Self:
         if self.name is None and self.hidden_size % self.num_heads:
             multiple = self.num_heads * max(1, round(self.hidden_size / self.num_heads))
-            relation = f"be a multiple of num_heads={self.num_heads}"
-            raise ValueError(
-                expected("hidden_size", self.hidden_size, relation, f"hidden_size = {multiple}")
+            raise ScenarioError(
+                f"$key must be a multiple of `num_heads` ({self.num_heads}), but it is $value.",
+                key="hidden_size",
+                value=self.hidden_size,
+                suggestion=str(multiple),
             )
         return self
 
     @property
     def step_config(self) -> StepConfig:
-        """How it takes its steps."""
+        """Gradient accumulation, clipping and warmup settings."""
         return StepConfig(self.num_microbatches, self.max_grad_norm, self.warmup_ratio)
 
     @property
     def feature_dim(self) -> int | None:
-        """Width of a transformer without a name; else only its files tell."""
+        """The hidden size, or None if a pretrained checkpoint determines it."""
         return self.hidden_size if self.name is None else None
 
     def check_files(self) -> None:
-        """Raise :class:`~fedkd.errors.ModelError` where a file of a named one is missing."""
+        """Raise :class:`~fedkd.errors.ModelError` if a file of the checkpoint is missing."""
         if self.name is not None:
             resolve_model_dir(self.name)
 
@@ -100,18 +114,17 @@ class Transformer(TrainableModel):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> transformer_network.TransformerClassifier:
-        """Return an untrained classifier: a named model with a new head, or a BERT drawn by seed.
+        """Load the checkpoint with a new classification head, or initialize a BERT randomly.
 
-        The tokenizer of a model without a name is trained on ``public_texts``, never on private
-        rows.
+        A new tokenizer is trained on ``public_texts``, never on private data.
         """
         seed = derive_seed(seed, "", 0, "initial weights")
         if self.name is not None:
-            new = transformer_network.load_pretrained(
+            classifier = transformer_network.load_pretrained(
                 self.name, num_classes, seed=seed, max_tokens=self.max_length
             )
         else:
-            new = transformer_network.build_bert(
+            classifier = transformer_network.build_bert(
                 public_texts,
                 num_classes,
                 seed=seed,
@@ -122,11 +135,11 @@ class Transformer(TrainableModel):
                 num_attention_heads=self.num_heads,
                 intermediate_size=4 * self.hidden_size,
             )
-        return new.prepare_for_training(self.dtype, self.lora_rank, seed)
+        return classifier.prepare_for_training(self.dtype, self.lora_rank, seed)
 
     @classmethod
     def load(
         cls, folder: Path, cache_dir: Path | None = None
     ) -> transformer_network.TransformerClassifier:
-        """Return the classifier that :meth:`TransformerClassifier.save` wrote."""
+        """Load a saved transformer classifier."""
         return transformer_network.load_transformer(folder)

@@ -1,4 +1,4 @@
-"""Sequence classifiers in the layout of transformers."""
+"""Sequence classifiers built on the Transformers library."""
 
 from __future__ import annotations
 
@@ -49,14 +49,7 @@ print(model.config.id2label[int(probabilities[0].argmax())])"""
 def load_pretrained(
     name: str, num_classes: int, *, seed: int, max_tokens: int
 ) -> TransformerClassifier:
-    """Return a model of transformers with a new head.
-
-    Args:
-        name: on the hub, or a local folder.
-        num_classes: number of its outputs.
-        seed: what the head's weights are drawn from.
-        max_tokens: longest input, where the model reads as many.
-    """
+    """Load a pretrained transformer by Hub ID or local path, with a new classification head."""
     folder = resolve_model_dir(name)
     config = load_config(folder, name, num_labels=num_classes, **_TASK)
     tokenizer = load_tokenizer(folder, name)
@@ -76,15 +69,9 @@ def build_bert(
     max_tokens: int,
     **shape: int,
 ) -> TransformerClassifier:
-    """Return a BERT that has learned nothing, with a tokenizer trained on public texts.
+    """Build a randomly initialized BERT with a tokenizer trained on ``public_texts``.
 
-    Args:
-        public_texts: what the tokenizer is trained on.
-        num_classes: number of its outputs.
-        seed: what its weights are drawn from.
-        vocab_size: tokens of the tokenizer.
-        max_tokens: longest input.
-        shape: sizes that ``BertConfig`` takes.
+    Additional keyword arguments are passed to ``BertConfig``.
     """
     tokenizer = train_tokenizer(public_texts, vocab_size, max_tokens)
     config = import_transformers().BertConfig(
@@ -102,7 +89,7 @@ def build_bert(
 
 
 def load_transformer(folder: Path) -> TransformerClassifier:
-    """Return the classifier that :meth:`TransformerClassifier.save` wrote."""
+    """Load a saved transformer classifier."""
     metadata, name = read_metadata(folder), str(resolve_model_dir(str(folder)))
     config = load_config(folder, name)
     with fork_rng(0):
@@ -117,13 +104,7 @@ def load_transformer(folder: Path) -> TransformerClassifier:
 
 
 def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
-    """Return the classifier frozen but for its head and low-rank changes (Hu et al., ICLR 2022).
-
-    Args:
-        module: with its weights where they stay.
-        rank: of the changes.
-        seed: what they begin with.
-    """
+    """Add LoRA adapters (Hu et al., ICLR 2022) and freeze all other weights except the head."""
     peft = import_optional("peft", "lora")
     settings = peft.LoraConfig(task_type="SEQ_CLS", r=rank, lora_alpha=2 * rank)
     with quiet_transformers(), fork_rng(seed):
@@ -131,26 +112,21 @@ def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
 
 
 def load_with_new_head(folder: Path, name: str, config: Any) -> Any:
-    """Return the model in a folder with a head that has learned nothing.
+    """Load a checkpoint with a randomly initialized classification head.
 
-    That of a finished classifier answers for labels of its own, in an order of its own.
-
-    Args:
-        folder: holds its files.
-        name: what messages call it.
-        config: with the number of labels.
+    An existing head is discarded, because its classes or their order may differ.
     """
     if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
         return load_model(AUTO_CLASS, folder, name, config)
     module = getattr(import_transformers(), AUTO_CLASS).from_config(config).eval()
-    body = load_model("AutoModel", folder, name, config)
-    getattr(module, module.base_model_prefix).load_state_dict(body.state_dict(), strict=False)
+    backbone = load_model("AutoModel", folder, name, config)
+    getattr(module, module.base_model_prefix).load_state_dict(backbone.state_dict(), strict=False)
     return module
 
 
 @dataclass(frozen=True)
 class TransformerClassifier:
-    """A tokenizer and a sequence classifier, on the GPU where there is one."""
+    """A Transformers sequence classifier and its tokenizer, run on the GPU if available."""
 
     num_classes: int
     tokenizer: Any
@@ -161,27 +137,21 @@ class TransformerClassifier:
     def prepare_for_training(
         self, precision: Precision | None, lora_rank: int | None, seed: int
     ) -> Self:
-        """Return it where it is trained.
-
-        Args:
-            precision: numbers that it computes with.
-            lora_rank: that of the changes which are trained in place of all weights. None: all are.
-            seed: what these changes begin with.
-        """
+        """Move the model to the default device, set its precision and optionally add LoRA."""
         self.tokenizer.model_max_length = self.max_tokens
-        module = self.module.eval().to(default_device())  # before LoRA, whose weights follow
+        module = self.module.eval().to(default_device())  # LoRA adapters inherit the device
         if lora_rank is not None:
             module = add_lora_adapters(module, lora_rank, seed)
         return replace(self, module=module, precision=precision)
 
     def featurize(self, texts: Sequence[str]) -> TokenInputs:
-        """Return the texts' token ids."""
+        """Tokenize texts."""
         config: Any = self.module.config
         tokens = tokenize(self.tokenizer, texts, self.max_tokens)
         return replace(tokens, pad_left=True) if config.model_type == "xlnet" else tokens
 
     def logits(self, inputs: TokenInputs, indices: Tensor | Int64Array) -> Tensor:
-        """Return logits (batch, labels) of the given row numbers, on the module's device."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
         device = next(self.module.parameters()).device
         batch = {
             name: value.to(device) for name, value in inputs.batch(as_indices(indices)).items()
@@ -190,14 +160,14 @@ class TransformerClassifier:
         return logits
 
     def export_spec(self) -> ExportSpec:
-        """Return the classifier, which reads token ids and their mask."""
+        """Return the ONNX export specification, with token IDs and attention mask as inputs."""
         return token_export_spec(LogitsWrapper(self.module), self.tokenizer, self.max_tokens)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Write config, safetensors and tokenizer, which plain transformers load."""
+        """Save the model and tokenizer in the standard ``save_pretrained`` format."""
         names = check_class_names(class_names, self.num_classes)
         module: Any = self.module
-        if hasattr(module, "merge_and_unload"):  # adapters become part of the weights
+        if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
             module = copy.deepcopy(module).merge_and_unload()
         config = module.config
         config.id2label = dict(enumerate(names))
@@ -213,13 +183,13 @@ class TransformerClassifier:
 
 
 class LogitsWrapper(torch.nn.Module):
-    """A classifier of transformers that takes and gives plain tensors."""
+    """Adapter that makes a Transformers classifier return a plain tensor of logits."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         super().__init__()
         self.module = module
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
-        """Return logits (rows, labels)."""
+        """Return logits, shape (batch_size, num_classes)."""
         logits: Tensor = self.module(input_ids=input_ids, attention_mask=attention_mask).logits
         return logits

@@ -1,4 +1,4 @@
-"""A network of a few hidden layers on vectors of numbers."""
+"""Configuration of the multilayer perceptron."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedkd.scenario.base import PositiveInt
 
 
 class MLP(TrainableModel):
-    """A network of hidden layers with ReLU, on inputs that are vectors of numbers."""
+    """A multilayer perceptron with ReLU activations, for numeric feature vectors."""
 
     text_inputs = False
     is_portable = True
@@ -24,12 +24,12 @@ class MLP(TrainableModel):
     learning_rate: LearningRate = 0.005
     patience: Patience = 10
     hidden_sizes: tuple[PositiveInt, ...] = Field(
-        (64,), description="widths of the hidden layers, from the input on"
+        (64,), description="Sizes of the hidden layers, from input to output."
     )
 
     @property
     def feature_dim(self) -> int | None:
-        """Width of the last hidden layer."""
+        """Size of the last hidden layer, or None for a linear model."""
         return self.hidden_sizes[-1] if self.hidden_sizes else None
 
     def build(
@@ -41,10 +41,10 @@ class MLP(TrainableModel):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> network.MLPClassifier:
-        """Return an untrained network; ``fit_texts`` sets the columns' means and common spread."""
+        """Build an untrained MLP whose input normalization is fit on ``fit_texts``."""
         return network.build_mlp(num_classes, fit_texts, seed=seed, hidden_sizes=self.hidden_sizes)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> network.MLPClassifier:
-        """Return the network that :meth:`MLPClassifier.save` wrote."""
+        """Load a saved MLP classifier."""
         return network.load_mlp(folder)

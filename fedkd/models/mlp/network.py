@@ -1,4 +1,4 @@
-"""Vectors of numbers that travel as texts, and a network of a few hidden layers on them."""
+"""A multilayer perceptron on numeric vectors that are serialized as text."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.errors import DataError, ModelError, expected
+from fedkd.errors import DataError, ModelError
 from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Inputs, VectorInputs, as_indices
@@ -22,6 +22,7 @@ from fedkd.models.serialization import (
     METADATA_FILE,
     ModelMetadata,
     check_class_names,
+    corrupt_model_error,
     read_metadata,
     read_weights,
     write_metadata,
@@ -34,38 +35,29 @@ _DECIMAL_COMMA = re.compile(r"\d,\d+\s+[+-]?\d+,\d")
 def build_mlp(
     num_classes: int, fit_texts: Sequence[str], *, seed: int, hidden_sizes: Sequence[int]
 ) -> MLPClassifier:
-    """Return an untrained network.
+    """Build an untrained MLP whose input normalization is fit on ``fit_texts``.
 
-    The weights are drawn from the input on, so students with different heads share their trunk.
-
-    Args:
-        num_classes: number of its outputs.
-        fit_texts: vectors that set the columns' means and common spread.
-        seed: what the initial weights are drawn from.
-        hidden_sizes: of the hidden layers, from the input on.
+    The head is initialized last, so students with different heads start with equal hidden layers.
     """
     vectors = parse_vectors(fit_texts)
     if not len(vectors):
-        raise ModelError(expected("fit_texts", [], "hold vectors", "a source with rows"))
+        raise ModelError("An MLP needs at least one training sample.", key="fit_texts")
     with fork_rng(derive_seed(seed, "", 0, "initial weights")):
         module = MLPNetwork(vectors.shape[1], hidden_sizes, num_classes)
-    spread = vectors.std(axis=0, dtype=np.float64)
-    unit = float(np.sqrt((spread[spread > 0] ** 2).mean())) if spread.any() else 1.0
+    std = vectors.std(axis=0, dtype=np.float64)
+    scale = float(np.sqrt((std[std > 0] ** 2).mean())) if std.any() else 1.0
     module.mean.copy_(torch.from_numpy(vectors.mean(axis=0, dtype=np.float64)))
-    module.scale.fill_(unit)
+    module.scale.fill_(scale)
     return MLPClassifier(num_classes, module)
 
 
 def load_mlp(folder: Path) -> MLPClassifier:
-    """Return the network that :meth:`MLPClassifier.save` wrote."""
+    """Load a saved MLP classifier."""
     metadata, tensors = read_metadata(folder), read_weights(folder)
     try:
         widths = [int(width) for width in metadata.values["hidden_sizes"]]
     except (KeyError, TypeError, ValueError) as error:
-        relation = f"describe a network ({error!r})"
-        raise ModelError(
-            expected(METADATA_FILE, str(folder), relation, "saving it anew")
-        ) from error
+        raise corrupt_model_error(METADATA_FILE, folder, repr(error)) from error
     with fork_rng(0):
         module = MLPNetwork(metadata.get_int("columns"), widths, len(metadata.class_names))
     module.load_state_dict(tensors)
@@ -74,43 +66,41 @@ def load_mlp(folder: Path) -> MLPClassifier:
 
 
 def parse_vectors(texts: Sequence[str], num_features: int | None = None) -> Float32Array:
-    """Return vectors (texts, D) float32 of texts that are numbers parted by spaces or commas.
+    """Parse space- or comma-separated numbers into an array of shape (num_texts, num_features).
 
-    A vector travels as text, so transfer sets, fingerprints and client folders treat it as any
-    other input. Raises :class:`DataError` for a word that is no finite number, and for a vector
-    that has not ``num_features`` numbers, or not as many as the first.
+    Vectors are stored as text so that the data pipeline can treat them like any other input.
+
+    Raises:
+        DataError: If a value is not a finite number, or a vector's length differs from
+            ``num_features`` (by default, the length of the first vector).
     """
     rows: list[Float32Array] = []
-    for number, text in enumerate(texts):
+    for index, text in enumerate(texts):
         try:
             # "0,5 1,5" could be two numbers or four.
             words = [] if _DECIMAL_COMMA.search(text) else text.replace(",", " ").split()
-            with np.errstate(over="ignore"):  # what is infinite is told below
+            with np.errstate(over="ignore"):  # infinite values are reported below
                 row = np.array(words, np.float32)
         except ValueError:
             row = np.array([np.nan], np.float32)
         num_features = num_features or len(row)
         if len(row) != num_features or not len(row) or not np.isfinite(row).all():
+            count = f"{num_features} " if num_features > 1 else ""
             raise DataError(
-                expected(
-                    f"vector {number}",
-                    f"{text[:40]}…",
-                    f"be {num_features} finite numbers"
-                    if num_features > 1
-                    else "be finite numbers",
-                    "numbers such as 0.5, separated by spaces, or a model of texts, such as 'bow'",
-                )
+                f"Sample {index} must be a vector of {count}finite numbers, but it is $value.",
+                value=f"{text[:40]}…",
+                code="invalid_vector",
+                hint="Write numbers like '0.5 1.5', or use a text model such as 'bow'.",
             )
         rows.append(row)
     return np.stack(rows) if rows else np.empty((0, num_features or 0), np.float32)
 
 
 class MLPNetwork(nn.Module):
-    """Centred columns in one common unit, hidden layers with ReLU, and a linear layer.
+    """A ReLU network that centers its input features and divides them by one shared scale.
 
-    One unit for all columns, because a column that hardly varies in a few rows (a pixel at the
-    edge) would drown the rest if it were given unit variance; columns that measure different
-    things should come standardized.
+    Per-feature scaling would amplify nearly constant features such as border pixels. Features
+    with different units should be standardized beforehand.
     """
 
     def __init__(self, in_features: int, hidden_sizes: Sequence[int], num_classes: int) -> None:
@@ -126,33 +116,33 @@ class MLPNetwork(nn.Module):
         self.out = nn.Linear(sizes[-1], num_classes)
 
     def forward(self, vectors: Tensor) -> Tensor:
-        """Return logits (batch, labels)."""
+        """Return logits, shape (batch_size, num_classes)."""
         logits: Tensor = self.out(self.hidden(self.standardize(vectors)))
         return logits
 
     def standardize(self, vectors: Tensor) -> Tensor:
-        """Return vectors (batch, columns) centred and in the common unit."""
+        """Center the features and divide them by the shared scale."""
         return (vectors - self.mean) / self.scale
 
 
 @dataclass(frozen=True)
 class MLPClassifier:
-    """A network on vectors; always on the CPU."""
+    """An MLP classifier for numeric vectors. It always runs on the CPU."""
 
     num_classes: int
     module: MLPNetwork
 
     def featurize(self, texts: Sequence[str]) -> VectorInputs:
-        """Return the vectors that the texts spell."""
+        """Parse each text as a numeric vector."""
         return VectorInputs(parse_vectors(texts, len(self.module.mean)))
 
     def logits(self, inputs: VectorInputs, indices: Tensor | Int64Array) -> Tensor:
-        """Return logits (batch, labels) float32 of the given row numbers."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
         logits: Tensor = self.module(**inputs.batch(as_indices(indices)))
         return logits
 
     def as_dense(self) -> DenseNetwork:
-        """Return the network on standardized vectors (batch, columns)."""
+        """Return the network for training with DP-SGD."""
         module = self.module
 
         def features(inputs: Inputs, indices: Int64Array) -> Tensor:
@@ -161,10 +151,10 @@ class MLPClassifier:
         return DenseNetwork(nn.Sequential(*module.hidden, module.out), features, 0.3)
 
     def export_spec(self) -> ExportSpec:
-        """Return the network, which reads vectors (rows, columns) float32."""
+        """Return the ONNX export specification, with float32 feature vectors as input."""
         columns = len(self.module.mean)
-        center, unit = self.module.mean.numpy(), float(self.module.scale)
-        probe = make_rng(0, "", 0, "probe").normal(center, unit, (64, columns))
+        center, scale = self.module.mean.numpy(), float(self.module.scale)
+        probe = make_rng(0, "", 0, "probe").normal(center, scale, (64, columns))
         return ExportSpec(
             module=self.module,
             example_inputs={"vectors": torch.zeros(2, columns)},
@@ -174,7 +164,7 @@ class MLPClassifier:
         )
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Write weights, label names and a README into ``folder``."""
+        """Save the weights, class names and a model card."""
         names = check_class_names(class_names, self.num_classes)
         linear = [m for m in self.module.hidden if isinstance(m, nn.Linear)]
         values = {

@@ -1,4 +1,4 @@
-"""What a client does to its answers, and what that costs: one mechanism a file, found by name."""
+"""Registry of privacy mechanisms and of post-processing steps without a privacy guarantee."""
 
 from __future__ import annotations
 
@@ -27,6 +27,6 @@ MECHANISMS = Registry(
 
 
 def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
-    """Return the mechanism that a policy names, with its settings."""
+    """Return the mechanism configured in a privacy policy."""
     mechanism: Mechanism = policy.mechanism.resolve()
     return mechanism

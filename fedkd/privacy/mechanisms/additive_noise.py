@@ -1,4 +1,4 @@
-"""What the Laplace and the Gaussian mechanism share: clip, add noise, go back to the simplex."""
+"""Clipping, noise addition and simplex projection for the Laplace and Gaussian mechanisms."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from fedkd.scenario.base import PositiveFloat
 
 
 class AdditiveNoise(OutputPerturbation):
-    """Noise on every probability of every row.
+    """Base class for mechanisms that add independent noise to every predicted probability.
 
-    Any other model may stand in a client's place, so that the guarantee is for the whole client.
-    Rows compose, and the projection onto the simplex is post-processing.
+    The sensitivity bound holds for any two teachers, so the guarantee is client-level. Privacy
+    cost composes over samples, and the projection onto the simplex is post-processing.
 
     Attributes:
-        norm_order: the norm in which the sensitivity is measured, 1 or 2.
-        diameter: how far apart two points of the simplex can be in that norm.
+        norm_order: Order of the norm in which sensitivity is measured, 1 or 2.
+        diameter: Diameter of the probability simplex in that norm.
     """
 
     unit = "client"
@@ -31,46 +31,43 @@ class AdditiveNoise(OutputPerturbation):
     norm_order: ClassVar[Literal[1, 2]]
     diameter: ClassVar[float]
 
-    noise_scale: PositiveFloat | None = Field(
-        None, description="scale, in probability; calibrated to the budget when absent"
-    )
     clip_norm: PositiveFloat | None = Field(
-        None, description="largest distance of a row from uniform"
+        None, description="Clip each prediction to this distance from the uniform distribution."
     )
 
     @property
     def sensitivity(self) -> float:
-        """How far apart the rows of two clients can be after clipping."""
+        """Maximum distance between any two clipped predictions."""
         return self.diameter if self.clip_norm is None else min(self.diameter, 2 * self.clip_norm)
 
     @abstractmethod
     def sample_noise(self, stream: NoiseStream, shape: tuple[int, ...]) -> Float64Array:
-        """Return noise of scale 1."""
+        """Sample noise with scale 1."""
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return noisy probabilities (rows, labels) on the simplex."""
+        """Clip, add noise and project onto the simplex. Shape: (num_samples, num_classes)."""
         clipped = clip_to_uniform(probs, self.clip_norm, self.norm_order)
         return project_to_simplex(clipped + self.scale * self.sample_noise(stream, probs.shape))
 
 
 def clip_to_uniform(probs: Float64Array, radius: float | None, order: int) -> Float64Array:
-    """Return rows (rows, labels) drawn towards uniform until their distance is ``radius``.
+    """Shrink each row of ``probs`` to within ``radius`` of the uniform distribution.
 
-    ``order`` 1 or 2 is the norm of the distance. Rows are put on the simplex exactly first, so
-    that the sensitivity holds for what float16 has stored.
+    ``order`` selects the L1 or L2 norm. Rows are renormalized first so that the sensitivity bound
+    also holds for probabilities that were stored as float16.
     """
-    exact: Float64Array = probs / probs.sum(axis=1, keepdims=True)
+    normalized: Float64Array = probs / probs.sum(axis=1, keepdims=True)
     if radius is None:
-        return exact
+        return normalized
     uniform = 1 / probs.shape[1]
-    apart = np.linalg.norm(exact - uniform, ord=order, axis=1, keepdims=True)
-    shrink = np.minimum(1.0, radius / np.maximum(apart, 1e-300))
-    clipped: Float64Array = uniform + (exact - uniform) * shrink
+    distance = np.linalg.norm(normalized - uniform, ord=order, axis=1, keepdims=True)
+    shrink = np.minimum(1.0, radius / np.maximum(distance, 1e-300))
+    clipped: Float64Array = uniform + (normalized - uniform) * shrink
     return clipped
 
 
 def project_to_simplex(values: Float64Array) -> Float64Array:
-    """Return the nearest point of the simplex for each row (rows, labels) (Duchi et al. 2008)."""
+    """Project each row onto the probability simplex in L2 norm (Duchi et al., 2008)."""
     ordered = -np.sort(-values, axis=1)
     sums = np.cumsum(ordered, axis=1) - 1
     counts = np.arange(1, values.shape[1] + 1)

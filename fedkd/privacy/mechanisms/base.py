@@ -1,6 +1,6 @@
-"""What a mechanism is: what is done to a teacher, or to its answers, before anything leaves.
+"""Base classes for privacy mechanisms, which protect a teacher's training or its predictions.
 
-A mechanism is one class. This one can be pasted as it stands into a file, ``noisy_label.py``::
+To add a mechanism, define a subclass in a plugin file such as ``noisy_label.py``::
 
     from typing import Literal
 
@@ -16,16 +16,17 @@ A mechanism is one class. This one can be pasted as it stands into a file, ``noi
         unit = "client"
         protection = "noisy-labels"
         description = "as noisy labels"
-        rationale = "Gaussian noise on every answer, of which the largest entry alone is released"
+        rationale = "adds Gaussian noise to each prediction and releases only the argmax"
 
         def event(self, num_samples, num_classes):
-            return PrivacyEvent("gaussian", self.scale / 2**0.5, num_samples)  # answers lie at most √2 apart
+            # Probability vectors have L2 sensitivity √2.
+            return PrivacyEvent("gaussian", self.scale / 2**0.5, num_samples)
 
         def apply(self, probs, stream):
             noisy = probs + self.scale * stream.normal(probs.shape)
             return np.eye(probs.shape[1])[noisy.argmax(axis=1)]
 
-and a scenario, or a client's own policy, asks for it with ::
+Then select it in a scenario or in a client's policy::
 
     plugins = ["noisy_label.py"]
 
@@ -45,7 +46,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.errors import PolicyError, expected
+from fedkd.errors import PolicyError
 from fedkd.models import parse_model
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
@@ -58,21 +59,17 @@ from fedkd.training import trainer
 
 @dataclass(frozen=True)
 class TeacherSetup:
-    """Where a client's teacher lies and how it is made, for mechanisms that train it themselves.
+    """Training context for mechanisms that train the teacher themselves, such as DP-SGD.
 
     Attributes:
-        folder: the client's own; the teacher is saved in ``teacher`` below it.
-        model: the kind of teacher and its settings.
-        class_names: names of all labels.
-        seed: decides the first weights.
-        noise_key: what protective noise is drawn from.
-        epsilon: the client's cap, None where its policy has none.
-        delta: the client's delta.
-        other_events: what else the client will pay for out of its budget.
-        num_trainings: how many times the teacher will be trained, which all pay out of one budget.
-        init_from: folder of the classifier that it begins as. None: with first weights.
-        lr_scale: share of the usual step size that it is trained with.
-        cache_dir: folder for what is dear to compute again. None: nothing is kept.
+        folder: Client directory. The teacher is saved in its ``teacher`` subdirectory.
+        seed: Seed for weight initialization.
+        epsilon: The client's privacy budget at ``delta``, or None if it is unlimited.
+        other_events: Other privacy events that the same budget must cover.
+        num_trainings: Number of training runs that share the budget.
+        init_from: Directory of a classifier to warm-start from, or None to train from scratch.
+        lr_scale: Multiplier for the model's default learning rate.
+        cache_dir: Directory for cached features, or None to disable caching.
     """
 
     folder: Path
@@ -90,26 +87,23 @@ class TeacherSetup:
 
 
 class Mechanism(BaseConfig):
-    """One mechanism with its settings, validated.
+    """Base class for a privacy mechanism and its validated settings.
 
-    It either changes every answer (:meth:`apply`, and :meth:`event` where that guarantees
-    something), or trains the teacher itself (:meth:`fit_teacher` and :meth:`training_event`).
+    A subclass either transforms predictions (:meth:`apply`, plus :meth:`event` if it gives a DP
+    guarantee) or trains the teacher (:meth:`fit_teacher` and :meth:`training_event`).
 
     Attributes:
-        unit: whom the guarantee protects, one training record or the whole client; None where there
-            is no guarantee.
-        protection: how it protects: "noisy-probabilities", "noisy-labels", "dp-training" or
-            "heuristic". :data:`fedkd.requests.REQUESTS` says which requests each does not cover.
-            None where nothing is done.
-        description: how the ledger goes on after "label probabilities for public rows".
-        rationale: why the guarantee holds, in a line for ``fedkd check``.
-        disclaimer: what else is not claimed, as a sentence.
-        negative_baseline: whether it is kept for comparison only, because its noise leaves the
-            student at chance accuracy at practical budgets.
-        stricter_if_larger: settings of which the larger value protects more.
-        stricter_if_smaller: settings of which the smaller value protects more.
-        needs_linear_layers: whether the teacher must be a
-            :class:`~fedkd.models.base.DenseClassifier`.
+        unit: Privacy unit ("record" or "client"), or None if there is no guarantee.
+        protection: "noisy-probabilities", "noisy-labels", "dp-training", "heuristic" or None.
+            :data:`fedkd.requests.REQUESTS` lists the requests that each type does not cover.
+        description: Ledger phrase that follows "class probabilities for public samples".
+        rationale: One-line explanation of the guarantee, shown by ``fedkd check``.
+        disclaimer: Sentence that states any additional limitation.
+        negative_baseline: Whether the mechanism exists for comparison only, because its noise
+            reduces the student to chance accuracy at practical budgets.
+        stricter_if_larger: Settings for which a larger value is more private.
+        stricter_if_smaller: Settings for which a smaller value is more private.
+        needs_linear_layers: Whether the teacher must be a ``DenseClassifier``.
     """
 
     unit: ClassVar[PrivacyUnit | None] = None
@@ -126,54 +120,47 @@ class Mechanism(BaseConfig):
 
     @property
     def parameters(self) -> dict[str, Any]:
-        """The settings that were given or calibrated, for the ledger."""
+        """The explicitly set or calibrated settings, as recorded in the ledger."""
         return self.model_dump(exclude={"name"}, exclude_unset=True, exclude_none=True)
 
     @property
     def spec(self) -> MechanismSpec:
-        """The table that a policy names this mechanism with."""
+        """The ``mechanism`` table that selects this mechanism in a policy."""
         return MechanismSpec(name=self.name, **self.parameters)
 
     @property
     def min_train_samples(self) -> int:
-        """Private rows without which it cannot train what it needs."""
+        """Minimum number of private samples that the mechanism needs for training."""
         return 1
 
     @property
     def spends_per_release(self) -> bool:
-        """Whether every answer costs; else training is paid for once, or nothing is guaranteed."""
+        """Whether every released prediction consumes privacy budget."""
         return self.protection in ("noisy-probabilities", "noisy-labels")
 
     @property
     def perturbs_predictions(self) -> bool:
-        """Whether :meth:`apply` does anything; a private teacher answers as any other."""
+        """Whether :meth:`apply` modifies predictions."""
         return self.protection not in (None, "dp-training")
 
     @property
     def trains_teacher(self) -> bool:
-        """Whether it protects by how teachers are trained."""
+        """Whether the mechanism replaces standard teacher training."""
         return type(self).fit_teacher is not Mechanism.fit_teacher
 
     @property
     def is_calibrated(self) -> bool:
-        """Whether the noise on answers is known already, or there is none."""
+        """Whether the noise level for predictions is set, or none is needed."""
         return True
 
     def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
-        """Return the mechanism with the least noise that keeps a budget.
-
-        Args:
-            num_samples: how many rows will be answered in all.
-            num_classes: number of labels.
-            epsilon: what all these answers together may spend.
-            delta: the δ at which that holds.
-        """
+        """Return a copy with the least noise that makes ``num_samples`` predictions (ε, δ)-DP."""
         return self
 
     def merge(self, other: Self) -> Self:
-        """Return these settings, and another's where those protect more.
+        """Merge two configurations of this mechanism, keeping the stricter value of each setting.
 
-        What is absent here counts as its default, so that nobody else can fill it with less.
+        Unset values count as their defaults, so ``other`` cannot weaken a default.
         """
         values = other.parameters | self.parameters
         for keys, choose in ((self.stricter_if_larger, max), (self.stricter_if_smaller, min)):
@@ -183,78 +170,85 @@ class Mechanism(BaseConfig):
         return type(self)(**values)
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent | None:
-        """Return what answers for ``num_samples`` rows cost; None where they cost nothing."""
+        """Return the privacy event for ``num_samples`` predictions, or None if there is no cost."""
         return None
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return what leaves in place of probabilities (rows, labels), on the simplex as well."""
+        """Map probabilities of shape (num_samples, num_classes) to the distributions to release."""
         return probs
 
     def training_event(self, setup: TeacherSetup) -> PrivacyEvent | None:
-        """Return what training the teacher costs or has cost; None where it costs nothing."""
+        """Return the privacy event for training the teacher, or None if there is no cost."""
         return None
 
     def fit_teacher(
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
     ) -> bool:
-        """Train the teacher and save it, or return False to leave that to plain training.
+        """Train and save the teacher, or return False to fall back to standard training.
 
         Args:
-            setup: where to save what kind of teacher.
-            texts: the client's private texts.
-            label: their labels, (texts,) int64.
-            public: texts of the transfer set, on which features may be fitted for free.
+            setup: Model configuration, privacy budget and output directory.
+            texts: The client's private texts.
+            label: Class indices, shape (num_samples,).
+            public: Transfer set texts. Fitting features on these has no privacy cost.
         """
         return False
 
     def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
-        """Return the private rows that only decided when training stopped, by number."""
-        return trainer.validation_indices(
-            len(texts), parse_model(setup.model, "teacher"), setup.seed
-        )
+        """Return the indices of the private samples used only for early stopping."""
+        model = parse_model(setup.model, "teacher")
+        return trainer.validation_indices(len(texts), model, setup.seed)
 
     def predict_ensemble(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array | None:
-        """Return the answers (texts, labels) of several teachers; None where there is only one."""
+        """Return ensemble predictions (num_samples, num_classes), or None for a single teacher."""
         return None
 
 
 class OutputPerturbation(Mechanism):
-    """A mechanism that adds noise to every answer, as much as the budget asks for."""
+    """Base class for DP mechanisms that add calibrated noise to every prediction."""
 
     stricter_if_larger = ("noise_scale",)
 
     noise_scale: PositiveFloat | None = Field(
-        None, description="calibrated to the budget when absent"
+        None, description="Scale of the noise on each prediction. If unset, calibrated to epsilon."
     )
 
     @property
     def is_calibrated(self) -> bool:
-        """Whether the noise is known."""
+        """Whether ``noise_scale`` is set."""
         return self.noise_scale is not None
 
     @property
     def scale(self) -> float:
-        """The noise as a number; raises :class:`PolicyError` before it is calibrated."""
+        """The noise scale. Raises :class:`PolicyError` if it is not calibrated yet."""
         return require_calibrated(self.noise_scale, "noise_scale")
 
     def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
-        """Return the mechanism with the least noise that keeps a budget."""
-        noise = calibrate_noise(
-            lambda noise: self.model_copy(update={"noise_scale": noise}).event(
-                num_samples, num_classes
-            ),
-            epsilon,
-            delta,
-        )
-        return self.model_copy(update={"noise_scale": noise})
+        """Return a copy with the least noise that makes ``num_samples`` predictions (ε, δ)-DP."""
+
+        def event(noise: float) -> PrivacyEvent:
+            return self.model_copy(update={"noise_scale": noise}).event(num_samples, num_classes)
+
+        return self.model_copy(update={"noise_scale": calibrate_noise(event, epsilon, delta)})
 
     @abstractmethod
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
-        """Return what answers for ``num_samples`` rows cost."""
+        """Return the privacy event for releasing ``num_samples`` predictions."""
 
 
 def require_calibrated(setting: float | None, key: str) -> float:
-    """Return a setting that calibration fills in; raises :class:`PolicyError` before that."""
+    """Return a noise setting, raising :class:`PolicyError` if it is not set or calibrated yet."""
     if setting is None:
-        raise PolicyError(expected(f"mechanism.{key}", None, "be calibrated", f"{key} = 1"))
+        raise PolicyError("$key must be set or calibrated before use.", key=f"mechanism.{key}")
     return setting
+
+
+def require_epsilon(epsilon: float | None, mechanism: str) -> float:
+    """Return the budget to calibrate a mechanism to, raising :class:`PolicyError` if unset."""
+    if epsilon is None:
+        raise PolicyError(
+            f"$key is required to calibrate the noise of {mechanism!r}.",
+            key="epsilon",
+            hint="Set a privacy budget such as `epsilon = 3`, or set the noise level explicitly.",
+        )
+    return epsilon

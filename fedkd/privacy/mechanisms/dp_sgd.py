@@ -1,12 +1,9 @@
-"""DP-SGD (Abadi et al., CCS 2016): a teacher whose training is paid for once and for all.
+"""Differentially private teacher training with DP-SGD (Abadi et al., CCS 2016).
 
-Proof. Each step sums gradients of a Poisson sample, each clipped to norm C, so adding or removing
-one record moves the sum by at most C; Gaussian noise of deviation σC makes the step a sampled
-Gaussian mechanism, the steps compose, and every later release of the teacher, however often it is
-asked, is post-processing.
-Sensitivity: C, in Euclidean norm. Event: Gaussian of σ, Poisson-sampled at rate q, as many times as
-there are steps. Unit: one training record of the client, added or removed. Not covered: the number
-of rows, and rows that only measure the teacher.
+Proof. Each step sums the gradients of a Poisson sample with rate q, each clipped to L2 norm C, so
+adding or removing one record (the privacy unit) changes the sum by at most C. Noise with standard
+deviation σC makes the step a subsampled Gaussian mechanism, and the steps compose. All later
+predictions are post-processing. The guarantee covers neither the sample count nor local test data.
 """
 
 from __future__ import annotations
@@ -22,63 +19,58 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import hash_directory, read_json, write_json
-from fedkd.errors import PolicyError, expected
+from fedkd.errors import PolicyError
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
-from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup
+from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
 from fedkd.scenario.base import Fraction, PositiveFloat, PositiveInt
 
 PRIVACY_COST_FILE = "privacy.json"
 
 
 class DPSGD(Mechanism):
-    """A teacher trained on clipped gradients with Gaussian noise."""
+    """Train the teacher with per-sample gradient clipping and Gaussian noise."""
 
     name: Literal["dp-sgd"] = "dp-sgd"
     noise_multiplier: PositiveFloat | None = Field(
-        None, description="noise multiplier σ; calibrated to the budget when absent"
+        None, description="DP-SGD noise multiplier. If unset, it is calibrated to epsilon."
     )
-    max_grad_norm: PositiveFloat = Field(1.0, description="largest norm C of a record's gradient")
-    sample_rate: Fraction = Field(0.2, description="Poisson sampling rate q")
-    steps: PositiveInt = Field(100, description="noisy steps")
-    learning_rate: PositiveFloat | None = Field(None, description="step size; depends on the model")
+    max_grad_norm: PositiveFloat = Field(1.0, description="Maximum per-sample gradient L2 norm.")
+    sample_rate: Fraction = Field(0.2, description="Poisson sampling rate of each DP-SGD batch.")
+    steps: PositiveInt = Field(100, description="Number of DP-SGD optimization steps.")
+    learning_rate: PositiveFloat | None = Field(
+        None, description="DP-SGD learning rate. The default depends on the teacher model."
+    )
 
     unit = "record"
     protection = "dp-training"
-    description = "from a privately trained teacher, which was paid for once"
-    rationale = "clipped and noised gradients; every answer after that is post-processing"
+    description = "from a teacher trained with DP-SGD"
+    rationale = "trains on clipped, noisy gradients; all predictions are post-processing"
     stricter_if_larger = ("noise_multiplier",)
     stricter_if_smaller = ("sample_rate", "steps")
     needs_linear_layers = True
 
     def training_event(self, setup: TeacherSetup) -> PrivacyEvent:
-        """Return what the whole training costs, or has cost where it is done.
+        """Return the privacy event of the saved teacher's training, or else of the planned one.
 
         Raises:
-            PolicyError: neither noise nor a cap says how much noise to add, or the teacher at hand
-                was trained without any.
+            PolicyError: If neither noise nor epsilon is set, or the saved teacher is not private.
         """
         if (setup.folder / "teacher.json").is_file():
-            price = setup.folder / "teacher" / PRIVACY_COST_FILE
-            if not price.is_file():
+            cost_file = setup.folder / "teacher" / PRIVACY_COST_FILE
+            if not cost_file.is_file():
                 raise PolicyError(
-                    expected(
-                        "teacher",
-                        "trained without noise",
-                        "be trained with 'dp-sgd'",
-                        "removing teacher/ and teacher.json: the next is paid for",
-                    )
+                    "The policy requires DP-SGD, but the saved $key was trained without it.",
+                    key="teacher",
+                    hint="Delete teacher/ and teacher.json to retrain, which consumes budget.",
                 )
-            return PrivacyEvent.from_dict(read_json(price))
+            return PrivacyEvent.from_dict(read_json(cost_file))
         noise = self.noise_multiplier
         if noise is None:
-            if setup.epsilon is None:
-                relation = "be given for 'dp-sgd' without noise"
-                raise PolicyError(expected("epsilon", None, relation, "epsilon = 3"))
             noise = calibrate_noise(
                 lambda noise: self._event(noise, setup.num_trainings),
-                setup.epsilon,
+                require_epsilon(setup.epsilon, self.name),
                 setup.delta,
                 setup.other_events,
             )
@@ -87,7 +79,7 @@ class DPSGD(Mechanism):
     def fit_teacher(
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
     ) -> bool:
-        """Train the teacher with noise; its features are fitted on public texts alone."""
+        """Train and save the teacher with DP-SGD, fitting its features on public texts only."""
         from fedkd.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
 
         event = self.training_event(setup)
@@ -103,14 +95,14 @@ class DPSGD(Mechanism):
                 if setup.init_from is None
                 else classifier.load_classifier(setup.init_from, setup.cache_dir)
             )
-            # Two trainings that differ in anything must not share noise, which would cancel out.
+            # Different training runs must not share noise, or subtracting them would cancel it.
             settings = self.model_dump(), setup.model.settings, setup.seed, setup.lr_scale, event
-            noise = setup.noise_key
-            if noise.secret:  # else it stays as it is
-                noise = noise.bind(
+            key = setup.noise_key
+            if key.secret:  # Binding is a no-op in simulations, so skip the hashing.
+                key = key.bind(
                     repr(settings).encode(),
                     json.dumps([texts, label.tolist(), public]).encode(),
-                    _digest(teacher, setup.class_names),
+                    _hash_teacher(teacher, setup.class_names),
                 )
             fit_dp_sgd(
                 teacher,
@@ -120,22 +112,22 @@ class DPSGD(Mechanism):
                 max_grad_norm=self.max_grad_norm,
                 learning_rate=self.learning_rate,
                 lr_scale=setup.lr_scale,
-                key=noise,
+                key=key,
             )
         teacher.save(setup.folder / "teacher", setup.class_names)
         write_json(setup.folder / "teacher" / PRIVACY_COST_FILE, event.to_dict())
         return True
 
     def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
-        """Return none: every row may be drawn in any step."""
+        """Return an empty array, since DP-SGD uses no validation set."""
         return np.empty(0, np.int64)
 
-    def _event(self, noise: float, trainings: int = 1) -> PrivacyEvent:
-        return PrivacyEvent("sampled-gaussian", noise, self.steps * trainings, self.sample_rate)
+    def _event(self, noise: float, num_trainings: int = 1) -> PrivacyEvent:
+        return PrivacyEvent("sampled-gaussian", noise, self.steps * num_trainings, self.sample_rate)
 
 
-def _digest(teacher: Classifier, class_names: Sequence[str]) -> bytes:
-    """Return a digest of all that a teacher is: weights, outputs, and the encoder that it reads."""
+def _hash_teacher(teacher: Classifier, class_names: Sequence[str]) -> bytes:
+    """Hash a teacher's saved files, covering its weights, classes and encoder."""
     with TemporaryDirectory() as folder:
         teacher.save(Path(folder) / "teacher", class_names)
         return hash_directory(Path(folder), "teacher").encode()

@@ -1,9 +1,8 @@
-"""Gaussian noise on clipped probabilities (Dwork and Roth 2014, Appendix A).
+"""The Gaussian mechanism on clipped probabilities (Dwork and Roth, 2014, Appendix A).
 
-Proof. Two points of the simplex lie at most √2 apart, and two within radius r of uniform at most
-2r; noise of deviation s on every entry is the Gaussian mechanism.
-Sensitivity: min(√2, 2r) in Euclidean norm. Event: Gaussian of s over that, once a row. Unit: the
-whole client (any other model in its place): nothing finer is proved for one of its records.
+Proof. Two probability vectors within radius r of the uniform distribution are at most min(√2, 2r)
+apart in L2 norm, which bounds the sensitivity. Each prediction is one Gaussian event. The privacy
+unit is the entire client; no tighter record-level guarantee is claimed.
 """
 
 from __future__ import annotations
@@ -18,20 +17,20 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Gaussian(AdditiveNoise):
-    """Negative baseline: Gaussian noise of standard deviation ``noise_scale`` on every probability."""
+    """Negative baseline: add Gaussian noise to every predicted probability."""
 
     name: Literal["gaussian"] = "gaussian"
 
     description = "with Gaussian noise"
     negative_baseline = True
-    rationale = "Gaussian noise on every answer; every answer costs"
+    rationale = "adds Gaussian noise to each prediction; each one consumes budget"
     norm_order = 2
     diameter = math.sqrt(2)
 
     def sample_noise(self, stream: NoiseStream, shape: tuple[int, ...]) -> Float64Array:
-        """Return normal noise of deviation 1."""
+        """Sample standard normal noise."""
         return stream.normal(shape)
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
-        """Return what ``num_samples`` noisy rows cost."""
+        """Return the privacy event for releasing ``num_samples`` predictions."""
         return PrivacyEvent("gaussian", self.scale / self.sensitivity, num_samples)

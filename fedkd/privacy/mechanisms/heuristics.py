@@ -1,13 +1,12 @@
-"""Output perturbations without a privacy guarantee. These are not privacy mechanisms.
+"""Deterministic post-processing of predictions, without a privacy guarantee.
 
-Proof: none, for the output is a function of the answer without noise. Measured on released answers,
-rounding, top-k and argmax leave the inference of a client's label distribution where it was, and
-temperature can be undone.
+In our measurements, rounding, top-k and argmax do not hinder inference of a client's class
+distribution, and temperature scaling is invertible.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Literal
 
 import numpy as np
 from pydantic import Field
@@ -19,34 +18,34 @@ from fedkd.scenario.base import PositiveInt
 
 
 class Temperature(Mechanism):
-    """Softer answers: p^(1/T), renormalized, which is the softmax of logits over T."""
+    """Soften predictions by temperature scaling: softmax(logits / T)."""
 
     name: Literal["temperature"] = "temperature"
-    temperature: Annotated[float, Field(ge=1)] = Field(description="T, 1 or more")
+    temperature: float = Field(ge=1, description="Softmax temperature for released predictions.")
 
     protection = "heuristic"
-    description = "softened, which can be undone and guarantees nothing"
+    description = "softened by invertible temperature scaling"
     stricter_if_larger = ("temperature",)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return softened probabilities (rows, labels)."""
+        """Return temperature-scaled probabilities, shape (num_samples, num_classes)."""
         with np.errstate(divide="ignore"):
             logits: Float64Array = np.log(probs) / self.temperature
         return softmax(logits)
 
 
 class TopK(Mechanism):
-    """The largest probabilities of each row, renormalized; the rest are 0."""
+    """Keep the k largest probabilities of each prediction and renormalize them."""
 
     name: Literal["top-k"] = "top-k"
-    k: PositiveInt = Field(description="labels that keep their probability")
+    k: PositiveInt = Field(description="Number of most probable classes to keep per prediction.")
 
     protection = "heuristic"
-    description = "cut to the largest, which guarantees nothing"
+    description = "truncated to the top k classes"
     stricter_if_smaller = ("k",)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return probabilities (rows, labels) of which at most ``k`` a row are above 0."""
+        """Return probabilities with at most ``k`` nonzero entries per sample."""
         if self.k >= probs.shape[1]:
             return probs
         order = np.argsort(-probs, axis=1, kind="stable")[:, : self.k]
@@ -57,17 +56,17 @@ class TopK(Mechanism):
 
 
 class Rounding(Mechanism):
-    """Probabilities in steps of 10^-decimals that add up to one, by largest remainders."""
+    """Round probabilities with the largest remainder method, so that they still sum to 1."""
 
     name: Literal["rounding"] = "rounding"
-    decimals: Annotated[int, Field(ge=1, le=6)] = Field(description="decimal places left")
+    decimals: int = Field(ge=1, le=6, description="Decimal places to keep in each probability.")
 
     protection = "heuristic"
-    description = "rounded, which guarantees nothing"
+    description = "rounded"
     stricter_if_smaller = ("decimals",)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return rounded probabilities (rows, labels)."""
+        """Return rounded probabilities, shape (num_samples, num_classes)."""
         steps = 10**self.decimals
         scaled = probs / probs.sum(axis=1, keepdims=True) * steps
         floor = np.floor(scaled)
@@ -78,14 +77,14 @@ class Rounding(Mechanism):
 
 
 class Argmax(Mechanism):
-    """The most probable label of each row, one-hot."""
+    """Release only the predicted class of each sample (hard labels)."""
 
     name: Literal["argmax"] = "argmax"
 
     protection = "heuristic"
-    description = "as the most probable label, which guarantees nothing"
+    description = "reduced to hard labels"
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return one-hot rows (rows, labels)."""
+        """Return one-hot predictions, shape (num_samples, num_classes)."""
         labels: Float64Array = np.eye(probs.shape[1])[probs.argmax(axis=1)]
         return labels

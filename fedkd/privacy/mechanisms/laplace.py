@@ -1,9 +1,8 @@
-"""Laplace noise on clipped probabilities (Dwork et al. 2006).
+"""The Laplace mechanism on clipped probabilities (Dwork et al., 2006).
 
-Proof. Two points of the simplex differ by at most 2 in absolute sum, and two within radius r of
-uniform by at most 2r; Laplace noise of scale b on every entry is the Laplace mechanism.
-Sensitivity: min(2, 2r) in absolute sum. Event: Laplace of b over that, once a row. Unit: the whole
-client (any other model in its place): nothing finer is proved for one of its records.
+Proof. Two probability vectors within radius r of the uniform distribution are at most min(2, 2r)
+apart in L1 norm, which bounds the sensitivity. Each prediction is one Laplace event. The privacy
+unit is the entire client; no tighter record-level guarantee is claimed.
 """
 
 from __future__ import annotations
@@ -17,20 +16,20 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Laplace(AdditiveNoise):
-    """Negative baseline: Laplace noise of scale ``noise_scale`` on every probability."""
+    """Negative baseline: add Laplace noise to every predicted probability."""
 
     name: Literal["laplace"] = "laplace"
 
     description = "with Laplace noise"
     negative_baseline = True
-    rationale = "Laplace noise on every answer; every answer costs"
+    rationale = "adds Laplace noise to each prediction; each one consumes budget"
     norm_order = 1
     diameter = 2.0
 
     def sample_noise(self, stream: NoiseStream, shape: tuple[int, ...]) -> Float64Array:
-        """Return Laplace noise of scale 1."""
+        """Sample Laplace noise with scale 1."""
         return stream.laplace(shape)
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
-        """Return what ``num_samples`` noisy rows cost."""
+        """Return the privacy event for releasing ``num_samples`` predictions."""
         return PrivacyEvent("laplace", self.scale / self.sensitivity, num_samples)

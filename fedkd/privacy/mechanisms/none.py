@@ -1,4 +1,4 @@
-"""Answers as they are."""
+"""The default mechanism, which applies no privacy protection."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from fedkd.privacy.mechanisms.base import Mechanism
 
 
 class Unprotected(Mechanism):
-    """Nothing is done, and nothing is guaranteed."""
+    """Release predictions unmodified, without a privacy guarantee."""
 
     name: Literal["none"] = "none"
 
-    description = "as they are"
+    description = "unmodified"

@@ -1,10 +1,8 @@
-"""k-ary randomized response (Warner 1965; Kairouz et al. 2014) on the most probable label.
+"""k-ary randomized response on the predicted class (Warner, 1965; Kairouz et al., 2014).
 
-Proof. The client's label is kept with probability e^ε/(e^ε + k − 1), and otherwise replaced by
-another one, each equally likely; whatever two labels a client may hold, the probabilities of any
-output differ by a factor of at most e^ε. Answers to several rows compose, and do not average out.
-Sensitivity: none needed, the bound holds for any two labels. Event: randomized response over k
-labels, once a row. Unit: the whole client (any other model in its place).
+Proof. The predicted class is kept with probability e^ε/(e^ε + k − 1) and otherwise replaced by a
+uniformly random other class. For any two inputs, the probabilities of an output differ by a factor
+of at most e^ε. Privacy cost composes over samples. The privacy unit is the entire client.
 """
 
 from __future__ import annotations
@@ -22,45 +20,41 @@ from fedkd.scenario.base import PositiveFloat
 
 
 class RandomizedResponse(Mechanism):
-    """Negative baseline: randomized response on the predicted label."""
+    """Negative baseline: apply randomized response to the predicted class."""
 
     name: Literal["randomized-response"] = "randomized-response"
     epsilon_per_query: PositiveFloat | None = Field(
-        None, description="epsilon of one label; calibrated to the budget when absent"
+        None, description="Epsilon per released label. If unset, calibrated to the total budget."
     )
 
     unit = "client"
     protection = "noisy-labels"
     description = "as randomized labels"
     negative_baseline = True
-    rationale = "every released label is a randomized one; every label costs"
+    rationale = "applies randomized response to each label; each one consumes budget"
     stricter_if_smaller = ("epsilon_per_query",)
 
     @property
     def is_calibrated(self) -> bool:
-        """Whether the epsilon of one label is known."""
+        """Whether ``epsilon_per_query`` is set."""
         return self.epsilon_per_query is not None
 
     def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
-        """Return the mechanism with the largest epsilon a label that keeps the budget."""
+        """Return a copy with the largest per-query epsilon that stays within the total budget."""
         epsilon_per_query = calibrate_randomized_response(num_samples, num_classes, epsilon, delta)
         return self.model_copy(update={"epsilon_per_query": epsilon_per_query})
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
-        """Return what ``num_samples`` randomized labels cost."""
-        epsilon_per_query = require_calibrated(self.epsilon_per_query, "epsilon_per_query")
-        return PrivacyEvent(
-            "randomized-response", epsilon_per_query, num_samples, labels=num_classes
-        )
+        """Return the privacy event for releasing ``num_samples`` randomized labels."""
+        epsilon = require_calibrated(self.epsilon_per_query, "epsilon_per_query")
+        return PrivacyEvent("randomized-response", epsilon, num_samples, labels=num_classes)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Return randomized labels, one-hot (rows, labels), of probabilities (rows, labels)."""
-        keep = keep_probability(
-            require_calibrated(self.epsilon_per_query, "epsilon_per_query"), probs.shape[1]
-        )
-        rows, labels = probs.shape
-        draws = stream.uniform((rows, 2))
+        """Return one-hot randomized labels, shape (num_samples, num_classes)."""
+        num_samples, num_classes = probs.shape
+        keep = keep_probability(self.event(num_samples, num_classes).noise, num_classes)
+        draws = stream.uniform((num_samples, 2))
         top = probs.argmax(axis=1)
-        other = (top + 1 + np.floor(draws[:, 1] * (labels - 1)).astype(np.int64)) % labels
-        released: Float64Array = np.eye(labels)[np.where(draws[:, 0] < keep, top, other)]
+        other = (top + 1 + np.floor(draws[:, 1] * (num_classes - 1)).astype(np.int64)) % num_classes
+        released: Float64Array = np.eye(num_classes)[np.where(draws[:, 0] < keep, top, other)]
         return released

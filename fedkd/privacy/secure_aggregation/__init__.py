@@ -1,1 +1,1 @@
-"""Sums over clients that open no single answer."""
+"""Secure aggregation: sum client predictions without revealing any individual contribution."""

@@ -1,6 +1,4 @@
-"""Secrets cut into shares, of which any ``threshold`` give the secret back (Shamir 1979).
-
-The arithmetic is that of Flower's SecAgg+, in GF(2^128).
+"""Threshold secret sharing (Shamir, 1979), using Flower's implementation over GF(2^128).
 
 >>> shares = split_secret(b"sixteen bytes ok", threshold=2, holders=["u", "v", "w"])
 >>> reconstruct_secret({"u": shares["u"], "w": shares["w"]}, threshold=2, owner="x")
@@ -12,35 +10,35 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from fedkd._flower.shamir import combine_shares, create_shares
-from fedkd.errors import QuorumError, ReleaseError, expected, rejected
+from fedkd.errors import QuorumError, ReleaseError
 
 
 def split_secret(secret: bytes, threshold: int, holders: Sequence[str]) -> dict[str, bytes]:
-    """Return a share for each holder; fewer than ``threshold`` of them tell nothing."""
+    """Split a secret into one share per holder. Fewer than ``threshold`` shares reveal nothing."""
     if not 2 <= threshold <= len(holders):
         raise ReleaseError(
-            expected("threshold", threshold, f"lie in 2..{len(holders)}", "more clients")
+            f"The secret sharing $key must be between 2 and {len(holders)}, but it is $value.",
+            key="threshold",
+            value=threshold,
         )
     return dict(zip(holders, create_shares(secret, threshold, len(holders)), strict=True))
 
 
 def reconstruct_secret(shares: Mapping[str, bytes], threshold: int, owner: str) -> bytes:
-    """Return the secret of ``owner`` from the shares of at least ``threshold`` holders.
+    """Reconstruct the secret of client ``owner`` from at least ``threshold`` shares.
 
-    Compare it with what its owner announced: a forged share of the right form gives a wrong one.
+    Verify the result against the owner's commitment: a well-formed forged share goes undetected.
 
     Raises:
-        QuorumError: there are fewer shares than that.
-        ReleaseError: they do not fit together.
+        QuorumError: If there are too few shares.
+        ReleaseError: If the shares are malformed or inconsistent.
     """
     if len(shares) < threshold:
         raise QuorumError(
-            expected(
-                f"shares of the mask of {owner}",
-                len(shares),
-                f"be at least {threshold}",
-                "starting the clients that fell silent, or a new run",
-            )
+            f"Unmasking client {owner} needs {threshold} secret shares, but only $value arrived.",
+            code="too_few_shares",
+            value=len(shares),
+            hint="Restart the unresponsive clients or start a new run.",
         )
     parts = [shares[holder] for holder in sorted(shares)][:threshold]
     try:
@@ -48,4 +46,6 @@ def reconstruct_secret(shares: Mapping[str, bytes], threshold: int, owner: str) 
             raise ValueError
         return combine_shares(parts)
     except (ValueError, IndexError) as error:
-        raise rejected(f"shares of the mask of {owner}", "forged", "fit together") from error
+        raise ReleaseError(
+            "The secret shares of client $value are inconsistent.", code="forged_share", value=owner
+        ) from error

@@ -1,11 +1,10 @@
-"""Labels and clients as charts: where labels lie, who holds which rows, and time."""
+"""Charts of the label geometry, the data partition and the duration of each stage."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import TypeVar
 
 import matplotlib as mpl
 import numpy as np
@@ -22,58 +21,55 @@ from fedkd.report.results import LabelGeometry, SeedResult
 
 MAX_CLIENTS = 40
 _MAX_IN_LEGEND, _MAX_IN_PANEL = 30, 12
-Color = tuple[float, float, float]
-PerClient = TypeVar("PerClient", bound=Sequence[float])
 
 
 @dataclass(frozen=True)
 class LabelProjection:
-    """Where labels are drawn: ``points`` (labels, 1 or 2) and in words where they come from."""
+    """Class positions, shape (num_classes, 1 or 2), and a description of their ``origin``."""
 
     points: Float64Array
     origin: str
 
 
 def project_labels(labels: LabelGeometry) -> LabelProjection | None:
-    """Return the labels' own coordinates where these are 1-d or 2-d, else a map of their cost.
+    """Return the class coordinates if they are 1-D or 2-D, or else embed the ground cost in 2-D.
 
-    The map is classical multidimensional scaling (Torgerson 1952) of the ground cost. None where
-    every pair of labels costs the same, since a map would show an order that is not there.
+    The embedding is classical multidimensional scaling (Torgerson, 1952). The result is None if the
+    cost is uniform, since a plot would suggest structure that does not exist.
     """
     if labels.coordinates is not None and labels.coordinates.shape[1] <= 2:
-        return LabelProjection(labels.coordinates, "the labels' own coordinates")
-    off = labels.cost[~np.eye(len(labels.names), dtype=bool)]
-    if off.size == 0 or np.ptp(off) <= 1e-9 * max(1.0, float(off.max())):
+        return LabelProjection(labels.coordinates, "the class coordinates")
+    off_diagonal = labels.cost[~np.eye(len(labels.names), dtype=bool)]
+    if off_diagonal.size == 0 or np.ptp(off_diagonal) <= 1e-9 * max(1.0, float(off_diagonal.max())):
         return None
     squared = ((labels.cost + labels.cost.T) / 2) ** 2
-    centred = squared - squared.mean(axis=0) - squared.mean(axis=1)[:, None] + squared.mean()
-    values, vectors = np.linalg.eigh(-centred / 2)
+    centered = squared - squared.mean(axis=0) - squared.mean(axis=1)[:, None] + squared.mean()
+    values, vectors = np.linalg.eigh(-centered / 2)
     top = np.argsort(values)[::-1][:2]
-    spreads = np.maximum(values[top], 0)
-    share = spreads.sum() / np.abs(values).sum()
+    variances = np.maximum(values[top], 0)
+    explained = variances.sum() / np.abs(values).sum()
     return LabelProjection(
-        vectors[:, top] * np.sqrt(spreads),
-        f"classical scaling of the ground cost, {100 * share:.0f} % of its spread in this plane",
+        vectors[:, top] * np.sqrt(variances),
+        f"classical MDS of the ground cost ({100 * explained:.0f} % explained variance)",
     )
 
 
 def draw_labels(labels: LabelGeometry | None) -> SvgFigure:
-    """Draw the labels on their line or in their plane, colored as in the partition."""
+    """Plot the classes in one or two dimensions, with the colors of the partition chart."""
     if labels is None:
-        return SvgFigure("Label geometry is left out: no seed folder has labels.json.")
-    plane = project_labels(labels)
-    if plane is None:
+        return SvgFigure("The label geometry is not shown because labels.json is missing.")
+    projection = project_labels(labels)
+    if projection is None:
         return SvgFigure(
-            f"Label geometry ({labels.geometry}) is left out: every two labels cost the same, so "
-            "the ground cost carries no semantics."
+            f"The label geometry ({labels.geometry}) is not shown: all errors have the same cost."
         )
-    line = plane.points.shape[1] == 1
-    x = plane.points[:, 0]
-    y = np.zeros_like(x) if line else plane.points[:, 1]
+    is_1d = projection.points.shape[1] == 1
+    x = projection.points[:, 0]
+    y = np.zeros_like(x) if is_1d else projection.points[:, 1]
 
     def draw(figure: Figure) -> None:
         panel = figure.subplots()
-        if line:
+        if is_1d:
             panel.axhline(0, color=GRID_COLOR, lw=1)
             panel.set_ylim(-1, 1)
             panel.set_yticks([])
@@ -82,7 +78,7 @@ def draw_labels(labels: LabelGeometry | None) -> SvgFigure:
             panel.axhline(0, color=GRID_COLOR, lw=0.6)
             panel.axvline(0, color=GRID_COLOR, lw=0.6)
             panel.set_aspect("equal", adjustable="datalim")
-        for index, color in enumerate(_label_colors(labels)):
+        for index, color in enumerate(_class_colors(labels)):
             name = labels.names[index]
             panel.scatter(x[index], y[index], s=46, color=color, zorder=3, gid=tooltip_id(name))
         panel.margins(0.14)
@@ -92,83 +88,65 @@ def draw_labels(labels: LabelGeometry | None) -> SvgFigure:
         )
 
     many = len(labels.names) > _MAX_IN_PANEL
-    hidden = " Where names have no room, a pointer reads them." if many else ""
+    hint = " Hover over a point to see its name." if many else ""
+    size = (2 * PANEL_SIZE if many else PANEL_SIZE, 1.5 if is_1d else 5.2 if many else 3.2)
     return SvgFigure(
-        f"Where the labels lie: {plane.origin}. Geometry of the cost: {labels.geometry}.{hidden}",
-        draw_svg(
-            "geometry",
-            "Where the labels lie",
-            (PANEL_SIZE if not many else 2 * PANEL_SIZE, 1.5 if line else 3.2 if not many else 5.2),
-            draw,
-        ),
+        f"Label geometry ({labels.geometry}), plotted from {projection.origin}.{hint}",
+        draw_svg("geometry", "Label geometry", size, draw),
     )
 
 
 def draw_partition(result: SeedResult, labels: LabelGeometry | None) -> BarChart:
-    """Return each client's private rows stacked by label, and the unlabeled transfer set."""
+    """Chart each client's class distribution and the size of the transfer set."""
     counts = {
         name: client["label_counts"]
         for name, client in result.clients.items()
         if client.get("label_counts")
     }
     if labels is None or not counts or {len(c) for c in counts.values()} != {len(labels.names)}:
-        missing = "labels.json" if labels is None else "label counts of clients"
-        return BarChart((), f"The partition is left out: the run has no {missing}.")
-    counts, cut = _largest(counts)
-    named = list(zip(labels.names, map(to_hex, _label_colors(labels)), strict=True))
+        missing = "labels.json" if labels is None else "per-client class counts"
+        return BarChart((), f"The partition is not shown because the run has no {missing}.")
+    caption = f"Private training samples per client and class (seed {result.seed})."
+    if len(counts) > MAX_CLIENTS:
+        caption += f" Showing the {MAX_CLIENTS} largest of {len(counts)} clients."
+    largest = sorted(counts, key=lambda name: -sum(counts[name]))[:MAX_CLIENTS]
+    colors = list(zip(labels.names, _class_colors(labels), strict=True))
 
-    def segments(rows: Sequence[int]) -> tuple[Segment, ...]:
+    def segments(class_counts: Sequence[int]) -> tuple[Segment, ...]:
         return tuple(
-            Segment(count, color, f"{count:,} rows of {label}")
-            for count, (label, color) in zip(rows, named, strict=True)
+            Segment(count, color, f"{count:,} samples of {label}")
+            for count, (label, color) in zip(class_counts, colors, strict=True)
         )
 
-    rows = [(name, segments(own), f"{sum(own):,}") for name, own in counts.items()]
+    rows = [(name, segments(c), f"{sum(c):,}") for name, c in counts.items() if name in largest]
     transfer = result.num_transfer
-    if transfer is not None:
+    if transfer is None:
+        caption += " The size of the transfer set was not recorded."
+    else:
         rows.append(("transfer set (public)", (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
-    unknown = " The run does not say how large its transfer set is." if transfer is None else ""
-    few = len(named) <= _MAX_IN_LEGEND
-    return BarChart(
-        tuple(rows),
-        f"Private training rows of each client by label, as dealt with seed {result.seed}."
-        f"{cut}{unknown}",
-        tuple(LegendEntry(color, label) for label, color in named) if few else (),
-    )
+    legend = tuple(LegendEntry(color, label) for label, color in colors)
+    return BarChart(tuple(rows), caption, legend if len(legend) <= _MAX_IN_LEGEND else ())
 
 
 def draw_stage_times(results: Sequence[SeedResult]) -> BarChart:
-    """Return the mean seconds of each stage; the range over seeds is told to a pointer."""
+    """Chart the mean duration of each stage, with the range over seeds as a tooltip."""
     stages = dict.fromkeys(stage for result in results for stage in result.seconds)
     if not stages:
-        return BarChart((), "Time is left out: the run measured none.")
+        return BarChart((), "No timings were recorded.")
     rows = []
     for stage in stages:
         seconds = [result.seconds[stage] for result in results if stage in result.seconds]
-        told = f"{min(seconds):.1f} to {max(seconds):.1f} s" if len(seconds) > 1 else ""
-        rows.append((stage, (Segment(fmean(seconds), tooltip=told),), f"{fmean(seconds):.1f} s"))
-    return BarChart(tuple(rows), "Seconds of each stage, mean over seeds.")
+        span = f"{min(seconds):.1f} to {max(seconds):.1f} s" if len(seconds) > 1 else ""
+        rows.append((stage, (Segment(fmean(seconds), tooltip=span),), f"{fmean(seconds):.1f} s"))
+    return BarChart(tuple(rows), "Duration of each stage, averaged over seeds.")
 
 
-def _label_colors(labels: LabelGeometry) -> list[Color]:
-    """Return one color a label: along a scale where labels lie on a line or are many."""
-    count = len(labels.names)
-    points = labels.coordinates
-    on_line = points is not None and points.shape[1] == 1
-    if on_line or count > 10:
-        order = np.arange(count)
-        if points is not None and on_line:
-            order = np.argsort(np.argsort(points[:, 0]))
-        scale = mpl.colormaps["viridis"](0.06 + 0.88 * order / max(1, count - 1))
-    else:
-        scale = mpl.colormaps["tab10"](np.arange(count))
-    return [(float(r), float(g), float(b)) for r, g, b, _ in scale]
-
-
-def _largest(clients: dict[str, PerClient]) -> tuple[dict[str, PerClient], str]:
-    """Return the clients with the largest totals, and a sentence where others are left out."""
-    if len(clients) <= MAX_CLIENTS:
-        return clients, ""
-    largest = set(sorted(clients, key=lambda name: -sum(clients[name]))[:MAX_CLIENTS])
-    shown = {name: values for name, values in clients.items() if name in largest}
-    return shown, f" The {MAX_CLIENTS} largest of {len(clients)}."
+def _class_colors(labels: LabelGeometry) -> list[str]:
+    """Use a sequential colormap for ordinal or numerous classes, and a qualitative one if not."""
+    count, points = len(labels.names), labels.coordinates
+    order = np.arange(count)
+    if points is not None and points.shape[1] == 1:
+        order = np.argsort(np.argsort(points[:, 0]))
+    elif count <= 10:
+        return list(map(to_hex, mpl.colormaps["tab10"](order)))
+    return list(map(to_hex, mpl.colormaps["viridis"](0.06 + 0.88 * order / max(1, count - 1))))

@@ -1,28 +1,25 @@
-"""Charts that are tables of HTML: they fit a phone, take the page's colors and say their figures.
+"""Data for the responsive HTML charts that ``templates/macros.html`` renders.
 
-A strip chart has a row a method and a column a measure; a bar chart a row a client or a stage; a
-matrix is a table whose cells are colored. One without rows shows its caption alone, which then
-says what is missing. What has lines or a plane is drawn with matplotlib
-(``svg``).
+A chart without rows shows only its caption, which should then explain why it is empty.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from matplotlib.ticker import MaxNLocator
 
 from fedkd.report.formatting import format_interval, format_number
 from fedkd.report.metrics import MetricStats
 
-_MARGIN = 0.05  # of a scale, on either side of its marks
+_MARGIN = 0.05  # Padding at each end of an axis, as a fraction of the data range.
 
 
 @dataclass(frozen=True)
 class LegendEntry:
-    """What a look means: ``css_class`` is its style class, such as "blue hollow", or a color."""
+    """A legend entry. ``css_class`` is a class list such as "blue hollow", or a CSS color."""
 
     css_class: str
     text: str
@@ -30,14 +27,12 @@ class LegendEntry:
 
 @dataclass(frozen=True)
 class Mark:
-    """A dot on a strip.
+    """A point in a strip chart.
 
     Attributes:
-        value: where it stands.
-        css_class: style classes: "blue", "orange", "purple" or "grey"; "hollow" beside them.
-        tooltip: what a pointer reads.
-        bounds: of the interval that is drawn around it.
-        seeds: single values, drawn pale.
+        css_class: "blue", "orange", "purple" or "grey", optionally followed by "hollow".
+        bounds: Endpoints of the error bar.
+        seeds: Per-seed values, drawn as faint dots.
     """
 
     value: float
@@ -49,7 +44,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class StripRow:
-    """A row of strips: marks of every column, each on a lane of its own."""
+    """A row of a strip chart, with one tuple of marks per column."""
 
     name: str
     cells: tuple[tuple[Mark, ...], ...]
@@ -57,27 +52,27 @@ class StripRow:
 
 @dataclass(frozen=True)
 class Scale:
-    """Where the values of a column stand."""
+    """The linear axis of one strip chart column."""
 
     low: float
     high: float
     max_ticks: int = 3
 
     def fraction(self, value: float) -> float:
-        """Return the place of a value, from 0 on the left to 1."""
+        """Normalize a value to [0, 1] along the axis."""
         return round((value - self.low) / (self.high - self.low), 4)
 
     def position(self, value: float) -> str:
-        """Return the place of a value in percent of the width."""
+        """Return the position of a value as a CSS percentage."""
         return f"{100 * self.fraction(value):.2f}%"
 
     def width(self, bounds: tuple[float, float]) -> str:
-        """Return how wide an interval is."""
+        """Return the width of an interval as a CSS percentage."""
         return f"{100 * (bounds[1] - bounds[0]) / (self.high - self.low):.2f}%"
 
     @property
     def ticks(self) -> list[tuple[str, str]]:
-        """The place and the text of some round values."""
+        """The CSS position and the label of each tick."""
         values = MaxNLocator(self.max_ticks, steps=[1, 2, 5, 10]).tick_values(self.low, self.high)
         decimals = max(0, -math.floor(math.log10(values[1] - values[0]) + 1e-9))
         inside = [float(value) for value in values if 0.03 <= self.fraction(value) <= 0.97]
@@ -86,14 +81,9 @@ class Scale:
 
 @dataclass(frozen=True)
 class StripChart:
-    """Dots with their intervals, a row a method and a column a measure.
+    """A dot plot with error bars, typically with one row per method and one column per metric.
 
-    Attributes:
-        columns: headings.
-        rows: from top to bottom.
-        reference_lines: for each column a value that a dotted line marks, or None.
-        caption: what is seen.
-        legend: what the looks mean.
+    ``reference_lines`` gives the position of a dashed line, or None, for each column.
     """
 
     columns: tuple[str, ...]
@@ -104,7 +94,7 @@ class StripChart:
 
     @property
     def scales(self) -> list[Scale]:
-        """One a column, which holds all its marks."""
+        """One axis per column, scaled to include all of its marks."""
         ticks = 3 if len(self.columns) > 2 else 6
         return [_scale([*self._values(column)], ticks) for column in range(len(self.columns))]
 
@@ -118,7 +108,7 @@ class StripChart:
 
 @dataclass(frozen=True)
 class Segment:
-    """A part of a bar; ``color`` is any of CSS, ``tooltip`` what a pointer reads."""
+    """A segment of a stacked bar. ``color`` is any CSS color."""
 
     size: float
     color: str = "var(--blue)"
@@ -127,7 +117,7 @@ class Segment:
 
 @dataclass(frozen=True)
 class BarChart:
-    """Bars from left to right, each in segments: ``rows`` hold name, segments and a last cell."""
+    """A horizontal stacked bar chart. Each row is (name, segments, value label)."""
 
     rows: tuple[tuple[str, tuple[Segment, ...], str], ...]
     caption: str = ""
@@ -142,7 +132,7 @@ class BarChart:
 
 @dataclass(frozen=True)
 class MatrixCell:
-    """A cell: its text, how deeply it is colored from 0 to 100, and what a pointer reads."""
+    """A heatmap cell with a color ``intensity`` from 0 to 100."""
 
     text: str
     intensity: int
@@ -151,16 +141,16 @@ class MatrixCell:
 
 @dataclass(frozen=True)
 class Matrix:
-    """A table of colored cells; ``columns`` are read upwards."""
+    """A heatmap. Each row is (name, cells)."""
 
     title: str
     columns: tuple[str, ...]
-    rows: tuple[tuple[str, tuple[MatrixCell, ...]], ...] = field(default_factory=tuple)
+    rows: tuple[tuple[str, tuple[MatrixCell, ...]], ...] = ()
 
 
 @dataclass(frozen=True)
 class Dot:
-    """A point of a curve in the unit square; ``radius`` in pixels, ``tooltip`` is for a pointer."""
+    """A point of a reliability diagram, with coordinates in [0, 1] and a radius in pixels."""
 
     x: float
     y: float
@@ -170,7 +160,7 @@ class Dot:
 
 @dataclass(frozen=True)
 class Curve:
-    """Joined dots over bars (left end, width, height) in the unit square, beside its diagonal."""
+    """A reliability diagram: connected dots over histogram bars given as (left, width, height)."""
 
     title: str
     dots: tuple[Dot, ...]
@@ -178,7 +168,7 @@ class Curve:
 
 
 def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
-    """Return the mark of a mean with its interval and each seed's value; none without a mean."""
+    """Return a mark with the mean, interval and per-seed values, or no mark if there is no data."""
     interval = stats.interval
     if interval is None:
         return ()

@@ -1,8 +1,8 @@
-"""What the methods reach as charts: the comparison, and how far probabilities can be believed."""
+"""The method comparison chart and reliability diagrams."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from fedkd.metrics.calibration import calibration_curve
 from fedkd.report.charts.html import (
@@ -18,86 +18,77 @@ from fedkd.report.results import LabelGeometry, Predictions, SeedResult, load_pr
 from fedkd.report.summary import MAX_TEACHERS, METRIC_SPECS, Summary, SummaryRow
 
 MAX_PANELS = 12
-_REFERENCE = "teachers-mean"
-_COMPARED = ("accuracy", "semantic_distance", "w1", "nll")
+_ENSEMBLE = "teachers-mean"
+_PLOTTED_METRICS = ("accuracy", "semantic_distance", "w1", "nll")
 
 
 def compare_methods(summary: Summary) -> StripChart:
-    """Return each row's mean, 95 % interval and seeds for accuracy, Semantic Distance, W1, NLL."""
+    """Chart the main metrics of each model, with confidence intervals and per-seed values."""
     rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
-    measures = [m for m in _COMPARED if any(row.metrics[m].interval for row in rows)]
+    metrics = [m for m in _PLOTTED_METRICS if any(row.metrics[m].interval for row in rows)]
     baseline = summary.row(summary.baseline)
-    many = len(summary.seeds) > 1
-    spread = (
-        "Bars are 95 % intervals over seeds, pale dots single seeds"
-        if many
-        else "One seed, so there are no intervals"
-    )
+    spread = "A single seed gives no confidence intervals"
+    if len(summary.seeds) > 1:
+        spread = "Bars are 95 % confidence intervals over seeds; faint dots are individual seeds"
     legend = [LegendEntry("blue", "method"), LegendEntry("grey", "baseline")]
     if any(row.is_control for row in rows):
-        legend.insert(1, LegendEntry("orange hollow", "sharpness control, no method"))
+        legend.insert(1, LegendEntry("orange hollow", "entropy-matched control"))
     return StripChart(
-        columns=tuple(METRIC_SPECS[m].heading for m in measures),
+        columns=tuple(METRIC_SPECS[m].heading for m in metrics),
         rows=tuple(
-            StripRow(row.name, tuple(_marks(row, summary, measure) for measure in measures))
+            StripRow(row.name, tuple(_marks(row, summary, metric) for metric in metrics))
             for row in rows
         ),
-        reference_lines=tuple(baseline.mean(m) if baseline else None for m in measures),
+        reference_lines=tuple(baseline.mean(m) if baseline else None for m in metrics),
         legend=tuple(legend),
-        caption=f"{spread}. The dotted line is {summary.baseline}; arrows point to the better end.",
+        caption=f"{spread}. The dashed line is {summary.baseline}. ↑ means higher is better.",
     )
 
 
 def _marks(row: SummaryRow, summary: Summary, metric: str) -> tuple[Mark, ...]:
-    look = "orange hollow" if row.is_control else "blue" if row in summary.methods else "grey"
-    return interval_marks(row.metrics[metric], look)
+    style = "orange hollow" if row.is_control else "blue" if row in summary.methods else "grey"
+    return interval_marks(row.metrics[metric], style)
 
 
 def predictions_to_plot(
     results: Sequence[SeedResult], summary: Summary, labels: LabelGeometry | None
 ) -> dict[str, Predictions]:
-    """Return the predictions that have a panel: the teachers' mean and the first methods."""
+    """Load the test predictions of the teacher ensemble and of the first few methods."""
     names = [row.name for row in summary.methods_in_order][: MAX_PANELS - 1]
-    predictions = {name: load_predictions(results, name) for name in (_REFERENCE, *names)}
+    predictions = {name: load_predictions(results, name) for name in (_ENSEMBLE, *names)}
     return {
-        name: rows
-        for name, rows in predictions.items()
-        if rows is not None and (labels is None or rows.probs.shape[1] == len(labels.names))
+        name: pooled
+        for name, pooled in predictions.items()
+        if pooled is not None and (labels is None or pooled.probs.shape[1] == len(labels.names))
     }
 
 
-def reliability_curves(predictions: Mapping[str, Predictions]) -> list[Curve]:
-    """Return top-label confidence against accuracy, one panel a row, over the share of rows."""
-    return [_reliability_curve(name, rows) for name, rows in predictions.items()]
-
-
 def reliability_caption(panels: int, methods: int) -> str:
-    """Say what the panels show, of which there may be fewer than methods."""
+    """Return the caption of the reliability diagrams, given the numbers of panels and methods."""
     if not panels:
-        return "Reliability is left out: no seed folder has usable predictions.npz."
-    cut = f" The first {MAX_PANELS - 1} of {methods} methods." if methods >= MAX_PANELS else ""
+        return "Reliability diagrams are not shown because predictions.npz is missing or invalid."
+    limit = f" Showing {MAX_PANELS - 1} of {methods} methods." if methods >= MAX_PANELS else ""
     return (
-        "How often the most probable label is right (up) when it is given this probability "
-        "(across), all clients and seeds pooled. On the dotted line a probability means what it "
-        "says; below it the student is too sure, above it not sure enough, and `fedkd calibrate` "
-        "mends both. Grey bars are the share of rows, and dots grow "
-        f"with it.{cut}"
+        "Reliability diagrams: accuracy (y) against confidence (x), pooled over clients and seeds. "
+        "A model is overconfident below the diagonal and underconfident above it; `fedkd calibrate`"
+        f" corrects both. Gray bars and dot sizes show the fraction of samples per bin.{limit}"
     )
 
 
-def _reliability_curve(name: str, predictions: Predictions) -> Curve:
+def reliability_curve(name: str, predictions: Predictions) -> Curve:
+    """Build the top-label reliability diagram of one model."""
     bins = calibration_curve(predictions.probs, predictions.y_true)
     width = float(bins.edges[1] - bins.edges[0])
-    share = bins.counts / bins.counts.sum()
+    hist = bins.counts / bins.counts.sum()
     dots = [
         Dot(
-            float(said),
-            float(right),
-            1.6 + 4.5 * float(part) ** 0.5,
-            f"said {said:.2f}, right {right:.2f}: {100 * part:.0f} % of rows",
+            float(confidence),
+            float(accuracy),
+            1.6 + 4.5 * float(mass) ** 0.5,
+            f"confidence {confidence:.2f}, accuracy {accuracy:.2f}: {100 * mass:.0f} % of samples",
         )
-        for said, right, part in zip(bins.confidence, bins.accuracy, share, strict=True)
-        if part
+        for confidence, accuracy, mass in zip(bins.confidence, bins.accuracy, hist, strict=True)
+        if mass
     ]
-    bars = [(float(e), width, float(p)) for e, p in zip(bins.edges[:-1], share, strict=True) if p]
+    bars = [(float(e), width, float(p)) for e, p in zip(bins.edges[:-1], hist, strict=True) if p]
     return Curve(name, tuple(dots), tuple(bars))

@@ -1,4 +1,4 @@
-"""Points in a plane with their names: one measure against another, or where labels lie."""
+"""Scatter plots with error bars and non-overlapping point labels."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import product
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter, FuncFormatter, LogLocator, NullLocator
+from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 from matplotlib.transforms import Bbox
 
 from fedkd._utils.arrays import Float64Array
@@ -23,9 +23,9 @@ from fedkd.report.charts.svg import (
     tooltip_id,
 )
 
-_TEXT = 8.25  # points, 11 pixels
-# Where a name may stand beside its point: offset in points, and how the text is aligned to that.
-_PLACES = (
+_FONT_SIZE = 8.25  # In points; equals 11 pixels.
+# Candidate label positions: offset in points, horizontal alignment, vertical alignment.
+_LABEL_POSITIONS = (
     ((0, 7), "center", "bottom"),
     ((0, -7), "center", "top"),
     ((7, 0), "left", "center"),
@@ -37,26 +37,16 @@ _PLACES = (
     ((0, 19), "center", "bottom"),
     ((0, -19), "center", "top"),
 )
-# Points without a place on a logarithmic axis stand at this many times its largest value.
-_BEYOND = 4.0
-_DECADES = 500  # numbers that differ by less have two ticks a decade
-_LARGE = 10_000  # numbers from here on are written with k, M, G
+_OVERFLOW_FACTOR = 4.0  # Points without an x value are drawn at this multiple of the largest x.
+_MAX_DENSE_TICK_RATIO = 500  # Log axes that span a smaller ratio get two ticks per decade.
+_MIN_SI_PREFIX_VALUE = 10_000
 
 
 @dataclass(frozen=True)
 class Point:
-    """A point with its intervals.
+    """A labeled point with optional error bars.
 
-    Attributes:
-        name: stands beside it where there is room.
-        x: where it stands across; None puts it beyond the right end of a logarithmic axis.
-        y: where it stands upwards.
-        tooltip: what a pointer reads.
-        color: of the mark.
-        marker: matplotlib's sign for its shape.
-        filled: whether the mark is.
-        x_bounds: of the interval across.
-        y_bounds: of the interval upwards.
+    If ``x`` is None, the point is drawn in the overflow area to the right of a logarithmic axis.
     """
 
     name: str
@@ -79,85 +69,89 @@ def draw_scatter(
     log_x: bool = False,
     overflow_label: str = "",
 ) -> str:
-    """Return a panel that fits a phone, as ``<svg>``.
+    """Render a scatter plot as inline SVG.
 
     Args:
-        name: sets its ids apart from those of the page's other drawings.
-        points: what it shows.
-        x_title: what is measured across.
-        y_title: what is measured upwards.
-        log_x: whether the axis across is logarithmic.
-        overflow_label: makes it logarithmic, and says what a point without ``x`` lacks.
+        name: Prefix for element IDs, unique within the page.
+        log_x: Whether the x axis is logarithmic.
+        overflow_label: Title of the area for points without ``x``. Implies ``log_x``.
     """
-    border = _BEYOND * max((point.x for point in points if point.x), default=1.0)
+    overflow_x = _OVERFLOW_FACTOR * max((point.x for point in points if point.x), default=1.0)
 
     def draw(figure: Figure) -> None:
-        panel = figure.subplots()
-        panel.set(xlabel=x_title, ylabel=y_title)
-        panel.grid()
+        ax = figure.subplots()
+        ax.set(xlabel=x_title, ylabel=y_title)
+        ax.grid()
         if log_x or overflow_label:
             values = [point.x for point in points if point.x]
-            few = bool(values) and max(values) < _DECADES * min(values)
-            _scale_by_factors(
-                panel, (1, 3) if few else (1,), border / 1.6 if overflow_label else math.inf
+            dense = bool(values) and max(values) < _MAX_DENSE_TICK_RATIO * min(values)
+            limit = overflow_x / 1.6 if overflow_label else math.inf
+            ax.set_xscale("log")
+            ax.xaxis.set_major_locator(LogLocator(subs=(1, 3) if dense else (1,)))
+            ax.xaxis.set_major_formatter(lambda x, _: f"{x:g}" if x < limit else "")
+            ax.xaxis.set_minor_locator(NullLocator())
+        elif any(point.x and point.x >= _MIN_SI_PREFIX_VALUE for point in points):
+            ax.xaxis.set_major_formatter(EngFormatter(sep=""))  # 40k, 2M
+        if overflow_label:
+            ax.axvline(overflow_x / 1.6, color=MUTED_COLOR, lw=0.9, ls=(0, (2, 2)))
+            ax.set_title(
+                overflow_label, loc="right", size=_FONT_SIZE, weight="normal", color=MUTED_COLOR
             )
-        elif any(point.x and point.x >= _LARGE for point in points):
-            panel.xaxis.set_major_formatter(EngFormatter(sep=""))  # 40k, 2M
+        positions = np.array([[overflow_x if p.x is None else p.x, p.y] for p in points]).reshape(
+            -1, 2
+        )
+        for point, (x, y) in zip(points, positions, strict=True):
+            _draw_point(ax, point, x, y)
+        ax.margins(0.09)
         if overflow_label:
-            _mark_beyond(panel, border / 1.6, overflow_label)
-        places = np.array([[border if p.x is None else p.x, p.y] for p in points]).reshape(-1, 2)
-        for point, (x, y) in zip(points, places, strict=True):
-            _draw_point(panel, point, x, y)
-        panel.margins(0.09)
-        if overflow_label:
-            panel.set_xlim(right=3 * border)  # room for names
-        annotate_points(panel, places, [point.name for point in points])
+            ax.set_xlim(right=3 * overflow_x)  # Leave space for the labels.
+        annotate_points(ax, positions, [point.name for point in points])
 
     return draw_svg(name, f"{y_title} against {x_title}", (PANEL_SIZE, 3.2), draw)
 
 
 def annotate_points(ax: Axes, positions: Float64Array, names: Sequence[str]) -> None:
-    """Write each name beside its point, (points, 2), where it covers no other name nor point.
+    """Label the points at ``positions``, shape (num_points, 2), skipping labels that do not fit.
 
-    It covers a line only where there is no other room.
+    Labels never overlap points or other labels, and overlap lines only as a last resort.
     """
     figure = ax.get_figure()
     assert isinstance(figure, Figure)
-    figure.draw_without_rendering()  # settles where the points are
+    figure.draw_without_rendering()  # Pixel positions are only valid after layout.
     dots = ax.transData.transform(positions) if len(positions) else positions
-    taken = [Bbox.from_extents(*(dot - 5), *(dot + 5)) for dot in dots]
+    occupied = [Bbox.from_extents(*(dot - 5), *(dot + 5)) for dot in dots]
     lines = [line.get_window_extent().padded(1) for line in ax.lines]
-    room = ax.get_window_extent()
+    frame = ax.get_window_extent()
     for index in np.argsort(positions[:, 0], kind="stable"):
-        for avoided, (offset, across, up) in product((lines, []), _PLACES):
+        for avoided, (offset, ha, va) in product((lines, []), _LABEL_POSITIONS):
             text = ax.annotate(
                 names[index],
                 positions[index],
                 xytext=offset,
                 textcoords="offset points",
-                ha=across,
-                va=up,
-                size=_TEXT,
+                ha=ha,
+                va=va,
+                size=_FONT_SIZE,
             )
             box = text.get_window_extent().padded(3)
             if (
-                not box.count_overlaps([*taken, *avoided])
-                and room.x0 <= box.x0
-                and box.x1 <= room.x1
-                and box.y1 <= room.y1
+                not box.count_overlaps([*occupied, *avoided])
+                and frame.x0 <= box.x0
+                and box.x1 <= frame.x1
+                and box.y1 <= frame.y1
             ):
-                taken.append(box)
+                occupied.append(box)
                 break
             text.remove()
 
 
-def _draw_point(panel: Axes, point: Point, x: float, y: float) -> None:
+def _draw_point(ax: Axes, point: Point, x: float, y: float) -> None:
     color = point.color
     if point.y_bounds:
-        panel.plot([x, x], point.y_bounds, color=color, lw=1.3, alpha=0.6)
+        ax.plot([x, x], point.y_bounds, color=color, lw=1.3, alpha=0.6)
     if point.x_bounds and point.x is not None:
-        panel.plot(point.x_bounds, [y, y], color=color, lw=1.3, alpha=0.6)
-    panel.scatter(
+        ax.plot(point.x_bounds, [y, y], color=color, lw=1.3, alpha=0.6)
+    ax.scatter(
         x,
         y,
         s=38,
@@ -168,17 +162,3 @@ def _draw_point(panel: Axes, point: Point, x: float, y: float) -> None:
         edgecolor=color,
         gid=tooltip_id(point.tooltip or point.name),
     )
-
-
-def _scale_by_factors(panel: Axes, steps: tuple[int, ...], border: float) -> None:
-    """Make the axis across logarithmic, with plain numbers in these steps up to a border."""
-    panel.set_xscale("log")
-    panel.xaxis.set_major_locator(LogLocator(subs=steps))
-    panel.xaxis.set_major_formatter(FuncFormatter(lambda v, _: f"{v:g}" if v < border else ""))
-    panel.xaxis.set_minor_locator(NullLocator())
-
-
-def _mark_beyond(panel: Axes, border: float, beyond: str) -> None:
-    """Draw the border behind which points have no place of their own, and say what they lack."""
-    panel.axvline(border, color=MUTED_COLOR, lw=0.9, ls=(0, (2, 2)))
-    panel.set_title(beyond, loc="right", size=_TEXT, weight="normal", color=MUTED_COLOR)

@@ -1,7 +1,6 @@
-"""Drawings as inline SVG that takes the page's fonts and colors.
+"""Render matplotlib figures as inline SVG that inherits the page's fonts and colors.
 
-They are never shrunk, so that text keeps its size: a panel of at most ``PANEL`` inches fits a
-phone, and panels that are joined stand side by side where there is room.
+Figures are never scaled, so that text stays legible. A width of ``PANEL_SIZE`` fits a phone screen.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ GREY = "#8f98a4"
 PANEL_SIZE = 3.55  # inches
 _TIP = "tip:"
 
-# The page defines these variables for light and dark; the plots follow it.
+# Colors are replaced with CSS variables so that plots follow the light or dark theme.
 _THEME = {
     TEXT_COLOR: "var(--ink)",
     MUTED_COLOR: "var(--muted)",
@@ -70,17 +69,17 @@ _STYLE: dict[str, Any] = {
 def draw_svg(
     name: str, title: str, size: tuple[float, float], draw: Callable[[Figure], None]
 ) -> str:
-    """Return a figure as ``<svg>`` markup; no state of matplotlib outlives the call.
+    """Render a figure as ``<svg>`` markup without changing matplotlib's global state.
 
     Args:
-        name: sets the ids apart from those of the page's other drawings.
-        title: what a screen reader says.
-        size: width and height in inches.
-        draw: fills the figure.
+        name: Prefix for element IDs, unique within the page.
+        title: Label for screen readers.
+        size: Width and height in inches.
+        draw: Callback that draws on the empty figure.
     """
     style = mpl.rc_context(_STYLE)  # type: ignore[arg-type]  # the stubs want literal keys
     with style, warnings.catch_warnings():
-        # The browser's fonts draw the text, so glyphs that matplotlib lacks are no loss.
+        # The browser renders the text, so glyphs missing from matplotlib's fonts do not matter.
         warnings.filterwarnings("ignore", message="Glyph .* missing")
         figure = Figure(figsize=size, layout="constrained")
         draw(figure)
@@ -90,7 +89,7 @@ def draw_svg(
 
 
 def tooltip_id(text: str) -> str:
-    """Return the ``gid`` of a mark that tells this to a pointer."""
+    """Return a matplotlib ``gid`` that :func:`draw_svg` converts to a tooltip with this text."""
     return f"{_TIP}{text}"
 
 

@@ -1,4 +1,4 @@
-"""What a run adds to its students' model cards: data, training, measures and privacy."""
+"""Add data, training, evaluation and privacy sections to the students' model cards."""
 
 from __future__ import annotations
 
@@ -21,98 +21,98 @@ from fedkd.run_directory import RunDirectory
 
 MAX_CLIENTS = 30
 HUB_PREFIX = "hub:"
-HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # what the hub calls them
+HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 
 
 def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
     """Complete the model card of every student of every seed."""
-    measures = {
+    by_method = {
         row.name: {summary.titles[name].title: value for name, value in row.metrics.items()}
         for row in summary.methods
     }
-    for place, result in enumerate(results):
+    for index, result in enumerate(results):
         students = dict(_students(result))
         if not students:
             continue
         scenario = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8"))
         data, privacy = data_section(scenario, result), privacy_section(result.folder)
         for key, tables in students.items():
-            figures = measures.get(key, {})
+            metrics = by_method.get(key, {})
             sections = {
                 "Data": data,
                 "Training": training_section(key, result, tables),
-                "Measures": metrics_section(figures, place),
+                "Evaluation": metrics_section(metrics, index),
                 "Privacy": privacy,
             }
-            head = card_metadata(result, source_names(scenario), figures, place)
-            update_readme(result.folder.student(key), sections, head)
+            metadata = card_metadata(result, source_names(scenario), metrics, index)
+            update_readme(result.folder.student(key), sections, metadata)
 
 
 def data_section(scenario: Mapping[str, Any], result: SeedResult) -> str:
-    """Say where the data are from and how many rows there were; never what they hold."""
-    rows = [client.get("num_samples") for client in result.clients.values()]
-    private = f"{sum(filter(None, rows)):,} private rows" if any(rows) else "private rows"
+    """Describe the data sources and sizes without revealing any content."""
+    sizes = [client.get("num_samples") for client in result.clients.values()]
+    private = f"{sum(filter(None, sizes)):,} private samples" if any(sizes) else "private samples"
     return (
         f"- source: {', '.join(f'`{source}`' for source in source_names(scenario))}\n"
-        f"- {len(rows)} clients with {private}, which never left them\n"
-        f"- {result.num_transfer or 0:,} public rows without labels, on which they were asked"
+        f"- {len(sizes)} clients with {private}, which stayed on the clients\n"
+        f"- a transfer set of {result.num_transfer or 0:,} unlabeled public samples"
     )
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the names of a scenario's data sources, without the folders that files lie in."""
+    """Return the names of a scenario's data sources, with local directories removed."""
     data = scenario["data"]
-    named = (data.get("source"), (data.get("transfer") or {}).get("source"))
+    sources = (data.get("source"), (data.get("transfer") or {}).get("source"))
     listed = [
-        source for names in named for source in (names if isinstance(names, list) else [names])
+        source for names in sources for source in (names if isinstance(names, list) else [names])
     ]
-    return tuple(dict.fromkeys(_without_folder(str(source)) for source in listed if source))
+    return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))
 
 
 def training_section(key: str, result: SeedResult, tables: Mapping[str, Any]) -> str:
-    """Say how the student was taught, with the tables of the scenario that settled it."""
-    settings = tomli_w.dumps(_without_folders(tables)).strip()
+    """Describe the student's training, quoting the relevant scenario tables."""
+    settings = tomli_w.dumps(_strip_directories(tables)).strip()
     return (
-        f"Distilled by `{key}`, scenario `{result.scenario}`, seed {result.seed}. What its file "
-        f"says of method and student; all else is fedkd's default:\n\n```toml\n{settings}\n```"
+        f"Distilled with `{key}` in scenario `{result.scenario}`, seed {result.seed}. Method and "
+        f"student settings not listed here use fedkd's defaults:\n\n```toml\n{settings}\n```"
     )
 
 
 def metrics_section(metrics: Mapping[str, MetricStats], seed: int) -> str:
-    """Return a table of measures: this student's, and the interval over all seeds."""
+    """Tabulate the test metrics of the seed at index ``seed`` next to the mean over all seeds."""
     lines = [
-        "On test rows of the same source:",
+        "Results on the test set:",
         "",
         "| | this model | all seeds, 95 % |",
         "|---|---|---|",
     ]
-    for title, measured in metrics.items():
-        if measured.interval is not None:
-            value = measured.values[seed]
-            own = DASH if value is None else format_number(value)
+    for title, stats in metrics.items():
+        if stats.interval is not None:
+            value = stats.values[seed]
+            cell = DASH if value is None else format_number(value)
             lines.append(
-                f"| {title} | {own} | {format_interval(measured.interval, with_bootstrap=True)} |"
+                f"| {title} | {cell} | {format_interval(stats.interval, with_bootstrap=True)} |"
             )
-    notes = "± is over seeds; in parentheses, what other test rows would change."
+    notes = "± is the confidence interval over seeds; the test-set interval is in parentheses."
     return "\n".join([*lines, "", notes])
 
 
 def privacy_section(folder: RunDirectory) -> str:
-    """Return what each client let out, and what it was guaranteed for that, by the ledger."""
+    """Tabulate each client's releases and differential privacy guarantee from the ledger."""
     try:
         totals = compare_ledgers(folder.root).totals
     except LedgerError:
-        return "There is no ledger that can be read, so nothing can be said."
+        return "The privacy ledger is missing or unreadable, so no guarantee can be stated."
     lines = [
-        "What left the clients, by the ledger: answers for public rows. ε and δ hold for all "
-        "that a client has let out.",
+        "Clients released predictions on public samples, as recorded in the privacy ledger. "
+        "ε and δ cover all releases of a client.",
         "",
-        "| client | rows answered | mechanism | ε | δ | protects |",
+        "| client | predictions | mechanism | ε | δ | privacy unit |",
         "|---|---|---|---|---|---|",
-        *map(_terms, totals[:MAX_CLIENTS]),
+        *map(_privacy_row, totals[:MAX_CLIENTS]),
     ]
     if len(totals) > MAX_CLIENTS:
-        lines.append(f"\n{len(totals) - MAX_CLIENTS} more clients stand in the ledger.")
+        lines.append(f"\nThe ledger lists {len(totals) - MAX_CLIENTS} more clients.")
     return "\n".join(lines)
 
 
@@ -122,13 +122,12 @@ def card_metadata(
     stats: Mapping[str, MetricStats],
     seed: int,
 ) -> dict[str, Any]:
-    """Return what the hub reads: data sets of its own, and the student's measures.
+    """Build the Hugging Face Hub metadata of a model card: datasets and evaluation results.
 
     Args:
-        result: of the seed.
-        data: names of the sources.
-        stats: measures of the student by title.
-        seed: which of their values is this student's.
+        data: Names of the data sources.
+        stats: The student's metrics, by title.
+        seed: Index of this student's seed in the per-seed values.
     """
     values = {
         HUB_METRIC_TYPES[title]: stats[title].values[seed]
@@ -136,18 +135,18 @@ def card_metadata(
         if title in stats
     }
     metrics = [{"type": name, "value": v} for name, v in values.items() if v is not None]
-    named = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
+    dataset = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
     task = {"type": "text-classification"}
     index = {
         "name": result.scenario,
-        "results": [{"task": task, "dataset": named, "metrics": metrics}],
+        "results": [{"task": task, "dataset": dataset, "metrics": metrics}],
     }
     hosted = [source.removeprefix(HUB_PREFIX) for source in data if source.startswith(HUB_PREFIX)]
     return ({"datasets": hosted} if hosted else {}) | ({"model-index": [index]} if metrics else {})
 
 
 def _students(result: SeedResult) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the name of each student that is there, and the tables of the scenario that made it."""
+    """Yield the name of each saved student and the scenario tables that configured it."""
     if not result.folder.scenario.is_file():
         return
     scenario, prefix = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8")), "student "
@@ -158,24 +157,22 @@ def _students(result: SeedResult) -> Iterator[tuple[str, dict[str, Any]]]:
             yield key, {"method": [method], **model}
 
 
-def _terms(total: ClientTotals) -> str:
+def _privacy_row(total: ClientTotals) -> str:
     guarantee = total.guarantee
-    promise = f"none | | {UNPROTECTED}"
+    cells = f"none | | {UNPROTECTED}"
     if guarantee.unit is not None:
-        promise = f"{guarantee.epsilon:.4g} | {guarantee.delta:g} | one {guarantee.unit}"
+        cells = f"{guarantee.epsilon:.4g} | {guarantee.delta:g} | one {guarantee.unit}"
     name = sanitize(total.client).replace("|", "\\|")
-    return f"| {name} | {total.num_samples:,} | {total.mechanism} | {promise} |"
+    return f"| {name} | {total.num_samples:,} | {total.mechanism} | {cells} |"
 
 
-def _without_folders(value: Any) -> Any:
-    """Return settings without the folders of this machine."""
+def _strip_directories(value: Any) -> Any:
+    """Recursively reduce local paths to file names, since model cards may be published."""
     if isinstance(value, Mapping):
-        return {key: _without_folders(item) for key, item in value.items()}
+        return {key: _strip_directories(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_without_folders(item) for item in value]
-    return _without_folder(value) if isinstance(value, str) else value
-
-
-def _without_folder(text: str) -> str:
-    is_path = text.startswith(("/", "./", "../", "~")) or "\\" in text
-    return Path(text).name if is_path else text
+        return [_strip_directories(item) for item in value]
+    is_path = isinstance(value, str) and (
+        value.startswith(("/", "./", "../", "~")) or "\\" in value
+    )
+    return Path(value).name if is_path else value

@@ -1,9 +1,8 @@
-"""A run's figures as tables for other programs: csv, parquet, and LaTeX for a paper."""
+"""Export a run's metrics as CSV, Parquet or LaTeX tables."""
 
 from __future__ import annotations
 
 import csv
-import re
 from collections.abc import Iterator, Mapping
 from io import StringIO
 from pathlib import Path
@@ -28,7 +27,7 @@ _LATEX = {
 
 
 def write_csv(metrics: Summary, file: Path) -> None:
-    """Write a line for every model, client and measure; numbers are exactly those measured."""
+    """Write one row per model, client and metric, at full precision."""
     columns = metric_columns(metrics)
     text = StringIO(newline="")
     writer = csv.writer(text, lineterminator="\n")
@@ -38,10 +37,10 @@ def write_csv(metrics: Summary, file: Path) -> None:
 
 
 def write_parquet(metrics: Summary, file: Path) -> None:
-    """Write the same columns as :func:`write_csv`, with their types."""
-    texts = ("model", "kind", "client", "metric")
+    """Write the table of :func:`write_csv` as a Parquet file with typed columns."""
+    text_columns = ("model", "kind", "client", "metric")
     columns = {
-        name: pa.array(values, pa.string() if name in texts else pa.float64())
+        name: pa.array(values, pa.string() if name in text_columns else pa.float64())
         for name, values in metric_columns(metrics).items()
     }
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -49,36 +48,36 @@ def write_parquet(metrics: Summary, file: Path) -> None:
 
 
 def metric_columns(metrics: Summary) -> dict[str, list[Cell]]:
-    """Return the figures as columns of one length.
+    """Return the metrics as a long-format table, keyed by column name.
 
-    ``model``, ``kind`` (method or reference), ``client`` ("" for the test rows of all), ``metric``;
-    ``mean`` with the ends ``low`` and ``high`` of its 95 % interval; ``difference`` from the
-    baseline, paired by seed, with its own ends; and a column for the value of each seed.
+    The columns are ``model``, ``kind`` (method or baseline), ``client`` (empty for the pooled test
+    set), ``metric``, ``mean`` with the 95 % interval ``low`` to ``high``, the paired ``difference``
+    from the baseline method with its interval, and one column per seed.
     """
-    lines = [line for model in metrics.models for line in _lines(model, metrics)]
+    lines = [line for model in metrics.models for line in _records(model, metrics)]
     names = dict.fromkeys(name for line in lines for name in line)
     return {name: [line[name] for line in lines] for name in names}
 
 
-def _lines(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
-    """Yield a line for each measure, first of all test rows, then of those of each client."""
+def _records(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
+    """Yield one record per metric for the pooled test set, then for each client's test set."""
     kind = "method" if model.is_method else "baseline"
-    for client, measures in {"": model.metrics, **model.clients}.items():
-        for name, measured in measures.items():
-            if measured.interval is None:
+    for client, by_metric in {"": model.metrics, **model.clients}.items():
+        for name, stats in by_metric.items():
+            if stats.interval is None:
                 continue
             difference = None if client else model.paired.get(name)
             yield {
                 **{"model": model.name, "kind": kind, "client": client, "metric": name},
-                **_spread(measured, difference),
+                **_interval_columns(stats, difference),
                 **{
                     f"seed {seed}": value
-                    for seed, value in zip(metrics.seeds, measured.values, strict=True)
+                    for seed, value in zip(metrics.seeds, stats.values, strict=True)
                 },
             }
 
 
-def _spread(stats: MetricStats, difference: PairedDifference | None) -> dict[str, Cell]:
+def _interval_columns(stats: MetricStats, difference: PairedDifference | None) -> dict[str, Cell]:
     values: dict[str, Cell] = {}
     intervals = {
         "": stats.interval,
@@ -93,34 +92,34 @@ def _spread(stats: MetricStats, difference: PairedDifference | None) -> dict[str
 
 
 def latex_table(metrics: Summary) -> str:
-    """Return the methods as a table for a paper: booktabs, intervals, the best value bold."""
+    """Format the methods as a booktabs table with intervals and the best mean in bold."""
     methods = metrics.students
     titles = {
-        name: measure
-        for name, measure in metrics.titles.items()
+        name: metric
+        for name, metric in metrics.titles.items()
         if name not in GAP_METRICS and any(model.metrics[name].interval for model in methods)
     }
-    best = {name: _best(methods, name, measure) for name, measure in titles.items()}
-    heads = [escape_latex(f"{m.title} {m.arrow}".strip()) for m in titles.values()]
+    best = {name: _best(methods, name, metric) for name, metric in titles.items()}
+    headers = [escape_latex(f"{m.title} {m.arrow}".strip()) for m in titles.values()]
     lines = [
         "% needs \\usepackage{booktabs}",
         "\\begin{tabular}{l" + "r" * len(titles) + "}",
         "\\toprule",
-        " & ".join(["Method", *heads]) + r" \\",
+        " & ".join(["Method", *headers]) + r" \\",
         "\\midrule",
         *(" & ".join(_latex_cells(model, titles, best)) + r" \\" for model in methods),
         "\\bottomrule",
         "\\end{tabular}",
     ]
     seeds = f"seeds {join_words(metrics.seeds)}"
-    spread = " $\\pm$ half width of the 95 \\% interval" if len(metrics.seeds) > 1 else ""
+    spread = " $\\pm$ half-width of the 95 \\% interval" if len(metrics.seeds) > 1 else ""
     note = f"% {escape_latex(metrics.scenario)}, {seeds}: mean{spread}"
-    bold = "% bold: the best mean, whether or not that is more than chance"
+    bold = "% bold: best mean, not necessarily significant"
     return "\n".join([note, bold, *lines]) + "\n"
 
 
 def _best(methods: list[SummaryRow], name: str, metric: Metric) -> float | None:
-    """Return the best of several means as it is printed, so that equal figures are bold alike."""
+    """Return the best mean after rounding, so that all displayed ties are bold."""
     intervals = [model.metrics[name].interval for model in methods]
     means = [round(i.mean, metric.decimals) for i in intervals if i is not None]
     if metric.higher_is_better is None or len(means) < 2:
@@ -132,14 +131,14 @@ def _latex_cells(
     model: SummaryRow, titles: Mapping[str, Metric], best: Mapping[str, float | None]
 ) -> Iterator[str]:
     yield escape_latex(model.name)
-    for name, measure in titles.items():
+    for name, metric in titles.items():
         interval = model.metrics[name].interval
-        text = escape_latex(format_interval(interval, measure.decimals))
-        bold = interval is not None and round(interval.mean, measure.decimals) == best[name]
+        text = escape_latex(format_interval(interval, metric.decimals))
+        bold = interval is not None and round(interval.mean, metric.decimals) == best[name]
         mean, sign, spread = text.partition(r" $\pm$ ")
         yield f"\\textbf{{{mean}}}{sign}{spread}" if bold else text
 
 
 def escape_latex(text: str) -> str:
-    """Return a name from data as LaTeX prints it."""
-    return re.sub("|".join(map(re.escape, _LATEX)), lambda sign: _LATEX[sign[0]], text)
+    """Escape LaTeX special characters and convert symbols such as ± to LaTeX commands."""
+    return "".join(_LATEX.get(char, char) for char in text)

@@ -1,4 +1,4 @@
-"""The results of the audit as a section of the report, and as tables in the terminal."""
+"""Privacy audit results as a report section and as terminal tables."""
 
 from __future__ import annotations
 
@@ -11,46 +11,59 @@ from fedkd.report.charts.html import LegendEntry, Mark, StripChart, StripRow
 from fedkd.report.formatting import DASH, format_interval, format_number
 from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
-from fedkd.report.terminal.table import print_table, print_text
+from fedkd.report.terminal.table import print_notes, print_table
 
 Audit = Mapping[str, Any]
-"""One seed's ``audit.json``, as :func:`fedkd.audit.run.audit_seed` makes it."""
-MAX_SHOWN = 20
+"""The contents of one seed's ``audit.json``."""
+MAX_CLIENTS = 20
 _ATTACKS = {
     "confidence": ("blue", "confidence"),
-    "cooperative-lira": ("orange", "co-operative LiRA"),
+    "cooperative-lira": ("orange", "cooperative LiRA"),
     "distilled-lira": ("purple", "distilled LiRA"),
 }
-_GUESSES = {
-    "tv": ("blue", "releases"),
-    "tv_inverted": ("orange", "mechanism undone"),
-    "constant_tv": ("grey", "best single guess"),
+_ESTIMATORS = {
+    "tv": ("blue", "attack"),
+    "tv_inverted": ("orange", "attack with the mechanism inverted"),
+    "constant_tv": ("grey", "best constant guess"),
     "uniform_tv": ("grey hollow", "uniform guess"),
 }
 
 
 def print_audit(audit: Audit) -> None:
-    """Print what the attacks on one seed found."""
+    """Print the attack results of one seed."""
     print(f"seed {audit['seed']}")
     if audit["label_inference"]:
         keys = ("tv", "tv_inverted", "uniform_tv", "constant_tv", "kl", "uniform_kl")
         rows = [
-            (client, *(format_number(figures[key]) for key in keys))
-            for client, figures in audit["label_inference"].items()
+            (client, *(format_number(metrics[key]) for key in keys))
+            for client, metrics in audit["label_inference"].items()
         ]
-        print_table(("label distribution", *keys), rows, left=len(keys) + 1)
+        titles = ("TV", "inverted TV", "uniform TV", "constant TV", "KL", "uniform KL")
+        print_table(("label inference", *titles), rows, left=len(keys) + 1)
+        print_notes(
+            "Total variation (TV) and KL divergence from the true class distribution; lower leaks "
+            "more. Inverted: the attacker inverts the privacy mechanism. Uniform, constant: "
+            "baseline guesses that use no releases."
+        )
     members = membership_rows(audit)
     if members:
-        head = ("membership", "attack", "AUC", "TPR at 1%", "TPR at 0.1%", "n", "eps >=", "eps <=")
-        print_table(head, members, left=len(head), essential=(1, 2, 6, 7))
-    for line in (*describe_attacks([audit]), *audit["notes"]):
-        print_text(line)
-    for line in audit["violations"]:
-        print_text(f"BROKEN PROMISE  {line}")
+        header = (
+            "membership",
+            "attack",
+            "AUC",
+            "TPR at 1%",
+            "TPR at 0.1%",
+            "n",
+            "eps >=",
+            "eps <=",
+        )
+        print_table(header, members, left=len(header), essential=(1, 2, 6, 7))
+    print_notes(*describe_attacks([audit]), *audit["notes"])
+    print_notes(*(f"PRIVACY VIOLATION  {line}" for line in audit["violations"]))
 
 
 def audit_section(results: Sequence[SeedResult]) -> str:
-    """Return the page's section as HTML; nothing where no seed was audited."""
+    """Render the audit section, or return an empty string if no seed was audited."""
     audits = [result.audit for result in results if "label_inference" in result.audit]
     if not audits:
         return ""
@@ -59,7 +72,7 @@ def audit_section(results: Sequence[SeedResult]) -> str:
         "sections/audit.html",
         seeds=f"{len(audits)} of {len(results)} seeds" if many else first,
         notes=list(dict.fromkeys(note for audit in audits for note in audit["notes"])),
-        broken=[line for audit in audits for line in audit["violations"]],
+        violations=[line for audit in audits for line in audit["violations"]],
         labels=_draw_label_inference(audits),
         members=_draw_membership(audits),
         rows=membership_rows(audits[0]),
@@ -69,7 +82,7 @@ def audit_section(results: Sequence[SeedResult]) -> str:
 
 
 def membership_rows(audit: Audit) -> list[tuple[str, ...]]:
-    """Return a row of cells for each client and attack of one seed, all clients together last."""
+    """Tabulate one seed's membership inference results per client and attack, then pooled."""
     clients = dict(audit.get("membership") or {})
     if audit.get("membership_pooled"):
         clients["all clients"] = audit["membership_pooled"]
@@ -77,130 +90,129 @@ def membership_rows(audit: Audit) -> list[tuple[str, ...]]:
         (
             client,
             attack,
-            f"{format_number(figures['auc'])} [{format_number(figures['low'])}, {format_number(figures['high'])}]",
-            _true_positives(figures, "1pct"),
-            _true_positives(figures, "0.1pct"),
-            str(figures["n"]),
-            format_number(figures["epsilon_lower"]),
-            _promised(figures),
+            _format_estimate(metrics["auc"], metrics["low"], metrics["high"]),
+            _format_tpr(metrics, "1pct"),
+            _format_tpr(metrics, "0.1pct"),
+            str(metrics["n"]),
+            format_number(metrics["epsilon_lower"]),
+            _format_epsilon_bound(metrics),
         )
         for client, attacks in clients.items()
-        for attack, figures in attacks.items()
+        for attack, metrics in attacks.items()
     ]
 
 
 def describe_attacks(audits: Sequence[Audit]) -> list[str]:
-    """Return a sentence for each kind of identification and one a client for embeddings."""
+    """Summarize the client re-identification and embedding attacks in sentences."""
     lines = []
     for key, text in (
-        ("linked", "Nameless releases linked to the client that made an earlier one"),
-        ("by_label_counts", "Nameless releases matched to clients by their label counts"),
+        ("linked", "Client re-identification by linking to earlier releases"),
+        ("by_label_counts", "Client re-identification from known class counts"),
     ):
         rates = [a["identification"][key] for a in audits if key in a.get("identification", {})]
         if rates:
             chance = audits[0]["identification"]["chance"]
+            accuracy = format_interval(confidence_interval(rates))
+            lines.append(f"{text}: accuracy {accuracy} (chance {chance:.3f}).")
+    for client, metrics in audits[0].get("embeddings", {}).items():
+        if metrics.get("n"):
+            rate = _format_estimate(metrics["nearest_is_private"], metrics["low"], metrics["high"])
             lines.append(
-                f"{text}: {format_interval(confidence_interval(rates))} right; chance {chance:.3f}."
-            )
-    for client, figures in audits[0].get("embeddings", {}).items():
-        if figures.get("n"):
-            lines.append(
-                f"Embeddings of {client}: the nearest row is private for "
-                f"{figures['nearest_is_private']:.3f} [{figures['low']:.3f}, "
-                f"{figures['high']:.3f}] of {figures['n']}; chance 0.5. Median distance "
-                f"{figures['private_distance']:.3g} to private rows, "
-                f"{figures['control_distance']:.3g} to as many held-out ones."
+                f"Embeddings of {client}: the nearest neighbor is a training sample at a rate of "
+                f"{rate} (n = {metrics['n']}, chance 0.5). The median distance is "
+                f"{metrics['private_distance']:.3g} to training samples and "
+                f"{metrics['control_distance']:.3g} to equally many non-members."
             )
     return lines
 
 
-def _true_positives(metrics: Mapping[str, Any], level: str) -> str:
+def _format_tpr(metrics: Mapping[str, Any], level: str) -> str:
     name = f"tpr_at_{level}"
     if metrics[name] is None:
         return DASH
-    low, high = format_number(metrics[f"{name}_low"]), format_number(metrics[f"{name}_high"])
-    return f"{format_number(metrics[name])} [{low}, {high}]"
+    return _format_estimate(metrics[name], metrics[f"{name}_low"], metrics[f"{name}_high"])
 
 
-def _promised(metrics: Mapping[str, Any]) -> str:
+def _format_estimate(value: float, low: float, high: float) -> str:
+    return f"{format_number(value)} [{format_number(low)}, {format_number(high)}]"
+
+
+def _format_epsilon_bound(metrics: Mapping[str, Any]) -> str:
     if "epsilon_upper" not in metrics:
         return ""
     return "none" if metrics["epsilon_upper"] is None else format_number(metrics["epsilon_upper"])
 
 
 def _draw_label_inference(audits: Sequence[Audit]) -> StripChart:
-    """Return each client's total variation: releases, mechanism undone, and both blind guesses."""
+    """Chart the error of the label inference attacks and baselines for each client."""
     seeds = [audit["label_inference"] for audit in audits if audit["label_inference"]]
 
     def marks(client: str) -> tuple[Mark, ...]:
-        values = {key: [own[client][key] for own in seeds if client in own] for key in _GUESSES}
+        values = {key: [s[client][key] for s in seeds if client in s] for key in _ESTIMATORS}
         if values["tv_inverted"] == values["tv"]:
             del values["tv_inverted"]
         return tuple(
-            _mark(own, *_GUESSES[key], ends=confidence_interval(own).bounds)
-            for key, own in values.items()
+            _mark(per_seed, *_ESTIMATORS[key], bounds=confidence_interval(per_seed).bounds)
+            for key, per_seed in values.items()
         )
 
     rows = tuple(StripRow(client, (marks(client),)) for client in _clients(seeds))
     return StripChart(
-        ("Total variation to the true label distribution",),
+        ("Total variation distance from the true class distribution",),
         rows,
-        "How far the server’s guess at a client’s label distribution is from the truth; the guess "
-        "is the mean released probability over the transfer set. Further left gives more away. "
-        "Grey: what a uniform guess and the best single guess for all clients reach without any "
-        "release; only what lies left of both was leaked.",
-        legend=_legend(_GUESSES, rows),
+        "The attacker estimates a client’s class distribution as its mean prediction on the "
+        "transfer set. A smaller distance means more leakage. The gray baselines use no releases, "
+        "so only an attack that beats both indicates leakage.",
+        legend=_legend(_ESTIMATORS, rows),
     )
 
 
 def _draw_membership(audits: Sequence[Audit]) -> StripChart:
-    """Return each client's AUC under each attack, with the first seed's interval."""
+    """Chart the membership inference AUC per client and attack, with the first seed's interval."""
     seeds = [audit["membership"] for audit in audits if audit.get("membership")]
 
     def marks(client: str) -> tuple[Mark, ...]:
-        found = {
-            attack: [own[client][attack] for own in seeds if attack in own.get(client, {})]
+        by_attack = {
+            attack: [seed[client][attack] for seed in seeds if attack in seed.get(client, {})]
             for attack in _ATTACKS
         }
         return tuple(
             _mark(
-                [figures["auc"] for figures in own],
+                [metrics["auc"] for metrics in per_seed],
                 *_ATTACKS[attack],
-                ends=(own[0]["low"], own[0]["high"]),
+                bounds=(per_seed[0]["low"], per_seed[0]["high"]),
             )
-            for attack, own in found.items()
-            if own
+            for attack, per_seed in by_attack.items()
+            if per_seed
         )
 
     rows = tuple(StripRow(client, (marks(client),)) for client in _clients(seeds))
     return StripChart(
         ("AUC",),
         rows,
-        "Chance that the attack ranks a private row above a held-out row of the same label. The "
-        "dotted line is chance. The teachers were asked about these rows after the run, through "
-        "the same mechanism as a release; the answers never crossed the wire.",
+        "AUC is the probability that the attack ranks a training sample above a non-member of the "
+        "same class; the dashed line is chance. Teachers were queried on these samples after the "
+        "run, through their release mechanism. These predictions were never sent to the server.",
         reference_lines=(0.5,),
         legend=_legend(_ATTACKS, rows),
     )
 
 
 def _legend(
-    looks: Mapping[str, tuple[str, str]], rows: Sequence[StripRow]
+    styles: Mapping[str, tuple[str, str]], rows: Sequence[StripRow]
 ) -> tuple[LegendEntry, ...]:
-    """Return what the looks mean that are to be seen."""
+    """Return legend entries for the styles that appear in the chart."""
     shown = {mark.css_class for row in rows for marks in row.cells for mark in marks}
-    return tuple(LegendEntry(look, text) for look, text in looks.values() if look in shown)
+    return tuple(LegendEntry(style, text) for style, text in styles.values() if style in shown)
 
 
 def _clients(seeds: Sequence[Mapping[str, Any]]) -> list[str]:
-    return list(dict.fromkeys(client for seed in seeds for client in seed))[:MAX_SHOWN]
+    return list(dict.fromkeys(client for seed in seeds for client in seed))[:MAX_CLIENTS]
 
 
 def _mark(
-    values: Sequence[float], css_class: str, text: str, ends: tuple[float, float] | None
+    values: Sequence[float], css_class: str, text: str, bounds: tuple[float, float] | None
 ) -> Mark:
     mean = fmean(values)
-    told = f"{text} {format_number(mean)}"
-    if ends:
-        told += f" [{format_number(ends[0])}, {format_number(ends[1])}]"
-    return Mark(mean, css_class, told, ends, tuple(values) if len(values) > 1 else ())
+    tooltip = f"{text} {_format_estimate(mean, *bounds) if bounds else format_number(mean)}"
+    return Mark(mean, css_class, tooltip, bounds, tuple(values) if len(values) > 1 else ())

@@ -1,4 +1,4 @@
-"""The page's part on the student at the clients, on test rows that only they have."""
+"""Report section on federated evaluation of the student on the clients' local test sets."""
 
 from __future__ import annotations
 
@@ -9,49 +9,41 @@ from fedkd.report.formatting import DASH, format_number, join_words
 from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
 
-_FIGURES = ("accuracy", "macro_f1", "nll")
+_METRICS = ("accuracy", "macro_f1", "nll")
 
 
 def client_evaluation_section(results: Sequence[SeedResult]) -> str:
-    """Return the part as HTML; nothing of runs whose clients were not asked."""
+    """Render the section, or return an empty string if the run had no federated evaluation."""
     results = [result for result in results if result.client_evaluation]
     if not results:
         return ""
-    silent = {
-        why: sorted(
-            {client for result in results for client in result.client_evaluation.get(key, ())}
-        )
-        for why, key in (
-            ("measured it and kept the figures", "withheld"),
-            ("took no student", "absent"),
-        )
-    }
-    sentences = [
-        f"{len(clients)} of {len(results[0].clients)} clients {why}: {join_words(clients)}."
-        for why, clients in silent.items()
-        if clients
-    ]
+    notes, total = [], len(results[0].clients)
+    reasons = {"withheld": "withheld their metrics", "absent": "did not evaluate the student"}
+    for key, reason in reasons.items():
+        clients = sorted({name for r in results for name in r.client_evaluation.get(key, ())})
+        if clients:
+            notes.append(f"{len(clients)} of {total} clients {reason}: {join_words(clients)}.")
     return render_template(
         "sections/client_evaluation.html",
         method=results[0].client_evaluation["method"],
         rows=list(_rows(results)),
-        silent=sentences,
+        notes=notes,
     )
 
 
 def _rows(results: Sequence[SeedResult]) -> Iterator[tuple[str, ...]]:
-    """Yield a line a client that told its figures: means over the seeds in which it did."""
+    """Yield each client's metrics, averaged over the seeds in which it reported them."""
     for name in results[0].clients:
         clients = [result.clients.get(name, {}) for result in results]
-        told = [
+        reported = [
             client["student"] for client in clients if client.get("student", {}).get("num_samples")
         ]
-        if told:
-            own = [client.get("local_only") or client.get("local_test") or {} for client in clients]
-            alone = [figures["accuracy"] for figures in own if "accuracy" in figures]
+        if reported:
+            teacher = [c.get("local_only") or c.get("local_test") or {} for c in clients]
+            local_only = [metrics["accuracy"] for metrics in teacher if "accuracy" in metrics]
             yield (
                 name,
-                f"{fmean(figures['num_samples'] for figures in told):,.0f}",
-                *(format_number(fmean(figures[key] for figures in told)) for key in _FIGURES),
-                format_number(fmean(alone)) if alone else DASH,
+                f"{fmean(metrics['num_samples'] for metrics in reported):,.0f}",
+                *(format_number(fmean(metrics[key] for metrics in reported)) for key in _METRICS),
+                format_number(fmean(local_only)) if local_only else DASH,
             )

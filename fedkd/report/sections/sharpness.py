@@ -1,4 +1,4 @@
-"""How much of a method's gain is meaning and how much is only confidence."""
+"""Separate a method's gain from the effect of merely making predictions more confident."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from fedkd.report.summary import Summary, SummaryRow
 
 @dataclass(frozen=True)
 class SharpnessControl:
-    """A method beside the cross-entropy student sharpened to the method's own mean entropy.
+    """A method and its control: the cross-entropy student sharpened to the same mean entropy.
 
-    ``gain_over_control`` is method minus control, seed by seed: what sharpness does not explain. ``recovered``
-    is (baseline - control) / (baseline - method) of the means, the share of the method's gain that
-    sharpening alone brings; a measure is absent where the method has no gain that the seeds
-    tell from zero.
+    Attributes:
+        gain_over_control: Paired difference (method minus control) for each metric.
+        recovered: Fraction of the gain explained by sharpening, (baseline - control) /
+            (baseline - method). Metrics without a significant gain are omitted.
     """
 
     row: SummaryRow
@@ -29,7 +29,7 @@ class SharpnessControl:
 
 
 def find_sharpness_controls(summary: Summary) -> tuple[SharpnessControl, ...]:
-    """Return every method of the summary that has a sharpness control."""
+    """Pair each method with its entropy-matched control, if it has one."""
     baseline = summary.row(summary.baseline)
     pairs = [
         (row, control)
@@ -50,11 +50,11 @@ def find_sharpness_controls(summary: Summary) -> tuple[SharpnessControl, ...]:
 
 
 def _recovered(row: SummaryRow, control: SummaryRow, num_seeds: int) -> dict[str, float]:
-    shares = {}
-    for measure in ("semantic_distance", "w1"):
-        gain, sharpened = row.paired.get(measure), control.paired.get(measure)
+    fractions = {}
+    for metric in ("semantic_distance", "w1"):
+        gain, sharpened = row.paired.get(metric), control.paired.get(metric)
         if gain is None or sharpened is None or gain.interval.mean >= 0:
             continue
         if gain.excludes_zero or num_seeds == 1:
-            shares[measure] = sharpened.interval.mean / gain.interval.mean
-    return shares
+            fractions[metric] = sharpened.interval.mean / gain.interval.mean
+    return fractions

@@ -1,4 +1,4 @@
-"""The page's section on subclasses: how much each is used, how they lie, texts that show them."""
+"""Report section on subclass distillation: usage, a 2-D projection and example texts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json_or_none
 from fedkd.report.charts.html import BarChart, Segment
-from fedkd.report.charts.svg import MUTED_COLOR, PANEL_SIZE, TEXT_COLOR, draw_svg
+from fedkd.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.report.formatting import shorten
 from fedkd.report.layout import SvgFigure
 from fedkd.report.parts import render_template
@@ -24,10 +24,7 @@ _COLORS = colormaps["tab10"].colors  # type: ignore[attr-defined]  # only listed
 
 
 def subclass_section(results: Sequence[SeedResult]) -> str:
-    """Return the section as HTML for the first method with subclasses; often nothing.
-
-    It shows the first seed that has what the server writes to ``subclasses/<method>.json``.
-    """
+    """Render the section for the first seed and method with a ``subclasses/*.json``, if any."""
     for result in results:
         files = sorted((result.folder.root / "subclasses").glob("*.json"))
         contents = [read_json_or_none(file) for file in files]
@@ -37,28 +34,30 @@ def subclass_section(results: Sequence[SeedResult]) -> str:
                 try:
                     return _render(by_method[method], result.seed)
                 except (KeyError, IndexError, TypeError, ValueError):
-                    return ""  # the file is broken
+                    return ""  # A corrupt file should not prevent the rest of the report.
     return ""
 
 
-def _render(facts: Mapping[str, Any], seed: int) -> str:
-    labels = list(facts["class_names"])
+def _render(data: Mapping[str, Any], seed: int) -> str:
+    class_names = list(data["class_names"])
     return render_template(
         "sections/subclasses.html",
-        title=f"{facts['method']}, seed {seed}",
-        usage=compare_usage(np.asarray(facts["usage"], np.float64), list(facts["heads"]), labels),
-        cut="".join(
-            f" The first {most} of {len(names)} {kind}."
-            for kind, names, most in (
-                ("teachers", facts["heads"], MAX_HEADS),
-                ("labels", labels, MAX_CLASSES),
-            )
-            if len(names) > most
+        title=f"{data['method']}, seed {seed}",
+        usage=compare_usage(
+            np.asarray(data["usage"], np.float64), list(data["heads"]), class_names
         ),
-        plane=draw_projection(facts["map"], list(facts["heads"]), labels),
+        truncation="".join(
+            f" Showing the first {limit} of {len(names)} {kind}."
+            for kind, names, limit in (
+                ("teachers", data["heads"], MAX_HEADS),
+                ("classes", class_names, MAX_CLASSES),
+            )
+            if len(names) > limit
+        ),
+        projection=draw_projection(data["map"], list(data["heads"]), class_names),
         examples=[
             (label, number, shorten(text, 150))
-            for label, subclasses in zip(labels, facts["examples"], strict=True)
+            for label, subclasses in zip(class_names, data["examples"], strict=True)
             for number, texts in enumerate(subclasses, 1)
             for text in texts
         ],
@@ -68,60 +67,53 @@ def _render(facts: Mapping[str, Any], seed: int) -> str:
 def compare_usage(
     usage: Float64Array, heads: Sequence[str], class_names: Sequence[str]
 ) -> list[tuple[str, BarChart]]:
-    """Return how much each subclass is used, (heads, labels, subclasses), one chart a label."""
-    return [
-        (
-            label,
-            BarChart(
-                tuple(
-                    (head, _usage_segments(own), f"{100 * own.max():.0f} %")
-                    for head, own in zip(heads[:MAX_HEADS], usage[:, place], strict=False)
-                ),
-            ),
+    """Chart subclass ``usage``, shape (num_heads, num_classes, num_subclasses), for each class."""
+    charts = []
+    for index, name in enumerate(class_names[:MAX_CLASSES]):
+        rows = tuple(
+            (head, _usage_segments(fractions), f"{100 * fractions.max():.0f} %")
+            for head, fractions in zip(heads[:MAX_HEADS], usage[:, index], strict=False)
         )
-        for place, label in enumerate(class_names[:MAX_CLASSES])
-    ]
+        charts.append((name, BarChart(rows)))
+    return charts
 
 
-def _usage_segments(shares: Float64Array) -> tuple[Segment, ...]:
+def _usage_segments(fractions: Float64Array) -> tuple[Segment, ...]:
     return tuple(
         Segment(
-            float(share),
-            to_hex(_COLORS[number % len(_COLORS)]),
-            f"subclass {number + 1}, {100 * share:.0f} %",
+            float(fraction),
+            to_hex(_COLORS[index % len(_COLORS)]),
+            f"subclass {index + 1}, {100 * fraction:.0f} %",
         )
-        for number, share in enumerate(shares)
+        for index, fraction in enumerate(fractions)
     )
 
 
 def draw_projection(
     plane: Mapping[str, Any], heads: Sequence[str], class_names: Sequence[str]
 ) -> SvgFigure:
-    """Draw the rows of one label, ``points`` (x, y, subclass), and ``arrows`` (subclasses, 2)."""
+    """Plot one class's ``points`` (x, y, subclass) and subclass ``arrows`` (num_subclasses, 2)."""
     points, arrows = np.asarray(plane["points"]), np.asarray(plane["arrows"])
-    reach = float(np.abs(points[:, :2]).max()) or 1.0
+    radius = float(np.abs(points[:, :2]).max()) or 1.0
 
     def draw(figure: Figure) -> None:
         panel = figure.subplots()
-        for number, arrow in enumerate(arrows):
-            rows = points[points[:, 2] == number]
-            color = _COLORS[number % len(_COLORS)]
-            panel.scatter(rows[:, 0], rows[:, 1], s=10, color=color, alpha=0.6, lw=0)
-            x, y = 0.8 * reach * arrow
+        for index, arrow in enumerate(arrows):
+            members = points[points[:, 2] == index]
+            color = _COLORS[index % len(_COLORS)]
+            panel.scatter(members[:, 0], members[:, 1], s=10, color=color, alpha=0.6, lw=0)
+            x, y = 0.8 * radius * arrow
             panel.annotate(
                 "", (x, y), (0, 0), arrowprops={"arrowstyle": "->", "color": color, "lw": 1.6}
             )
-            panel.text(
-                1.1 * x, 1.1 * y, str(number + 1), color=TEXT_COLOR, ha="center", va="center"
-            )
-        edge = (-1.15 * reach, 1.15 * reach)
-        panel.set(xticks=[], yticks=[], xlim=edge, ylim=edge, aspect="equal")
-        panel.set_xlabel("first axis", color=MUTED_COLOR)
-        panel.set_ylabel("second axis", color=MUTED_COLOR)
+            panel.text(1.1 * x, 1.1 * y, str(index + 1), color=TEXT_COLOR, ha="center", va="center")
+        limits = (-1.15 * radius, 1.15 * radius)
+        panel.set(xticks=[], yticks=[], xlim=limits, ylim=limits, aspect="equal")
+        panel.set(xlabel="first component", ylabel="second component")
 
     return SvgFigure(
-        f"Transfer rows that are likely “{class_names[plane['label']]}”, in the plane where what "
-        f"{heads[plane['head']]} said of their subclasses spreads most; the color is the "
-        "likeliest subclass, an arrow where it pulls.",
-        draw_svg("subclass-plane", "Rows of one label by subclass", (PANEL_SIZE, 3.4), draw),
+        f"Transfer samples predicted as “{class_names[plane['label']]}”, projected onto the first "
+        f"two principal components of the subclass outputs of {heads[plane['head']]}. Color shows "
+        "the most probable subclass, and arrows show the subclass directions.",
+        draw_svg("subclass-plane", "Samples of one class by subclass", (PANEL_SIZE, 3.4), draw),
     )

@@ -4,7 +4,7 @@
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
   document.documentElement.classList.add("script");
 
-  // What a pointer rests on says its figure at once.
+  // Replace native tooltips, which appear only after a delay.
   for (const title of all("main svg title")) {
     title.parentNode.dataset.tip = title.textContent;
     title.remove();
@@ -20,14 +20,14 @@
     tip.style.visibility = element ? "visible" : "hidden";
     if (!element) return;
     tip.textContent = element.dataset.tip;
-    const place = element.getBoundingClientRect(), size = tip.getBoundingClientRect();
+    const target = element.getBoundingClientRect(), size = tip.getBoundingClientRect();
     const left = Math.min(event.clientX + 12, innerWidth - size.width - 8);
-    const above = place.top - size.height - 8;
+    const above = target.top - size.height - 8;
     tip.style.left = `${Math.max(8, left)}px`;
-    tip.style.top = `${above < 8 ? place.bottom + 8 : above}px`;
+    tip.style.top = `${above < 8 ? target.bottom + 8 : above}px`;
   });
 
-  // Boxes for methods and measures hide their rows and columns everywhere.
+  // Checkboxes toggle a model's rows or a metric's columns in all tables and charts.
   for (const box of all(".choose input")) {
     box.addEventListener("change", () => {
       for (const element of all(`[data-${box.name}]`))
@@ -35,10 +35,10 @@
     });
   }
 
-  // A heading sorts the rows below it, group by group.
-  const figure = text => parseFloat(text.replace("\u2212", "-").replace(/,/g, ""));
+  // Clicking a column header sorts the rows within each group.
+  const toNumber = text => parseFloat(text.replace("\u2212", "-").replace(/,/g, ""));
   const compare = (a, b) => {
-    const [x, y] = [a, b].map(figure);
+    const [x, y] = [a, b].map(toNumber);
     return isNaN(x) || isNaN(y) ? isNaN(x) - isNaN(y) || a.localeCompare(b) : x - y;
   };
   for (const heading of all(".sorted th")) {
@@ -57,7 +57,7 @@
     });
   }
 
-  // The contents list marks the section in view.
+  // Highlight the current section in the table of contents.
   const links = new Map(all("nav a").map(link => [link.hash.slice(1), link]));
   const mark = () => {
     const passed = all("h2[id]").filter(title => title.getBoundingClientRect().top < 120);

@@ -1,4 +1,4 @@
-"""The plan of a scenario, whichever family it is of, and its text for the terminal."""
+"""The dry-run plan of a scenario, as printed by ``fedkd check``."""
 
 from __future__ import annotations
 
@@ -15,21 +15,20 @@ from fedkd.scenario.rounds import RoundsConfig
 MAX_CLASSES = 20
 WIDTH = 80
 _INDENT = 13
-MAX_NAME_LENGTH = 32  # two fit beside each other
+MAX_NAME_LENGTH = 32  # A client name and a class name must fit on one line.
 PlanItem = tuple[str, str]
 
 
 @dataclass(frozen=True)
 class PlannedClient:
-    """One simulated client of the first seed.
+    """A simulated client, as partitioned with the first seed.
 
     Attributes:
-        name: as it stands in results.
-        teacher: the kind of its model, in words.
-        num_samples: private rows that the teacher is trained on.
-        num_test: private rows that only measure it.
-        label_counts: private rows of each label, in the order of ``Plan.labels``.
-        sent_bytes: most that its answers take on the wire.
+        teacher: Description of the client's teacher model.
+        num_samples: Number of private training samples.
+        num_test: Number of private test samples.
+        label_counts: Training samples per class, in the order of ``Plan.class_names``.
+        sent_bytes: Upper bound on the size of the predictions that the client sends.
     """
 
     name: str
@@ -42,18 +41,16 @@ class PlannedClient:
 
 @dataclass(frozen=True)
 class Plan:
-    """What a scenario would do, in figures; ``print(plan)`` shows it as ``fedkd check`` does.
+    """A dry-run summary of a scenario. ``print(plan)`` gives the output of ``fedkd check``.
 
     Attributes:
-        scenario: what was planned.
-        class_names: names of the labels.
-        num_transfer: public, unlabeled rows that the teachers are asked about.
-        num_test: rows that measure the student.
-        clients: who would hold what; empty where real clients hold rows of their own.
-        data: subject and sentence: where clients run, and on which data.
-        releases: subject and sentence: what leaves a client, and what is guaranteed of it.
-        students: name of each student in results, and what it learns from.
-        warnings: what looks odd, or would be left out.
+        num_transfer: Number of unlabeled public samples in the transfer set.
+        num_test: Number of test samples for evaluating the student.
+        clients: The simulated clients. Empty if deployed clients bring their own data.
+        data: (heading, description) pairs on the backend and the data.
+        releases: (heading, description) pairs on the clients' releases and privacy guarantees.
+        students: The name of each student and a description of its training targets.
+        warnings: Likely problems with the scenario or its data.
     """
 
     scenario: Scenario
@@ -71,18 +68,13 @@ class Plan:
 
 
 def describe_client_sampling(rounds: RoundsConfig, num_clients: int) -> str:
-    """Return in words who takes part in each round."""
-    drawn = rounds.num_sampled(num_clients)
-    return "all clients" if drawn == num_clients else f"{drawn} of {num_clients} clients"
+    """Describe the number of clients sampled per round, such as "3 of 10 clients"."""
+    sampled = rounds.num_sampled(num_clients)
+    return "all clients" if sampled == num_clients else f"{sampled} of {num_clients} clients"
 
 
 def format_plan(plan: Plan, width: int | None = None) -> str:
-    """Return a plan as text, its tables never wider than 80 columns.
-
-    Args:
-        plan: of either family.
-        width: columns at which sentences are broken. None leaves each on one line, to be searched.
-    """
+    """Format a plan, wrapping sentences at ``width`` if given. Tables always fit 80 columns."""
     scenario = plan.scenario
     seeds = ", ".join(str(seed) for seed in scenario.seeds)
     before = [
@@ -98,21 +90,21 @@ def format_plan(plan: Plan, width: int | None = None) -> str:
     return "\n".join([*_lines(before, width), *_client_tables(plan), *_lines(after, width)])
 
 
-def _lines(facts: Sequence[PlanItem], width: int | None) -> list[str]:
-    lines = [f"{subject:<{_INDENT}}{sanitize(sentence)}" for subject, sentence in facts]
+def _lines(items: Sequence[PlanItem], width: int | None) -> list[str]:
+    lines = [f"{heading:<{_INDENT}}{sanitize(sentence)}" for heading, sentence in items]
     if width is None:
         return lines
     return [fill(line, width, subsequent_indent=" " * _INDENT) for line in lines]
 
 
 def _client_tables(plan: Plan) -> Iterator[str]:
-    """Yield the clients' table, in several parts where its columns need more room."""
+    """Yield the client table, split into several tables if it is too wide."""
     if not plan.clients:
         return
     columns = [
         ["client", *(shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients)],
         ["teacher", *(client.teacher for client in plan.clients)],
-        ["rows", *(str(client.num_samples) for client in plan.clients)],
+        ["train", *(str(client.num_samples) for client in plan.clients)],
         ["test", *(str(client.num_test) for client in plan.clients)],
         ["sends", *(format_bytes(client.sent_bytes) for client in plan.clients)],
     ]
@@ -122,7 +114,7 @@ def _client_tables(plan: Plan) -> Iterator[str]:
         columns += [[name, *map(str, row)] for name, row in zip(names, counts, strict=True)]
     else:
         present = (sum(count > 0 for count in client.label_counts) for client in plan.clients)
-        columns.append(["labels", *(f"{count} of {len(plan.class_names)}" for count in present)])
+        columns.append(["classes", *(f"{count} of {len(plan.class_names)}" for count in present)])
     yield ""
     clients, *others = columns
     part = [clients]
@@ -135,8 +127,8 @@ def _client_tables(plan: Plan) -> Iterator[str]:
 
 
 def _table(columns: Sequence[Sequence[str]]) -> str:
-    names, *figures = columns
-    padded = [_pad_column(names), *(_pad_column(column, right=True) for column in figures)]
+    names, *values = columns
+    padded = [_pad_column(names), *(_pad_column(column, right=True) for column in values)]
     return "\n".join("  ".join(line) for line in zip(*padded, strict=True))
 
 

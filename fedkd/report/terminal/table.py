@@ -1,4 +1,4 @@
-"""One printer for every table of figures in the terminal."""
+"""Print tables and notes that adapt to the terminal width."""
 
 from __future__ import annotations
 
@@ -16,21 +16,29 @@ from rich.text import Text
 from fedkd.report.formatting import pad, sanitize, shorten
 
 _GAP = "  "
-_SHORTEST_NAME = 10
-_MAX_LINES = 4  # of a name beside its figures
-# Where a cell that is too wide may go on in the next line: "0.21 ± 0.03", "knot/sum/size".
-_PIECE = re.compile(r"(?:[±…] \S+|[^\s/-]*[a-z][/-]|\S+)\s*")
+_MIN_NAME_WIDTH = 10
+_MAX_NAME_LINES = 4
+_NOTE_WIDTH = 80
+# Matches the unbreakable tokens of a cell, such as "0.21" and "± 0.03", or "knot/" and "sum".
+_TOKEN = re.compile(r"(?:[±…] \S+|[^\s/-]*[a-z][/-]|\S+)\s*")
 
 
 def is_terminal() -> bool:
-    """Return whether output is read in a terminal, whose lines have a width."""
+    """Return whether standard output is a terminal."""
     return Console(file=sys.stdout).is_terminal
 
 
 def print_text(text: str) -> None:
-    """Print a sentence, broken at the words of a terminal's line; elsewhere in one line."""
+    """Print sanitized text, wrapped to the terminal width. Piped output is not wrapped."""
     text = sanitize(text)
     print(fill(text, shutil.get_terminal_size().columns) if is_terminal() else text)
+
+
+def print_notes(*notes: str) -> None:
+    """Print the notes below a table, wrapped at 80 columns or the width of a narrower terminal."""
+    width = min(_NOTE_WIDTH, shutil.get_terminal_size().columns) if is_terminal() else _NOTE_WIDTH
+    for note in notes:
+        print(fill(sanitize(note), width, break_on_hyphens=False))
 
 
 def print_table(
@@ -41,17 +49,14 @@ def print_table(
     left: int = 1,
     essential: Sequence[int] = (),
 ) -> bool:
-    """Print a table that fits the terminal; where output is no terminal, one line a row.
+    """Print a table that fits the terminal, truncating long row names but never values.
 
-    In a terminal long names are cut in their middle, and figures never.
+    Piped output has one unstyled line per row.
 
     Args:
-        header: a heading for each column.
-        rows: cells, the row's name first; the style of a :class:`~rich.text.Text` is one for the
-            whole cell and shows in a terminal alone.
-        title: a line above the table.
-        left: how many columns are aligned to the left; the others are figures.
-        essential: the columns, after the names, that stay in a terminal without room for all.
+        rows: Cells of each row, starting with its name. A ``Text`` style covers the whole cell.
+        left: Number of left-aligned columns. The remaining columns are right-aligned.
+        essential: Indices of the columns to keep, besides the names, if the terminal is too narrow.
 
     Returns:
         Whether all columns were printed.
@@ -62,23 +67,23 @@ def print_table(
     for line in lines:
         line[0] = Text(sanitize(line[0].plain), line[0].style)
     widths = [max(map(_width, column)) for column in zip(*lines, strict=True)]
-    room = console.width if console.is_terminal else None
-    complete = not essential or room is None or _table_width(widths) <= room
+    available = console.width if console.is_terminal else None
+    complete = not essential or available is None or _table_width(widths) <= available
     if not complete:
-        lines = [[line[place] for place in (0, *essential)] for line in lines]
-        widths = [widths[place] for place in (0, *essential)]
-    if room is not None and _table_width(widths) > room:
-        pieces = [max(map(_longest_piece, column)) for column in zip(*lines, strict=True)]
-        widths = _fit_widths(widths, pieces, room - len(_GAP) * (len(widths) - 1))
+        lines = [[line[index] for index in (0, *essential)] for line in lines]
+        widths = [widths[index] for index in (0, *essential)]
+    if available is not None and _table_width(widths) > available:
+        min_widths = [max(map(_longest_token, column)) for column in zip(*lines, strict=True)]
+        widths = _fit_widths(widths, min_widths, available - len(_GAP) * (len(widths) - 1))
         for line in lines:
-            line[0] = _cut_name(line[0], widths[0], console.width)
+            line[0] = _truncate_name(line[0], widths[0], console.width)
     if title:
         console.print(Text(title), soft_wrap=True)
     for line in lines:
-        for part in _fold_line(line, widths):
+        for part in _wrap_row(line, widths):
             text = Text(_GAP).join(
-                Text(pad(cell.plain, width, right=place >= left), cell.style)
-                for place, (cell, width) in enumerate(zip(part, widths, strict=False))
+                Text(pad(cell.plain, width, right=index >= left), cell.style)
+                for index, (cell, width) in enumerate(zip(part, widths, strict=False))
             )
             text.rstrip()
             console.print(text, soft_wrap=True)
@@ -93,55 +98,49 @@ def _width(cell: Text) -> int:
     return cell_len(cell.plain)
 
 
-def _fit_widths(longest: Sequence[int], least: Sequence[int], available: int) -> list[int]:
-    """Return column widths that fill ``available``; 0 for names that do not fit.
-
-    Args:
-        longest: the longest cell of each column.
-        least: the longest piece of a cell that cannot be broken, for each column.
-        available: characters for all columns together.
-    """
-    widths = [min(longest[0], _SHORTEST_NAME), *least[1:]]
+def _fit_widths(max_widths: Sequence[int], min_widths: Sequence[int], available: int) -> list[int]:
+    """Distribute the ``available`` width over columns. The name column gets 0 if it cannot fit."""
+    widths = [min(max_widths[0], _MIN_NAME_WIDTH), *min_widths[1:]]
     if sum(widths) > available:
         widths[0] = 0
     spare = available - sum(widths)
-    for place in range(1 if not widths[0] else 0, len(widths)):
-        more = max(0, min(longest[place] - widths[place], spare))
-        widths[place] += more
-        spare -= more
+    for index in range(1 if not widths[0] else 0, len(widths)):
+        extra = max(0, min(max_widths[index] - widths[index], spare))
+        widths[index] += extra
+        spare -= extra
     return widths
 
 
-def _cut_name(name: Text, width: int, console_width: int) -> Text:
-    """Return a name that takes few lines beside its figures, or one line above them."""
+def _truncate_name(name: Text, width: int, console_width: int) -> Text:
+    """Truncate a name to a few lines of its column, or to one full line if ``width`` is 0."""
     if not width:
         return Text(shorten(name.plain, console_width), name.style)
-    text, most = name.plain, _MAX_LINES * width
-    while len(lines := _fold(Text(text), width)) > _MAX_LINES or any(
+    text, limit = name.plain, _MAX_NAME_LINES * width
+    while len(lines := _wrap(Text(text), width)) > _MAX_NAME_LINES or any(
         _width(line) > width for line in lines
     ):
-        text, most = shorten(name.plain, most), most - 1
+        text, limit = shorten(name.plain, limit), limit - 1
     return Text(text, name.style)
 
 
-def _fold_line(line: Sequence[Text], widths: Sequence[int]) -> Iterator[Sequence[Text]]:
-    """Yield the lines that a row takes up; a name without a column stands above its figures."""
-    name, *figures = line
+def _wrap_row(line: Sequence[Text], widths: Sequence[int]) -> Iterator[Sequence[Text]]:
+    """Yield the wrapped lines of a row. Without a name column, the name gets a separate line."""
+    name, *values = line
     if not widths[0] and len(name):
         yield [name]
         name = Text()
-    yield from zip_longest(*map(_fold, [name, *figures], widths), fillvalue=Text())
+    yield from zip_longest(*map(_wrap, [name, *values], widths), fillvalue=Text())
 
 
-def _fold(cell: Text, width: int) -> list[Text]:
-    """Return the cell in lines of at most ``width`` characters, where its pieces allow it."""
+def _wrap(cell: Text, width: int) -> list[Text]:
+    """Wrap a cell at token boundaries. A single token may exceed ``width``."""
     lines = [""]
-    for piece in _PIECE.findall(cell.plain):
-        if lines[-1] and cell_len((lines[-1] + piece).rstrip()) > width:
+    for token in _TOKEN.findall(cell.plain):
+        if lines[-1] and cell_len((lines[-1] + token).rstrip()) > width:
             lines.append("")
-        lines[-1] += piece
+        lines[-1] += token
     return [Text(line.rstrip(), cell.style) for line in lines]
 
 
-def _longest_piece(cell: Text) -> int:
-    return max((cell_len(piece.rstrip()) for piece in _PIECE.findall(cell.plain)), default=0)
+def _longest_token(cell: Text) -> int:
+    return max((cell_len(token.rstrip()) for token in _TOKEN.findall(cell.plain)), default=0)

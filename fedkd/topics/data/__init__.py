@@ -1,1 +1,1 @@
-"""Corpora of documents as bags of words."""
+"""Corpus loading and bag-of-words preprocessing for topic models."""

@@ -1,4 +1,4 @@
-"""Topic corpora, from OCTIS folders, raw texts or a generator."""
+"""Load a topic modeling corpus from an OCTIS directory, raw texts or the synthetic generator."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from fedkd.data.catalog import load_catalog
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import format_truncated
-from fedkd.errors import DataError, expected, one_of
+from fedkd.errors import DataError, Notice, closest
 from fedkd.scenario.topics import PreprocessingConfig
 from fedkd.topics.data.documents import TokenizedDocuments, encode_labels
 from fedkd.topics.data.generated import NAME, generate_topic_corpus
 from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read_octis
+from fedkd.topics.model.settings import check_num_topics
 
 DEFAULT_LABEL_COLUMN = "label"
 WORD_PATTERN = re.compile(r"\b[^\W\d_]+\b")
@@ -32,17 +33,16 @@ _RAW_SPLITS = {"train": "train", "validation": "val", "test": "test"}
 
 @dataclass(frozen=True)
 class TopicCorpus:
-    """Documents over a vocabulary, one entry a document in ``texts``, ``labels`` and ``splits``.
+    """Preprocessed documents and their vocabulary.
 
     Attributes:
-        texts: each document's words that the vocabulary has, in their order, blanks between them.
-        labels: classes as indices of ``class_names``, (documents,), -1 unknown; None where the
-            corpus has no classes.
-        class_names: names of the classes.
-        vocabulary: the words.
-        splits: 'train', 'val' or 'test', (documents,).
-        topics: the true topic-word distributions (topics, words) of a generated corpus.
-        warnings: what was left out, for the user.
+        texts: In-vocabulary tokens of each document, in order and separated by spaces.
+        labels: Class indices (-1 if unknown), shape (num_docs,), or None for an unlabeled corpus.
+        class_names: Class names.
+        vocabulary: Distinct words of the corpus.
+        splits: 'train', 'val' or 'test' for each document.
+        topics: True topic-word distributions of a synthetic corpus, shape (num_topics, vocab_size).
+        warnings: Warnings about dropped documents and unused words.
     """
 
     texts: tuple[str, ...]
@@ -58,11 +58,11 @@ class TopicCorpus:
 
 
 def tokenize(text: str) -> list[str]:
-    """Return the runs of letters, in lower case and without accents."""
-    return WORD_PATTERN.findall(_plain(text))
+    """Split a text into lowercase alphabetic tokens with accents stripped."""
+    return WORD_PATTERN.findall(_normalize(text))
 
 
-def _plain(text: str) -> str:
+def _normalize(text: str) -> str:
     lower = text.lower()
     if lower.isascii():
         return lower
@@ -70,9 +70,9 @@ def _plain(text: str) -> str:
 
 
 def build_vectorizer(settings: PreprocessingConfig) -> Any:
-    """Return scikit-learn's CountVectorizer with these settings, not fitted."""
+    """Return an unfitted scikit-learn ``CountVectorizer`` with the given settings."""
     return CountVectorizer(
-        preprocessor=_plain,
+        preprocessor=_normalize,
         token_pattern=WORD_PATTERN.pattern.replace("+", f"{{{settings.min_word_length},}}"),
         stop_words="english" if settings.stop_words else None,
         min_df=settings.min_df,
@@ -91,29 +91,28 @@ def load_corpus(
     preprocessing: PreprocessingConfig | None = None,
     seed: int = 0,
 ) -> TopicCorpus:
-    """Return the topic corpus that ``source`` names.
+    """Load and preprocess a topic modeling corpus.
 
-    The vocabulary of raw texts comes from their training documents. Documents without a word of it
-    are left out, with a warning.
+    For raw texts, the vocabulary is built from the training split. Documents with no in-vocabulary
+    words are dropped with a warning.
 
     Args:
-        source: ``generated:topics``; path or catalog name of an OCTIS folder, read as it stands;
-            or path of a csv, jsonl or parquet file, or of a folder of such files.
-        text: column of raw texts, which are preprocessed.
-        label: column of the classes. There are none where it is None, or where it is the usual name
-            and no column has it.
-        delimiter: what separates the columns of a csv file; found by the header where None.
-        on_bad_rows: whether rows without a text are an error, or dropped and counted.
-        preprocessing: of raw texts; defaults where None.
-        seed: of a generated corpus.
+        source: ``generated:topics``, the path or catalog name of an OCTIS directory (used as is),
+            or the path of a CSV, JSONL or Parquet file or of a directory of such files.
+        text: Name of the text column.
+        label: Name of the label column, or None. The default column is optional.
+        delimiter: CSV delimiter. Detected from the header by default.
+        on_bad_rows: Whether rows without text raise an error or are dropped with a warning.
+        preprocessing: Tokenization and vocabulary settings for raw texts.
+        seed: Random seed of the synthetic corpus.
 
     Raises:
-        DataError: the source cannot be read, or no document is left.
+        DataError: If the source cannot be read or no documents remain.
     """
     if source == NAME:
         return build_corpus(*generate_topic_corpus(seed))
     entry = load_catalog().get(source)
-    folder = _octis_folder(source)
+    folder = _octis_dir(source)
     if folder is not None:
         name = source if entry else folder.resolve().name
         return build_corpus(*read_octis(folder, name, entry.labels if entry else None))
@@ -126,21 +125,18 @@ def load_corpus(
 
 
 def corpus_files(source: str) -> dict[str, Path]:
-    """Return the files that :func:`load_corpus` would read, by what to call them."""
+    """Return the files that :func:`load_corpus` reads, keyed by display name."""
     if source == NAME:
         return {}
-    folder = _octis_folder(source)
+    folder = _octis_dir(source)
     if folder is not None:
         return list_files(folder / name for name in (CORPUS_FILE, VOCABULARY_FILE, "labels.json"))
     return resolve_sources(source)[0].input_files(_RAW_SPLITS)
 
 
 def get_tokenizer(source: str, settings: PreprocessingConfig) -> Callable[[str], list[str]]:
-    """Return how texts are tokenized in the corpus that ``source`` names.
-
-    At blanks where the corpus is preprocessed already, as ``settings`` say elsewhere.
-    """
-    if source == NAME or _octis_folder(source) is not None:
+    """Return the tokenizer of a corpus. Preprocessed corpora are split on whitespace."""
+    if source == NAME or _octis_dir(source) is not None:
         return str.split
     analyzer: Callable[[str], list[str]] = build_vectorizer(settings).build_analyzer()
     return analyzer
@@ -149,63 +145,37 @@ def get_tokenizer(source: str, settings: PreprocessingConfig) -> Callable[[str],
 def build_corpus(
     documents: TokenizedDocuments, vocabulary: Sequence[str], min_words: int = 1
 ) -> TopicCorpus:
-    """Return the documents over a vocabulary.
-
-    Words outside the vocabulary are left out, then documents of fewer than ``min_words`` words,
-    with a warning. Raises :class:`DataError` where no document is left.
-    """
+    """Remove out-of-vocabulary words, then drop documents shorter than ``min_words`` words."""
     words = frozenset(vocabulary)
     tokens = [[word for word in row if word in words] for row in documents.tokens]
     indices = [index for index, row in enumerate(tokens) if len(row) >= max(1, min_words)]
-    few = min_words <= 1
     if not indices:
+        setting = "min_doc_length" if min_words > 1 else "min_df"
         raise DataError(
-            expected(
-                f"documents with {'a word' if few else f'{min_words} words'} of the vocabulary",
-                0,
-                "be at least 1",
-                "another vocabulary, or a smaller min_df"
-                if few
-                else f"topics.preprocessing.min_doc_length = {min_words // 2}",
-            )
+            f"No document has {max(1, min_words)} or more in-vocabulary words.",
+            code="empty_corpus",
+            hint=f"Lower `topics.preprocessing.{setting}` or use another vocabulary.",
         )
-    unseen = len(words.difference(*(tokens[index] for index in indices)))
-    labels = documents.labels
+    warnings = [*documents.warnings, *_drop_warnings(documents, indices, min_words)]
+    if unused := len(words.difference(*(tokens[index] for index in indices))):
+        warnings.append(Notice(f"{unused} vocabulary words never occur.", code="unused_words"))
     return TopicCorpus(
         texts=tuple(" ".join(tokens[index]) for index in indices),
-        labels=None if labels is None else labels[indices],
+        labels=None if documents.labels is None else documents.labels[indices],
         class_names=documents.class_names,
         vocabulary=tuple(vocabulary),
         splits=np.array([documents.splits[index] for index in indices], dtype=np.str_),
         topics=documents.topics,
-        warnings=(
-            *documents.warnings,
-            *_dropped(documents, indices, min_words),
-            *([f"{unseen} words of the vocabulary are in no document"] if unseen else []),
-        ),
+        warnings=tuple(warnings),
     )
 
 
 def check_topic_count(num_topics: int, corpus: TopicCorpus, name: str = "num_topics") -> None:
-    """Raise :class:`DataError` unless so many topics can be learned from the corpus.
-
-    At least 2, at most as many as the vocabulary has words and as there are documents.
-    """
-    if num_topics < 2:
-        raise DataError(expected(name, num_topics, "be at least 2", f"{name} = 10"))
-    for count, unit in ((len(corpus.vocabulary), "words"), (len(corpus), "documents")):
-        if num_topics > count:
-            raise DataError(
-                expected(
-                    name,
-                    num_topics,
-                    f"be at most the number of {unit}, {count}",
-                    f"{name} = {max(2, count // 10)}, or a larger corpus",
-                )
-            )
+    """Raise :class:`DataError` if the corpus is too small for ``num_topics`` topics."""
+    check_num_topics(num_topics, {"words": len(corpus.vocabulary), "documents": len(corpus)}, name)
 
 
-def _octis_folder(source: str) -> Path | None:
+def _octis_dir(source: str) -> Path | None:
     entry = load_catalog().get(source)
     files = entry.local_files() if entry else {}
     folder = next(iter(files.values())).parent if files else Path(source)
@@ -215,57 +185,57 @@ def _octis_folder(source: str) -> Path | None:
 def _read_raw(
     source: str, columns: ColumnNames, settings: PreprocessingConfig
 ) -> tuple[TokenizedDocuments, tuple[str, ...]]:
-    (located,) = resolve_sources(source)
-    content = read_source(located, columns, tuple(_RAW_SPLITS))
+    (resolved,) = resolve_sources(source)
+    content = read_source(resolved, columns, tuple(_RAW_SPLITS))
     tables = {split: content.tables[split] for split in _RAW_SPLITS if split in content.tables}
     texts = {split: table.text for split, table in tables.items()}
     origins = tuple((t.origin, number) for t in tables.values() for number in t.row_numbers)
     labels: Int64Array | None = None
     names: tuple[str, ...] = ()
     if columns.label not in (None, DEFAULT_LABEL_COLUMN) and tables["train"].label is None:
-        relation, remedy = (
-            f"be a column of {located.name}",
-            one_of(columns.label or "", content.tables["train"].columns),
+        raise DataError(
+            f"$key is $value, but {resolved.name} has no such column.",
+            key="data.label_column",
+            value=columns.label,
+            suggestion=closest(columns.label or "", tables["train"].columns),
+            hint=f"Available columns: {', '.join(tables['train'].columns)}.",
         )
-        raise DataError(expected("data.label_column", columns.label, relation, remedy))
     if all(table.label is not None for table in tables.values()):
         values = [label for table in tables.values() for label in table.label or ()]
         labels, names = encode_labels(values, content.class_names, origins)
-    counter = build_vectorizer(settings)
+    vectorizer = build_vectorizer(settings)
     try:
-        counter.fit(texts["train"])
+        vectorizer.fit(texts["train"])
     except ValueError as error:
-        remedy = "a smaller topics.preprocessing.min_df or a larger max_df"
-        if not any(map(counter.build_analyzer(), texts["train"])):
-            remedy = "a smaller topics.preprocessing.min_word_length, as no text has such a word"
+        key, hint = "min_df", "Lower `topics.preprocessing.min_df` or increase `max_df`."
+        if not any(map(vectorizer.build_analyzer(), texts["train"])):
+            key, hint = "min_word_length", "Lower `topics.preprocessing.min_word_length`."
         elif "pruning" in str(error) and not any(" " in text.strip() for text in texts["train"]):
-            remedy = "texts with blanks between their words"
+            hint = "Separate the words in each text with spaces."
         raise DataError(
-            expected(
-                f"topics.preprocessing: min_df and max_df for {located.name}",
-                (settings.min_df, settings.max_df),
-                f"leave a vocabulary ({' '.join(str(error).split())})",
-                remedy,
-            )
+            f"The vocabulary of {resolved.name} is empty after preprocessing ({error}).",
+            key=f"topics.preprocessing.{key}",
+            value=getattr(settings, key),
+            hint=hint,
         ) from error
-    tokenize = counter.build_analyzer()
+    tokenize = vectorizer.build_analyzer()
     tokens = tuple(tuple(tokenize(text)) for rows in texts.values() for text in rows)
     splits = tuple(_RAW_SPLITS[split] for split, rows in texts.items() for _ in rows)
     documents = TokenizedDocuments(tokens, splits, origins, labels, names, content.warnings)
-    return documents, tuple(map(str, counter.get_feature_names_out()))
+    return documents, tuple(map(str, vectorizer.get_feature_names_out()))
 
 
-def _dropped(
+def _drop_warnings(
     documents: TokenizedDocuments, indices: Sequence[int], min_words: int
 ) -> Iterator[str]:
-    """Yield a warning for each file of which documents were dropped."""
     rows: dict[str, list[int]] = {}
     for index in sorted(set(range(len(documents.tokens))) - set(indices)):
         file, row = documents.origins[index]
         rows.setdefault(file, []).append(row)
-    few = "no word" if min_words <= 1 else f"fewer than {min_words} words"
+    amount = "no" if min_words <= 1 else f"fewer than {min_words}"
     for file, dropped in rows.items():
-        yield (
-            f"{len(dropped)} documents of {file} have {few} of the vocabulary: "
-            f"rows {format_truncated(dropped)} (dropped)"
+        yield Notice(
+            f"Dropped {len(dropped)} documents with {amount} in-vocabulary words from {file} "
+            f"(rows {format_truncated(dropped)}).",
+            code="short_documents",
         )

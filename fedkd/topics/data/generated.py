@@ -1,4 +1,4 @@
-"""``generated:topics``: a corpus drawn from known topics, with classes."""
+"""The synthetic ``generated:topics`` corpus, with known topics and class labels."""
 
 from __future__ import annotations
 
@@ -17,18 +17,16 @@ from fedkd.topics.data.documents import TokenizedDocuments
 NAME = "generated:topics"
 SPLIT_SIZES = {"train": 1400, "val": 300, "test": 300}
 MEAN_DOCUMENT_LENGTH = 30
-BACKGROUND_WEIGHT = (
-    0.15  # mass of each topic on words that all topics share; the rest follows Zipf's law
-)
-CLASS_TOPIC_ALPHA, OTHER_TOPIC_ALPHA = 1.5, 0.04  # Dirichlet parameters of a document's topics
+BACKGROUND_WEIGHT = 0.15  # Mass of each topic on common words. The rest follows Zipf's law.
+CLASS_TOPIC_ALPHA, OTHER_TOPIC_ALPHA = 1.5, 0.04  # Dirichlet prior of the topic proportions.
 
 
 @dataclass(frozen=True)
 class GenerativeModel:
-    """What documents are drawn from.
+    """Parameters of the LDA model that generates the synthetic corpus.
 
-    ``topics`` (topics, words) are distributions, ``concentration`` (classes, topics) the Dirichlet
-    parameters of each class.
+    ``topics`` contains word distributions, shape (num_topics, vocab_size), and ``concentration``
+    the Dirichlet parameters of each class, shape (num_classes, num_topics).
     """
 
     vocabulary: tuple[str, ...]
@@ -38,52 +36,47 @@ class GenerativeModel:
 
 
 def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str, ...]]:
-    """Draw 2,000 documents from ten topics over 220 words; return them and the vocabulary.
+    """Sample 2,000 documents from 10 topics and return them with their 220-word vocabulary.
 
-    Latent Dirichlet allocation (Blei et al., JMLR 2003) whose Dirichlet depends on the document's
-    class: θ ~ Dir(α_class), each word w ~ Σ_k θ_k β_k, about 30 words a document (8 at least).
-    Each of five classes leans to two topics. ``topics`` of the result holds β (10, 220).
+    The model is latent Dirichlet allocation (Blei et al., JMLR 2003) with a class-dependent prior:
+    θ ~ Dir(α_class) and w ~ Σ_k θ_k β_k. Documents have about 30 words and at least 8. Each of the
+    five classes favors two topics. β is returned in the documents' ``topics`` attribute.
     """
-    themes = _themes()
-    draw = make_rng(seed, "topics", 0, "documents")
+    model = _load_model()
+    rng = make_rng(seed, "topics", 0, "documents")
     splits = tuple(split for split, size in SPLIT_SIZES.items() for _ in range(size))
-    labels = draw.integers(len(themes.classes), size=len(splits))
-    words = np.array(themes.vocabulary)
+    labels = rng.integers(len(model.classes), size=len(splits))
+    words = np.array(model.vocabulary)
     tokens = []
     for label in labels:
-        theta = draw.dirichlet(themes.concentration[label])
-        length = max(8, int(draw.poisson(MEAN_DOCUMENT_LENGTH)))
-        chance = theta @ themes.topics
-        tokens.append(tuple(words[draw.choice(len(words), length, p=chance / chance.sum())]))
+        theta = rng.dirichlet(model.concentration[label])
+        length = max(8, int(rng.poisson(MEAN_DOCUMENT_LENGTH)))
+        probs = theta @ model.topics
+        sampled = rng.choice(len(words), length, p=probs / probs.sum())
+        tokens.append(tuple(words[sampled].tolist()))
     origins = tuple((NAME, row) for row in range(1, len(tokens) + 1))
     documents = TokenizedDocuments(
-        tuple(tuple(map(str, row)) for row in tokens),
-        splits,
-        origins,
-        labels.astype(np.int64),
-        themes.classes,
-        topics=themes.topics,
+        tuple(tokens), splits, origins, labels.astype(np.int64), model.classes, topics=model.topics
     )
-    return documents, themes.vocabulary
+    return documents, model.vocabulary
 
 
 @cache
-def _themes() -> GenerativeModel:
+def _load_model() -> GenerativeModel:
     text = Path(__file__).with_name("themes.toml").read_text(encoding="utf-8")
     values = tomllib.loads(text)
     themes: dict[str, list[str]] = values["themes"]
     vocabulary = tuple(sorted({*values["common"], *chain.from_iterable(themes.values())}))
     column = {word: index for index, word in enumerate(vocabulary)}
     topics = np.zeros((len(themes), len(vocabulary)))
+    common = [column[word] for word in values["common"]]
+    topics[:, common] = BACKGROUND_WEIGHT / len(common)
     for row, words in enumerate(themes.values()):
-        topics[row, [column[word] for word in values["common"]]] = BACKGROUND_WEIGHT / len(
-            values["common"]
-        )
         zipf = 1 / np.arange(2, len(words) + 2)
         topics[row, [column[word] for word in words]] = (1 - BACKGROUND_WEIGHT) * zipf / zipf.sum()
     names = list(themes)
     classes: dict[str, list[str]] = values["classes"]
     concentration = np.full((len(classes), len(names)), OTHER_TOPIC_ALPHA)
-    for row, leading in enumerate(classes.values()):
-        concentration[row, [names.index(theme) for theme in leading]] = CLASS_TOPIC_ALPHA
+    for row, favored in enumerate(classes.values()):
+        concentration[row, [names.index(theme) for theme in favored]] = CLASS_TOPIC_ALPHA
     return GenerativeModel(vocabulary, topics, concentration, tuple(classes))

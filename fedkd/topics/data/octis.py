@@ -1,4 +1,4 @@
-"""Folders in the layout of OCTIS (Terragni et al., EACL 2021): corpus.tsv and vocabulary.txt."""
+"""Read corpora in the OCTIS directory format (Terragni et al., EACL 2021)."""
 
 from __future__ import annotations
 
@@ -8,39 +8,39 @@ from pathlib import Path
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import read_class_names
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.topics.data.documents import SPLITS, TokenizedDocuments, encode_labels
 
 CORPUS_FILE, VOCABULARY_FILE = "corpus.tsv", "vocabulary.txt"
 
 
 def is_octis(folder: Path) -> bool:
-    """Return whether a folder holds corpus.tsv."""
+    """Return whether a directory contains an OCTIS ``corpus.tsv`` file."""
     return (folder / CORPUS_FILE).is_file()
 
 
 def read_octis(
     folder: Path, name: str, declared: Sequence[str] | None = None
 ) -> tuple[TokenizedDocuments, tuple[str, ...]]:
-    """Return the documents of an OCTIS folder and its vocabulary in the file's order.
+    """Read the documents and the vocabulary (in file order) of an OCTIS directory.
 
-    ``corpus.tsv`` has no header: preprocessed words, and perhaps a partition (train, val, test) and
-    a class, with tabs between them; documents without a partition are training documents.
+    ``corpus.tsv`` has no header. Its columns are the preprocessed text, an optional split (train,
+    val or test; train by default) and an optional label.
 
     Args:
-        folder: holds corpus.tsv, vocabulary.txt and perhaps labels.json.
-        name: what messages call the folder.
-        declared: class names that integers index, instead of those in labels.json.
+        folder: Directory with corpus.tsv, vocabulary.txt and optionally labels.json.
+        name: Name of the directory in error messages.
+        declared: Class names for integer labels. Overrides labels.json.
 
     Raises:
-        DataError: a file is missing or malformed; the line is named.
+        DataError: If a file is missing or malformed.
     """
     vocabulary = _read_vocabulary(folder / VOCABULARY_FILE, f"{name}/{VOCABULARY_FILE}")
     origin = f"{name}/{CORPUS_FILE}"
-    lines = _lines(folder / CORPUS_FILE, origin)
-    rows = [[_unquoted(field) for field in line.split("\t")] for line in lines]
+    lines = _read_lines(folder / CORPUS_FILE, origin)
+    rows = [[_unquote(field) for field in line.split("\t")] for line in lines]
     origins = tuple((origin, number) for number in range(1, len(rows) + 1))
-    splits = tuple(_split(row, number, origin) for number, row in enumerate(rows, start=1))
+    splits = tuple(_parse_split(row, number, origin) for number, row in enumerate(rows, start=1))
     values = [to_class_name(row[2]) if len(row) > 2 else "" for row in rows]
     labels: Int64Array | None = None
     names: tuple[str, ...] = ()
@@ -54,46 +54,40 @@ def read_octis(
 
 def _read_vocabulary(file: Path, origin: str) -> tuple[str, ...]:
     if not file.is_file():
-        raise DataError(
-            expected("topic corpus", origin, "exist beside corpus.tsv", "one word a line in it")
-        )
-    words = tuple(word for word in (line.strip() for line in _lines(file, origin)) if word)
+        raise DataError(f"{origin} is missing. It must list one word per line.", code="not_found")
+    words = tuple(word for word in (line.strip() for line in _read_lines(file, origin)) if word)
     if len(set(words)) != len(words):
         repeated = next(word for index, word in enumerate(words) if word in words[:index])
-        raise DataError(
-            expected(f"word in {origin}", repeated, "be there once", "removing the other")
-        )
+        raise DataError(f"{origin} lists $value twice.", value=repeated, code="duplicate_word")
     return words
 
 
-def _lines(file: Path, origin: str) -> list[str]:
+def _read_lines(file: Path, origin: str) -> list[str]:
     try:
         text = file.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError as error:
-        raise DataError(expected("topic corpus", origin, "be UTF-8", "converting it")) from error
-    # str.splitlines would also break lines at characters that a document may hold.
+        raise DataError(f"{origin} must be encoded as UTF-8.", code="bad_encoding") from error
+    # str.splitlines would also split at Unicode separators inside a document.
     lines = text.replace("\r\n", "\n").split("\n")
     lines = lines[:-1] if lines[-1] == "" else lines
     if not lines:
-        raise DataError(expected("topic corpus", origin, "hold lines", "a file that is not empty"))
+        raise DataError(f"{origin} is empty.", code="empty_file")
     return lines
 
 
-def _unquoted(field: str) -> str:
-    """Return a field without the quotes that pandas writes around some."""
+def _unquote(field: str) -> str:
+    """Remove the CSV quoting that pandas adds to some fields."""
     quoted = len(field) > 1 and field[0] == field[-1] == '"'
     return field[1:-1].replace('""', '"') if quoted else field
 
 
-def _split(row: Sequence[str], number: int, origin: str) -> str:
+def _parse_split(row: Sequence[str], number: int, origin: str) -> str:
     split = row[1].strip() if len(row) > 1 else "train"
     if split not in SPLITS:
         raise DataError(
-            expected(
-                f"partition in row {number} of {origin}",
-                split,
-                f"be one of {', '.join(SPLITS)}",
-                "words TAB partition TAB class",
-            )
+            f"The split in row {number} of {origin} must be train, val or test, got $value.",
+            code="unknown_split",
+            value=split,
+            hint="Use three tab-separated columns: text, split and label.",
         )
     return split

@@ -1,4 +1,4 @@
-"""The words that a topic model counts, and documents as bags of them."""
+"""Vocabulary and bag-of-words encoding for topic models."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from fedkd.protocol.release import fingerprint
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """Different words in a fixed order: word v is column v of every bag."""
+    """An ordered set of words. Word ``i`` is column ``i`` of a bag-of-words matrix."""
 
     words: tuple[str, ...]
 
     @property
     def id(self) -> str:
-        """The fingerprint that every release on these words carries."""
+        """Hash of the words, which identifies the vocabulary in messages."""
         return fingerprint(self.words)
 
     def to_bow(self, texts: Sequence[str]) -> csr_array:
-        """Return word counts (documents, words) float32 with sorted columns.
+        """Return float32 word counts with sorted column indices, shape (num_docs, vocab_size).
 
-        A text is words with blanks between them; those outside the vocabulary are left out.
+        Texts are split on whitespace, and out-of-vocabulary words are ignored.
         """
         column_of = {word: column for column, word in enumerate(self.words)}
         counts = [Counter(column_of[w] for w in text.split() if w in column_of) for text in texts]
-        pointers = np.concatenate([[0], np.cumsum([len(c) for c in counts])]).astype(np.int64)
+        indptr = np.concatenate([[0], np.cumsum([len(c) for c in counts])]).astype(np.int64)
         columns = [sorted(c) for c in counts]
         indices = np.array([i for row in columns for i in row], np.int32)
         pairs = zip(counts, columns, strict=True)
         data = np.array([c[i] for c, row in pairs for i in row], np.float32)
-        return csr_array((data, indices, pointers), shape=(len(texts), len(self.words)))
+        return csr_array((data, indices, indptr), shape=(len(texts), len(self.words)))

@@ -1,1 +1,1 @@
-"""Measures of topic models: coherence, diversity, perplexity, and what the topics are good for."""
+"""Topic model metrics: coherence, diversity, perplexity, topic recovery and downstream accuracy."""

@@ -1,4 +1,4 @@
-"""Coherence of topics: NPMI and C_V of their first words."""
+"""NPMI and C_V topic coherence."""
 
 from __future__ import annotations
 
@@ -7,33 +7,33 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array, IntegerArray
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.topics.metrics.windows import Cooccurrence
 
-# The windows at which both measures are published (Röder et al., WSDM 2015).
+# Standard sliding window sizes (Röder et al., WSDM 2015).
 NPMI_WINDOW, C_V_WINDOW = 10, 110
 _EPSILON = 1e-12
 
 
 @dataclass(frozen=True)
 class Coherence:
-    """One value a topic (K,), NaN where fewer than two of its words occur in the corpus."""
+    """Coherence of each topic, or NaN if fewer than two of its top words occur in the corpus."""
 
     per_topic: Float64Array
 
     @property
     def mean(self) -> float:
-        """Mean over the topics that have a value; NaN where none has."""
+        """Mean coherence over topics, ignoring NaN values."""
         values = self.per_topic[~np.isnan(self.per_topic)]
         return float(values.mean()) if len(values) else float("nan")
 
 
 def npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> Coherence:
-    """Return normalized pointwise mutual information (Bouma 2009; Lau et al., EACL 2014).
+    """Compute normalized pointwise mutual information (Bouma 2009; Lau et al., EACL 2014).
 
-    Mean over a topic's pairs of log[(p_ij + ε)/(p_i p_j)] / -log(p_ij + ε), ε = 1e-12, in [-1, 1].
-    ``topics`` (K, top) are word numbers, best first; words that the corpus lacks are left out. With
-    windows of 10 words this is gensim's ``c_npmi``. Raises :class:`DataError` for other topics.
+    A topic's score, in [-1, 1], is the mean of log[(p_ij + ε)/(p_i p_j)] / -log(p_ij + ε) over its
+    word pairs, with ε = 1e-12. ``topics`` contains word indices, shape (num_topics, top_k). Words
+    absent from the corpus are ignored. With a window of 10, this equals gensim's ``c_npmi``.
     """
     values, occurs = _pair_npmi(cooccurrence, topics)
     pairs = occurs[:, :, None] & occurs[:, None, :] & ~np.eye(topics.shape[1], dtype=bool)
@@ -43,53 +43,43 @@ def npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> Coherence:
 
 
 def c_v(cooccurrence: Cooccurrence, topics: IntegerArray) -> Coherence:
-    """Return C_V (Röder et al., WSDM 2015): how alike the NPMI vectors of a topic's words are.
+    """Compute C_V coherence (Röder et al., WSDM 2015).
 
-    Word i has the vector of its NPMI with every word of the topic, itself included; the topic has
-    their sum; the value is the mean cosine between the two. ``topics`` as in :func:`npmi`. With
-    windows of 110 words this is gensim's ``c_v``.
+    Each word is represented by its NPMI with all words of the topic, including itself. The score is
+    the mean cosine similarity between these vectors and their sum. ``topics`` is as in
+    :func:`npmi`. With a window of 110, this equals gensim's ``c_v``.
     """
     values, occurs = _pair_npmi(cooccurrence, topics)
     vectors = np.where(occurs[:, :, None] & occurs[:, None, :], values, 0.0)
     topic_vector = vectors.sum(axis=1)
-    lengths = np.linalg.norm(vectors, axis=2) * np.linalg.norm(topic_vector, axis=1)[:, None]
+    norms = np.linalg.norm(vectors, axis=2) * np.linalg.norm(topic_vector, axis=1)[:, None]
     dots = np.einsum("kij,kj->ki", vectors, topic_vector)
-    cosines = np.divide(dots, lengths, out=np.zeros_like(dots), where=occurs & (lengths > 0))
+    cosines = np.divide(dots, norms, out=np.zeros_like(dots), where=occurs & (norms > 0))
     count = occurs.sum(axis=1)
     return Coherence(np.where(count > 1, cosines.sum(axis=1) / np.maximum(count, 1), np.nan))
 
 
 def _pair_npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> tuple[Float64Array, BoolArray]:
-    """Return NPMI (K, top, top) of all pairs, and which words (K, top) occur at all."""
+    """Return pairwise NPMI, shape (num_topics, top_k, top_k), and a mask of words that occur."""
     _check_top_words(topics, len(cooccurrence.counts))
-    rows = np.asarray(topics)
-    counts = cooccurrence.counts[rows[:, :, None], rows[:, None, :]]
+    counts = cooccurrence.counts[topics[:, :, None], topics[:, None, :]]
     joint = counts / float(cooccurrence.num_windows)
-    single = np.diagonal(joint, axis1=1, axis2=2)
-    occurs = single > 0
-    safe = np.where(occurs, single, 1.0)
+    marginal = np.diagonal(joint, axis1=1, axis2=2)
+    occurs = marginal > 0
+    safe = np.where(occurs, marginal, 1.0)
     joint = joint + _EPSILON
     values = np.log(joint / (safe[:, :, None] * safe[:, None, :])) / -np.log(joint)
     return values, occurs
 
 
 def _check_top_words(topics: IntegerArray, vocab_size: int) -> None:
-    """Raise :class:`DataError` unless ``topics`` (K, top) are different word numbers a row."""
     if topics.ndim != 2 or topics.shape[0] < 1 or topics.shape[1] < 2:
         raise DataError(
-            expected("topics.shape", topics.shape, "be (K, top) with top >= 2", "top_words(beta)")
+            "$key must be (num_topics, top_k >= 2), got $value.",
+            key="topics.shape",
+            value=topics.shape,
         )
     if topics.min() < 0 or topics.max() >= vocab_size:
-        bounds = (int(topics.min()), int(topics.max()))
-        raise DataError(
-            expected(
-                "topics: smallest and largest word",
-                bounds,
-                f"lie in 0..{vocab_size - 1}",
-                "the vocabulary that the topics are over",
-            )
-        )
+        raise DataError(f"$key must contain word indices from 0 to {vocab_size - 1}.", key="topics")
     if (np.diff(np.sort(topics, axis=1), axis=1) == 0).any():
-        raise DataError(
-            expected("topics", "a word twice in a row", "hold different words", "top_words(beta)")
-        )
+        raise DataError("A row of $key repeats a word.", key="topics", code="duplicate_word")

@@ -1,4 +1,4 @@
-"""Coherence and diversity of topics on one reference corpus."""
+"""Evaluate topic coherence and diversity on a reference corpus."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedkd.topics.metrics.windows import Cooccurrence, count_cooccurrences
 
 @dataclass(frozen=True)
 class TopicEvaluator:
-    """A reference corpus whose co-occurrences are counted once, for every model to be measured."""
+    """Evaluate topic models using precomputed co-occurrence counts from a reference corpus."""
 
     vocabulary: tuple[str, ...]
     npmi_counts: Cooccurrence
@@ -24,12 +24,12 @@ class TopicEvaluator:
 
     @classmethod
     def from_texts(cls, texts: Sequence[str], vocabulary: Sequence[str]) -> TopicEvaluator:
-        """Count the windows of NPMI and of C_V."""
+        """Count word co-occurrences with the window sizes of NPMI and C_V."""
         counts = (count_cooccurrences(texts, vocabulary, w) for w in (NPMI_WINDOW, C_V_WINDOW))
         return cls(tuple(vocabulary), *counts)
 
     def evaluate(self, topics: Int64Array) -> dict[str, Any]:
-        """Return what ``result.json`` says of topics, given as their first words (topics, 10)."""
+        """Compute coherence and diversity from top word indices of shape (num_topics, 10)."""
         coherence = npmi(self.npmi_counts, topics)
         return {
             "npmi": coherence.mean,
@@ -44,15 +44,9 @@ class TopicEvaluator:
 def evaluate_topics(
     documents: Sequence[str], topics: Sequence[Sequence[str]]
 ) -> tuple[float, float]:
-    """Return the NPMI of topics in some documents, and how different they are.
-
-    Args:
-        documents: in which the co-occurrence of words is counted.
-        topics: the first words of each.
-    """
+    """Return the mean NPMI on ``documents`` and the diversity of topics given as word lists."""
     vocabulary = sorted({word for topic in topics for word in topic})
-    numbers = {word: number for number, word in enumerate(vocabulary)}
-    first = np.array([[numbers[word] for word in topic] for topic in topics], np.int64)
-    return npmi(count_cooccurrences(documents, vocabulary, NPMI_WINDOW), first).mean, diversity(
-        first
-    )
+    word_ids = {word: index for index, word in enumerate(vocabulary)}
+    indices = np.array([[word_ids[word] for word in topic] for topic in topics], np.int64)
+    counts = count_cooccurrences(documents, vocabulary, NPMI_WINDOW)
+    return npmi(counts, indices).mean, diversity(indices)

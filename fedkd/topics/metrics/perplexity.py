@@ -1,25 +1,19 @@
-"""Perplexity of held-out documents."""
+"""Perplexity of test documents."""
 
 from __future__ import annotations
 
 import numpy as np
 
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 
 
 def perplexity(log_likelihood: float, num_tokens: float) -> float:
-    """Return the perplexity per word, exp(−Σ x log p / Σ x), of held-out documents.
-
-    ``log_likelihood`` is Σ_dv x_dv log p_dv (natural), ``num_tokens`` is Σ_dv x_dv. At least 1, and the
-    size of the vocabulary for a uniform guess. Raises :class:`DataError` for other sums.
-    """
+    """Return the per-token perplexity, given the total log-likelihood in nats."""
     if not num_tokens > 0 or not log_likelihood <= 0:
         raise DataError(
-            expected(
-                "(log-likelihood, words)",
-                (log_likelihood, num_tokens),
-                "be at most 0 and above 0",
-                "held-out documents with words",
-            )
+            "Perplexity needs a log-likelihood <= 0 and a positive token count, got $value.",
+            code="undefined_perplexity",
+            value=(log_likelihood, num_tokens),
+            hint="Check that the test documents contain in-vocabulary words.",
         )
     return float(np.exp(-log_likelihood / num_tokens))

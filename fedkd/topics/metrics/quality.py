@@ -1,4 +1,4 @@
-"""How well a topic model tells classes apart, and recovers known topics."""
+"""Recovery of ground-truth topics and downstream classification accuracy."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from sklearn.preprocessing import StandardScaler
 from sklearn.svm import LinearSVC
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.topics.metrics.diversity import TOP_K, top_words
 
-_ON_SIMPLEX = 1e-3
+_SIMPLEX_TOLERANCE = 1e-3
 
 
 @dataclass(frozen=True)
 class TopicRecovery:
-    """How well known topics were found, 0 to 1; a known topic without a match counts as 0.
+    """Similarity of learned topics to the ground truth, from 0 to 1.
 
-    ``overlap`` is the mean mass Σ_v min(β_v, β*_v) that matched word distributions share,
-    ``top_overlap`` the mean share of their ten first words.
+    ``overlap`` is the mean of Σ_v min(β_v, β*_v) over the true topics, and ``top_overlap`` is the
+    mean fraction of shared top-10 words. Unmatched true topics score 0.
     """
 
     overlap: float
@@ -31,32 +31,25 @@ class TopicRecovery:
 
 
 def evaluate_recovery(topics: Float64Array, true_topics: Float64Array) -> TopicRecovery:
-    """Match topics with the true ones, one to one, so that they share as much mass as possible.
+    """Score learned topics against true topics, matched one-to-one to maximize total overlap.
 
-    ``topics`` (K, words) and ``true_topics`` (K*, words) are distributions over the same words; raises
-    :class:`DataError` where they are not.
+    Rows of both matrices must be distributions over one vocabulary, or ``DataError`` is raised.
     """
-    for name, values in (("topics", topics), ("true", true_topics)):
+    for name, values in (("topics", topics), ("true_topics", true_topics)):
         if values.ndim != 2 or values.shape[1] != true_topics.shape[1] or not len(values):
             raise DataError(
-                expected(
-                    f"{name}.shape",
-                    values.shape,
-                    f"be (K, {true_topics.shape[-1]})",
-                    "topics over the same vocabulary",
-                )
+                f"$key must be (num_topics, {true_topics.shape[-1]}), got $value.",
+                key=f"{name}.shape",
+                value=values.shape,
             )
-        off = float(np.abs(values.sum(axis=1) - 1).max())
-        if not (values.min() >= 0 and off <= _ON_SIMPLEX):
-            raise DataError(
-                expected(f"{name}: largest |sum - 1|", off, "be distributions", "a softmax")
-            )
+        if not (values.min() >= 0 and np.abs(values.sum(axis=1) - 1).max() <= _SIMPLEX_TOLERANCE):
+            raise DataError("Each row of $key must be non-negative and sum to 1.", key=name)
     shared = np.array([np.minimum(topic, true_topics).sum(axis=1) for topic in topics])
     rows, columns = linear_sum_assignment(shared, maximize=True)
-    top = min(TOP_K, true_topics.shape[1])
-    first, true_first = top_words(topics, top)[rows], top_words(true_topics, top)[columns]
-    pairs = zip(first, true_first, strict=True)
-    top_shared = np.array([len(np.intersect1d(a, b)) / top for a, b in pairs])
+    top_k = min(TOP_K, true_topics.shape[1])
+    words, true_words = top_words(topics, top_k)[rows], top_words(true_topics, top_k)[columns]
+    pairs = zip(words, true_words, strict=True)
+    top_shared = np.array([len(np.intersect1d(a, b)) / top_k for a, b in pairs])
     return TopicRecovery(
         float(shared[rows, columns].sum() / len(true_topics)),
         float(top_shared.sum() / len(true_topics)),
@@ -64,25 +57,20 @@ def evaluate_recovery(topics: Float64Array, true_topics: Float64Array) -> TopicR
 
 
 def downstream_accuracy(theta: Float64Array, labels: Int64Array, splits: NDArray[np.str_]) -> float:
-    """Return the test accuracy of a linear support vector machine that reads topic proportions.
+    """Return the test accuracy of a linear SVM trained on standardized topic proportions.
 
     Args:
-        theta: topic proportions, (documents, topics), standardized on the training documents.
-        labels: classes, (documents,), -1 unknown; such documents are left out.
-        splits: 'train' and 'test', (documents,).
+        theta: Topic proportions, shape (num_docs, num_topics).
+        labels: Class indices, shape (num_docs,). Documents labeled -1 are ignored.
+        splits: 'train' or 'test' for each document.
 
     Raises:
-        DataError: a split has no labeled document, or training shows one class only.
+        DataError: If there are fewer than two training classes or no labeled test documents.
     """
     train, test = ((splits == name) & (labels >= 0) for name in ("train", "test"))
     if not test.any() or len(np.unique(labels[train])) < 2:
         raise DataError(
-            expected(
-                "labeled documents in train and test",
-                (int(train.sum()), int(test.sum())),
-                "hold two classes in train and one document in test",
-                "a larger corpus",
-            )
+            "$key must cover two training classes and at least one test document.", key="labels"
         )
     classifier = make_pipeline(StandardScaler(), LinearSVC(random_state=0, dual=False))
     classifier.fit(theta[train], labels[train])

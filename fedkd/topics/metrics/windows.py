@@ -1,4 +1,4 @@
-"""Co-occurrence of words in a window that slides over documents, counted once for a corpus."""
+"""Sliding-window word co-occurrence counts."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import numpy as np
 
 from fedkd._utils.arrays import Int32Array, Int64Array, UInt32Array
 from fedkd._utils.jit import jit_compile
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 
 
 @dataclass(frozen=True)
 class Cooccurrence:
-    """How many windows of a corpus hold two words together.
+    """Sliding-window word co-occurrence counts of a corpus.
 
     Attributes:
-        counts: windows with both words, (words, words) uint32, symmetric; on the diagonal, windows
-            with the word.
-        num_windows: how many windows there are.
+        counts: Symmetric matrix of the number of windows containing both words, shape
+            (vocab_size, vocab_size). The diagonal counts the windows containing each word.
+        num_windows: Total number of windows.
     """
 
     counts: UInt32Array
@@ -30,34 +30,34 @@ class Cooccurrence:
 def count_cooccurrences(
     texts: Sequence[str], vocabulary: Sequence[str], window_size: int
 ) -> Cooccurrence:
-    """Slide a window over every text, word by word, and count which words it holds together.
+    """Count word co-occurrences in a sliding window with stride 1.
 
-    As in gensim's ``WordOccurrenceAccumulator``, a word leaves the window with its first
-    occurrence, even where a later one is still inside, and is back when a further one enters:
-    published NPMI and C_V figures contain this. A pair is counted when one of the two leaves, so a
-    step costs as many additions as the window has words, not as many as it has pairs.
+    To match published NPMI and C_V scores, this reproduces a quirk of gensim's
+    ``WordOccurrenceAccumulator``: a word is removed when one occurrence exits the window, even if
+    another remains, until the next one enters. Pairs are counted on removal, so each step takes
+    time linear in the window size instead of quadratic.
 
     Args:
-        texts: words with blanks between them; those outside the vocabulary take up room in a window
-            and count for nothing. A text shorter than the window, an empty one too, is one window.
-        vocabulary: the words to count.
-        window_size: its length in words.
+        texts: Space-separated tokens. Out-of-vocabulary tokens occupy a position but are not
+            counted. A text shorter than the window, even an empty one, counts as one window.
+        vocabulary: Words to count.
+        window_size: Window length in tokens.
 
     Raises:
-        DataError: a window below 2, no texts, or duplicate words in the vocabulary.
+        DataError: If ``window_size < 2``, ``texts`` is empty or the vocabulary has duplicates.
     """
     if window_size < 2:
-        raise DataError(expected("window", window_size, "be at least 2 words", "window = 10"))
+        raise DataError("$key must be 2 or more, got $value.", key="window_size", value=window_size)
     if not texts:
-        raise DataError(expected("texts", 0, "hold at least 1 document", "a larger corpus"))
+        raise DataError("$key must contain at least one document.", key="texts")
     column_of = {word: index for index, word in enumerate(vocabulary)}
-    if len(column_of) != len(vocabulary):  # the kernel would write out of bounds
+    if len(column_of) != len(vocabulary):  # The kernel would write out of bounds.
         duplicates = sorted({word for i, word in enumerate(vocabulary) if column_of[word] != i})
-        raise DataError(expected("vocabulary", duplicates, "be unique", "removing duplicates"))
-    rows = [text.split() for text in texts]
-    start = np.zeros(len(rows) + 1, np.int64)
-    np.cumsum([len(row) for row in rows], out=start[1:])
-    words = (column_of.get(word, -1) for word in chain.from_iterable(rows))
+        raise DataError("$key has duplicate words: $value.", key="vocabulary", value=duplicates)
+    tokens = [text.split() for text in texts]
+    start = np.zeros(len(tokens) + 1, np.int64)
+    np.cumsum([len(row) for row in tokens], out=start[1:])
+    words = (column_of.get(word, -1) for word in chain.from_iterable(tokens))
     ids = np.fromiter(words, np.int32, int(start[-1]))
     half = np.zeros((len(column_of), len(column_of)), np.uint32)
     windows = _slide(ids, start, window_size, half)
@@ -66,8 +66,8 @@ def count_cooccurrences(
     return Cooccurrence(counts, int(windows))
 
 
-# The words in the window now are ``present[:size]``; ``slot`` is each word's place in ``present``,
-# -1 where it is not there, and ``since`` the step at which it came.
+# Window state: `present[:size]` lists the current words, `slot[word]` is a word's index in
+# `present` (-1 if absent), and `since[word]` is the step at which it entered.
 
 
 @jit_compile
@@ -91,7 +91,7 @@ def _leave(
     present: Int64Array,
     half: UInt32Array,
 ) -> int:
-    """Remove a word, counting the steps that it and each word left were there; return the size."""
+    """Remove a word from the window, record its co-occurrences and return the new size."""
     size -= 1
     last = present[size]
     present[slot[word]], slot[last] = last, slot[word]
@@ -104,13 +104,13 @@ def _leave(
 
 @jit_compile
 def _slide(ids: Int32Array, start: Int64Array, window: int, half: UInt32Array) -> int:
-    """Count every text; return how many windows there were.
+    """Accumulate co-occurrence counts over all texts and return the number of windows.
 
     Args:
-        ids: word numbers of all texts end to end, -1 outside the vocabulary.
-        start: where each text begins in ``ids``, (texts + 1,).
-        window: its length in words.
-        half: filled with the counts, each pair in one of its two orders, (words, words).
+        ids: Concatenated word indices of all texts, with -1 for out-of-vocabulary tokens.
+        start: Offset of each text in ``ids``, shape (num_docs + 1,).
+        window: Window length in tokens.
+        half: Output matrix. The count of a pair is ``half[i, j] + half[j, i]``.
     """
     since = np.zeros(len(half), np.int64)
     slot = np.full(len(half), -1, np.int64)
@@ -125,11 +125,11 @@ def _slide(ids: Int32Array, start: Int64Array, window: int, half: UInt32Array) -
             if word >= 0:
                 size = _enter(word, 0, size, since, slot, present)
         for step in range(1, steps):
-            first, following = text[step - 1], text[step + window - 1]
-            if first >= 0 and slot[first] >= 0:
-                size = _leave(first, step, size, since, slot, present, half)
-            if following >= 0:
-                size = _enter(following, step, size, since, slot, present)
+            outgoing, incoming = text[step - 1], text[step + window - 1]
+            if outgoing >= 0 and slot[outgoing] >= 0:
+                size = _leave(outgoing, step, size, since, slot, present, half)
+            if incoming >= 0:
+                size = _enter(incoming, step, size, since, slot, present)
         while size > 0:
             size = _leave(present[size - 1], steps, size, since, slot, present, half)
     return windows

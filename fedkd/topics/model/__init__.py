@@ -1,1 +1,1 @@
-"""Topic models: networks, training, files, and the text encoders that they read."""
+"""Topic model architectures, training, inference, serialization and text encoders."""

@@ -1,4 +1,4 @@
-"""Topic models as a scenario describes them: their settings resolved, built and trained."""
+"""Build and train topic models from resolved settings."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ import torch
 from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import BoolArray, FloatArray
-from fedkd.errors import DataError, ModelError, expected
+from fedkd.errors import DataError, ModelError
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork, build_network, parameter_counts
 from fedkd.topics.model.settings import (
     TopicArchitecture,
     TopicModelSettings,
+    check_num_topics,
     embeddings_filename,
 )
 from fedkd.topics.model.text_encoder import count_encoder_parameters, embed_documents
@@ -35,20 +36,17 @@ def load_embeddings(
     texts: Sequence[str],
     public: Sequence[str],
 ) -> FloatArray | None:
-    """Return text embeddings for a topic model, read from ``folder`` or computed there once.
+    """Load precomputed document embeddings, or compute and cache them.
 
     Args:
-        settings: of the model that reads them.
-        folder: holds the :func:`embeddings_filename` where embeddings were computed ahead.
-        name: of the set of texts, such as ``"private"``.
-        texts: the documents.
-        public: what latent semantic analysis is fitted on.
+        settings: Settings of the topic model that consumes the embeddings.
+        folder: Directory of the precomputed embeddings and the cache.
+        name: Name of the split, such as ``"private"``.
+        texts: Documents to embed.
+        public: Documents to fit an LSA encoder on.
 
     Returns:
-        (documents, width), or None for ProdLDA, which reads bags alone.
-
-    Raises:
-        DataError: the file belongs to another number of texts.
+        Embeddings of shape (num_docs, embedding_dim), or None for a bag-of-words model.
     """
     if settings.inputs == "bow":
         return None
@@ -58,16 +56,18 @@ def load_embeddings(
     vectors: FloatArray = np.load(file, mmap_mode="r", allow_pickle=False)
     if len(vectors) != len(texts):
         raise DataError(
-            expected(file.name, len(vectors), f"hold {len(texts)} vectors", "deleting it")
+            f"{file.name} has {len(vectors)} embeddings, but there are {len(texts)} documents.",
+            code="stale_embeddings",
+            hint="Delete the file to recompute them.",
         )
     return vectors
 
 
 def count_parameters(
-    settings: TopicModelSettings, shape: TopicArchitecture, public: Sequence[str]
+    settings: TopicModelSettings, config: TopicArchitecture, public: Sequence[str]
 ) -> dict[str, int]:
-    """Return a model's :func:`parameter_counts`, and ``with_encoder`` where that is at hand."""
-    counts = parameter_counts(shape)
+    """Return :func:`parameter_counts`, plus ``with_encoder`` if the text encoder is available."""
+    counts = parameter_counts(config)
     try:
         encoder = (
             0 if settings.inputs == "bow" else count_encoder_parameters(settings.encoder, public)
@@ -93,36 +93,31 @@ def train_model(
     """Build and train a topic network.
 
     Args:
-        settings: architecture and training.
-        bags: word counts, (documents, words) CSR float32.
-        vectors: text embeddings, (documents, width), or None for ProdLDA.
-        seed: of initial weights and training.
-        support: words that may receive mass, (words,); all of them where None.
-        beta: initial topic-word weights, (topics, words).
-        network_class: of network.
-        objective: the loss; without a teacher, documents without a word are left out.
-        on_epoch_start: called with the epoch's number and the network before every epoch.
-        progress: title of a progress bar.
+        settings: Architecture and training settings.
+        bags: Word counts, float32 CSR matrix of shape (num_docs, vocab_size).
+        vectors: Text embeddings, shape (num_docs, embedding_dim), or None for ProdLDA.
+        seed: Random seed for initialization and training.
+        support: Mask of the words that the model may predict, shape (vocab_size,). Defaults to all.
+        beta: Initial topic-word weights, shape (num_topics, vocab_size).
+        network_class: Network class to instantiate.
+        objective: Loss function. With the default, empty documents are skipped.
+        on_epoch_start: Called with the epoch index and the network before each epoch.
+        progress: Title of the progress bar.
 
     Returns:
-        The network in eval mode, and its loss terms of each epoch.
+        The network in eval mode and the loss terms of each epoch.
 
     Raises:
-        DataError: fewer documents with words, or supported words, than topics.
+        DataError: If there are fewer non-empty documents or allowed words than topics.
     """
-    with_words = np.flatnonzero(np.diff(bags.indptr))
+    non_empty = np.flatnonzero(np.diff(bags.indptr))
     words = bags.shape[1] if support is None else int(support.sum())
-    for name, value in (("documents with words", len(with_words)), ("words of its own", words)):
-        if value < settings.num_topics:
-            raise DataError(
-                expected(
-                    name, value, f"be at least num_topics={settings.num_topics}", "fewer topics"
-                )
-            )
+    sizes = {"non-empty documents": len(non_empty), "distinct in-vocabulary words": words}
+    check_num_topics(settings.num_topics, sizes)
     if objective is negative_elbo:
-        bags, vectors = bags[with_words], None if vectors is None else vectors[with_words]
-    width = 0 if vectors is None or settings.inputs == "bow" else int(vectors.shape[1])
-    network = build_network(settings.architecture(int(bags.shape[1]), width), seed, network_class)
+        bags, vectors = bags[non_empty], None if vectors is None else vectors[non_empty]
+    dim = 0 if vectors is None or settings.inputs == "bow" else int(vectors.shape[1])
+    network = build_network(settings.architecture(int(bags.shape[1]), dim), seed, network_class)
     if support is not None:
         network.restrict_vocabulary(torch.from_numpy(support))
     if beta is not None:

@@ -1,4 +1,4 @@
-"""Documents as a topic network reads them: sparse bags of words and text embeddings."""
+"""Inputs of a topic network: sparse bag-of-words counts and text embeddings."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from scipy.sparse import csr_array
 from torch import Tensor
 
 from fedkd._utils.arrays import FloatArray, IntegerArray
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 
 
 @dataclass(frozen=True)
 class SparseBowBatch:
-    """A minibatch of bags of words in coordinate format.
+    """A minibatch of bag-of-words counts in coordinate (COO) format.
 
     Attributes:
-        row: document of each non-zero, (nnz,) int64.
-        word: word of each non-zero, (nnz,) int64.
-        count: how often the word occurs there, (nnz,).
-        length: words in each document, (documents, 1).
-        vocab_size: size of the vocabulary.
+        row: Document index of each nonzero entry, shape (nnz,).
+        word: Word index of each nonzero entry, shape (nnz,).
+        count: Value of each nonzero entry, shape (nnz,).
+        length: Number of tokens in each document, shape (batch_size, 1).
+        vocab_size: Vocabulary size.
     """
 
     row: Tensor
@@ -32,24 +32,19 @@ class SparseBowBatch:
     length: Tensor
     vocab_size: int
 
-    @property
-    def flat_indices(self) -> Tensor:
-        """Positions of the non-zeros in a flattened (documents, words) matrix."""
-        return self.row * self.vocab_size + self.word
-
     def to_dense(self) -> Tensor:
-        """Return the counts as a dense (documents, words) tensor."""
+        """Return the counts as a dense tensor of shape (batch_size, vocab_size)."""
         zero = self.count.new_zeros(len(self.length), self.vocab_size)
         return zero.index_put((self.row, self.word), self.count)
 
 
 @dataclass(frozen=True)
 class DocumentInputs:
-    """Documents to train a topic network on, or to ask it about.
+    """Documents encoded for training or inference with a topic network.
 
     Attributes:
-        bags: word counts, (documents, words) CSR with sorted columns.
-        embeddings: text embeddings, (documents, width), or None for ProdLDA.
+        bags: Word counts, CSR matrix with sorted indices, shape (num_docs, vocab_size).
+        embeddings: Text embeddings, shape (num_docs, embedding_dim), or None for ProdLDA.
     """
 
     bags: csr_array
@@ -58,16 +53,14 @@ class DocumentInputs:
     def __post_init__(self) -> None:
         if self.embeddings is not None and len(self.embeddings) != self.bags.shape[0]:
             raise DataError(
-                expected(
-                    "vectors", len(self.embeddings), f"be {self.bags.shape[0]}", "one a document"
-                )
+                f"Got {len(self.embeddings)} $key for {len(self)} documents.", key="embeddings"
             )
 
     def __len__(self) -> int:
         return int(self.bags.shape[0])
 
     def select(self, indices: IntegerArray) -> DocumentInputs:
-        """Return these documents, in this order."""
+        """Return the documents at the given indices."""
         return DocumentInputs(
             self.bags[indices], None if self.embeddings is None else self.embeddings[indices]
         )
@@ -75,7 +68,7 @@ class DocumentInputs:
     def batches(
         self, batch_size: int, dtype: torch.dtype = torch.float32
     ) -> Iterator[tuple[slice, SparseBowBatch, Tensor | None]]:
-        """Yield the documents in order, ``batch_size`` at a time: their rows, bags and embeddings."""
+        """Yield the index slice, word counts and embeddings of each consecutive minibatch."""
         bags, (count, words) = self.bags, self.bags.shape
         row = torch.from_numpy(np.repeat(np.arange(count) % batch_size, np.diff(bags.indptr)))
         word = torch.from_numpy(bags.indices.astype(np.int64))

@@ -1,4 +1,4 @@
-"""Latent Dirichlet allocation (Blei et al., JMLR 2003), a reference for neural topic models."""
+"""Latent Dirichlet allocation (Blei et al., JMLR 2003), a baseline for neural topic models."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from scipy import sparse
 from scipy.special import digamma
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
+from fedkd.topics.model.settings import check_num_topics
 
 ITERATIONS, FOLD_IN_STEPS = 500, 50
-_BLOCK = 1024
+_CHUNK_SIZE = 1024
 
 
 @dataclass(frozen=True)
 class LDA:
-    """A fitted model.
+    """A fitted LDA model.
 
     Attributes:
-        topics: topic-word distributions β, (topics, words), rows sum to 1.
-        alpha: Dirichlet parameters of the topic proportions θ as learned, (topics,).
+        topics: Topic-word distributions β, shape (num_topics, vocab_size).
+        alpha: Learned Dirichlet prior of the topic proportions, shape (num_topics,).
     """
 
     topics: Float64Array
@@ -33,91 +34,71 @@ class LDA:
 def fit_lda(
     bags: sparse.csr_array, num_topics: int, *, seed: int, iterations: int = ITERATIONS
 ) -> LDA:
-    """Fit with tomotopy by collapsed Gibbs sampling (Griffiths & Steyvers, PNAS 2004).
+    """Fit LDA with tomotopy's collapsed Gibbs sampler (Griffiths & Steyvers, PNAS 2004).
 
-    α starts at 0.1 and is optimized as tomotopy does, η is 0.01. Words that no document holds have
-    the mass that η gives them.
+    α is initialized to 0.1 and optimized by tomotopy. η is 0.01 and also smooths unseen words.
 
     Args:
-        bags: whole word counts, (documents, words).
-        num_topics: how many topics.
-        seed: the same one gives the same topics on one kind of processor.
-        iterations: sweeps over the corpus.
+        bags: Integer word counts, shape (num_docs, vocab_size).
+        num_topics: Number of topics.
+        seed: Random seed. Results are reproducible on the same CPU type.
+        iterations: Number of Gibbs sweeps over the corpus.
 
     Raises:
-        ModelError: tomotopy is missing, or there are fewer words or documents than topics.
+        ModelError: If tomotopy is not installed or there are fewer words or documents than topics.
     """
-    _check(bags, num_topics)
-    tomotopy = _tomotopy()
+    non_empty = np.flatnonzero(np.diff(bags.indptr))
+    sizes = {"words": bags.shape[1], "non-empty documents": len(non_empty)}
+    check_num_topics(num_topics, sizes, error_class=ModelError)
+    if (bags.data != np.floor(bags.data)).any() or (bags.data < 1).any():
+        raise ModelError("LDA needs positive integer word counts in $key.", key="bags")
+    try:
+        tomotopy = importlib.import_module("tomotopy")
+    except ImportError as error:
+        raise ModelError(
+            "The LDA baseline requires the tomotopy package.",
+            code="missing_dependency",
+            hint="Run `pip install 'fedkd[topics]'`.",
+        ) from error
     model = tomotopy.LDAModel(k=num_topics, alpha=0.1, eta=0.01, seed=seed % 2**31)
     words = np.repeat(bags.indices, bags.data.astype(np.int64)).astype(str)
     ends = np.cumsum(bags.sum(axis=1).astype(np.int64))
-    for row in np.flatnonzero(np.diff(bags.indptr)):
+    for row in non_empty:
         model.add_doc(words[ends[row - 1] if row else 0 : ends[row]].tolist())
-    # The default scheme splits the vocabulary among workers; with one there is nothing to split.
+    # The default scheme partitions the vocabulary across workers, which a single one does not need.
     model.train(iterations, workers=1, parallel=tomotopy.ParallelScheme.NONE)
     return LDA(_topic_distributions(model, bags.shape[1]), np.asarray(model.alpha, np.float64))
 
 
 def fold_in(bags: sparse.csr_array, topics: Float64Array, alpha: Float64Array) -> Float64Array:
-    """Return topic proportions (documents, topics) of further documents, the topics held fixed.
+    """Infer topic proportions of new documents with fixed topics, shape (num_docs, num_topics).
 
-    The mean of the variational posterior (Blei et al. 2003, equations 6 and 7) after 50 updates
-    from the prior; nothing is drawn, so a document's proportions do not depend on the others.
+    Returns the variational posterior mean (Blei et al. 2003, equations 6 and 7) after 50 updates.
+    Inference is deterministic and independent for each document.
     """
     theta = np.empty((bags.shape[0], len(alpha)))
-    for start in range(0, bags.shape[0], _BLOCK):
-        block = sparse.csr_array(bags[start : start + _BLOCK])
-        rows = np.repeat(np.arange(block.shape[0]), np.diff(block.indptr))
-        words = topics.T[block.indices]
-        gamma = alpha + block.sum(axis=1)[:, None] / len(alpha)
+    for start in range(0, bags.shape[0], _CHUNK_SIZE):
+        chunk = sparse.csr_array(bags[start : start + _CHUNK_SIZE])
+        rows = np.repeat(np.arange(chunk.shape[0]), np.diff(chunk.indptr))
+        words = topics.T[chunk.indices]
+        gamma = alpha + chunk.sum(axis=1)[:, None] / len(alpha)
         for _ in range(FOLD_IN_STEPS):
             weight = np.exp(digamma(gamma) - digamma(gamma.sum(axis=1, keepdims=True)))
             norm = np.einsum("nk,nk->n", weight[rows], words)
             ratio = sparse.csr_array(
-                (block.data / np.maximum(norm, 1e-300), block.indices, block.indptr), block.shape
+                (chunk.data / np.maximum(norm, 1e-300), chunk.indices, chunk.indptr), chunk.shape
             )
             gamma = alpha + weight * (ratio @ topics.T)
-        theta[start : start + _BLOCK] = gamma / gamma.sum(axis=1, keepdims=True)
+        theta[start : start + _CHUNK_SIZE] = gamma / gamma.sum(axis=1, keepdims=True)
     return theta
 
 
 def _topic_distributions(model: Any, vocab_size: int) -> Float64Array:
     columns = np.array([int(word) for word in model.used_vocabs])
     counts = np.asarray(model.get_count_by_topics(), np.float64)[:, None]
-    occurring = np.array([model.get_topic_word_dist(k) for k in range(model.k)], np.float64)
-    # tomotopy spreads η over the words that occur; here it is spread over the whole vocabulary.
+    observed = np.array([model.get_topic_word_dist(k) for k in range(model.k)], np.float64)
+    # tomotopy smooths only the observed words with η. Extend that to the whole vocabulary.
     topics = np.full((model.k, vocab_size), model.eta)
-    topics[:, columns] = occurring * (counts + len(columns) * model.eta)
+    topics[:, columns] = observed * (counts + len(columns) * model.eta)
     distributions: Float64Array = topics / topics.sum(axis=1, keepdims=True)
     return distributions
-
-
-def _tomotopy() -> Any:
-    try:
-        return importlib.import_module("tomotopy")
-    except ImportError as error:
-        raise ModelError(
-            expected("model", "lda", "find the package tomotopy", "pip install 'fedkd[topics]'")
-        ) from error
-
-
-def _check(bags: sparse.csr_array, num_topics: int) -> None:
-    if num_topics < 2:
-        raise ModelError(expected("num_topics", num_topics, "be at least 2", "num_topics = 10"))
-    documents = int((np.diff(bags.indptr) > 0).sum())
-    for count, unit in ((bags.shape[1], "words"), (documents, "documents with words")):
-        if num_topics > count:
-            raise ModelError(
-                expected(
-                    "topics",
-                    num_topics,
-                    f"be at most the number of {unit}, {count}",
-                    "fewer topics or a larger corpus",
-                )
-            )
-    if (bags.data != np.floor(bags.data)).any() or (bags.data < 1).any():
-        low = float(bags.data.min())
-        raise ModelError(
-            expected("bags: smallest entry", low, "be whole counts of at least 1", "raw counts")
-        )

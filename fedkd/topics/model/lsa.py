@@ -1,4 +1,4 @@
-"""Latent semantic analysis of texts, kept in a model's folder without a pickle."""
+"""Latent semantic analysis (LSA) text encoder, serialized without pickle."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.files import write_text
-from fedkd.errors import ModelError, expected
+from fedkd.errors import ModelError
 from fedkd.models.bow.tfidf import normalized_tfidf
 from fedkd.topics.data.vocabulary import Vocabulary
 
@@ -23,9 +23,9 @@ WEIGHTS_FILE, VOCABULARY_FILE = "encoder.safetensors", "encoder-words.txt"
 
 @dataclass(frozen=True)
 class LSA:
-    """TF-IDF with 1 + log counts, then a truncated SVD (Deerwester et al., JASIS 1990).
+    """Sublinear TF-IDF followed by truncated SVD (Deerwester et al., JASIS 1990).
 
-    ``words`` in the order of the columns, ``idf`` (words,) float64, ``components`` (width, words).
+    ``idf`` has shape (vocab_size,), and ``components`` has shape (num_components, vocab_size).
     """
 
     words: tuple[str, ...]
@@ -33,73 +33,60 @@ class LSA:
     components: FloatArray
 
     def transform(self, texts: Sequence[str]) -> Float64Array:
-        """Return (texts, width) float64, zero for a text without a known word."""
-        rows = Vocabulary(self.words).to_bow([text.lower() for text in texts]).astype(np.float64)
-        row = np.repeat(np.arange(len(texts)), np.diff(rows.indptr))
-        rows.data = normalized_tfidf(rows.data, self.idf[rows.indices], row)
-        vectors: Float64Array = rows @ self.components.T
+        """Embed texts, shape (num_docs, num_components). Texts with no known words map to zero."""
+        tfidf = Vocabulary(self.words).to_bow([text.lower() for text in texts]).astype(np.float64)
+        row = np.repeat(np.arange(len(texts)), np.diff(tfidf.indptr))
+        tfidf.data = normalized_tfidf(tfidf.data, self.idf[tfidf.indices], row)
+        vectors: Float64Array = tfidf @ self.components.T
         return vectors
 
     def save(self, folder: Path) -> None:
-        """Write it into a model's folder, the components as float32: embeddings are float16."""
+        """Save the encoder. Components are stored as float32, enough for float16 embeddings."""
         folder.mkdir(parents=True, exist_ok=True)
-        numbers = {"idf": self.idf, "components": self.components.astype(np.float32)}
-        save_file({k: np.ascontiguousarray(v) for k, v in numbers.items()}, folder / WEIGHTS_FILE)
+        arrays = {"idf": self.idf, "components": self.components.astype(np.float32)}
+        save_file({k: np.ascontiguousarray(v) for k, v in arrays.items()}, folder / WEIGHTS_FILE)
         write_text(folder / VOCABULARY_FILE, "".join(f"{word}\n" for word in self.words))
 
 
 def check_num_components(num_components: int, limit: int) -> None:
-    """Raise :class:`ModelError` unless ``num_components`` is below ``limit``, the words and texts to fit."""
+    """Check that the LSA dimension is below ``limit``, which is min(num_docs, vocab_size)."""
     if not 1 <= num_components < limit:
-        remedy = (
-            "a larger topics.public_fraction"
-            if limit < 2
-            else f"encoder = 'lsa:{min(100, limit - 1)}'"
-        )
         raise ModelError(
-            expected(
-                "topics.encoder",
-                f"lsa:{num_components}",
-                f"be 1 wide at least, and less than the words and documents to fit on, {limit}",
-                remedy,
-            )
+            "$key is $value, but the LSA dimension must be positive and below the number of public "
+            f"documents or distinct words, whichever is smaller ({limit}).",
+            key="topics.encoder",
+            value=f"lsa:{num_components}",
+            hint="Increase `topics.public_fraction`."
+            if limit < 2
+            else f"Use 'lsa:{min(100, limit - 1)}'.",
         )
 
 
 def fit_lsa(texts: Sequence[str], num_components: int) -> LSA:
-    """Fit the analysis on texts, words with blanks between them; the SVD's seed is fixed.
-
-    Raises :class:`ModelError` for texts without words, or fewer words or texts than ``num_components``.
-    """
-    # Texts are words parted by blanks, so every run of other characters is a word.
+    """Fit LSA on texts of space-separated tokens, using a fixed seed for the SVD."""
     vectorizer = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True)
     try:
-        weighted = vectorizer.fit_transform(texts)
+        tfidf = vectorizer.fit_transform(texts)
     except ValueError as error:
-        raise ModelError(
-            expected("texts to fit on", len(texts), "hold words", "texts that are not empty")
-        ) from error
-    check_num_components(num_components, min(weighted.shape))
-    svd = TruncatedSVD(num_components, n_iter=5, random_state=0).fit(weighted)
+        raise ModelError("Cannot fit LSA because all texts are empty.", key="texts") from error
+    check_num_components(num_components, min(tfidf.shape))
+    svd = TruncatedSVD(num_components, n_iter=5, random_state=0).fit(tfidf)
     words = tuple(map(str, vectorizer.get_feature_names_out()))
     return LSA(words, np.asarray(vectorizer.idf_, np.float64), np.asarray(svd.components_))
 
 
 def load_lsa(folder: Path) -> LSA:
-    """Return what :meth:`Lsa.save` wrote; raises :class:`ModelError` where it is incomplete."""
+    """Load an encoder saved by :meth:`LSA.save`."""
     try:
-        numbers = load_file(folder / WEIGHTS_FILE)
+        arrays = load_file(folder / WEIGHTS_FILE)
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
-        idf, components = numbers["idf"], numbers["components"]
+        idf, components = arrays["idf"], arrays["components"]
         if not idf.shape == (len(words),) == components.shape[1:]:
             raise ValueError(f"{len(words)} words, {idf.shape}, {components.shape}")
     except (OSError, ValueError, KeyError, safetensors.SafetensorError) as error:
         raise ModelError(
-            expected(
-                WEIGHTS_FILE,
-                str(folder),
-                f"hold the fitted encoder ({error})",
-                "making the student anew with fedkd run --fresh",
-            )
+            f"Cannot load the LSA encoder from {folder} ({error}).",
+            code="invalid_encoder",
+            hint="Retrain the student with `fedkd run --fresh`.",
         ) from error
     return LSA(words, idf, components)

@@ -1,4 +1,4 @@
-"""NeuralLDA and ETM, reference models that mix word distributions where ProdLDA multiplies them."""
+"""NeuralLDA and ETM baselines, which use a mixture of topics instead of a product of experts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicArchitecture
 
-EMBEDDING_DIM = 300  # width of ETM's word and topic embeddings, as published
+EMBEDDING_DIM = 300  # Dimension of word and topic embeddings in the ETM paper.
 MIN_PROB = 1e-10
 
 
@@ -23,30 +23,30 @@ class NeuralLDA(TopicNetwork):
     """
 
     def topic_scores(self) -> Tensor:
-        """Return the logarithms of the topics' word distributions, (topics, words)."""
+        """Return topic-word log probabilities, shape (num_topics, vocab_size)."""
         return torch.log_softmax(self._batch_norm("word", self.beta), dim=1)
 
     def decode(self, theta: Tensor) -> Tensor:
-        """Return log p (documents, words), up to a constant where dropout takes off mass of θ."""
+        """Return word log probabilities, up to an additive constant if θ went through dropout."""
         return torch.log(theta @ self.topic_scores().exp() + MIN_PROB)
 
 
 class ETM(NeuralLDA):
-    """The embedded topic model: β = α ρᵀ, of topic and word embeddings that are both learned.
+    """Embedded topic model, which factorizes β = α ρᵀ into learned topic and word embeddings.
 
-    Dieng, Ruiz & Blei, "Topic Modeling in Embedding Spaces", TACL 2020: the encoder reads each
-    word's share of the document, nothing is normalized by batch, and the prior stays N(0, I).
+    As in Dieng, Ruiz & Blei, "Topic Modeling in Embedding Spaces", TACL 2020, the encoder takes
+    normalized word counts, there is no batch norm, and the prior is fixed at N(0, I).
     """
 
-    def __init__(self, shape: TopicArchitecture) -> None:
-        super().__init__(replace(shape, dropout=0.0))
-        parametrize.register_parametrization(self, "beta", _WordEmbeddings(shape.vocab_size))
+    def __init__(self, config: TopicArchitecture) -> None:
+        super().__init__(replace(config, dropout=0.0))
+        parametrize.register_parametrization(self, "beta", _WordEmbeddings(config.vocab_size))
         for name, value in (("prior_mean", 0.0), ("prior_variance", 1.0)):
             delattr(self, name)
-            self.register_buffer(name, torch.full((shape.num_topics,), value))
+            self.register_buffer(name, torch.full((config.num_topics,), value))
 
     def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Return mean and log variance of the posterior, each (documents, topics)."""
+        """Return the posterior mean and log variance, each of shape (batch_size, num_topics)."""
         if bags is not None:
             bags = replace(bags, count=bags.count / bags.length[bags.row, 0])
         return super().encode(bags, vectors)
@@ -56,22 +56,22 @@ class ETM(NeuralLDA):
 
 
 class _WordEmbeddings(nn.Module):
-    """Turns topic embeddings (topics, width) into topic-word weights (topics, words)."""
+    """Parametrization that maps topic embeddings to topic-word weights."""
 
     def __init__(self, vocab_size: int) -> None:
         super().__init__()
-        self.words = nn.Parameter(_embeddings(vocab_size))
+        self.words = nn.Parameter(_init_embeddings(vocab_size))
 
     def forward(self, topics: Tensor) -> Tensor:
         beta: Tensor = topics @ self.words.T
         return beta
 
     def right_inverse(self, beta: Tensor) -> Tensor:
-        """Return new topic embeddings for the initial β, whose values do not matter."""
-        return _embeddings(len(beta))
+        """Return randomly initialized topic embeddings, using only the shape of ``beta``."""
+        return _init_embeddings(len(beta))
 
 
-def _embeddings(count: int) -> Tensor:
-    """Return the initial weights of a linear layer, (count, EMBEDDING)."""
+def _init_embeddings(count: int) -> Tensor:
+    """Initialize embeddings like the weights of ``nn.Linear``."""
     weights: Tensor = torch.empty(count, EMBEDDING_DIM).uniform_(-1, 1) / EMBEDDING_DIM**0.5
     return weights

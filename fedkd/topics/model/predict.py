@@ -1,4 +1,4 @@
-"""Topics of raw texts, by a saved student and nothing but its folder."""
+"""Infer the topics of raw texts with a saved student."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ NUM_DRAWS = 100
 
 @dataclass(frozen=True)
 class TopicPrediction:
-    """The topics of some texts.
+    """Predicted topics of a batch of texts.
 
     Attributes:
-        proportions: expected topic proportions, (texts, topics) float64, rows sum to one; NaN for a text
-            without a word that the student knows.
-        has_known_words: whether a text holds such a word, (texts,).
-        top_words: the first words of each topic.
+        proportions: Expected topic proportions, shape (num_texts, num_topics). Rows sum to 1, or
+            are NaN for texts with no in-vocabulary words.
+        has_known_words: Whether each text has an in-vocabulary word, shape (num_texts,).
+        top_words: Top words of each topic.
     """
 
     proportions: Float64Array
@@ -47,97 +47,93 @@ class TopicPrediction:
 
 @dataclass(frozen=True)
 class TopicPredictor:
-    """A saved student, loaded; ``encoder`` is None for ProdLDA, which reads no embeddings."""
+    """A topic model loaded for inference. ``encoder`` is None for bag-of-words models."""
 
     network: TopicNetwork
     vocabulary: tuple[str, ...]
     encoder: TextEncoder | None
 
     def predict(self, texts: Sequence[str]) -> TopicPrediction:
-        """Return the topics of raw texts.
+        """Infer the topic proportions of raw texts, independently for each text.
 
-        Texts are tokenized as the corpus was, see :func:`filter_to_vocabulary`. The proportions of a text do
-        not depend on the texts beside it. Raises :class:`~fedkd.errors.ModelError` where a sentence
-        encoder is missing.
+        Texts are tokenized by :func:`filter_to_vocabulary`. Raises ``ModelError`` if the model's
+        sentence encoder is unavailable.
         """
-        tokens = filter_to_vocabulary(texts, self._readable_words())
-        known = np.array([bool(row) for row in tokens], np.bool_)
-        shares = np.full((len(texts), self.network.shape.num_topics), np.nan)
-        if known.any():
+        tokens = filter_to_vocabulary(texts, self._input_vocabulary())
+        has_words = np.array([bool(row) for row in tokens], np.bool_)
+        proportions = np.full((len(texts), self.network.config.num_topics), np.nan)
+        if has_words.any():
             with single_thread():
-                shares[known] = self._proportions([" ".join(row) for row in tokens if row])
+                proportions[has_words] = self._proportions([" ".join(row) for row in tokens if row])
         top = top_words(topic_word_scores(self.network), TOP_WORDS)
         words = tuple(tuple(self.vocabulary[word] for word in topic) for topic in top)
-        return TopicPrediction(shares, known, words)
+        return TopicPrediction(proportions, has_words, words)
 
     def _proportions(self, documents: Sequence[str]) -> Float64Array:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
         inputs = DocumentInputs(Vocabulary(self.vocabulary).to_bow(documents), vectors)
-        # The same draws for every text, so that its answer does not depend on its place.
-        noise = np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.shape.num_topics))
+        # Share the noise across texts so that a prediction does not depend on its batch position.
+        noise = np.random.default_rng(0).standard_normal(
+            (NUM_DRAWS, self.network.config.num_topics)
+        )
         return expected_proportions(*infer_posterior(self.network, inputs), noise)
 
-    def _readable_words(self) -> frozenset[str]:
-        """Return the words that can change what this network answers."""
+    def _input_vocabulary(self) -> frozenset[str]:
+        """Return the words that can affect the network's output."""
         if self.encoder is None or self.encoder.lsa is None:
             return frozenset(self.vocabulary)
-        vocabulary = () if self.network.shape.inputs == "zero-shot" else self.vocabulary
+        vocabulary = () if self.network.config.inputs == "zero-shot" else self.vocabulary
         return frozenset((*vocabulary, *self.encoder.lsa.words))
 
 
 def load_predictor(folder: Path) -> TopicPredictor:
-    """Load the student in ``folder``.
-
-    Raises :class:`~fedkd.errors.ModelError` where the folder is incomplete.
-    """
+    """Load a saved topic model and its text encoder."""
     network, vocabulary = load_topic_model(folder)
-    if network.shape.inputs == "bow":
+    if network.config.inputs == "bow":
         return TopicPredictor(network, vocabulary, None)
     encoder = load_text_encoder(folder, read_json(folder / METADATA_FILE))
     return TopicPredictor(network, vocabulary, encoder)
 
 
 def predict_topics(folder: Path, texts: Sequence[str]) -> TopicPrediction:
-    """Return the topics of raw texts by the student in ``folder``, see :class:`TopicPredictor`."""
+    """Load a saved topic model and infer the topics of raw texts."""
     return load_predictor(folder).predict(texts)
 
 
 def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:
-    """Return each text's known words in their order; the others are left out.
+    """Tokenize each text and drop out-of-vocabulary words.
 
-    What stands between blanks is taken as it is, or in lower case, where that is a known word, as
-    in a corpus that came tokenized. Anything else is tokenized as raw sources are: lower case,
-    accents stripped, runs of letters. For their vocabulary both are the same.
+    A whitespace-separated token is kept if it or its lowercase form is in the vocabulary, which
+    supports pretokenized corpora. Other tokens are split further by :func:`tokenize`.
     """
-    return [[word for part in text.split() for word in _split(part, vocabulary)] for text in texts]
+    return [
+        [word for token in text.split() for word in _split(token, vocabulary)] for text in texts
+    ]
 
 
 def format_predictions(prediction: TopicPrediction, texts: Sequence[str]) -> list[str]:
-    """Return the lines ``share  topic k  first words  | text``, three topics for each text.
-
-    Topics are numbered from 1, as in the report.
-    """
+    """Format each text's three largest topics for the terminal, numbering topics from 1."""
     lines = []
     digits = len(str(len(prediction.top_words)))
     width = max(len(" ".join(words)) for words in prediction.top_words)
-    for shares, known, text in zip(
+    for proportions, has_words, full_text in zip(
         prediction.proportions, prediction.has_known_words, texts, strict=True
     ):
-        shown = sanitize(shorten(text, MAX_PREVIEW_CHARS, placeholder=" …"))
-        if not known:
-            reason = "no word that the student knows"
-            lines.append(f"   –  {reason:<{width + digits + 8}}  | {shown}")
+        text = sanitize(shorten(full_text, MAX_PREVIEW_CHARS, placeholder=" …"))
+        if not has_words:
+            reason = "no in-vocabulary words"
+            lines.append(f"   –  {reason:<{width + digits + 8}}  | {text}")
             continue
-        for topic in np.argsort(-shares, kind="stable")[:SHOWN_TOPICS]:
+        for topic in np.argsort(-proportions, kind="stable")[:SHOWN_TOPICS]:
             words = " ".join(prediction.top_words[topic])
             lines.append(
-                f"{shares[topic]:.2f}  topic {topic + 1:<{digits}}  {words:<{width}}  | {shown}"
+                f"{proportions[topic]:.2f}  topic {topic + 1:<{digits}}  {words:<{width}}  | {text}"
             )
     return lines
 
 
-def _split(part: str, vocabulary: frozenset[str]) -> list[str]:
-    for word in (part, part.lower()):
+def _split(token: str, vocabulary: frozenset[str]) -> list[str]:
+    for word in (token, token.lower()):
         if word in vocabulary:
             return [word]
-    return [word for word in tokenize(part) if word in vocabulary]
+    return [word for word in tokenize(token) if word in vocabulary]

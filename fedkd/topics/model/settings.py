@@ -1,33 +1,31 @@
-"""What a scenario says of a topic model, every default filled in; no network is needed for it."""
+"""Topic model settings with defaults resolved."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from fedkd.errors import ModelError, expected
+from fedkd.errors import DataError, FedkdError, ModelError
 from fedkd.protocol.release import fingerprint
 from fedkd.scenario.topics import TopicInputs, TopicModelConfig
 
-# With fewer steps topics stay incoherent, however small the corpus. Teachers of few documents gain
-# nothing on held-out ones after theirs.
+# Default minimum numbers of steps. With fewer, topics stay incoherent even on a small corpus.
+# Teachers with few documents do not improve on test data when trained longer.
 STUDENT_STEPS, TEACHER_STEPS = 6000, 500
 
 
 @dataclass(frozen=True)
 class TopicArchitecture:
-    """The architecture of a topic network.
+    """Architecture of a topic network.
 
     Attributes:
-        inputs: what the encoder reads: the bag of words (ProdLDA), the bag and the text embedding
-            (CombinedTM), or the embedding alone (ZeroShotTM).
-        vocab_size: size of the vocabulary.
-        num_topics: number of topics.
-        embedding_dim: width of the text embeddings, 0 for ProdLDA.
-        hidden_sizes: widths of the encoder's layers; (words,) is the student of Adhya & Sanyal 2023.
-        project_embeddings: a linear layer as wide as the vocabulary between embedding and first hidden layer, as
-            CombinedTM was published. Without it the two linear layers are one: the same functions
-            with fewer parameters.
-        dropout: share of hidden units and of topic proportions dropped in training.
+        inputs: Encoder input: word counts (ProdLDA), embeddings (ZeroShotTM) or both (CombinedTM).
+        vocab_size: Vocabulary size.
+        num_topics: Number of topics.
+        embedding_dim: Dimension of the text embeddings, or 0 for ProdLDA.
+        hidden_sizes: Encoder layer sizes. The student of Adhya & Sanyal (2023) uses (vocab_size,).
+        project_embeddings: Whether to project embeddings to ``vocab_size`` first, as the original
+            CombinedTM does. This adds parameters but no expressive power.
+        dropout: Dropout rate of the hidden units and topic proportions.
     """
 
     inputs: TopicInputs
@@ -39,71 +37,42 @@ class TopicArchitecture:
     dropout: float = 0.2
 
     def __post_init__(self) -> None:
-        for name, value, least, remedy in (
-            ("num_topics", self.num_topics, 2, "num_topics = 20"),
-            (
-                "vocab_size",
-                self.vocab_size,
-                self.num_topics,
-                "fewer topics, or a larger vocabulary",
-            ),
-            ("layers of hidden_sizes", len(self.hidden_sizes), 1, "hidden_sizes = [100, 100]"),
-            (
-                "smallest of hidden_sizes",
-                min(self.hidden_sizes, default=1),
-                1,
-                "hidden_sizes = [100, 100]",
-            ),
-            (
-                "embedding_dim",
-                self.embedding_dim,
-                int(self.inputs != "bow"),
-                "an encoder for the texts",
-            ),
+        for key, value, minimum in (
+            ("num_topics", self.num_topics, 2),
+            ("vocab_size", self.vocab_size, self.num_topics),
+            ("embedding_dim", self.embedding_dim, int(self.inputs != "bow")),
         ):
-            if value < least:
-                raise ModelError(expected(name, value, f"be at least {least}", remedy))
+            if value < minimum:
+                raise ModelError(f"$key must be >= {minimum}, got $value.", key=key, value=value)
+        if min(self.hidden_sizes, default=0) < 1:
+            raise ModelError("$key must list one or more positive sizes.", key="hidden_sizes")
         if not 0 <= self.dropout < 1:
-            raise ModelError(expected("dropout", self.dropout, "be in [0, 1)", "0.2"))
+            raise ModelError("$key must be in [0, 1).", key="dropout", value=self.dropout)
         if self.project_embeddings and self.inputs != "combined":
-            raise ModelError(
-                expected(
-                    "project_embeddings",
-                    True,
-                    "go with inputs='combined'",
-                    "project_embeddings = false",
-                )
-            )
+            raise ModelError("$key requires `inputs = 'combined'`.", key="project_embeddings")
 
 
 @dataclass(frozen=True)
 class TrainingSettings:
-    """How long and in what steps a topic network learns.
+    """Training hyperparameters of a topic network.
 
-    Attributes:
-        epochs: passes over the documents.
-        batch_size: documents a step.
-        learning_rate: Adam's step size.
-        momentum: both of Adam's betas, as published.
-        patience: epochs without a lower validation loss before stopping; None never stops, and
-            holds no document out.
-        min_steps: more epochs are added until there were so many steps.
+    ``patience`` is the early stopping patience in epochs. If it is None, no validation set is split
+    off. ``epochs`` is increased as needed to reach ``min_steps`` optimizer steps.
     """
 
     epochs: int = 100
     batch_size: int = 64
     learning_rate: float = 2e-3
-    momentum: float = 0.99
     patience: int | None = None
     min_steps: int = 0
 
 
 @dataclass(frozen=True)
 class TopicModelSettings:
-    """A topic model of a scenario, every default filled in.
+    """Settings of a topic model with all defaults filled in.
 
-    ``hidden_sizes`` None is one layer as wide as the vocabulary; ``published`` keeps CombinedTM's layer
-    between embedding and encoder; ``encoder`` names the text encoder.
+    ``hidden_sizes=None`` means one layer of size ``vocab_size``. ``published`` enables the original
+    CombinedTM's embedding projection, and ``encoder`` is the name of the text encoder.
     """
 
     inputs: TopicInputs
@@ -115,7 +84,7 @@ class TopicModelSettings:
     training: TrainingSettings
 
     def architecture(self, vocab_size: int, embedding_dim: int) -> TopicArchitecture:
-        """Return the architecture for a vocabulary of ``vocab_size`` and embeddings of that width."""
+        """Return the network architecture for the given input dimensions."""
         return TopicArchitecture(
             inputs=self.inputs,
             vocab_size=vocab_size,
@@ -128,12 +97,12 @@ class TopicModelSettings:
 
 
 def teacher_settings(model: TopicModelConfig, encoder: str) -> TopicModelSettings:
-    """Return a client's model, by default CombinedTM with the scenario's text ``encoder``."""
+    """Resolve a teacher's settings, defaulting to CombinedTM and the given text encoder."""
     return _resolve(model, "combined", encoder, TEACHER_STEPS)
 
 
 def student_settings(model: TopicModelConfig, encoder: str) -> TopicModelSettings:
-    """Return the student, by default ZeroShotTM with the scenario's text ``encoder``."""
+    """Resolve the student's settings, defaulting to ZeroShotTM and the given text encoder."""
     return _resolve(model, "zero-shot", encoder, STUDENT_STEPS)
 
 
@@ -160,6 +129,25 @@ def _resolve(
     )
 
 
+def check_num_topics(
+    num_topics: int,
+    sizes: dict[str, int],
+    key: str = "num_topics",
+    error_class: type[FedkdError] = DataError,
+) -> None:
+    """Check that ``num_topics`` is at least 2 and exceeds no size, such as ``{"words": 50}``."""
+    if num_topics < 2:
+        raise error_class("$key must be at least 2, got $value.", key=key, value=num_topics)
+    for noun, size in sizes.items():
+        if num_topics > size:
+            raise error_class(
+                f"$key is $value, but there are only {size} {noun}.",
+                key=key,
+                value=num_topics,
+                hint="Use fewer topics or more documents.",
+            )
+
+
 def embeddings_filename(name: str, encoder: str) -> str:
-    """Return the file name of the embeddings of a set of texts that were computed ahead."""
+    """Return the file name of a split's precomputed embeddings."""
     return f"{name}-{fingerprint([encoder])[:12]}.npy"

@@ -1,7 +1,7 @@
-"""Text embeddings for topic models, from a sentence encoder or latent semantic analysis.
+"""Text embeddings for topic models, from a sentence encoder or latent semantic analysis (LSA).
 
-An encoder's name is ``lsa:<width>``, fitted on the public documents, or that of a sentence encoder
-by hub name or local folder, whose last hidden states are averaged over the first 256 tokens.
+An encoder name is either ``lsa:<dim>``, fitted on the public documents, or the Hub name or local
+path of a sentence encoder, whose last hidden states are mean-pooled over the first 256 tokens.
 """
 
 from __future__ import annotations
@@ -17,12 +17,8 @@ import numpy as np
 
 from fedkd._utils.arrays import Float16Array, FloatArray
 from fedkd._utils.files import write_array
-from fedkd.errors import ModelError, expected, key_called
-from fedkd.models.hf.sentence_encoder import (
-    SentenceEncoder,
-    check_encoder_files,
-    load_sentence_encoder,
-)
+from fedkd.errors import ModelError, rescope_error_key
+from fedkd.models.hf.sentence_encoder import check_encoder_files, load_sentence_encoder
 from fedkd.protocol.release import fingerprint
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
@@ -34,12 +30,12 @@ _LSA_VERSION = "lsa/1"
 
 @dataclass(frozen=True)
 class TextEncoder:
-    """An encoder that a saved topic model takes along.
+    """The text encoder of a saved topic model.
 
     Attributes:
-        name: ``lsa:<width>``, or a sentence encoder.
-        lsa: the fitted analysis, None for a sentence encoder.
-        fingerprint: hash of the sentence encoder's weights, None where they were not at hand.
+        name: ``lsa:<dim>``, or the name or path of a sentence encoder.
+        lsa: Fitted LSA model, or None for a sentence encoder.
+        fingerprint: Hash of the sentence encoder's weights, if they were available when saving.
     """
 
     name: str
@@ -47,51 +43,40 @@ class TextEncoder:
     fingerprint: str | None = None
 
     def embed(self, texts: Sequence[str]) -> Float16Array:
-        """Return embeddings of unit length, (texts, width) float16.
-
-        Raises :class:`ModelError` for a sentence encoder that is missing, or is another one.
-        """
+        """Return L2-normalized embeddings, float16 of shape (num_texts, embedding_dim)."""
         if self.lsa is not None:
-            return _unit_rows(self.lsa.transform(texts))
-        encoder = _sentence_encoder(self.name)
+            return _l2_normalize(self.lsa.transform(texts))
+        encoder = load_sentence_encoder(self.name, MAX_TOKENS)
         if self.fingerprint not in (None, encoder.fingerprint):
             raise ModelError(
-                expected(
-                    "encoder",
-                    self.name,
-                    "be the one that the model was trained with",
-                    "a copy of that encoder in the model's folder, named encoder",
-                )
+                "The encoder $value differs from the one that the topic model was trained with.",
+                key="encoder",
+                value=self.name,
+                hint="Copy the original encoder to `encoder/` in the model directory.",
             )
-        return _unit_rows(encoder.encode(texts))
+        return _l2_normalize(encoder.encode(texts))
 
     def save(self, folder: Path) -> dict[str, str]:
-        """Write what was fitted into the model's folder; return what ``fedkd.json`` must say."""
+        """Save any fitted state and return the metadata to add to ``fedkd.json``."""
         if self.lsa is not None:
             self.lsa.save(folder)
         return {} if self.fingerprint is None else {FINGERPRINT_KEY: self.fingerprint}
 
 
 def fit_text_encoder(name: str, public: Sequence[str]) -> TextEncoder:
-    """Return the encoder that :func:`embed_documents` uses where it fits on public texts.
-
-    Raises :class:`ModelError` for an analysis that cannot be fitted.
-    """
-    width = parse_lsa_dim(name)
-    if width is not None:
-        return TextEncoder(name, _fit_lsa(public, width))
+    """Fit an LSA encoder on the public texts, or record the hash of a sentence encoder."""
+    dim = parse_lsa_dim(name)
+    if dim is not None:
+        return TextEncoder(name, fit_lsa(public, dim))
     try:
-        return TextEncoder(name, fingerprint=_sentence_encoder(name).fingerprint)
+        return TextEncoder(name, fingerprint=load_sentence_encoder(name, MAX_TOKENS).fingerprint)
     except ModelError:
-        # The documents' embeddings may have been computed where the encoder was.
+        # The embeddings may have been precomputed on a machine that has the encoder.
         return TextEncoder(name)
 
 
 def load_text_encoder(folder: Path, metadata: Mapping[str, Any]) -> TextEncoder:
-    """Return what :meth:`TextEncoder.save` wrote into a model's folder.
-
-    ``metadata`` is its ``fedkd.json``. A sentence encoder may lie in ``encoder/`` of the folder.
-    """
+    """Load a saved model's text encoder, preferring a copy in its ``encoder/`` subdirectory."""
     name = str(metadata["encoder"])
     if parse_lsa_dim(name) is not None:
         return TextEncoder(name, load_lsa(folder))
@@ -104,30 +89,29 @@ def load_text_encoder(folder: Path, metadata: Mapping[str, Any]) -> TextEncoder:
 def embed_documents(
     texts: Sequence[str], encoder: str, cache_dir: Path, fit_texts: Sequence[str] | None = None
 ) -> Float16Array:
-    """Return the embeddings of documents, computed once and then memory-mapped.
+    """Embed documents, caching the result in a memory-mapped file.
 
     Args:
-        texts: words with blanks between them. A text without a known word has the zero vector.
-        encoder: name of the encoder.
-        cache_dir: folder of the file, which is named by a hash of texts and encoder.
-        fit_texts: what latent semantic analysis is fitted on (default: ``texts``); clients that fit
-            on the same public texts share one space.
+        texts: Space-separated tokens. With LSA, texts with no known words map to zero.
+        encoder: Encoder name.
+        cache_dir: Cache directory. Entries are keyed by a hash of the texts and the encoder.
+        fit_texts: Texts to fit LSA on, by default ``texts``. Clients that fit on the same public
+            texts share an embedding space.
 
     Returns:
-        Vectors of unit length, (documents, width) float16, in the order of ``texts``.
+        L2-normalized embeddings, float16 of shape (num_docs, embedding_dim).
 
     Raises:
-        ModelError: no texts, an encoder that cannot be loaded, or fewer words or documents to fit
-            on than ``lsa:<width>`` asks for.
+        ModelError: If ``texts`` is empty or the encoder cannot be loaded or fitted.
     """
     if not texts:
-        raise ModelError(expected("texts", 0, "hold at least 1 document", "a larger corpus"))
-    width = parse_lsa_dim(encoder)
+        raise ModelError("There are no documents to embed.", key="texts")
+    dim = parse_lsa_dim(encoder)
     fit = texts if fit_texts is None else fit_texts
-    if width is not None:
-        identity = f"{_LSA_VERSION}/{width}/{fingerprint(fit)}"
+    if dim is not None:
+        identity = f"{_LSA_VERSION}/{dim}/{fingerprint(fit)}"
     else:
-        identity = f"unit/{_sentence_encoder(encoder).fingerprint}"
+        identity = f"unit/{load_sentence_encoder(encoder, MAX_TOKENS).fingerprint}"
     key = hashlib.sha256(f"{identity}/{fingerprint(texts)}".encode()).hexdigest()
     file = cache_dir / f"{key}.npy"
     vectors = _read_cached(file, len(texts))
@@ -135,62 +119,47 @@ def embed_documents(
         write_array(file, fit_text_encoder(encoder, fit).embed(texts))
         vectors = _read_cached(file, len(texts))
     if vectors is None:
-        raise ModelError(
-            expected("cache", str(cache_dir), "keep what is written", "another folder")
-        )
+        raise ModelError(f"Cannot read back the embeddings cached in {file}.", key="cache_dir")
     return vectors
 
 
 def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
-    """Raise :class:`ModelError` where :func:`embed_documents` would, without embedding anything."""
-    width = parse_lsa_dim(encoder)
-    if width is None:
-        with key_called("model.name", "topics.encoder"):
+    """Check that an encoder can be loaded or fitted, without computing embeddings."""
+    dim = parse_lsa_dim(encoder)
+    if dim is None:
+        with rescope_error_key("model.name", "topics.encoder"):
             check_encoder_files(encoder)
     else:
         words = {word for text in fit_texts for word in text.split()}
-        check_num_components(width, min(len(fit_texts), len(words)))
+        check_num_components(dim, min(len(fit_texts), len(words)))
 
 
 def parse_lsa_dim(encoder: str) -> int | None:
-    """Return the width of ``lsa:<width>``, None for a sentence encoder."""
+    """Return the dimension in ``lsa:<dim>``, or None for a sentence encoder."""
     match = _LSA.fullmatch(encoder)
     if match is None and encoder.startswith("lsa"):
-        remedy = "encoder = 'lsa:384'"
-        raise ModelError(expected("topics.encoder", encoder, "name its width", remedy))
+        raise ModelError(
+            "$key needs a dimension, as in 'lsa:384'.", key="topics.encoder", value=encoder
+        )
     return int(match[1]) if match else None
 
 
 def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
-    """Return how many parameters an encoder has.
-
-    Latent semantic analysis has a weight and a row of the projection for each word fitted on.
-    """
-    width = parse_lsa_dim(encoder)
-    if width is not None:
-        return (width + 1) * len({word for text in fit_texts for word in text.split()})
-    return sum(values.numel() for values in _sentence_encoder(encoder).backbone.parameters())
+    """Count an encoder's parameters. LSA has one IDF weight and one projection row per word."""
+    dim = parse_lsa_dim(encoder)
+    if dim is not None:
+        return (dim + 1) * len({word for text in fit_texts for word in text.split()})
+    backbone = load_sentence_encoder(encoder, MAX_TOKENS).backbone
+    return sum(weights.numel() for weights in backbone.parameters())
 
 
-# Most messages to a client find its embeddings ready: nobody should wait for these imports then.
-
-
-def _sentence_encoder(name: str) -> SentenceEncoder:
-    return load_sentence_encoder(name, MAX_TOKENS)
-
-
-def _fit_lsa(texts: Sequence[str], width: int) -> LSA:
-    return fit_lsa(texts, width)
-
-
-def _unit_rows(vectors: FloatArray) -> Float16Array:
-    """Return the rows at length 1 as float16; a row of zeros stays."""
-    length = np.linalg.norm(vectors, axis=1, keepdims=True)
-    return (vectors / np.where(length > 0, length, 1)).astype(np.float16)
+def _l2_normalize(vectors: FloatArray) -> Float16Array:
+    norm = np.linalg.norm(vectors, axis=1, keepdims=True)
+    return (vectors / np.where(norm > 0, norm, 1)).astype(np.float16)
 
 
 def _read_cached(file: Path, num_samples: int) -> Float16Array | None:
-    """Return the cached vectors, or None where there are none or the file is damaged."""
+    """Return the cached embeddings, or None if the file is missing or corrupt."""
     try:
         vectors: Float16Array = np.load(file, mmap_mode="r", allow_pickle=False)
     except (OSError, ValueError, EOFError):

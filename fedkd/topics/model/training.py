@@ -1,4 +1,4 @@
-"""Training of a topic network by stochastic variational inference."""
+"""Train topic networks by stochastic variational inference."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.progress import Progress
-from fedkd.errors import DataError, ModelError, expected
+from fedkd.errors import DataError, ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.network import (
@@ -25,31 +25,20 @@ from fedkd.training.trainer import train_val_split
 
 LossTerms = dict[str, Tensor]
 VALIDATION_FRACTION, EVAL_BATCH_SIZE = 0.1, 1024
+ADAM_BETAS = (0.99, 0.99)  # As in the original implementation.
 Objective = Callable[
     [TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], tuple[Tensor, LossTerms]
 ]
 EpochCallback = Callable[[int, TopicNetwork], None]
-
-
-@dataclass(frozen=True)
-class TrainingHistory:
-    """The terms of the loss, per document, of each epoch."""
-
-    epochs: list[dict[str, float]] = field(default_factory=list)
+TrainingHistory = list[dict[str, float]]
 
 
 def negative_elbo(
     network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
 ) -> tuple[Tensor, LossTerms]:
-    """Return reconstruction loss + KL(posterior ‖ prior), summed over the batch, and both terms.
+    """Return the negative ELBO summed over the batch, and its reconstruction and KL terms.
 
-    The objective of a topic model without a teacher (Srivastava & Sutton 2017, equation 3).
-
-    Args:
-        network: gives the prior.
-        output: of its forward pass over the batch.
-        bags: the documents to reconstruct.
-        indices: their numbers in the training set, which a teacher's targets are found by; unused.
+    See Srivastava & Sutton (2017), equation 3. ``indices`` is only used by other objectives.
     """
     reconstruction = reconstruction_loss(output.logits, bags)
     kl = network.kl(output.mean, output.log_variance)
@@ -66,69 +55,65 @@ def train_network(
     on_epoch_start: EpochCallback | None = None,
     progress: str | None = None,
 ) -> TrainingHistory:
-    """Train a network in place and leave it in eval mode.
+    """Train a network in place, switch it to eval mode and return each epoch's mean loss terms.
 
-    The documents that do not fill a batch sit out an epoch, another draw each time: batch norm over
-    few documents is noise. With ``patience``, a tenth of the documents is held out, and the weights
-    of the lowest negative ELBO on them are kept.
+    The last incomplete batch of each shuffled epoch is dropped because its batch norm statistics
+    would be noisy. With early stopping, 10% of the documents form a validation set, and the weights
+    with the lowest validation loss are restored.
 
     Args:
-        network: as built, or trained before.
-        documents: what it reads and reconstructs.
-        settings: epochs, batch size and step size.
-        seed: of the order of documents, the dropout and the draws of z.
-        objective: returns the loss of a batch, summed over its documents, and its terms; it gets
-            the network, its output, the bags, and the rows of the batch in ``documents``.
-        on_epoch_start: called with the epoch's number and the network before every epoch.
-        progress: title of a progress bar.
+        network: New or pretrained network.
+        documents: Training documents.
+        settings: Training hyperparameters.
+        seed: Random seed for shuffling, dropout and posterior sampling.
+        objective: Maps the network, its output, the word counts and the document indices of a batch
+            to the summed loss and its terms.
+        on_epoch_start: Called with the epoch index and the network before each epoch.
+        progress: Title of the progress bar.
 
     Raises:
-        DataError: fewer than two documents.
-        ModelError: the network was made for other documents, or the loss is not finite.
+        DataError: If there are fewer than two documents.
+        ModelError: If the input dimensions do not match the network or the loss is not finite.
     """
     check_documents(network, documents)
-    trained, stopping = np.arange(len(documents)), None
+    train_indices, stopping = np.arange(len(documents)), None
     if len(documents) < 2:
-        raise DataError(expected("documents", len(documents), "be at least 2", "more documents"))
+        raise DataError("Training a topic model needs at least 2 documents.", key="documents")
     if settings.patience is not None:
-        trained, held_out = train_val_split(len(documents), VALIDATION_FRACTION, seed)
-        stopping = _EarlyStopping(documents.select(held_out), settings.patience, seed)
-    count, batch = len(trained), min(settings.batch_size, len(trained))
+        train_indices, val_indices = train_val_split(len(documents), VALIDATION_FRACTION, seed)
+        stopping = _EarlyStopping(documents.select(val_indices), settings.patience, seed)
+    count, batch = len(train_indices), min(settings.batch_size, len(train_indices))
     size = count - count % batch
     epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
     generator = np.random.default_rng(seed)
     parameters = list(network.parameters())
-    betas = settings.momentum, settings.momentum
-    optimizer = torch.optim.Adam(parameters, lr=settings.learning_rate, betas=betas, fused=True)
-    history = TrainingHistory()
+    optimizer = torch.optim.Adam(parameters, settings.learning_rate, ADAM_BETAS, fused=True)
+    history: TrainingHistory = []
     network.train()
     with fork_rng(seed), Progress(progress, epochs) as bar:
         for epoch in range(epochs):
             if on_epoch_start is not None:
                 on_epoch_start(epoch, network)
                 network.train()
-            order = trained[generator.permutation(count)[:size]]
-            rows = torch.from_numpy(order)
+            order = train_indices[generator.permutation(count)[:size]]
+            indices = torch.from_numpy(order)
             sums: dict[str, Tensor] = {}
-            for place, bags, vectors in documents.select(order).batches(batch, parameters[0].dtype):
-                loss, terms = objective(network, network(bags, vectors), bags, rows[place])
+            for span, bags, vectors in documents.select(order).batches(batch, parameters[0].dtype):
+                loss, terms = objective(network, network(bags, vectors), bags, indices[span])
                 optimizer.zero_grad()
                 torch.autograd.backward(loss)
                 optimizer.step()
                 for name, value in terms.items():
                     sums[name] = sums.get(name, 0) + value.detach()
-            history.epochs.append({name: float(value) / size for name, value in sums.items()})
-            if not np.isfinite(list(history.epochs[-1].values())).all():
+            history.append({name: float(value) / size for name, value in sums.items()})
+            if not np.isfinite(list(history[-1].values())).all():
                 raise ModelError(
-                    expected(
-                        f"loss of epoch {epoch}",
-                        history.epochs[-1],
-                        "be finite",
-                        "a smaller learning_rate",
-                    )
+                    f"Training diverged in epoch {epoch}, with loss terms {history[-1]}.",
+                    code="diverged",
+                    hint="Lower `learning_rate`.",
                 )
             bar.advance()
-            if stopping is not None and stopping.ends_after(epoch, network):
+            if stopping is not None and stopping.should_stop(epoch, network):
                 break
     if stopping is not None:
         network.load_state_dict(stopping.weights)
@@ -138,19 +123,19 @@ def train_network(
 
 @torch.no_grad()
 def validation_loss(network: TopicNetwork, documents: DocumentInputs, seed: int) -> float:
-    """Return the negative ELBO per document in eval mode; ``seed`` draws the latents."""
+    """Return the mean negative ELBO per document in eval mode, sampling latents with ``seed``."""
     network.eval()
     total = 0.0
     with fork_rng(seed):
-        for rows, bags, vectors in documents.batches(EVAL_BATCH_SIZE, network.beta.dtype):
-            numbers = torch.arange(rows.start, rows.stop)
-            total += float(negative_elbo(network, network(bags, vectors), bags, numbers)[0])
+        for span, bags, vectors in documents.batches(EVAL_BATCH_SIZE, network.beta.dtype):
+            indices = torch.arange(span.start, span.stop)
+            total += float(negative_elbo(network, network(bags, vectors), bags, indices)[0])
     return total / len(documents)
 
 
 @dataclass
 class _EarlyStopping:
-    """Keeps the weights of the lowest validation loss, for which latents are always drawn alike."""
+    """Track the weights with the lowest validation loss, using the same noise in each epoch."""
 
     documents: DocumentInputs
     patience: int
@@ -159,8 +144,8 @@ class _EarlyStopping:
     epoch: int = 0
     weights: dict[str, Tensor] = field(default_factory=dict)
 
-    def ends_after(self, epoch: int, network: TopicNetwork) -> bool:
-        """Return whether the loss was no lower for ``patience`` epochs."""
+    def should_stop(self, epoch: int, network: TopicNetwork) -> bool:
+        """Return whether the validation loss has not improved for ``patience`` epochs."""
         loss = validation_loss(network, self.documents, self.seed)
         network.train()
         if loss < self.loss or not self.weights:

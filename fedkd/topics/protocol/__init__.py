@@ -1,1 +1,1 @@
-"""What a client with a topic model sends, as both sides see it."""
+"""Encoding and validation of the messages between topic modeling clients and the server."""

@@ -1,4 +1,4 @@
-"""What a client's operator wrote down about its topic model, in ``topics.json``."""
+"""A client's local topic model configuration, stored in ``topics.json``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from fedkd._utils.files import write_text
-from fedkd.errors import DataError, expected
+from fedkd.errors import DataError
 from fedkd.scenario.base import BaseConfig
 from fedkd.scenario.topics import (
     TopicModelConfig,
@@ -17,13 +17,11 @@ from fedkd.scenario.topics import (
 )
 
 TOPIC_CONFIG_FILE = "topics.json"
-ALLOWED_QUERIES_FILE = (
-    "allowed-queries.json"  # the queries that the scenario makes of a real client
-)
+ALLOWED_QUERIES_FILE = "allowed-queries.json"  # Queries that a deployed client accepts.
 
 
 class TopicClientConfig(BaseConfig):
-    """A client's configuration for topic models, beside its ``client.json``; no server changes it."""
+    """A client's local topic model configuration, which the server cannot change."""
 
     model: TopicModelConfig
     encoder: str
@@ -31,14 +29,14 @@ class TopicClientConfig(BaseConfig):
     upload: TopicUploadConfig
 
     def write(self, folder: Path) -> None:
-        """Write it into the client's folder."""
+        """Write the configuration to the client directory."""
         write_text(
             folder / TOPIC_CONFIG_FILE, self.model_dump_json(indent=1, exclude_none=True) + "\n"
         )
 
 
 def topic_client_config(topics: TopicsConfig, model: TopicModelConfig) -> TopicClientConfig:
-    """Return the configuration of a client that takes part in a scenario with this model."""
+    """Combine a client's model settings with the shared settings of the scenario."""
     return TopicClientConfig(
         model=model,
         encoder=topics.encoder,
@@ -48,14 +46,15 @@ def topic_client_config(topics: TopicsConfig, model: TopicModelConfig) -> TopicC
 
 
 def read_topic_client_config(folder: Path) -> TopicClientConfig:
-    """Read it; raises :class:`DataError` where there is none that is whole."""
+    """Read ``topics.json`` from a client directory."""
     try:
         return TopicClientConfig.model_validate_json(
             (folder / TOPIC_CONFIG_FILE).read_text(encoding="utf-8")
         )
     except (OSError, ValidationError) as error:
         raise DataError(
-            expected(
-                "client", folder.name, f"have a {TOPIC_CONFIG_FILE}", "a scenario with [topics]"
-            )
+            f"Client $value has no valid {TOPIC_CONFIG_FILE}.",
+            key="client",
+            value=folder.name,
+            hint="Set up the client with a scenario that has a [topics] table.",
         ) from error

@@ -1,4 +1,4 @@
-"""A teacher's answer to a query, as the arrays that leave a client."""
+"""Compute, encode and decode the predictions that a topic teacher sends to the server."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ def predict_for_query(
     top_k: int | None,
     seed: int,
 ) -> tuple[NamedArrays, NamedArrays, dict[str, float]]:
-    """Return what a teacher says of the public documents, encoded.
+    """Compute and encode a teacher's predictions on the public documents.
 
     Args:
-        network: the trained teacher.
-        documents: the public documents.
-        query: temperature and kind of the word distributions.
-        samples: draws of topic proportions behind a distribution.
-        top_k: words sent of each distribution; None sends all.
-        seed: of the draws.
+        network: Trained teacher.
+        documents: Public documents.
+        query: Type and temperature of the word distributions.
+        samples: Number of posterior samples averaged per distribution.
+        top_k: Number of words sent per document, or None for all.
+        seed: Random seed for sampling.
 
     Returns:
-        The summary (background, each topic's first words and its share of the documents); the rows
-        (posterior and word distribution of each document); and the :func:`.compression_error`.
+        The summary (background distribution, top words and mean topic proportions), the posterior
+        and word distribution of each document, and the :func:`.compression_error`.
     """
     mean, log_variance = infer_posterior(network, documents)
     log_variance = np.clip(log_variance, -MAX_LOG_VARIANCE, MAX_LOG_VARIANCE)
@@ -65,20 +65,20 @@ def predict_for_query(
         "mass": softmax(mean).mean(axis=0).astype(np.float32),
         "top_words": top_words(topic_word_scores(network), TOP_WORDS).astype(np.uint16),
     }
-    rows: NamedArrays = {
+    arrays: NamedArrays = {
         "mean": mean.astype(np.float16),
         "log_variance": log_variance.astype(np.float16),
     }
     if top_k is None:
-        rows["words"] = words.astype(np.float16)
+        arrays["words"] = words.astype(np.float16)
     else:
         top = encode_top_k(words, background, top_k)
-        rows |= {"ids": top.ids, "codes": top.codes, "range": top.range}
-    return summary, rows, compression_error(words, decode_word_probs(rows, background))
+        arrays |= {"ids": top.ids, "codes": top.codes, "range": top.range}
+    return summary, arrays, compression_error(words, decode_word_probs(arrays, background))
 
 
 def decode_word_probs(arrays: Mapping[str, GenericArray], background: Float32Array) -> Float32Array:
-    """Return the word distributions (documents, words) float32 in the rows of an answer."""
+    """Decode dense or top-k word distributions, shape (num_docs, vocab_size)."""
     if "words" in arrays:
         words = np.asarray(arrays["words"], np.float32)
         distributions: Float32Array = words / words.sum(axis=1, keepdims=True)

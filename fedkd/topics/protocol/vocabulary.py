@@ -1,4 +1,4 @@
-"""Agreeing on a vocabulary: the word counts that clients release, and what is made of them."""
+"""Build a shared vocabulary from the clients' word counts, optionally with differential privacy."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import Literal
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray, UInt8Array
-from fedkd.errors import QuorumError, expected
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice, QuorumError
 from fedkd.privacy import laplace_threshold
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseStream
@@ -20,18 +21,14 @@ from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
 
 VocabularyStrategy = Literal["threshold", "union", "public"]
 SEPARATOR = b"\n"
-TOP_WORDS = 10  # by which a topic is shown
-SINGLE_CLIENT_WORDS_WARNING = (
-    f"that one client alone tells are left out, for there are more than {MAX_VOCAB_SIZE:,} in all: "
-    "topics.vocabulary.max_size = 20000 keeps the commonest instead"
-)
+TOP_WORDS = 10  # Number of words that a client sends to describe each topic.
 
 
 @dataclass(frozen=True)
 class WordNoise:
-    """Laplace noise and threshold that make a list of word counts (ε, δ)-private for one document.
+    """Thresholded Laplace mechanism for word counts, with document-level (ε, δ)-DP.
 
-    A document counts for its first ``max_words_per_doc`` different words alone.
+    To bound the sensitivity, only a document's first ``max_words_per_doc`` distinct words count.
     """
 
     epsilon: float
@@ -40,7 +37,7 @@ class WordNoise:
 
     @property
     def threshold(self) -> float:
-        """The least noisy count with which a word is released."""
+        """Minimum noisy count for a word to be released."""
         return laplace_threshold.threshold(self.epsilon, self.delta, self.max_words_per_doc)
 
     @property
@@ -52,14 +49,14 @@ class WordNoise:
 
     @property
     def event(self) -> PrivacyEvent:
-        """What one list costs, for the accountant."""
+        """Privacy cost of one release of word counts."""
         return laplace_threshold.event(self.epsilon, self.delta)
 
 
 def document_frequencies(
     texts: Sequence[str], max_words_per_doc: int | None = None
 ) -> Counter[str]:
-    """Return in how many texts each word occurs; a text counts for its first ``max_words_per_doc`` words."""
+    """Count the documents containing each word, optionally capping distinct words per document."""
     counts: Counter[str] = Counter()
     for text in texts:
         counts.update(list(dict.fromkeys(text.split()))[:max_words_per_doc])
@@ -72,27 +69,26 @@ def release_word_counts(
     min_df: int,
     noise: tuple[WordNoise, NoiseStream] | None = None,
 ) -> dict[str, int]:
-    """Return the words that may leave a client, with the number of its documents that hold them.
+    """Return the words and document frequencies that a client may send to the server.
 
-    With noise, words and counts together are (ε, δ)-differentially private for one document; the
-    proof stands in :mod:`fedkd.privacy.laplace_threshold`.
+    With ``noise``, the words and counts together satisfy document-level (ε, δ)-differential
+    privacy. See :mod:`fedkd.privacy.laplace_threshold` for the proof.
 
     Args:
-        texts: the private documents, words with blanks between them.
-        min_df: documents that must hold a word, by its count as released.
-        noise: what the list may cost, and the stream that the noise is drawn from; None for exact
-            counts.
+        texts: Private documents as space-separated tokens.
+        min_df: Minimum document frequency of a released word, applied after adding noise.
+        noise: Privacy parameters and source of randomness, or None for exact counts.
     """
     counts = document_frequencies(texts, None if noise is None else noise[0].max_words_per_doc)
-    names, floor = sorted(counts), float(max(min_df, 1))
+    names, cutoff = sorted(counts), float(max(min_df, 1))
     values = np.array([counts[name] for name in names], np.float64)
     if noise is not None:
         settings, stream = noise
         values = laplace_threshold.add_noise(
             values, settings.epsilon, settings.max_words_per_doc, stream
         )
-        floor = max(floor, settings.threshold)
-    return {name: round(v) for name, v in zip(names, values.tolist(), strict=True) if v >= floor}
+        cutoff = max(cutoff, settings.threshold)
+    return {name: round(v) for name, v in zip(names, values.tolist(), strict=True) if v >= cutoff}
 
 
 def build_vocabulary(
@@ -105,17 +101,17 @@ def build_vocabulary(
     max_df: float = 1.0,
     max_size: int | None = None,
 ) -> Vocabulary:
-    """Return the words that all clients will use, in lexicographic order.
+    """Select a sorted vocabulary from client and public document frequencies.
 
     Args:
-        counts: each client's words with their document counts.
-        public: the public documents.
-        num_documents: how many there are in all, private and public.
-        strategy: ``threshold`` keeps words by their documents, ``public`` by the public ones alone;
-            ``union`` every released or public word.
-        min_df: documents that must hold a word, but for ``union``.
-        max_df: largest share of those documents that may hold it, but for ``union``.
-        max_size: how many of the commonest words are kept.
+        counts: Document frequencies released by each client.
+        public: Public documents.
+        num_documents: Total number of private and public documents.
+        strategy: ``threshold`` filters by total document frequency, ``public`` by frequency in the
+            public documents only, and ``union`` keeps every released or public word.
+        min_df: Minimum number of documents containing a word. Ignored by ``union``.
+        max_df: Maximum fraction of documents containing a word. Ignored by ``union``.
+        max_size: Maximum vocabulary size. The most frequent words are kept.
     """
     public_counts = document_frequencies(public)
     total: Counter[str] = Counter(public_counts)
@@ -126,40 +122,40 @@ def build_vocabulary(
     words = set(total)
     if strategy != "union":
         words = {w for w, count in total.items() if min_df <= count <= max_df * num_documents}
-    words = _commonest(words, total, counts, public_counts.keys(), max_size)
+    words = _most_frequent(words, total, counts, public_counts.keys(), max_size)
     return Vocabulary(tuple(sorted(words)))
 
 
-def _commonest(
+def _most_frequent(
     words: Set[str],
     total: Mapping[str, int],
     counts: Sequence[Mapping[str, int]],
     public: Set[str],
     size: int | None,
 ) -> set[str]:
-    """Return the ``size`` words with the largest totals.
+    """Return the ``size`` most frequent words, limiting the influence of any single client.
 
-    Words that one client alone tells may take its share of the places and no more, as long as there
-    are others: it could make up any number, and count them in all of its documents.
+    A malicious client could invent frequent words. Each client therefore gets an equal quota for
+    words that no other source reports, and words beyond that quota are ranked last.
     """
     ranked = sorted(words, key=lambda word: (-total[word], word))
     if size is None or len(ranked) <= size:
         return set(ranked)
-    holders = Counter(word for told in counts for word in told)
-    teller = {
+    support = Counter(word for released in counts for word in released)
+    sole_source = {
         word: client
-        for client, told in enumerate(counts)
-        for word in told
-        if holders[word] == 1 and word not in public
+        for client, released in enumerate(counts)
+        for word in released
+        if support[word] == 1 and word not in public
     }
-    places = Counter(dict.fromkeys(range(len(counts)), max(size // max(len(counts), 1), 1)))
-    first, later = list[str](), list[str]()
+    quota = Counter(dict.fromkeys(range(len(counts)), max(size // max(len(counts), 1), 1)))
+    preferred, overflow = list[str](), list[str]()
     for word in ranked:
-        client = teller.get(word)
+        client = sole_source.get(word)
         if client is not None:
-            places[client] -= 1
-        (first if client is None or places[client] >= 0 else later).append(word)
-    return set((first + later)[:size])
+            quota[client] -= 1
+        (preferred if client is None or quota[client] >= 0 else overflow).append(word)
+    return set((preferred + overflow)[:size])
 
 
 def build_shared_vocabulary(
@@ -167,78 +163,84 @@ def build_shared_vocabulary(
     sizes: Mapping[str, int],
     public: Sequence[str],
     topics: TopicsConfig,
-) -> tuple[Vocabulary, tuple[str, ...], int]:
-    """Return the vocabulary for all clients, who told none of its words, and how many it lacks.
+) -> tuple[Vocabulary, tuple[Notice, ...]]:
+    """Build and validate the vocabulary shared by all clients, and return it with any warnings.
 
-    It lacks the words that one client alone tells where it would have more than a release can: a
-    client could make up any number, and end the run.
+    If it exceeds ``MAX_VOCAB_SIZE``, words reported by only one client are dropped, so that a
+    malicious client cannot abort the run by inventing words.
 
     Args:
-        counts: the words of each client with their document counts.
-        sizes: private documents of each client.
-        public: the public documents.
-        topics: how to agree, and the student that must learn so many topics.
+        counts: Document frequencies released by each client.
+        sizes: Number of private documents of each client.
+        public: Public documents.
+        topics: The scenario's ``[topics]`` table.
 
     Raises:
-        QuorumError: too few words for the student's topics, or too many for a release.
+        QuorumError: If the vocabulary is too small for the student or too large to encode.
     """
-    # A count beyond a client's documents would push everybody's word over the share allowed.
+    # Cap the counts, or one client could remove any word by inflating it beyond max_df.
     capped = [
         {word: min(count, sizes[client]) for word, count in words.items()}
         for client, words in counts.items()
     ]
-    rule = topics.vocabulary
+    config = topics.vocabulary
     vocabulary = build_vocabulary(
         capped,
         public,
         num_documents=len(public) + sum(sizes[client] for client in counts),
-        strategy=rule.strategy,
-        min_df=rule.min_df,
-        max_df=rule.max_df,
-        max_size=rule.max_size,
+        strategy=config.strategy,
+        min_df=config.min_df,
+        max_df=config.max_df,
+        max_size=config.max_size,
     )
-    found = len(vocabulary.words)
-    if found > MAX_VOCAB_SIZE:
-        holders = Counter(word for words in capped for word in words)
-        common = document_frequencies(public).keys() | {w for w, n in holders.items() if n > 1}
+    full_size, warnings = len(vocabulary.words), []
+    if full_size > MAX_VOCAB_SIZE:
+        support = Counter(word for words in capped for word in words)
+        common = document_frequencies(public).keys() | {w for w, n in support.items() if n > 1}
         vocabulary = Vocabulary(tuple(word for word in vocabulary.words if word in common))
-    silent = tuple(
-        client
-        for client in counts
-        if rule.strategy != "public" and not set(vocabulary.words) & set(counts[client])
-    )
-    least, count, more = topics.student.num_topics or 20, len(vocabulary.words), _more_words(rule)
-    for wrong, relation, remedy in (
-        (count < TOP_WORDS, f"be at least {TOP_WORDS}, as each topic lists", more),
-        (count < least, f"be at least num_topics={least}", f"fewer topics, or {more}"),
-        (
-            count > MAX_VOCAB_SIZE,
-            f"be at most {MAX_VOCAB_SIZE:,}",
-            "topics.vocabulary.max_size = 20000",
-        ),
-    ):
-        if wrong:
-            raise QuorumError(expected("agreed words", count, relation, remedy))
-    return vocabulary, silent, found - count
+        dropped = full_size - len(vocabulary.words)
+        warnings.append(
+            Notice(
+                f"Dropped {dropped:,} words reported by only one client to fit the vocabulary "
+                "limit. Set `topics.vocabulary.max_size` to keep the most frequent words instead.",
+                code="single_client_words",
+                count=dropped,
+            )
+        )
+    size, minimum = len(vocabulary.words), max(TOP_WORDS, topics.student.num_topics or 20)
+    if size < minimum:
+        raise QuorumError(
+            f"The shared vocabulary has only {size} words, but the student needs {minimum}.",
+            code="vocabulary_too_small",
+            hint=_hint(config),
+        )
+    if size > MAX_VOCAB_SIZE:
+        raise QuorumError(
+            f"The shared vocabulary has {size:,} words, but the limit is {MAX_VOCAB_SIZE:,}.",
+            code="vocabulary_too_large",
+            hint="Set `topics.vocabulary.max_size`, for example to 20000.",
+        )
+    unused = [client for client in counts if counts[client].keys().isdisjoint(vocabulary.words)]
+    if unused and config.strategy != "public":
+        message = f"The vocabulary has no words from {format_truncated(unused)}. {_hint(config)}"
+        warnings.append(Notice(message, code="no_words_contributed", clients=unused))
+    return vocabulary, tuple(warnings)
 
 
-def _more_words(rule: VocabularyConfig) -> str:
-    """Return what would let more words be agreed on."""
-    told = "a smaller topics.vocabulary.min_client_df"
-    if rule.epsilon is not None:
-        told = "a larger topics.vocabulary.epsilon"
-    least = "a smaller topics.vocabulary.min_df"
-    if rule.strategy == "public":
-        return f"{least}, or a larger topics.public_fraction"
-    return told if rule.strategy == "union" else f"{least}, or {told}"
+def _hint(config: VocabularyConfig) -> str:
+    if config.strategy == "public":
+        return "Lower `topics.vocabulary.min_df` or increase `topics.public_fraction`."
+    verb, key = ("Lower", "min_client_df") if config.epsilon is None else ("Increase", "epsilon")
+    alternative = "" if config.strategy == "union" else " or lower `topics.vocabulary.min_df`"
+    return f"{verb} `topics.vocabulary.{key}`{alternative}."
 
 
 def pack_words(words: Sequence[str]) -> UInt8Array:
-    """Return words as bytes for a release."""
+    """Encode words as newline-separated UTF-8 bytes."""
     return np.frombuffer(SEPARATOR.join(w.encode() for w in words), np.uint8)
 
 
 def unpack_words(packed: GenericArray) -> list[str]:
-    """Return the words of :func:`pack_words`; raises UnicodeDecodeError for other bytes."""
+    """Decode the output of :func:`pack_words`. Raises ``UnicodeDecodeError`` for invalid UTF-8."""
     data = np.asarray(packed, np.uint8).tobytes()
     return [word.decode() for word in data.split(SEPARATOR)] if data else []

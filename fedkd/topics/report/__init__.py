@@ -1,1 +1,1 @@
-"""The page and the table of a scenario with topic models."""
+"""HTML reports and summary tables for topic modeling runs."""

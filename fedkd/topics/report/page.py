@@ -1,4 +1,4 @@
-"""The page about students that are topic models: their measures, and their topics side by side."""
+"""HTML report with topic model metrics and a comparison of student and teacher topics."""
 
 from __future__ import annotations
 
@@ -35,11 +35,7 @@ MAX_COMPARED = 6
 
 
 def write_topic_report(config_folder: Path) -> Path:
-    """Write ``summary.json``, ``summary.md``, the students' model cards and ``report.html``.
-
-    Raises:
-        DataError: no seed has finished.
-    """
+    """Write ``summary.json``, ``summary.md``, the students' model cards and ``report.html``."""
     results = load_results(config_folder)
     summary = summarize_topics(results)
     write_summary(config_folder, summary)
@@ -52,7 +48,7 @@ def write_topic_report(config_folder: Path) -> Path:
 def render_topic_report(
     results: Sequence[SeedResult], summary: Summary, student: StudentTopics
 ) -> str:
-    """Return the page as HTML; it shows the topics of one student."""
+    """Render the HTML report with the metrics of all models and the topics of one student."""
     shown = student.clients[:MAX_COMPARED]
     return render_page(
         "pages/topics.html",
@@ -60,7 +56,7 @@ def render_topic_report(
         title=summary.scenario,
         lead=(headline(summary),),
         leakage=describe_leakage(results),
-        facts=_facts(results, student),
+        facts=_overview(results, student),
         table_note=_table_note(summary),
         measures=list(TOPIC_METRIC_SPECS.values()),
         groups=_groups(summary),
@@ -75,7 +71,7 @@ def render_topic_report(
 
 
 def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
-    """Read the topics of a student, and the clients' beside them, from a seed's ``topics.json``."""
+    """Load the topics of a student and of all clients from a seed's ``topics.json``."""
     values = read_json(result.folder.root / "topics.json")
 
     def words(model: str) -> tuple[tuple[str, ...], ...]:
@@ -101,7 +97,7 @@ def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
     )
 
 
-def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[str, str]]:
+def _overview(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[str, str]]:
     first = results[0]
     counts = first.methods[student.name].get("parameters", {})
     names = {"built": "", "with_encoder": " with its encoder"}
@@ -110,7 +106,7 @@ def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[
         describe_seeds(results),
         ("Clients", str(len(student.clients))),
         ("Public documents", f"{first.num_transfer:,}"),
-        ("Words agreed on", f"{first.vocab_size:,}"),
+        ("Vocabulary size", f"{first.vocab_size:,}"),
         ("Parameters", ", ".join(parameters)),
         ("Rounds", str(len(first.rounds) or 1)),
         ("Sent by clients", format_bytes(sum(sent for sent, _ in first.traffic.values()))),
@@ -119,66 +115,55 @@ def _facts(results: Sequence[SeedResult], student: StudentTopics) -> list[tuple[
 
 def _table_note(summary: Summary) -> str:
     if len(summary.seeds) == 1:
-        spread = "One seed, so figures have no interval and differences may be chance."
+        uncertainty = (
+            "With one seed there are no confidence intervals, and differences may be noise."
+        )
     else:
-        spread = (
-            f"Mean ± half width of the 95 % Student-t interval over {len(summary.seeds)} seeds, "
-            "not corrected for the number of comparisons."
+        uncertainty = (
+            f"Mean ± half-width of the 95% Student's t interval over {len(summary.seeds)} seeds, "
+            "not corrected for multiple comparisons."
         )
     return (
-        f"{spread} The second line is the difference from {summary.baseline}, paired by seed, bold "
-        "and colored where its interval excludes zero (green is better)."
+        f"{uncertainty} The second line is the difference from {summary.baseline}, paired by seed, "
+        "bold and colored if its interval excludes zero (green is better)."
     )
 
 
 def _groups(summary: Summary) -> list[ScoreGroup]:
-    groups: dict[str, list[ScoreRow]] = {
-        "Students": [],
-        "Clients’ own models": [],
-        "Baselines": [],
-    }
+    groups: dict[str, list[ScoreRow]] = {"Students": [], "Teachers": [], "Baselines": []}
     for model in summary.models:
         cells = tuple(
-            score_cell(measure, model.metrics[key], model.paired.get(key))
-            for key, measure in TOPIC_METRIC_SPECS.items()
+            score_cell(metric, model.metrics[key], model.paired.get(key))
+            for key, metric in TOPIC_METRIC_SPECS.items()
         )
-        group = (
-            "Students"
-            if model.is_method
-            else "Clients’ own models"
-            if model.name.startswith(TEACHER_PREFIX)
-            else "Baselines"
-        )
+        group = "Teachers" if model.name.startswith(TEACHER_PREFIX) else "Baselines"
         kind = "baseline" if model.name == summary.baseline else ""
-        groups[group].append(ScoreRow(model.name, cells, kind))
+        groups["Students" if model.is_method else group].append(ScoreRow(model.name, cells, kind))
     return [ScoreGroup(title, tuple(rows)) for title, rows in groups.items() if rows]
 
 
 def _topics_note(student: StudentTopics, shown: Sequence[ClientTopics]) -> str:
-    note = (
-        f"Top words of every topic of {student.name} (seed {student.seed}), most coherent first, "
-        "with its NPMI."
-    )
-    if not shown:
-        return note
-    few = len(shown) == len(student.clients)
-    cut = "" if few else f" The first {len(shown)} of {len(student.clients)} clients."
-    return (
-        f"{note} Beside it each client’s topic that is most like it, words in common in bold, with "
-        f"their likeness ({SIMILARITY_CAPTION}).{cut}"
-    )
+    note = f"Top words and NPMI of each topic of {student.name} (seed {student.seed}), best first."
+    if shown:
+        note += (
+            " The other columns show each client’s closest topic, with shared words in bold, and "
+            f"its similarity ({SIMILARITY_CAPTION})."
+        )
+    if len(shown) < len(student.clients):
+        note += f" Showing the first {len(shown)} of {len(student.clients)} clients."
+    return note
 
 
 def _topic_row(
     student: StudentTopics, topic: int, clients: Sequence[ClientTopics]
 ) -> Mapping[str, object]:
-    """Return a topic's words and, for each client, the words of the topic that is most like it."""
+    """Return the table row that compares a student topic with each client's closest topic."""
     matches = []
     for client in clients:
         best = int(client.similarity[topic].argmax())
         words = [(word, word in student.words[topic]) for word in client.words[best]]
-        likeness = format_number(float(client.similarity[topic, best]), 2)
-        matches.append((words, f"topic {best + 1}, {likeness}"))
+        similarity = format_number(float(client.similarity[topic, best]), 2)
+        matches.append((words, f"topic {best + 1}, {similarity}"))
     return {
         "words": " ".join(student.words[topic]),
         "note": f"topic {topic + 1}, {format_number(float(student.npmi[topic]))}",

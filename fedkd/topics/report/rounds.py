@@ -1,4 +1,4 @@
-"""The page's section on rounds of topic models: how coherent and how good each round's are."""
+"""Report section that plots topic coherence and perplexity per round."""
 
 from __future__ import annotations
 
@@ -17,28 +17,30 @@ from fedkd.report.sections.rounds import (
     student_histories,
 )
 
-_NOTE = "of students, and of the models with which clients answered, mean over the clients."
+_NOTE = "for each student, and averaged over the clients’ teachers."
 
 
 def rounds_section(results: Sequence[SeedResult]) -> str:
-    """Return the section as HTML; nothing of runs with a single round."""
+    """Render the per-round metrics as HTML, or return an empty string for single-round runs."""
     results = [result for result in results if result.rounds]
     if not results:
         return ""
-    took = by_round(results, lambda figures: [(len(figures["clients"]), figures["bytes"])])
+    usage = by_round(results, lambda metrics: [(len(metrics["clients"]), metrics["bytes"])])
     rows = [
         (str(number), *(f"{fmean(clients):g}", format_bytes(fmean(sizes))))
-        for number, (clients, sizes) in enumerate((zip(*pairs, strict=True) for pairs in took), 1)
+        for number, (clients, sizes) in enumerate((zip(*pairs, strict=True) for pairs in usage), 1)
     ]
-    courses = [_draw_course(results, "npmi", "NPMI"), _draw_course(results, "perplexity")]
-    return render_template("sections/topic_rounds.html", courses=courses, rounds=rows)
+    plots = [_draw_history(results, "npmi", "NPMI"), _draw_history(results, "perplexity")]
+    return render_template("sections/topic_rounds.html", courses=plots, rounds=rows)
 
 
-def _draw_course(results: Sequence[SeedResult], metric: str, name: str = "") -> SvgFigure:
-    def own(metrics: Mapping[str, Any]) -> list[float]:
+def _draw_history(results: Sequence[SeedResult], metric: str, name: str = "") -> SvgFigure:
+    def client_values(metrics: Mapping[str, Any]) -> list[float]:
         values = (client[metric] for client in metrics["clients"].values())
         return [value for value in values if value is not None]
 
     lines = student_histories(results, metric)
-    lines[CLIENT_MODELS_LABEL] = [fmean(values) for values in by_round(results, own) if values]
+    lines[CLIENT_MODELS_LABEL] = [
+        fmean(values) for values in by_round(results, client_values) if values
+    ]
     return draw_lines(name or metric, lines, _NOTE)

@@ -1,4 +1,4 @@
-"""All seeds of a configuration with topic models, brought together as tables."""
+"""Summarize topic model metrics across seeds."""
 
 from __future__ import annotations
 
@@ -39,38 +39,38 @@ def summarize_topics(results: Sequence[SeedResult]) -> Summary:
 
 
 def _add_teacher_rows(result: SeedResult) -> SeedResult:
-    """Add the best and the mean value of each metric over the teachers as two references."""
+    """Add baseline rows with the best and the mean value of each metric across teachers."""
     teachers = [row for name, row in result.baselines.items() if name.startswith(TEACHER_PREFIX)]
     best, mean = {}, {}
-    for name, measure in TOPIC_METRIC_SPECS.items():
+    for name, metric in TOPIC_METRIC_SPECS.items():
         if values := [row[name] for row in teachers if row.get(name) is not None]:
-            best[name] = max(values) if measure.higher_is_better else min(values)
+            best[name] = max(values) if metric.higher_is_better else min(values)
             mean[name] = statistics.fmean(values)
     return replace(result, baselines={**result.baselines, BEST_TEACHERS: best, MEAN_TEACHERS: mean})
 
 
 def headline(summary: Summary) -> str:
-    """Say how coherent the first student's topics are, beside those of the clients' own models."""
+    """Return a sentence that compares the first student's NPMI with that of the teachers."""
     npmi = {row.name: row.metrics["npmi"].interval for row in summary.models}
     student, mean, best = npmi[summary.baseline], npmi[MEAN_TEACHERS], npmi[BEST_TEACHERS]
     if student is None:
-        return f"The topics of {summary.baseline} have no measure of coherence."
+        return f"Topic coherence is undefined for {summary.baseline}."
     count = len(summary.seeds)
     seeds = "on one seed" if count == 1 else f"over {count} seeds"
     first = f"The topics of {summary.baseline} reach an NPMI of {format_interval(student)} {seeds}"
     if mean is None or best is None:
         return f"{first}."
     return (
-        f"{first}; the clients’ own models reach {format_number(mean.mean)} on average and "
+        f"{first}; the clients’ teachers reach {format_number(mean.mean)} on average and "
         f"{format_number(best.mean)} at best."
     )
 
 
 def print_topic_table(config_folder: Path) -> None:
-    """Print median and range of every model's measures over the finished seeds."""
+    """Print the median and range of each model's metrics across completed seeds."""
     summary = summarize_topics(load_results(config_folder))
     print_table(
-        ["model", *(measure.title for measure in TOPIC_METRIC_SPECS.values())],
+        ["model", *(metric.title for metric in TOPIC_METRIC_SPECS.values())],
         [[row.name, *_cells(row)] for row in summary.models],
         title=f"{summary.scenario}, seeds {join_words(summary.seeds)}",
         essential=(1, 3),
@@ -78,9 +78,9 @@ def print_topic_table(config_folder: Path) -> None:
 
 
 def markdown_table(summary: Summary) -> str:
-    """Return medians and ranges as a table for Markdown."""
+    """Format the median and range of each model's metrics as a Markdown table."""
     lines = [
-        f"{summary.scenario}, seeds {list(summary.seeds)}: median (smallest … largest)",
+        f"{summary.scenario}, seeds {list(summary.seeds)}: median (min … max)",
         "",
         f"| {'model':<{_WIDTH}} | {' | '.join(TOPIC_METRIC_SPECS)} |",
         f"|{'-' * (_WIDTH + 2)}|{'|'.join(['---'] * len(TOPIC_METRIC_SPECS))}|",
@@ -90,14 +90,13 @@ def markdown_table(summary: Summary) -> str:
 
 
 def _cells(row: SummaryRow) -> list[str]:
-    """Return median and range of every measure as text."""
     cells = []
-    for name, measure in TOPIC_METRIC_SPECS.items():
+    for name, metric in TOPIC_METRIC_SPECS.items():
         values = [value for value in row.metrics[name].values if value is not None]
         if not values:
             cells.append(DASH)
             continue
-        spread = statistics.median(values), min(values), max(values)
-        median, low, high = (f"{value:.{measure.decimals}f}" for value in spread)
+        stats = statistics.median(values), min(values), max(values)
+        median, low, high = (f"{value:.{metric.decimals}f}" for value in stats)
         cells.append(median if low == high else f"{median} ({low} … {high})")
     return cells

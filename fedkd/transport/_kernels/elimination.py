@@ -1,19 +1,18 @@
-"""The parts of a Sinkhorn step that treat the labels of one pair one by one, in LLVM vectors.
+"""Elementwise Sinkhorn updates for one pair of marginals, as SIMD Numba intrinsics.
 
-For a kernel K with a unit diagonal, scalings u and v, and the sums over the *other* labels
-s = (K − I) v and q = (K − I)ᵀ u, the plan diag(u) K diag(v) has the marginals u (s + v) and
-v (q + u). Sinkhorn would fit u with v held. A half-step here solves for both scalings of a label
-with those of the other labels held::
+For a kernel K with a unit diagonal, scalings u and v, and the off-diagonal sums s = (K − I) v and
+q = (K − I)ᵀ u, the plan diag(u) K diag(v) has the marginals u (s + v) and v (q + u). Most mass
+stays on the diagonal, where standard Sinkhorn converges slowly. Each half-step therefore solves a
+quadratic for both scalings of a class, with those of the other classes fixed::
 
-    u' (s + v') = a  and  v' (q + u') = b        label by label: the root of a quadratic
+    u' (s + v') = a  and  v' (q + u') = b
 
-since most of a label's mass stays where it is, and that part of the plan is what Sinkhorn is slow
-to settle. Only u' is kept; the next half-step does the same for v.
+Only u' is stored, and the next half-step does the same for v.
 
-Rows are padded to whole vectors: with ones in ``padding``, with zeros elsewhere. Arrays are flat;
-an argument ``x_at`` says where the row of ``x`` begins, ``at`` where those of a slot do.
+Arrays are flat, with rows zero-padded to the SIMD width. ``x_at`` is the offset of a row in ``x``,
+and ``at`` is the offset of a solver slot in the state arrays.
 
-Numba keeps machine code by the date of the file that calls it: touch compiled.py after a change.
+Numba's cache only tracks the calling file, so touch sinkhorn.py after editing this one.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from numba.extending import intrinsic
 from fedkd.transport._kernels.simd import SimdBuilder, cgutils, data_pointers
 
 MIN_SUM = {32: 1e-18, 64: 1e-150}
-MIN_RATIO, MAX_RATIO = 0.25, 4.0  # that over-relaxation extrapolates
+MIN_RATIO, MAX_RATIO = 0.25, 4.0  # bounds on the update ratio used for over-relaxation
 
 
 @intrinsic
@@ -45,10 +44,9 @@ def init_scalings(
     at: Any,
     width: Any,
 ) -> tuple[Any, Callable[..., Any]]:
-    """Write a scaling to begin with, and the sums of the other scaling that go with it.
+    """Initialize one scaling and the off-diagonal sums of the other.
 
-    Were the labels equally far apart, the sums over the other labels would be about √(mean entry ·
-    mass to be moved), those of the other scaling too, and the mean entry where none is to be moved.
+    The guess assumes equidistant classes, with sums of √(mean_entry · (moved mass + mean_entry)).
     """
     size = types.intp
     signature = types.void(
@@ -58,33 +56,22 @@ def init_scalings(
     def generate(context: Any, builder: Any, sig: Any, args: Sequence[Any]) -> Any:
         x, y, scaling, sums = data_pointers(context, builder, sig, args, (0, 2, 5, 6))
         code = _EliminationCode(builder, sig.args[0].dtype.bitwidth)
-        code.begin((x, args[1]), (y, args[3]), args[4], (scaling, sums), args[7], args[8])
+        code.initialize((x, args[1]), (y, args[3]), args[4], (scaling, sums), args[7], args[8])
         return context.get_dummy_value()
 
     return signature, generate
 
 
-def _half_step(*, measured: bool) -> Any:
-    """Return the intrinsic of a half-step for one pair, which writes ``scaling``.
+def _half_step(*, with_error: bool) -> Any:
+    """Build the intrinsic that updates one scaling in place.
 
-    ==============  ======================================================================
-    sums            of the other scaling over the other labels: s for u, q for v
-    other_sums      of this scaling, as it was: q for u, s for v
-    other_scaling   v for u, u for v
-    scaling         read and written: u or v
-    at              where the slot's rows begin in these four
-    marginal        a for u, b for v
-    other_marginal  b for u, a for v
-    relaxation      > 0: the step is stretched, scaling · t^(1 + relaxation) near the fixed point,
-                    t being the ratio of new to old kept within [1/4, 4]; 0: as solved;
-                    < 0, where measured: Sinkhorn's own step marginal / (sums + other scaling), in
-                    which the plan's marginal is as exact as rounding allows
-    width           numbers in a row
-    ==============  ======================================================================
+    To update u, ``sums``, ``other_sums``, ``other_scaling`` and ``marginal`` are s, q, v and a. To
+    update v, they are q, s, u and b. A positive ``relaxation`` multiplies the scaling by about
+    t^(1 + relaxation) instead of the update ratio t. A negative one, with ``with_error``, selects
+    the standard Sinkhorn update, which satisfies the marginal up to rounding.
 
-    Where ``measured`` it returns a bound of the L1 error of both marginals of the plan,
-    Σ |u (s + v) − a| + |v (q + u) − b| + s |u − u before|, whose last term bounds what q has
-    changed by since it was summed; else zero.
+    With ``with_error``, the intrinsic returns a bound on the L1 marginal error (otherwise 0):
+    Σ |u (s + v) − a| + |v (q + u) − b| + s |u − u_old|. The last term accounts for q being stale.
     """
 
     @intrinsic
@@ -108,7 +95,7 @@ def _half_step(*, measured: bool) -> Any:
 
         def generate(context: Any, builder: Any, sig: Any, args: Sequence[Any]) -> Any:
             *rows, x, y = data_pointers(context, builder, sig, args, (0, 1, 2, 3, 5, 7))
-            code = _EliminationCode(builder, sig.args[0].dtype.bitwidth, measured)
+            code = _EliminationCode(builder, sig.args[0].dtype.bitwidth, with_error)
             return code.half_step(rows, args[4], (x, args[6]), (y, args[8]), args[9], args[10])
 
         return signature, generate
@@ -116,8 +103,8 @@ def _half_step(*, measured: bool) -> Any:
     return half_step
 
 
-update = _half_step(measured=False)
-update_with_error = _half_step(measured=True)
+update = _half_step(with_error=False)
+update_with_error = _half_step(with_error=True)
 
 
 @intrinsic
@@ -135,7 +122,7 @@ def write_potentials(
     padding: Any,
     log_diagonal: Any,
     epsilon: Any,
-    labels: Any,
+    num_classes: Any,
     width: Any,
     f: Any,
     f_at: Any,
@@ -144,9 +131,8 @@ def write_potentials(
 ) -> tuple[Any, Callable[..., Any]]:
     """Write the dual potentials of one pair and return <a, f> + <b, g>.
 
-    f = −ε log(s + v) less its mean, g = −ε (log(b/v) + log D) plus that mean, D being the diagonal
-    that the kernel was divided by. Where b is 0, q + u stands for b/v. The value and the row are no
-    numbers where a logarithm is out of range.
+    f = −ε log(s + v) and g = −ε (log(b/v) + log D), shifted so that f has mean 0, where D is the
+    Gibbs kernel's diagonal. If b is 0, q + u replaces b/v. Overflow or underflow results in NaN.
     """
     size = types.intp
     rows = (s, q, u, v, size, a, size, b, size, padding, log_diagonal)
@@ -165,9 +151,9 @@ def write_potentials(
 
 @dataclass(frozen=True)
 class _EliminationCode(SimdBuilder):
-    """Writes the code of the intrinsics above; a row is where its array lies and its offset."""
+    """LLVM code generator for the Sinkhorn updates. Marginals are (pointer, offset) tuples."""
 
-    measured: bool = False
+    with_error: bool = False
 
     def half_step(
         self,
@@ -178,72 +164,71 @@ class _EliminationCode(SimdBuilder):
         relaxation: Any,
         width: Any,
     ) -> Any:
-        """Write a half-step, with a loop for each of stretched, plain and other steps."""
+        """Emit a half-step, with separate loops for relaxed, unrelaxed and standard updates."""
         b, zero = self.builder, ir.Constant(self.scalar_type, 0.0)
         error = cgutils.alloca_once(b, self.vector_type)
         b.store(self.full(0.0), error)
-        stretch = self.splat(relaxation)
+        omega = self.splat(relaxation)
 
-        def loop(plain: bool, stretch: Any) -> None:
-            places = (at, marginal, other_marginal, width)
-            self._loop(rows, places, plain, stretch, error)
+        def loop(standard: bool, omega: Any) -> None:
+            self._loop(rows, (at, marginal, other_marginal, width), standard, omega, error)
 
-        with b.if_else(b.fcmp_ordered(">", relaxation, zero)) as (stretched, other):
-            with stretched:
-                loop(False, stretch)
+        with b.if_else(b.fcmp_ordered(">", relaxation, zero)) as (relaxed, other):
+            with relaxed:
+                loop(False, omega)
             with other:
-                if self.measured:
-                    with b.if_else(b.fcmp_ordered("<", relaxation, zero)) as (plain, solved):
-                        with plain:
+                if self.with_error:
+                    with b.if_else(b.fcmp_ordered("<", relaxation, zero)) as (standard, unrelaxed):
+                        with standard:
                             loop(True, None)
-                        with solved:
+                        with unrelaxed:
                             loop(False, None)
                 else:
                     loop(False, None)
         return self.reduce_sum(b.load(error, typ=self.vector_type))
 
     def _loop(
-        self, rows: Sequence[Any], places: Sequence[Any], plain: bool, stretch: Any, error: Any
+        self, rows: Sequence[Any], operands: Sequence[Any], standard: bool, omega: Any, error: Any
     ) -> None:
         b, (sums, other_sums, other_scaling, scaling) = self.builder, rows
-        at, marginal, other_marginal, width = places
+        at, marginal, other_marginal, width = operands
         with self.loop_over(width) as i:
-            here = b.add(at, i)
-            s, x = self.load(sums, here), self.load(marginal[0], b.add(marginal[1], i))
+            offset = b.add(at, i)
+            s, x = self.load(sums, offset), self.load(marginal[0], b.add(marginal[1], i))
             y = self.load(other_marginal[0], b.add(other_marginal[1], i))
-            q = self.load(other_sums, here)
-            old = self.load(scaling, here) if stretch is not None or self.measured else None
-            v = self.load(other_scaling, here) if plain or self.measured else None
-            if plain:
+            q = self.load(other_sums, offset)
+            old = self.load(scaling, offset) if omega is not None or self.with_error else None
+            v = self.load(other_scaling, offset) if standard or self.with_error else None
+            if standard:
                 denominator = self.clamp(">", b.fadd(s, v), self.min_float)
                 new = b.fmul(x, self.reciprocal(denominator))
             else:
-                new = self._eliminated(s, q, x, y)
-            if stretch is not None:
+                new = self._solve_quadratic(s, q, x, y)
+            if omega is not None:
                 ratio = b.fmul(new, self.approx_reciprocal(self.clamp(">", old, self.min_float)))
                 ratio = self.clamp("<", self.clamp(">", ratio, MIN_RATIO), MAX_RATIO)
-                factor = self.fma(stretch, b.fsub(ratio, self.full(1.0)), self.full(1.0))
+                factor = self.fma(omega, b.fsub(ratio, self.full(1.0)), self.full(1.0))
                 new = b.fmul(new, factor)
-            self.store(new, scaling, here)
-            if self.measured:
-                off = self.fma(new, b.fadd(s, v), b.fneg(x))
-                other_off = self.fma(v, b.fadd(q, new), b.fneg(y))
-                both = b.fadd(self.call("fabs", off), self.call("fabs", other_off))
+            self.store(new, scaling, offset)
+            if self.with_error:
+                residual = self.fma(new, b.fadd(s, v), b.fneg(x))
+                other_residual = self.fma(v, b.fadd(q, new), b.fneg(y))
+                both = b.fadd(self.call("fabs", residual), self.call("fabs", other_residual))
                 moved = self.call("fabs", b.fsub(new, old))
                 b.store(
                     b.fadd(b.load(error, typ=self.vector_type), self.fma(moved, s, both)), error
                 )
 
-    def begin(
+    def initialize(
         self,
         marginal: Any,
         other_marginal: Any,
         mean_entry: Any,
-        written: Sequence[Any],
+        outputs: Sequence[Any],
         at: Any,
         width: Any,
     ) -> None:
-        """Write the first scaling and its sums."""
+        """Emit the code of :func:`init_scalings`."""
         b = self.builder
         distance = cgutils.alloca_once(b, self.vector_type)
         b.store(self.full(0.0), distance)
@@ -259,12 +244,12 @@ class _EliminationCode(SimdBuilder):
             ir.Constant(self.scalar_type, 0.5),
         )
         square = b.fmul(self.splat(mean_entry), b.fadd(self.splat(moved), self.splat(mean_entry)))
-        level = self.sqrt(self.clamp(">", square, self.min_float))
+        guess = self.sqrt(self.clamp(">", square, self.min_float))
         with self.loop_over(width) as i:
             x = self.load(marginal[0], b.add(marginal[1], i))
             y = self.load(other_marginal[0], b.add(other_marginal[1], i))
-            self.store(self._eliminated(level, level, x, y), written[0], b.add(at, i))
-            self.store(level, written[1], b.add(at, i))
+            self.store(self._solve_quadratic(guess, guess, x, y), outputs[0], b.add(at, i))
+            self.store(guess, outputs[1], b.add(at, i))
 
     def finish(
         self,
@@ -273,12 +258,12 @@ class _EliminationCode(SimdBuilder):
         a: Any,
         other_marginal: Any,
         epsilon: Any,
-        labels: Any,
+        num_classes: Any,
         width: Any,
         f_row: Any,
         g_row: Any,
     ) -> Any:
-        """Write the potentials and return their value."""
+        """Emit the code of :func:`write_potentials`."""
         b = self.builder
         s, q, u, v, padding, log_diagonal = rows
         scale = b.fneg(self.splat(epsilon))
@@ -287,12 +272,12 @@ class _EliminationCode(SimdBuilder):
         b.store(self.full(0.0), sum_f)
         b.store(self.full(0.0), value)
         with self.loop_over(width) as i:
-            here = b.add(at, i)
-            # The ones of the padding make log 1 = 0 of it.
-            pad, vs = self.load(padding, i), self.load(v, here)
-            f = b.fmul(scale, self.log(b.fadd(b.fadd(self.load(s, here), vs), pad)))
+            offset = b.add(at, i)
+            # Adding the padding mask makes the padded lanes log 1 = 0.
+            pad, vs = self.load(padding, i), self.load(v, offset)
+            f = b.fmul(scale, self.log(b.fadd(b.fadd(self.load(s, offset), vs), pad)))
             y = self.load(other_marginal[0], b.add(other_marginal[1], i))
-            empty = b.fadd(b.fadd(self.load(q, here), self.load(u, here)), pad)
+            empty = b.fadd(b.fadd(self.load(q, offset), self.load(u, offset)), pad)
             has_mass = b.fcmp_ordered(">", y, self.full(0.0))
             divisor = b.select(has_mass, vs, self.full(1.0))
             sums = b.select(has_mass, b.fmul(y, self.reciprocal(divisor)), empty)
@@ -302,30 +287,30 @@ class _EliminationCode(SimdBuilder):
             b.store(b.fadd(b.load(sum_f, typ=self.vector_type), f), sum_f)
             part = self.fma(y, g, b.load(value, typ=self.vector_type))
             b.store(self.fma(self.load(a[0], b.add(a[1], i)), f, part), value)
-        count = b.sitofp(labels, self.scalar_type)
+        count = b.sitofp(num_classes, self.scalar_type)
         mean = self.splat(b.fdiv(self.reduce_sum(b.load(sum_f, typ=self.vector_type)), count))
         with self.loop_over(width) as i:
             for (data, start), shift in ((f_row, b.fneg(mean)), (g_row, mean)):
-                place = b.add(start, i)
-                self.store(b.fadd(self.load(data, place), shift), data, place)
+                position = b.add(start, i)
+                self.store(b.fadd(self.load(data, position), shift), data, position)
         return self.reduce_sum(b.load(value, typ=self.vector_type))
 
-    def _eliminated(self, s: Any, r: Any, marginal: Any, other_marginal: Any) -> Any:
-        """Return x where x (s + y) = marginal and y (r + x) = other marginal.
+    def _solve_quadratic(self, s: Any, r: Any, marginal: Any, other_marginal: Any) -> Any:
+        """Solve x (s + y) = marginal and y (r + x) = other_marginal for x.
 
-        It is the positive root of s x² − (marginal − other marginal − s r) x − marginal r, of whose
-        two forms the one without cancellation is taken.
+        x is the positive root of s x² − (marginal − other_marginal − s r) x − marginal r, computed
+        with the form of the quadratic formula that avoids cancellation.
         """
         b = self.builder
-        least = MIN_SUM[self.bits]
-        s, r = self.clamp(">", s, least), self.clamp(">", r, least)
+        min_sum = MIN_SUM[self.bits]
+        s, r = self.clamp(">", s, min_sum), self.clamp(">", r, min_sum)
         product = b.fmul(s, r)
-        lean = b.fsub(b.fsub(marginal, other_marginal), product)
+        linear = b.fsub(b.fsub(marginal, other_marginal), product)
         double = b.fadd(marginal, marginal)
-        square = self.fma(lean, lean, b.fmul(b.fadd(double, double), product))
+        square = self.fma(linear, linear, b.fmul(b.fadd(double, double), product))
         root = self.sqrt(self.clamp(">", square, self.min_float))
-        high = b.fadd(root, self.call("fabs", lean))
-        positive = b.fcmp_ordered(">", lean, self.full(0.0))
-        numerator = b.select(positive, high, b.fmul(double, r))
-        denominator = b.select(positive, b.fadd(s, s), high)
+        q = b.fadd(root, self.call("fabs", linear))
+        positive = b.fcmp_ordered(">", linear, self.full(0.0))
+        numerator = b.select(positive, q, b.fmul(double, r))
+        denominator = b.select(positive, b.fadd(s, s), q)
         return b.fmul(numerator, self.reciprocal(denominator))

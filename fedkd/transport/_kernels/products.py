@@ -1,14 +1,14 @@
-"""Products of a few rows with a matrix at the speed of the processor, in LLVM vectors.
+"""Register-tiled matrix multiplication, as SIMD Numba intrinsics.
 
-Numba's own loops do not keep a tile of sums in registers, so the tile is written out::
+Numba's loops do not keep a tile of accumulators in registers, so this loop is emitted directly::
 
     for a few rows r of ``rows`` and ``vectors`` panels of the matrix at a time:
-        tile[r][panel] = 0                                  # all of it in registers
-        for label i:
-            tile[r][panel] += rows[r][i] · matrix[panel][i]     # one number times one vector
+        tile[r][panel] = 0
+        for class i:
+            tile[r][panel] += rows[r][i] · matrix[panel][i]     # scalar times vector
         sums[r][panel] = tile[r][panel]
 
-Numba keeps machine code by the date of the file that calls it: touch compiled.py after a change.
+Numba's cache only tracks the calling file, so touch sinkhorn.py after editing this one.
 """
 
 from __future__ import annotations
@@ -21,24 +21,15 @@ from numba.extending import intrinsic
 
 from fedkd.transport._kernels.simd import AVX512, INDEX_TYPE, SimdBuilder, cgutils, data_pointers
 
-# Rows and most panels of one tile of sums: 24 of AVX-512's 32 registers, 12 of AVX2's 16. One that
-# does not fit goes through memory at every label, at half the speed.
+# A tile uses 24 of AVX-512's 32 registers or 12 of AVX2's 16. Spilling would halve the speed.
 ROW_CHUNK_SIZE, PANEL_CHUNK_SIZE = (8, 3) if AVX512 else (6, 1)
 
 
 def _multiply(vectors: int) -> Any:
-    """Return the intrinsic that makes so many vectors of the sums of ROW_CHUNK_SIZE rows.
+    """Build an intrinsic that multiplies ``ROW_CHUNK_SIZE`` rows by ``vectors`` matrix panels.
 
-    =======  =============================================================================
-    rows     (slots, width), flat
-    slots    numbers of the rows; ROW_CHUNK_SIZE from ``first`` on are multiplied
-    first    int64
-    matrix   panels (width / VECTOR, labels, VECTOR), flat
-    labels   int64
-    sums     written: (slots, width), flat
-    width    numbers in a row, int64
-    panel    the first panel that is read and written, int64
-    =======  =============================================================================
+    ``rows`` and the output ``sums`` are flattened from shape (num_slots, width), and ``matrix``
+    from (num_panels, num_classes, num_lanes). The tile starts at ``slots[first]`` and ``panel``.
     """
 
     @intrinsic
@@ -48,7 +39,7 @@ def _multiply(vectors: int) -> Any:
         slots: Any,
         first: Any,
         matrix: Any,
-        labels: Any,
+        num_classes: Any,
         sums: Any,
         width: Any,
         panel: Any,
@@ -71,10 +62,16 @@ multiply_three, multiply_two, multiply_one = _multiply(3), _multiply(2), _multip
 
 
 class _ProductCode(SimdBuilder):
-    """Writes the code of :func:`_multiply`."""
+    """LLVM code generator for one tile of the matrix product."""
 
     def generate(
-        self, arrays: Sequence[Any], first: Any, labels: Any, width: Any, panel: Any, vectors: int
+        self,
+        arrays: Sequence[Any],
+        first: Any,
+        num_classes: Any,
+        width: Any,
+        panel: Any,
+        vectors: int,
     ) -> None:
         b, (rows, slots, matrix, sums) = self.builder, arrays
         row_starts = [
@@ -89,7 +86,8 @@ class _ProductCode(SimdBuilder):
         ]
         panel_starts = [
             b.mul(
-                b.mul(b.add(panel, self.const_index(v)), labels), self.const_index(self.num_lanes)
+                b.mul(b.add(panel, self.const_index(v)), num_classes),
+                self.const_index(self.num_lanes),
             )
             for v in range(vectors)
         ]
@@ -99,12 +97,12 @@ class _ProductCode(SimdBuilder):
         ]
         for cell in (cell for cells in tile for cell in cells):
             b.store(self.full(0.0), cell)
-        with cgutils.for_range(b, labels, intp=INDEX_TYPE) as loop:
+        with cgutils.for_range(b, num_classes, intp=INDEX_TYPE) as loop:
             offset = b.mul(loop.index, self.const_index(self.num_lanes))
             entries = [self.load(matrix, b.add(start, offset)) for start in panel_starts]
             for start, cells in zip(row_starts, tile, strict=True):
-                number = b.load(self.address(rows, b.add(start, loop.index)), typ=self.scalar_type)
-                factor = self.splat(number)
+                scalar = b.load(self.address(rows, b.add(start, loop.index)), typ=self.scalar_type)
+                factor = self.splat(scalar)
                 for cell, entry in zip(cells, entries, strict=True):
                     b.store(self.fma(factor, entry, b.load(cell, typ=self.vector_type)), cell)
         for start, cells in zip(row_starts, tile, strict=True):

@@ -1,8 +1,6 @@
-"""Writes LLVM code on vectors of floats, for what Numba's own loops do not make fast.
+"""Helpers that emit LLVM vector instructions for Numba intrinsics.
 
-A Numba intrinsic is a function that writes its own machine code. Those of this package write it
-through :class:`SimdBuilder`, whose methods read like arithmetic: ``self.fma(a, b, c)`` emits the
-instruction for a · b + c and returns its result.
+For example, ``SimdBuilder.fma(a, b, c)`` emits a · b + c and returns the resulting LLVM value.
 """
 
 from __future__ import annotations
@@ -41,19 +39,17 @@ ROOT_HALF_BITS, MANTISSA_BITS = 0x3F3504F3, 23
 def data_pointers(
     context: Any, builder: Any, sig: Any, args: Sequence[Any], which: Sequence[int]
 ) -> list[Any]:
-    """Return pointers to the numbers of those of an intrinsic's arguments that are arrays."""
+    """Return the data pointers of an intrinsic's array arguments at the positions ``which``."""
     return [context.make_array(sig.args[k])(context, builder, args[k]).data for k in which]
 
 
 @dataclass(frozen=True)
 class SimdBuilder:
-    """Emits instructions on vectors of 512 bits.
-
-    Every processor has them: in one register each, or in several of its own.
+    """Emitter of 512-bit vector instructions, which LLVM splits on CPUs with narrower registers.
 
     Attributes:
-        builder: LLVM's, at the place where the next instruction goes.
-        bits: of one float, 32 or 64.
+        builder: LLVM IR builder, positioned at the insertion point.
+        bits: Floating-point width, 32 or 64.
     """
 
     builder: Any
@@ -61,45 +57,43 @@ class SimdBuilder:
 
     @property
     def scalar_type(self) -> Any:
-        """The type of one number."""
+        """The LLVM floating-point type of one lane."""
         return ir.FloatType() if self.bits == 32 else ir.DoubleType()
 
     @property
     def num_lanes(self) -> int:
-        """How many numbers a vector holds."""
+        """Number of floats in a SIMD vector."""
         return REGISTER_BITS // self.bits
 
     @property
     def vector_type(self) -> Any:
-        """The type of a vector."""
+        """The LLVM type of a SIMD vector."""
         return ir.VectorType(self.scalar_type, self.num_lanes)
 
     def clamp(self, relation: str, value: Any, bound: float) -> Any:
-        """Return the larger (">") or smaller ("<") of a vector and a bound, lane by lane."""
+        """Return the elementwise maximum (">") or minimum ("<") of a vector and a bound."""
         b, limit = self.builder, self.full(bound)
         return b.select(b.fcmp_ordered(relation, value, limit), value, limit)
 
     def splat(self, value: Any) -> Any:
-        """Return a vector with one number in every lane."""
+        """Broadcast a scalar to all lanes of a vector."""
         empty = ir.Constant(self.vector_type, ir.Undefined)
-        everywhere = ir.Constant(
-            ir.VectorType(ir.IntType(32), self.num_lanes), [0] * self.num_lanes
-        )
+        mask = ir.Constant(ir.VectorType(ir.IntType(32), self.num_lanes), [0] * self.num_lanes)
         first_lane = self.builder.insert_element(empty, value, self.const_index(0))
-        return self.builder.shuffle_vector(first_lane, empty, everywhere)
+        return self.builder.shuffle_vector(first_lane, empty, mask)
 
     def fma(self, a: Any, b: Any, c: Any) -> Any:
         """Return a · b + c."""
         return self.call("fmuladd", a, b, c)
 
     def call(self, name: str, *args: Any) -> Any:
-        """Return one of LLVM's functions of vectors, such as fabs."""
+        """Call an LLVM vector intrinsic such as ``fabs``."""
         kind = ir.FunctionType(self.vector_type, [self.vector_type] * len(args))
         function = self.function(kind, f"llvm.{name}.v{self.num_lanes}f{self.bits}")
         return self.builder.call(function, args)
 
     def function(self, kind: Any, name: str) -> Any:
-        """Return a function of the module, declared if it is new."""
+        """Look up a function in the LLVM module, declaring it if necessary."""
         return cgutils.get_or_insert_function(self.builder.module, kind, name)
 
     def load(self, base: Any, offset: Any) -> Any:
@@ -128,27 +122,27 @@ class SimdBuilder:
 
     @property
     def min_float(self) -> float:
-        """The least number whose reciprocal and root are safe."""
+        """Smallest value whose reciprocal and square root are numerically safe."""
         return MIN_FLOAT[self.bits]
 
     @contextmanager
     def loop_over(self, width: Any) -> Iterator[Any]:
-        """Loop over the first places of the vectors of a row."""
+        """Emit a loop over a row of ``width`` elements, yielding the offset of each vector."""
         step = self.const_index(self.num_lanes)
         with cgutils.for_range_slice(
             self.builder, self.const_index(0), width, step, INDEX_TYPE
-        ) as (place, _):
-            yield place
+        ) as (offset, _):
+            yield offset
 
     def reduce_sum(self, vector: Any) -> Any:
         """Return the sum of a vector."""
         kind = ir.FunctionType(self.scalar_type, [self.scalar_type, self.vector_type])
         reduce = self.function(kind, f"llvm.vector.reduce.fadd.v{self.num_lanes}f{self.bits}")
-        none = ir.Constant(self.scalar_type, 0.0)
-        return self.builder.call(reduce, [none, vector], fastmath=("reassoc",))
+        zero = ir.Constant(self.scalar_type, 0.0)
+        return self.builder.call(reduce, [zero, vector], fastmath=("reassoc",))
 
     def reciprocal(self, z: Any) -> Any:
-        """Return 1/z, from an estimate of 14 bits and one Newton step where there is one."""
+        """Return 1/z. For float32 on AVX-512, refine a 14-bit estimate with one Newton step."""
         y = self.approx_reciprocal(z)
         if self.bits == 64 or not AVX512:
             return y
@@ -156,48 +150,48 @@ class SimdBuilder:
         return self.builder.fmul(y, correction)
 
     def approx_reciprocal(self, z: Any) -> Any:
-        """Return 1/z, to 14 bits at least."""
+        """Return 1/z with at least 14 bits of precision."""
         if self.bits == 64 or not AVX512:
             return self.builder.fdiv(self.full(1.0), z)
-        return self._fourteen_bits("rcp14", z)
+        return self._avx512_estimate("rcp14", z)
 
     def sqrt(self, z: Any) -> Any:
-        """Return √z, from an estimate and one Newton step as :meth:`reciprocal` does."""
+        """Return √z. For float32 on AVX-512, refine a 14-bit estimate with one Newton step."""
         if self.bits == 64 or not AVX512:
             return self.call("sqrt", z)
-        b, y = self.builder, self._fourteen_bits("rsqrt14", z)
+        b, y = self.builder, self._avx512_estimate("rsqrt14", z)
         estimate = b.fmul(z, y)
         error = self.fma(b.fneg(estimate), y, self.full(1.0))
         return self.fma(b.fmul(estimate, self.full(0.5)), error, estimate)
 
     def log(self, z: Any) -> Any:
-        """Return log z; not a number where z is near or beyond the ends of a float's range."""
+        """Return log z, or NaN if z is close to underflow or overflow."""
         b = self.builder
         low = b.fcmp_ordered(">=", z, self.full(MIN_FLOAT[self.bits]))
         high = b.fcmp_ordered("<=", z, self.full(MAX_FLOAT[self.bits]))
-        result = self._log_single(z) if self.bits == 32 else self.call("log", z)
+        result = self._log_float32(z) if self.bits == 32 else self.call("log", z)
         return b.select(b.and_(low, high), result, self.full(float("nan")))
 
-    def _log_single(self, z: Any) -> Any:
+    def _log_float32(self, z: Any) -> Any:
         """Return log z = power · log 2 + log(mantissa), the latter by Cephes' polynomial."""
         b, kind = self.builder, ir.VectorType(ir.IntType(32), self.num_lanes)
 
-        def whole(value: int) -> Any:
+        def constant(value: int) -> Any:
             return ir.Constant(kind, [value] * self.num_lanes)
 
         bits = b.bitcast(z, kind)
-        power = b.ashr(b.sub(bits, whole(ROOT_HALF_BITS)), whole(MANTISSA_BITS))
-        mantissa = b.sub(bits, b.shl(power, whole(MANTISSA_BITS)))
+        power = b.ashr(b.sub(bits, constant(ROOT_HALF_BITS)), constant(MANTISSA_BITS))
+        mantissa = b.sub(bits, b.shl(power, constant(MANTISSA_BITS)))
         t = b.fsub(b.bitcast(mantissa, self.vector_type), self.full(1.0))
         series = self.full(LOG_COEFFICIENTS[0])
         for factor in LOG_COEFFICIENTS[1:]:
             series = self.fma(series, t, self.full(factor))
-        square, times = b.fmul(t, t), b.sitofp(power, self.vector_type)
-        rest = self.fma(times, self.full(LOG_TWO[1]), b.fmul(b.fmul(series, t), square))
+        square, exponent = b.fmul(t, t), b.sitofp(power, self.vector_type)
+        rest = self.fma(exponent, self.full(LOG_TWO[1]), b.fmul(b.fmul(series, t), square))
         rest = self.fma(square, self.full(-0.5), rest)
-        return self.fma(times, self.full(LOG_TWO[0]), b.fadd(t, rest))
+        return self.fma(exponent, self.full(LOG_TWO[0]), b.fadd(t, rest))
 
-    def _fourteen_bits(self, name: str, z: Any) -> Any:
+    def _avx512_estimate(self, name: str, z: Any) -> Any:
         mask = ir.IntType(16)
         kind = ir.FunctionType(self.vector_type, [self.vector_type, self.vector_type, mask])
         estimate = self.function(kind, f"llvm.x86.avx512.{name}.ps.512")

@@ -1,20 +1,20 @@
-"""Sinkhorn with one shared Gibbs kernel, compiled: 48 pairs abreast, each leaving when it is done.
+"""JIT-compiled batched Sinkhorn with a shared Gibbs kernel.
 
-With K the kernel divided by its diagonal and K − I = R, a pair (a, b) is solved by::
+With K the kernel divided by its diagonal and R = K − I, a pair (a, b) is solved by::
 
-    u, s = begin(a, b)
-    until the L1 error of the marginals is at most the tolerance:
-        q = Rᵀ u                                  products.py, a few pairs at a time
-        v = the v with v (q + u') = b and u' (s + v) = a        elimination.py, label by label
+    u, s = init_scalings(a, b)
+    until the L1 marginal error is at most the tolerance:
+        q = Rᵀ u                                            # products.py
+        solve v (q + u') = b and u' (s + v) = a for v       # elimination.py
         s = R v
-        u = the u with u (s + v') = a and v' (q + u) = b        over-relaxed, as v is
+        solve u (s + v') = a and v' (q + u) = b for u
     f = −ε log(s + v),  g = −ε log(diagonal · b / v)
 
-The over-relaxation w = 2/(1 + √(1 − rate)) follows the rate at which a pair's error falls (Young
-1971; for Sinkhorn: Thibault et al., Algorithms 14(5), 2021).
+Updates are over-relaxed by w = 2/(1 + √(1 − rate)), using each pair's observed convergence rate
+(Young, 1971; Thibault et al., Algorithms 14(5), 2021).
 
-A slot whose pair has converged takes the next pair. What happens in a slot does not depend on the
-others, so an answer is the same bit for bit in any company.
+Pairs are processed in ``NUM_SLOTS`` independent slots, which are refilled as pairs converge. The
+result for a pair is bitwise independent of the rest of the batch.
 """
 
 from __future__ import annotations
@@ -39,50 +39,43 @@ multiply_one: Any = products.multiply_one
 multiply_two: Any = products.multiply_two
 multiply_three: Any = products.multiply_three
 
-# Mass below this is no mass: denormal numbers would slow every product a hundredfold.
+# Smaller masses are flushed to zero, because denormals make products about 100 times slower.
 MIN_MASS = {torch.float32: 1e-25, torch.float64: 1e-200}
 MAX_RELAXATION, RELAXATION_DECAY = 0.75, 0.7
 MAX_CONTRACTION_RATE = 0.9995
 NUM_SLOTS = 48
-SETTLED = 0.5  # of the root of the rounding error: from there on steps are plain, see elimination
+STANDARD_UPDATE_THRESHOLD = (
+    0.5  # switch to standard updates at an error of this times √(machine epsilon)
+)
 ROW_CHUNK_SIZE, PANEL_CHUNK_SIZE = products.ROW_CHUNK_SIZE, products.PANEL_CHUNK_SIZE
 
 
 def solve_compiled(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-    """Return the dual solution of many pairs.
+    """Run the compiled backend of :func:`fedkd.transport.sinkhorn.solve`.
 
-    Args:
-        a: first marginals, (rows, labels); row k serves pairs k·n … k·n + n − 1.
-        b: second marginals, (pairs, labels), with pairs = rows · n.
-        gibbs: ground cost and ε.
-        kernel: the kernel of ``gibbs`` in the dtype of ``a`` and ``b``.
-        iterations: most steps of a pair.
-        tolerance: L1 error of both marginals at which a pair stops.
-
-    Returns:
-        f of mean 0 and g, (pairs, labels); the value <a, f> + <b, g>, the steps and a bound of the
-        L1 error, (pairs,). A pair that left the range of the kernel is not a number.
+    ``kernel`` is the kernel of ``gibbs`` in the dtype of the marginals. Returns the fields of
+    :class:`~fedkd.transport.sinkhorn.SinkhornOutput`, with NaN for pairs that overflow.
     """
-    packed, pairs, labels = gibbs.packed(kernel), len(b), len(gibbs.cost)
-    teachers = max(1, pairs // max(1, len(a)))
-    check_shape("a", a.shape, (len(a), labels))
-    check_shape("b", b.shape, (len(a) * teachers, labels))
+    packed, num_pairs, num_classes = gibbs.packed(kernel), len(b), len(gibbs.cost)
+    num_teachers = max(1, num_pairs // max(1, len(a)))
+    check_shape("a", a.shape, (len(a), num_classes))
+    check_shape("b", b.shape, (len(a) * num_teachers, num_classes))
     width = len(packed.padding)
     x, y = (_padded(r.contiguous().numpy(), width, MIN_MASS[b.dtype]) for r in (a, b))
-    f, g = b.new_empty(2, pairs, width)
-    value, error = b.new_empty(2, pairs)
-    steps = torch.empty(pairs, dtype=torch.int64)
+    f, g = b.new_empty(2, num_pairs, width)
+    value, error = b.new_empty(2, num_pairs)
+    steps = torch.empty(num_pairs, dtype=torch.int64)
     _solve(
         x,
         y,
-        np.arange(pairs),
+        np.arange(num_pairs),
         *packed.arrays,
         packed.mean_entry,
         gibbs.epsilon,
-        labels,
-        teachers,
+        num_classes,
+        num_teachers,
         iterations,
         tolerance,
         f.view(-1).numpy(),
@@ -91,11 +84,11 @@ def solve_compiled(
         steps.numpy(),
         error.numpy(),
     )
-    return f[:, :labels], g[:, :labels], value, steps, error
+    return f[:, :num_classes], g[:, :num_classes], value, steps, error
 
 
 def pad_marginals(targets: Tensor, gibbs: GibbsKernel) -> Tensor:
-    """Return (..., width) float32 of ``targets`` (..., labels), as :func:`total_cost_compiled` reads."""
+    """Cast targets to float32 and pad them to the SIMD width for :func:`total_cost_compiled`."""
     check_shape("targets", targets.shape, (*targets.shape[:-1], len(gibbs.cost)))
     flat = targets.float().reshape(-1, targets.shape[-1]).contiguous()
     width = len(gibbs.packed(flat).padding)
@@ -113,27 +106,18 @@ def total_cost_compiled(
     iterations: int,
     tolerance: float,
 ) -> tuple[float, Tensor, int] | None:
-    """Return what a batch of students is transported for, with its gradient.
+    """Run the compiled backend of :meth:`fedkd.transport.solver.Transport.total_cost`.
 
-    Args:
-        a: the students' distributions, (batch, labels) float32.
-        targets: those of the teachers, from :func:`pad_marginals`, (rows, teachers, width).
-        weights: w, (rows, teachers) float32, contiguous as the targets are.
-        indices: which of the rows belong to the batch, (batch,) int64.
-        gibbs: ground cost and ε.
-        iterations: most steps of a pair.
-        tolerance: L1 error of both marginals at which a pair stops.
-
-    Returns:
-        Σ w value over all pairs; Σ_k w_k f_k, (batch, labels); how many pairs converged. None where
-        a pair left the range of the kernel.
+    The student probabilities ``a``, the padded ``targets`` and ``weights`` must be float32, and the
+    last two contiguous. Returns the total cost, its gradient in ``a`` and the number of converged
+    pairs, or None if any pair overflows.
     """
     packed, gradient = gibbs.packed(a), torch.zeros_like(a)
-    check_shape("rows", indices.shape, (len(a),))
+    check_shape("indices", indices.shape, (len(a),))
     check_shape("a", a.shape, (len(a), len(gibbs.cost)))
     check_shape("targets", targets.shape, (*targets.shape[:2], len(packed.padding)))
     check_shape("weights", weights.shape, tuple(targets.shape[:2]))
-    check_indices("rows", indices.numpy(), len(targets))
+    check_indices("indices", indices.numpy(), len(targets))
     value, converged = _total(
         a.contiguous().numpy(),
         targets.view(-1).numpy(),
@@ -151,9 +135,9 @@ def total_cost_compiled(
 
 
 @jit_compile
-def _padded(rows: FloatArray, width: int, least: float) -> FloatArray:
-    """Return the rows with zeros up to ``width`` and instead of masses below ``least``, flat."""
-    zero, threshold = rows.dtype.type(0), rows.dtype.type(least)
+def _padded(rows: FloatArray, width: int, min_mass: float) -> FloatArray:
+    """Zero-pad rows to ``width``, flush values up to ``min_mass`` to zero and flatten."""
+    zero, threshold = rows.dtype.type(0), rows.dtype.type(min_mass)
     padded = np.empty((rows.shape[0], width), rows.dtype)
     for i in range(rows.shape[0]):
         for j in range(rows.shape[1]):
@@ -173,10 +157,7 @@ def _multiply(
     width: int,
     panels: int,
 ) -> None:
-    """Multiply a few rows with a matrix, where registers allow three panels at a time or two.
-
-    Arguments as of :mod:`fedkd.transport._kernels.products`; ``panels`` is how many the matrix has.
-    """
+    """Multiply a chunk of rows by a packed matrix, up to three panels at a time."""
     panel = 0
     while PANEL_CHUNK_SIZE > 1 and panels - panel > 1:
         if panels - panel in (2, 4):
@@ -191,30 +172,27 @@ def _multiply(
 
 
 @jit_compile
-def _optimal_relaxation(relaxation: float, rate: float, largest: float) -> float:
-    """Return the over-relaxation for a pair whose error falls by ``rate`` a step at this one.
-
-    The rate of plain steps is read off Young's relation between both, and the optimum off that.
-    """
+def _optimal_relaxation(relaxation: float, rate: float, cap: float) -> float:
+    """Estimate the optimal over-relaxation from the observed error ratio by Young's formula."""
     if not rate > relaxation:
         return relaxation  # as fast as this relaxation allows
     w = 1 + relaxation
     plain_rate = min((rate + relaxation) ** 2 / (rate * w * w), MAX_CONTRACTION_RATE)
     optimum: float = 2 / (1 + np.sqrt(1 - plain_rate)) - 1
-    return min(max(relaxation, optimum), largest)
+    return min(max(relaxation, optimum), cap)
 
 
 @jit_compile
 def _next_relaxation(
-    relaxation: float, largest: float, error: float, last_error: float, step: int, settled: float
+    relaxation: float, cap: float, error: float, last_error: float, step: int, cutoff: float
 ) -> float:
-    """Return the relaxation of the next step; −1 from the first error below ``settled`` on."""
-    if error < settled or relaxation < 0:
+    """Return the next relaxation, or −1 (standard updates) once the error is below ``cutoff``."""
+    if error < cutoff or relaxation < 0:
         return -1.0
-    # The first steps tell nothing of the rate; two are taken with every relaxation.
+    # Early iterations do not reflect the asymptotic rate. Each relaxation is used for two.
     if step > 2 and step % 2:
-        relaxation = _optimal_relaxation(relaxation, error / last_error, largest)
-    return min(relaxation, largest)
+        relaxation = _optimal_relaxation(relaxation, error / last_error, cap)
+    return min(relaxation, cap)
 
 
 @jit_compile
@@ -238,40 +216,23 @@ def _solve(
     steps: Int64Array,
     errors: FloatArray,
 ) -> None:
-    """Solve all pairs, as the module's docstring says.
+    """Solve all pairs, writing to ``f``, ``g``, ``values``, ``steps`` and ``errors``.
 
-    ============  ====================================================================
-    a             first marginals, (rows, width), flat; pair k reads row k // teachers
-    b             second marginals, (·, width), flat
-    b_rows        which row of ``b`` a pair reads, (pairs,)
-    kernel        K − I in panels, see :class:`~fedkd.transport.kernel.PackedKernel`
-    transposed    the same of its transpose
-    padding       1 in the padding of a row, 0 for labels, (width,)
-    log_diagonal  (width,)
-    mean_entry    of K off its diagonal
-    epsilon       ε
-    labels        numbers of a row that are no padding
-    teachers      pairs that share a row of ``a``
-    iterations    most steps of a pair
-    tolerance     L1 error of the marginals at which a pair stops
-    f             written: (pairs, width), flat
-    g             written: (pairs, width), flat; or (width,) where nobody reads it
-    values        written: <a, f> + <b, g>, (pairs,)
-    steps         written: (pairs,)
-    errors        written: (pairs,)
-    ============  ====================================================================
+    Marginals and potentials are flattened from padded rows. Pair k uses row ``k // num_teachers``
+    of ``a`` and row ``b_rows[k]`` of ``b``. If ``g`` is not needed, it can be a single scratch row.
+    ``kernel`` to ``mean_entry`` are the fields of :class:`~fedkd.transport.kernel.PackedKernel`.
     """
-    number, width, pairs = b.dtype.type, padding.size, steps.size
+    scalar, width, num_pairs = b.dtype.type, padding.size, steps.size
     panels = width * b.itemsize // VECTOR_BYTES
     u, v, s, q = np.zeros((4, (NUM_SLOTS + 1) * width), b.dtype)
-    relaxation, error_now, last_error, largest = np.zeros((4, NUM_SLOTS), b.dtype)
-    largest[:] = MAX_RELAXATION
-    settled = number(SETTLED * np.sqrt(np.finfo(b.dtype).eps))
-    # The pair of a slot, where its marginals begin in b and a, and its steps.
+    relaxation, error_now, last_error, cap = np.zeros((4, NUM_SLOTS), b.dtype)
+    cap[:] = MAX_RELAXATION
+    cutoff = scalar(STANDARD_UPDATE_THRESHOLD * np.sqrt(np.finfo(b.dtype).eps))
+    # Per slot: pair index, offsets into b and a, and iteration count.
     pair, b_at, a_at, count = np.zeros((4, NUM_SLOTS), np.int64)
-    # The active slots in front, then the spare one that fills a group.
+    # Active slots come first. A dummy slot pads the last chunk.
     slots = np.full(NUM_SLOTS + ROW_CHUNK_SIZE, NUM_SLOTS)
-    active = next_pair = min(NUM_SLOTS, pairs)
+    active = next_pair = min(NUM_SLOTS, num_pairs)
     for i in range(active):
         slots[i] = pair[i] = i
     while active:
@@ -279,7 +240,7 @@ def _solve(
             i = slots[k]
             if count[i] == 0:
                 b_at[i], a_at[i] = b_rows[pair[i]] * width, pair[i] // num_teachers * width
-                init_scalings(a, a_at[i], b, b_at[i], number(mean_entry), u, s, i * width, width)
+                init_scalings(a, a_at[i], b, b_at[i], scalar(mean_entry), u, s, i * width, width)
         for first in range(0, active, ROW_CHUNK_SIZE):
             last = min(first + ROW_CHUNK_SIZE, active)
             _multiply(u, slots, first, kernel, num_classes, q, width, panels)
@@ -299,10 +260,10 @@ def _solve(
             step, error, k = count[i], error_now[i], k + 1
             if step < iterations and error > tolerance:
                 if error > last_error[i] and step > 1:
-                    # For good: a pair that may speed up again can go round in circles.
-                    largest[i] *= number(RELAXATION_DECAY)
+                    # Lower the cap permanently, since raising it again can cause cycles.
+                    cap[i] *= scalar(RELAXATION_DECAY)
                 relaxation[i] = _next_relaxation(
-                    relaxation[i], largest[i], error, last_error[i], step, settled
+                    relaxation[i], cap[i], error, last_error[i], step, cutoff
                 )
                 last_error[i] = error
                 continue
@@ -318,7 +279,7 @@ def _solve(
                 b_at[i],
                 padding,
                 log_diagonal,
-                number(epsilon),
+                scalar(epsilon),
                 num_classes,
                 width,
                 f,
@@ -327,10 +288,10 @@ def _solve(
                 pair[i] * width if g.size > width else 0,
             )
             steps[pair[i]], errors[pair[i]] = step, error
-            relaxation[i], largest[i], count[i] = 0, MAX_RELAXATION, 0
-            if next_pair < pairs:
+            relaxation[i], cap[i], count[i] = 0, MAX_RELAXATION, 0
+            if next_pair < num_pairs:
                 pair[i], next_pair = next_pair, next_pair + 1
-            else:  # the last active slot takes this one's place
+            else:  # move the last active slot into this position
                 k, active = k - 1, active - 1
                 slots[k], slots[active] = slots[active], NUM_SLOTS
 
@@ -352,19 +313,18 @@ def _total(
     min_mass: float,
     gradient: FloatArray,
 ) -> tuple[float, int]:
-    """Return Σ w value and how many pairs converged, and add Σ_k w_k f_k to ``gradient``.
+    """Return the weighted cost and the number of converged pairs, and accumulate ``gradient``.
 
-    Arguments as of :func:`total_cost_compiled` and :func:`_solve`. Teachers are added in their order, so
-    that a row's sum does not depend on the batch.
+    Teachers are summed in a fixed order, so a sample's result does not depend on the batch.
     """
-    (batch, labels), teachers, width = a.shape, weights.shape[1], padding.size
-    pairs = batch * teachers
-    target_rows = np.empty(pairs, np.int64)
-    for i in range(batch):
-        for k in range(teachers):
-            target_rows[i * teachers + k] = indices[i] * teachers + k
-    f, g = np.empty(pairs * width, a.dtype), np.empty(width, a.dtype)
-    values, errors = np.empty((2, pairs), a.dtype)
+    (batch_size, num_classes), num_teachers, width = a.shape, weights.shape[1], padding.size
+    num_pairs = batch_size * num_teachers
+    target_rows = np.empty(num_pairs, np.int64)
+    for i in range(batch_size):
+        for k in range(num_teachers):
+            target_rows[i * num_teachers + k] = indices[i] * num_teachers + k
+    f, g = np.empty(num_pairs * width, a.dtype), np.empty(width, a.dtype)
+    values, errors = np.empty((2, num_pairs), a.dtype)
     _solve(
         _padded(a, width, min_mass),
         targets,
@@ -375,22 +335,22 @@ def _total(
         log_diagonal,
         mean_entry,
         epsilon,
-        labels,
-        teachers,
+        num_classes,
+        num_teachers,
         iterations,
         tolerance,
         f,
         g,
         values,
-        np.empty(pairs, np.int64),
+        np.empty(num_pairs, np.int64),
         errors,
     )
     total, converged = 0.0, 0
-    for i in range(batch):
-        for k in range(teachers):
-            pair, weight = i * teachers + k, weights[indices[i], k]
+    for i in range(batch_size):
+        for k in range(num_teachers):
+            pair, weight = i * num_teachers + k, weights[indices[i], k]
             converged += errors[pair] <= tolerance
             total += weight * values[pair]
-            for j in range(labels):
+            for j in range(num_classes):
                 gradient[i, j] += weight * f[pair * width + j]
     return total, converged
