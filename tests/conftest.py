@@ -1,4 +1,4 @@
-"""Where the tests find the real data, and what several of them share."""
+"""Test environment and shared fixtures."""
 
 from __future__ import annotations
 
@@ -18,28 +18,28 @@ from fedkd.protocol.predictions import TeacherPredictions
 if TYPE_CHECKING:
     from fedkd.run_directory import RunDirectory
 
-MakeIntake = Callable[..., TeacherPredictions]
+MakePredictions = Callable[..., TeacherPredictions]
 
 SHARED = Path(__file__).resolve().parents[2] / "shared" / "data"
 if SHARED.is_dir():
     os.environ.setdefault("FEDKD_DATA", str(SHARED))
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
-# Models this small are four times slower on several threads, which wait for each other.
+# Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with real machines: those tests mostly wait, and the others fill the time."""
+    """Schedule deployment tests first: they mostly wait, so other tests can run in parallel."""
     items.sort(key=lambda item: "test_remote" not in item.nodeid)
 
 
 @pytest.fixture(scope="session")
 def honest(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """The finished run of the small scenario in which nothing goes wrong.
+    """A completed run of the small scenario with honest clients and no injected faults.
 
-    Tests read it and leave it as it is; those that change it take a copy.
+    The directory is shared by all tests. Copy it before modifying it.
     """
-    from tests.system.small import run, small  # only where it is asked for: torch takes seconds
+    from tests.system.small import run, small  # Importing torch takes seconds.
 
     return run(small(tmp_path_factory.mktemp("honest")))
 
@@ -55,35 +55,35 @@ def reset_logging() -> Iterator[None]:
 
 @pytest.fixture
 def real_data() -> Path:
-    """The folder of real data sets; the test is skipped where there is none."""
+    """The directory of real datasets. The test is skipped if it does not exist."""
     folder = Path(os.environ.get("FEDKD_DATA", ""))
     if not os.environ.get("FEDKD_DATA") or not folder.is_dir():
-        pytest.skip("FEDKD_DATA names no folder with the real data sets")
+        pytest.skip("FEDKD_DATA is not set to a dataset directory")
     return folder
 
 
 @pytest.fixture
-def make_intake(tmp_path: Path) -> MakeIntake:
-    """Return what writes given probabilities (teachers, rows, labels) as an intake."""
-    numbers = count()
+def make_predictions(tmp_path: Path) -> MakePredictions:
+    """Return a factory that saves probabilities (num_teachers, num_samples, num_classes)."""
+    counter = count()
 
     def make(
         probs: Float64Array,
         sizes: Float64Array | None = None,
         bias: Float64Array | None = None,
     ) -> TeacherPredictions:
-        teachers, rows, labels = probs.shape
-        folder = tmp_path / f"intake-{next(numbers)}"
-        names = tuple(f"client-{k:03d}" for k in range(teachers))
-        for name, answers in zip(names, probs, strict=True):
+        num_teachers, num_samples, num_classes = probs.shape
+        folder = tmp_path / f"predictions-{next(counter)}"
+        names = tuple(f"client-{k:03d}" for k in range(num_teachers))
+        for name, client_probs in zip(names, probs, strict=True):
             (folder / name).mkdir(parents=True)
-            np.save(folder / name / "probs.npy", answers.astype(np.float32, order="C"))
+            np.save(folder / name / "probs.npy", client_probs.astype(np.float32, order="C"))
         return TeacherPredictions(
             folder=folder,
             clients=names,
-            num_samples=rows,
-            num_classes=labels,
-            client_sizes=np.ones(teachers) if sizes is None else sizes,
+            num_samples=num_samples,
+            num_classes=num_classes,
+            client_sizes=np.ones(num_teachers) if sizes is None else sizes,
             bias=bias,
         )
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ValidationError
 
-from fedkd.errors import StructuredError, upgrade_legacy_error
+from fedkd.errors import StructuredError
 from fedkd.validation import translate_errors
 
 
@@ -32,7 +32,6 @@ def assert_error(error: Any, *, mentions: str | Iterable[str] = (), **fields: An
     """
     if isinstance(error, ValidationError):
         error = translate_errors(error.errors(), BaseModel)
-    error = upgrade_legacy_error(error)
     assert isinstance(error, StructuredError), f"not a structured error: {error!r}"
     found = [{name: getattr(e, name) for name in fields} for e in error.flatten()]
     assert fields in found, f"expected {fields}, found {found} in: {error}"

@@ -1,4 +1,4 @@
-"""A completion server on loopback that says what a test tells it, and keeps every byte it gets."""
+"""A local OpenAI-compatible completion server with scripted replies."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from threading import Thread
 from typing import Any, BinaryIO
 
 Reply = tuple[int, dict[str, str], Any]
-TOKENS = 7  # that each completion takes
+TOKENS = 7  # token usage reported per completion
 
 
 def listing(**tokens: float) -> Reply:
-    """Return a completion whose first token has these probabilities, with a blank before each."""
+    """Return a completion with the given probabilities of space-prefixed first tokens."""
     top = {f" {token}": math.log(value) for token, value in tokens.items()}
     usage = {"total_tokens": TOKENS}
     return 200, {}, {"choices": [{"logprobs": {"top_logprobs": [top]}}], "usage": usage}
@@ -24,9 +24,9 @@ def listing(**tokens: float) -> Reply:
 
 @dataclass
 class FakeEndpoint:
-    """What the server answers, by prompt and number of the request, and what came over the wire."""
+    """The server's reply function, ``respond(prompt, request_number)``, and recorded traffic."""
 
-    answer: Callable[[str, int], Reply]
+    respond: Callable[[str, int], Reply]
     url: str = ""
     received: list[bytes] = field(default_factory=list)
     prompts: list[str] = field(default_factory=list)
@@ -34,19 +34,19 @@ class FakeEndpoint:
 
 
 @dataclass
-class Tape:
-    """A stream whose bytes are kept as they are read."""
+class RecordingStream:
+    """A stream wrapper that records all bytes read."""
 
     stream: BinaryIO
-    kept: list[bytes]
+    chunks: list[bytes]
 
     def read(self, *size: int) -> bytes:
-        self.kept.append(self.stream.read(*size))
-        return self.kept[-1]
+        self.chunks.append(self.stream.read(*size))
+        return self.chunks[-1]
 
     def readline(self, *size: int) -> bytes:
-        self.kept.append(self.stream.readline(*size))
-        return self.kept[-1]
+        self.chunks.append(self.stream.readline(*size))
+        return self.chunks[-1]
 
     def close(self) -> None:
         self.stream.close()
@@ -55,22 +55,22 @@ class Tape:
 
 
 @contextmanager
-def serve(answer: Callable[[str, int], Reply]) -> Iterator[FakeEndpoint]:
-    """Run a server on a free port of this machine inside the block."""
-    endpoint = FakeEndpoint(answer)
+def serve(respond: Callable[[str, int], Reply]) -> Iterator[FakeEndpoint]:
+    """Run the server on a free local port for the duration of the context."""
+    endpoint = FakeEndpoint(respond)
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def setup(self) -> None:
             super().setup()
-            self.rfile = Tape(self.rfile, endpoint.received)  # type: ignore[assignment]
+            self.rfile = RecordingStream(self.rfile, endpoint.received)  # type: ignore[assignment]
 
         def do_POST(self) -> None:
             request = json.loads(self.rfile.read(int(self.headers["content-length"])))
             endpoint.requests.append(request | {"key": self.headers["authorization"]})
             endpoint.prompts.append(request["prompt"])
-            status, headers, content = answer(request["prompt"], len(endpoint.prompts))
+            status, headers, content = respond(request["prompt"], len(endpoint.prompts))
             data = content if isinstance(content, bytes) else json.dumps(content).encode()
             self.send_response(status)
             for name, value in (headers | {"Content-Length": str(len(data))}).items():
@@ -79,7 +79,7 @@ def serve(answer: Callable[[str, int], Reply]) -> Iterator[FakeEndpoint]:
             self.wfile.write(data)
 
         def log_message(self, *arguments: object) -> None:
-            """Say nothing."""
+            """Disable request logging."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     endpoint.url = f"http://127.0.0.1:{server.server_port}/v1"

@@ -1,4 +1,4 @@
-"""A hub on loopback with one model: what Hugging Face's client asks of the real one."""
+"""A minimal local Hugging Face Hub that serves one model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COMMIT = "c0ffee" * 6 + "c0de"
 
 @contextmanager
 def serve_hub(name: str, folder: Path) -> Iterator[tuple[str, list[str]]]:
-    """Serve a folder as the hub's only model; yield the hub's address and the files asked for."""
+    """Serve a model directory; yield the Hub URL and the list of downloaded files."""
     files = {
         file.relative_to(folder).as_posix(): file.read_bytes()
         for file in folder.rglob("*")
@@ -24,10 +24,10 @@ def serve_hub(name: str, folder: Path) -> Iterator[tuple[str, list[str]]]:
     }
     sent: list[str] = []
     entries = [
-        {"type": "file", "path": path, "size": len(content), "oid": _digest(content)}
+        {"type": "file", "path": path, "size": len(content), "oid": _sha1(content)}
         for path, content in files.items()
     ]
-    told = {
+    routes = {
         f"/api/models/{name}/revision/main": {"id": name, "sha": COMMIT},
         f"/api/models/{name}/tree/{COMMIT}": entries,
         f"/api/models/{name}/tree/main": entries,
@@ -37,11 +37,11 @@ def serve_hub(name: str, folder: Path) -> Iterator[tuple[str, list[str]]]:
         def do_GET(self) -> None:
             path = urlsplit(self.path).path
             file = path.removeprefix(f"/{name}/resolve/{COMMIT}/")
-            content = json.dumps(told[path]).encode() if path in told else files.get(file)
+            content = json.dumps(routes[path]).encode() if path in routes else files.get(file)
             self.send_response(404 if content is None else 200)
             content = content or b"{}"
             self.send_header("Content-Length", str(len(content)))
-            self.send_header("ETag", f'"{_digest(content)}"')
+            self.send_header("ETag", f'"{_sha1(content)}"')
             self.send_header("X-Repo-Commit", COMMIT)
             self.end_headers()
             if self.command == "GET":
@@ -51,7 +51,7 @@ def serve_hub(name: str, folder: Path) -> Iterator[tuple[str, list[str]]]:
         do_HEAD = do_GET  # noqa: N815
 
         def log_message(self, *arguments: object) -> None:
-            """Write nothing."""
+            """Disable request logging."""
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
     thread = Thread(target=server.serve_forever, daemon=True)
@@ -64,5 +64,5 @@ def serve_hub(name: str, folder: Path) -> Iterator[tuple[str, list[str]]]:
         thread.join()
 
 
-def _digest(content: bytes) -> str:
+def _sha1(content: bytes) -> str:
     return hashlib.sha1(content, usedforsecurity=False).hexdigest()

@@ -1,4 +1,4 @@
-"""Models of the Hugging Face hub, for the tests that need a real one."""
+"""Download helpers for tests that need a real model from the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fedkd.models.hf.loading import resolve_model_dir
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SST2 = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
-PATIENCE = 5.0  # seconds that a hub has to answer
+TIMEOUT_SECONDS = 5.0
 FILES = {
     *("config.json", "model.safetensors", "modules.json", "1_Pooling/config.json"),
     *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "vocab.txt"),
@@ -24,24 +24,24 @@ FILES = {
 
 
 def from_hub(name: str) -> str:
-    """Return a model's name once its files are on this machine; skip the test without them."""
-    obstacle = _fetch(name)
-    if obstacle:
-        pytest.skip(f"{name} is not to be had: {obstacle}")
+    """Ensure that a model is cached and return its name, or skip the test if it is unavailable."""
+    error = _fetch(name)
+    if error:
+        pytest.skip(f"{name} is unavailable: {error}")
     return name
 
 
 @cache
 def _fetch(name: str) -> str:
-    """Return what hinders; "" where the model is there. Other tests never ask the hub."""
+    """Download a model, temporarily disabling offline mode; return an error message or ""."""
     try:
         resolve_model_dir(name)
     except ModelError:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
             try:
-                files = HfApi().model_info(name, timeout=PATIENCE).siblings or []
-                # One by one, as transformers does it: a mirror may not list what it has.
+                files = HfApi().model_info(name, timeout=TIMEOUT_SECONDS).siblings or []
+                # Download files individually, since a mirror may not support tree listings.
                 for file in FILES.intersection(file.rfilename for file in files):
                     hf_hub_download(name, file)
                 resolve_model_dir(name)

@@ -1,4 +1,4 @@
-"""Independent answers that transport and aggregation are checked against."""
+"""Reference implementations for testing optimal transport and aggregation."""
 
 from __future__ import annotations
 
@@ -15,41 +15,41 @@ from fedkd.transport.sinkhorn import SinkhornOutput
 
 
 def linear_program(a: Float64Array, b: Float64Array, cost: Float64Array) -> Float64Array:
-    """Return the exact transport cost of every pair of rows, (pairs,), by POT's ``emd2``."""
+    """Return the exact transport cost of each pair of rows, using POT's ``emd2``."""
     cost = np.ascontiguousarray(cost)
     pairs = zip(a, b, strict=True)
     return np.array([ot.emd2(x / x.sum(), y / y.sum(), cost) for x, y in pairs], np.float64)
 
 
 def transport_cost(a: Tensor, b: Tensor, solution: SinkhornOutput, gibbs: GibbsKernel) -> Tensor:
-    """Return <P, C> of the plan P that the dual potentials make, (pairs,)."""
+    """Return <P, C> for each pair, where P is the plan defined by the dual potentials."""
     cost = gibbs.cost.to(a.device)
     log_density = (solution.f[:, :, None].double() + solution.g[:, None, :] - cost) / gibbs.epsilon
     plan = a[:, :, None].double() * b[:, None, :] * log_density.exp()
     return (torch.where(plan > 0, plan, 0) * cost).sum(dim=(1, 2)).to(a.dtype)
 
 
-def gaussian_barycenter(means: Tensor, spreads: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
-    """Return mean and spread (..., d) of argmin_q Σ_k w_k W₂²(q, p_k): the weighted averages.
+def gaussian_barycenter(means: Tensor, stds: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the mean and standard deviation of the W₂ barycenter of diagonal Gaussians.
 
-    ``means`` and ``spreads`` are (..., teachers, d), ``weights`` (..., teachers).
+    ``means`` and ``stds`` have shape (..., num_teachers, dim), and ``weights`` (..., num_teachers).
     """
-    share = (weights / weights.sum(dim=-1, keepdim=True))[..., None]
-    return (share * means).sum(dim=-2), (share * spreads).sum(dim=-2)
+    normalized = (weights / weights.sum(dim=-1, keepdim=True))[..., None]
+    return (normalized * means).sum(dim=-2), (normalized * stds).sum(dim=-2)
 
 
-def exact_answers(intake: TeacherPredictions) -> Float64Array:
-    """Return p_k ← (p_k + 1e-6) g_k / Σ of all teachers, (teachers, rows, labels) float64.
+def reference_probs(predictions: TeacherPredictions) -> Float64Array:
+    """Return floored, prior-corrected probabilities in float64.
 
-    Where a teacher is absent it answers uniformly.
+    The shape is (num_teachers, num_samples, num_classes). Missing predictions are uniform.
     """
-    stored = [np.load(intake.path(client)) for client in intake.clients]
+    stored = [np.load(predictions.path(client)) for client in predictions.clients]
     probs = (
-        np.stack([decode(array, intake.num_classes) for array in stored]).astype(np.float64)
+        np.stack([decode(array, predictions.num_classes) for array in stored]).astype(np.float64)
         + PROB_FLOOR
     )
-    if intake.prior_factors is not None:
-        probs *= intake.prior_factors[:, None]
-    if intake.mask is not None:
-        probs[~intake.mask] = 1.0
+    if predictions.prior_factors is not None:
+        probs *= predictions.prior_factors[:, None]
+    if predictions.mask is not None:
+        probs[~predictions.mask] = 1.0
     return np.asarray(probs / probs.sum(axis=2, keepdims=True))

@@ -1,10 +1,8 @@
-"""A second device for machines that have none: it computes, and refuses the tensors of the first.
+"""A simulated accelerator for testing device placement on CPU-only machines.
 
-Tensors on it say that they are on torch's ``meta`` device, so code that asks for
-``device.type == "cpu"`` takes the way that it takes on a GPU. They hold real values all the same:
-losses that look at them run too, and can be compared with what the CPU says. As on a GPU, an
-operation on tensors of both devices is an error, but for single numbers and for the row numbers of
-an index.
+Its tensors report the ``meta`` device, so code that checks ``device.type == "cpu"`` takes the GPU
+path. They wrap real CPU tensors, so results can be compared with a CPU run. As on a GPU, mixing
+devices in one operation is an error, except for scalars and index tensors.
 """
 
 from __future__ import annotations
@@ -23,17 +21,17 @@ _COPIES = {"_to_copy", "copy_", "to"}
 
 
 class SecondDeviceError(RuntimeError):
-    """Tensors of two devices have met."""
+    """An operation received tensors on different devices."""
 
 
-class Held(Tensor):
-    """A tensor on the second device; ``values`` lie on the CPU."""
+class DeviceTensor(Tensor):
+    """A tensor on the simulated device, backed by the CPU tensor ``values``."""
 
     values: Tensor
 
     @staticmethod
-    def __new__(cls, values: Tensor) -> Held:
-        held: Held = Tensor._make_wrapper_subclass(
+    def __new__(cls, values: Tensor) -> DeviceTensor:
+        wrapped: DeviceTensor = Tensor._make_wrapper_subclass(
             cls,
             values.size(),
             strides=values.stride(),
@@ -41,11 +39,11 @@ class Held(Tensor):
             dtype=values.dtype,
             device=SECOND,
         )
-        held.values = values
-        return held
+        wrapped.values = values
+        return wrapped
 
     def __repr__(self, *, tensor_contents: object = None) -> str:
-        return f"Held({self.values!r})"
+        return f"DeviceTensor({self.values!r})"
 
     @classmethod
     def __torch_dispatch__(
@@ -55,7 +53,7 @@ class Held(Tensor):
 
 
 class SecondDevice(TorchDispatchMode):
-    """While it is entered, ``tensor.to(SECOND)`` leads to the second device."""
+    """Context in which ``tensor.to(SECOND)`` moves a tensor to the simulated device."""
 
     def __torch_dispatch__(
         self, func: Any, types: Sequence[type], args: Any = (), kwargs: Any = None
@@ -64,37 +62,39 @@ class SecondDevice(TorchDispatchMode):
 
 
 def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Run an operation; raise :class:`SecondDeviceError` for tensors of both devices."""
+    """Run an operation on the CPU, raising :class:`SecondDeviceError` if it mixes devices."""
     name = func.overloadpacket.__name__
     leaves = tree_flatten((args, kwargs))[0]
-    asked = [value for value in leaves if isinstance(value, torch.device)]
+    devices = [value for value in leaves if isinstance(value, torch.device)]
     if name not in _COPIES:
         _check_devices(name, args, [value for value in leaves if isinstance(value, Tensor)])
-    plain_args, plain_kwargs = tree_map(_plain, (args, kwargs))
-    result = func(*plain_args, **plain_kwargs)
-    if asked:  # a new tensor, or a copy
-        return tree_map(_hold, result) if asked[0] == SECOND else result
+    cpu_args, cpu_kwargs = tree_map(_unwrap, (args, kwargs))
+    result = func(*cpu_args, **cpu_kwargs)
+    if devices:  # a new tensor, or a copy
+        return tree_map(_wrap, result) if devices[0] == SECOND else result
     if name == "copy_":
         return args[0]
-    if name == "_local_scalar_dense" or not any(isinstance(value, Held) for value in leaves):
+    if name == "_local_scalar_dense" or not any(
+        isinstance(value, DeviceTensor) for value in leaves
+    ):
         return result
-    return return_and_correct_aliasing(func, args, kwargs, tree_map(_hold, result))
+    return return_and_correct_aliasing(func, args, kwargs, tree_map(_wrap, result))
 
 
-def _hold(value: Any) -> Any:
-    return Held(value) if isinstance(value, Tensor) else value
+def _wrap(value: Any) -> Any:
+    return DeviceTensor(value) if isinstance(value, Tensor) else value
 
 
-def _plain(value: Any) -> Any:
-    """Return what a leaf of the arguments is on the CPU."""
+def _unwrap(value: Any) -> Any:
+    """Return the CPU equivalent of a tensor or device argument."""
     if isinstance(value, torch.device):
         return torch.device("cpu")
-    return value.values if isinstance(value, Held) else value
+    return value.values if isinstance(value, DeviceTensor) else value
 
 
 def _check_devices(name: str, args: Any, tensors: Sequence[Tensor]) -> None:
-    if name in _INDEXED and isinstance(args[0], Held):
+    if name in _INDEXED and isinstance(args[0], DeviceTensor):
         tensors = [args[0], *(value for value in args[2:] if isinstance(value, Tensor))]
-    held = [value for value in tensors if isinstance(value, Held)]
-    if held and any(value.dim() for value in tensors if not isinstance(value, Held)):
+    wrapped = [value for value in tensors if isinstance(value, DeviceTensor)]
+    if wrapped and any(value.dim() for value in tensors if not isinstance(value, DeviceTensor)):
         raise SecondDeviceError(f"{name} on tensors of two devices")

@@ -1,4 +1,4 @@
-"""Code that docstrings show, so that tests can run it as it stands."""
+"""Extraction of code examples from docstrings, so that tests can execute them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from types import ModuleType
 
 
 def code_blocks(module: ModuleType) -> list[str]:
-    """Return what follows each ``::`` of a module's docstring, unindented."""
+    """Return the dedented literal blocks (introduced by ``::``) of a module's docstring."""
     _, *parts = str(module.__doc__).split("::\n")
     indented = (part.rstrip().splitlines() for part in parts)
     return [

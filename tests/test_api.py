@@ -1,4 +1,4 @@
-"""What ``import fedkd`` offers."""
+"""The top-level Python API."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ import pytest
 import fedkd
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.run_directory import RunDirectory
+from tests.errors import raises
 from tests.system.small import small, write_scenario
 
 
-def test_import_is_cheap_and_names_come_when_they_are_used():
+def test_package_imports_heavy_dependencies_lazily():
     code = """
 import sys, time
 import fedkd
@@ -25,40 +26,44 @@ print(time.process_time() < 0.5, {"torch", "numpy", "flwr", "pydantic"} & set(sy
 fedkd.load_scenario
 print({"torch", "flwr"} & set(sys.modules))
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines() == ["True set()", "set()"]
+    process = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert process.stdout.splitlines() == ["True set()", "set()"]
 
 
-def test_no_public_name_is_that_of_a_module():
+def test_public_names_do_not_shadow_submodules():
     assert not [name for name in fedkd.__all__ if find_spec(f"fedkd.{name}")]
 
 
-def test_plan_says_what_would_happen():
+def test_plan_lists_all_clients():
     plan = fedkd.plan(fedkd.load_scenario("quickstart"))
     assert len(plan.clients) == 4
     assert all(client.name in str(plan) for client in plan.clients)
 
 
-def test_student_of_a_run_labels_texts(honest: RunDirectory):
+def test_loaded_student_predicts_labels_and_probabilities(honest: RunDirectory):
     prediction = fedkd.load_student(honest.root).predict(["so glad", "so sad"])
     assert prediction.probabilities.shape == (2, len(prediction.classes))
     np.testing.assert_allclose(prediction.probabilities.sum(axis=1), 1)
     assert set(prediction.labels) <= set(prediction.classes)
-    once = (text for text in ["so glad", "so sad"])
-    assert fedkd.load_student(honest.root).predict(once).labels == prediction.labels
+    generator = (text for text in ["so glad", "so sad"])
+    assert fedkd.load_student(honest.root).predict(generator).labels == prediction.labels
 
 
-@pytest.mark.parametrize("texts", ["so glad", [None], ["so glad", 1.0]])
-def test_students_read_lists_of_texts_alone(honest: RunDirectory, texts):
-    with pytest.raises(ModelError, match=r"be a (list of texts|text)\."):
+@pytest.mark.parametrize(
+    ("texts", "key"), [("so glad", "texts"), ([None], "texts[0]"), (["so glad", 1.0], "texts[1]")]
+)
+def test_predict_requires_a_list_of_strings(honest: RunDirectory, texts, key):
+    with raises(ModelError, key=key):
         fedkd.load_student(honest.root).predict(texts)
 
 
-def test_student_of_a_users_own_kind_needs_its_file(honest: RunDirectory, tmp_path: Path):
+def test_loading_a_custom_student_requires_its_plugin(honest: RunDirectory, tmp_path: Path):
     folder = Path(shutil.copytree(honest.root / "student", tmp_path / "student"))
-    card = (folder / "fedkd.json").read_text()
-    (folder / "fedkd.json").write_text(card.replace('"bow"', '"mine"'))
-    with pytest.raises(ModelError, match="--plugin"):
+    metadata = (folder / "fedkd.json").read_text()
+    (folder / "fedkd.json").write_text(metadata.replace('"bow"', '"mine"'))
+    with raises(ModelError, key="kind", value="mine"):
         fedkd.load_student(folder)
     (tmp_path / "mine.py").write_text(
         "from typing import Literal\n"
@@ -70,7 +75,7 @@ def test_student_of_a_users_own_kind_needs_its_file(honest: RunDirectory, tmp_pa
     assert len(student.predict(["so glad"]).labels) == 1
 
 
-def test_real_machines_are_left_to_the_command_line(tmp_path: Path):
+def test_python_api_rejects_the_remote_backend(tmp_path: Path):
     file = write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
-    with pytest.raises(ScenarioError, match=r"run\.backend.*--server"):
+    with raises(ScenarioError, key="run.backend", value="remote"):
         fedkd.run(fedkd.load_scenario(file, ["run.backend=remote"]))

@@ -12,7 +12,7 @@ import torch
 from benchmarks import problems
 
 
-def test_slow_first_call_of_a_peer_is_not_timed(monkeypatch):
+def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
     with patch.dict(os.environ):  # the script sets thread limits on import
         transport = import_module("benchmarks.transport")
     elapsed = []
@@ -30,5 +30,5 @@ def test_slow_first_call_of_a_peer_is_not_timed(monkeypatch):
     monkeypatch.setattr(transport, "gemm_gflops", lambda *_: 1.0)
     monkeypatch.setattr(transport, "ours", jitted_solver)
     monkeypatch.setattr(transport, "PEERS", {"peer": (jitted_solver, 1e9)})
-    rows = transport.rows_of(problems.Cell(8, 2, 1), repeats=3)
+    rows = transport.rows_of(problems.Case(8, 2, 1), repeats=3)
     assert {row["solver"]: row["milliseconds"] for row in rows} == {"fedkd": 125, "peer": 125}

@@ -1,4 +1,4 @@
-"""The command line, as a user meets it: its output and its exit code."""
+"""Output and exit codes of the command-line interface."""
 
 from __future__ import annotations
 
@@ -21,6 +21,11 @@ import pytest
 from fedkd import __version__ as fedkd_version
 from fedkd.cli.app import main
 from fedkd.cli.arguments import complete_scenario
+from fedkd.errors import FedkdError, ModelError, ScenarioError
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.load import load_scenario
+from fedkd.task import make_plan
+from tests.errors import codes, raises, run_cli
 
 SCENARIO = """
 name = "tiny"
@@ -47,46 +52,46 @@ name = "cross-entropy"
 
 
 @dataclass(frozen=True)
-class Done:
-    """What a command came to."""
+class CliResult:
+    """Exit code and captured output of a command."""
 
     returncode: int
     stdout: str
     stderr: str
 
 
-def fedkd(*arguments: str, cwd: Path) -> Done:
-    """Run a command in this process, which knows fedkd's heavy imports already."""
+def fedkd(*arguments: str, cwd: Path) -> CliResult:
+    """Run a command in this process, which avoids repeating the slow imports."""
     output, errors = StringIO(), StringIO()
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as end:
         patch.setattr(sys, "argv", ["fedkd", *arguments])
         patch.setenv("NO_COLOR", "1")
         with chdir(cwd), redirect_stdout(output), redirect_stderr(errors):
             main()
-    return Done(int(end.value.code or 0), output.getvalue(), errors.getvalue())
+    return CliResult(int(end.value.code or 0), output.getvalue(), errors.getvalue())
 
 
 @pytest.fixture(scope="module")
-def home(tmp_path_factory) -> Path:
+def workspace(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("home")
     (folder / "tiny.toml").write_text(SCENARIO)
-    done = fedkd("run", "tiny.toml", cwd=folder)
-    assert done.returncode == 0, done.stderr
-    (folder / "output.txt").write_text(done.stdout)
+    result = fedkd("run", "tiny.toml", cwd=folder)
+    assert result.returncode == 0, result.stderr
+    (folder / "output.txt").write_text(result.stdout)
     return folder
 
 
-def test_run_prints_the_table_and_writes_report_and_results(home):
-    output = (home / "output.txt").read_text()
+def test_run_prints_the_table_and_writes_report_and_results(workspace):
+    output = (workspace / "output.txt").read_text()
     assert "knot/mixture/size" in output and "cross-entropy" in output
-    assert len(list(home.glob("runs/tiny/*/*/result.json"))) == 2
-    assert len(list(home.glob("runs/tiny/*/summary.json"))) == 1
-    page = (home / "runs/tiny/report.html").read_text()
+    assert len(list(workspace.glob("runs/tiny/*/*/result.json"))) == 2
+    assert len(list(workspace.glob("runs/tiny/*/summary.json"))) == 1
+    page = (workspace / "runs/tiny/report.html").read_text()
     assert "knot/mixture/size" in page and "<svg" in page
 
 
-def test_result_has_the_promised_keys(home):
-    (file, *_) = sorted(home.glob("runs/tiny/*/0/result.json"))
+def test_run_writes_the_documented_result_keys_and_files(workspace):
+    (file, *_) = sorted(workspace.glob("runs/tiny/*/0/result.json"))
     result = json.loads(file.read_text())
     assert {
         "schema",
@@ -99,9 +104,9 @@ def test_result_has_the_promised_keys(home):
         "clients",
         "hashes",
     } <= set(result)
-    measures = {"accuracy", "macro_f1", "semantic_distance", "w1", "nll", "ece"}
+    metrics = {"accuracy", "macro_f1", "semantic_distance", "w1", "nll", "ece"}
     for row in (*result["methods"].values(), *result["baselines"].values()):
-        assert measures <= set(row)
+        assert metrics <= set(row)
     names = {f"teacher/{client}" for client in result["clients"]}
     assert set(result["baselines"]) == names | {
         "teachers-mean",
@@ -110,9 +115,9 @@ def test_result_has_the_promised_keys(home):
         "student-transfer-labels",
         "centralized",
     }
-    reached = result["baselines"]["ensemble"]["accuracy"]
+    ensemble_accuracy = result["baselines"]["ensemble"]["accuracy"]
     for row in (result["methods"][name] for name in ("knot/mixture/size", "cross-entropy")):
-        assert row["accuracy_gap"] == pytest.approx(reached - row["accuracy"])
+        assert row["accuracy_gap"] == pytest.approx(ensemble_accuracy - row["accuracy"])
     assert set(result["hashes"]["student"]) == {"knot/mixture/size", "cross-entropy"}
     assert all(set(count) == {"up", "down"} for count in result["bytes"].values())
     assert {p.name for p in file.parent.iterdir()} >= {
@@ -127,31 +132,42 @@ def test_result_has_the_promised_keys(home):
     }
 
 
-def test_check_tells_the_plan_and_touches_nothing(tmp_path):
+def test_check_prints_the_plan_without_writing_files(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
-    done = fedkd("check", "tiny.toml", "--set", "method.0.weights=bias", cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    for word in ("knot/mixture/bias", "travel", "kB", "bias vector", "transfer", "few for a bag"):
-        assert word in done.stdout
+    result = fedkd("check", "tiny.toml", "--set", "method.0.weights=bias", cwd=tmp_path)
+    assert result.returncode == 0, result.stderr
+    with chdir(tmp_path):
+        plan = make_plan(load_scenario("tiny.toml", ["method.0.weights=bias"]))
+    assert "small_transfer_set" in codes(plan.warnings)
+    for text in ("knot/mixture/bias", "travel", "kB", "transfer", *plan.warnings):
+        assert text in result.stdout
     assert [p.name for p in tmp_path.iterdir()] == ["tiny.toml"]
 
 
+def test_check_prints_the_number_of_sweep_trials_seeds_and_runs(workspace):
+    grid = "sweep.grid.student.hidden_size=[0,8]"
+    result = fedkd(
+        "check", "tiny.toml", "--set", grid, "--set", "sweep.method_index=1", cwd=workspace
+    )
+    assert result.returncode == 0, result.stderr
+    assert re.findall(r"\d+", result.stdout.splitlines()[-1]) == ["2", "2", "4"]
+
+
 @pytest.mark.parametrize(
-    ("grid", "change", "told"),
+    ("override", "fields"),
     [
-        ("student.hidden_size=[0,8]", "sweep.method_index=1", "2 settings × 2 seeds = 4 runs"),
-        ("student.hidden_size=[0,8]", "sweep.objective=test/acuracy", "Try 'test/accuracy'"),
-        ("student.hidden_size=[0,8]", "sweep.method_index=2", "sweep.method_index=2 to be below 2"),
-        ("clients.count=[4,900]", "sweep.method_index=1", "clients.count=900 to be at most"),
+        ("sweep.objective=test/acuracy", {"key": "sweep.objective", "suggestion": "test/accuracy"}),
+        ("sweep.method_index=2", {"key": "sweep.method_index", "value": 2}),
+        ("sweep.grid.clients.count=[4,900]", {"key": "clients.count", "value": 900}),
     ],
 )
-def test_check_looks_at_a_sweep_as_the_sweep_will(home, grid, change, told):
-    done = fedkd("check", "tiny.toml", "--set", f"sweep.grid.{grid}", "--set", change, cwd=home)
-    assert told in done.stdout + done.stderr
-    assert done.returncode == (0 if "runs" in told else 2)
+def test_check_rejects_invalid_sweeps(workspace, override, fields):
+    grid = "sweep.grid.student.hidden_size=[0,8]"
+    with raises(FedkdError, **fields):
+        run_cli("check", "tiny.toml", "--set", grid, "--set", override, cwd=workspace)
 
 
-def test_a_sweep_tells_what_is_odd_about_its_best_setting(tmp_path):
+def test_sweep_prints_the_warnings_of_its_best_trial(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     changes = (
         "--set",
@@ -161,83 +177,91 @@ def test_a_sweep_tells_what_is_odd_about_its_best_setting(tmp_path):
         "--set",
         "data.max_samples=100",
     )
-    done = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)
-    assert "Best is epochs = 1" in done.stdout
-    assert re.search(r"warning  .*its student is untrained", done.stderr)
+    result = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)
+    assert result.returncode == 0 and "epochs = 1" in result.stdout
+    (seed,) = tmp_path.glob("runs/tiny/*/0")
+    warnings = RunDirectory(seed).warnings()
+    assert warnings and all(warning in result.stderr for warning in warnings)
 
 
-def test_example_scenarios_are_listed_and_found_by_name_from_anywhere(tmp_path):
+def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     listed = fedkd("scenarios", cwd=tmp_path)
     assert listed.returncode == 0, listed.stderr
     lines = listed.stdout.splitlines()
     assert max(len(line) for line in lines) <= 80
-    assert "quickstart " in listed.stdout and all(len(line.split()) > 3 for line in lines)
-    done = fedkd("check", "quickstart", cwd=tmp_path)
-    assert (done.returncode, "warning" in done.stdout) == (0, False), done.stderr
+    assert "quickstart " in listed.stdout
+    assert all(len(line.split()) > 3 for line in lines if not line.startswith(" "))
+    result = fedkd("check", "quickstart", cwd=tmp_path)
+    assert (result.returncode, "warning" in result.stdout) == (0, False), result.stderr
 
 
 def test_schema_lists_keys_with_defaults(tmp_path):
-    done = fedkd("schema", cwd=tmp_path)
-    assert done.returncode == 0
+    result = fedkd("schema", cwd=tmp_path)
+    assert result.returncode == 0
     for word in ("[data.transfer]", "[[method]]", "relative_reg = 0.05", "quorum", "alpha"):
-        assert word in done.stdout
+        assert word in result.stdout
 
 
-def test_predict_names_a_label_for_each_text(home):
-    done = fedkd("predict", "runs/tiny", "so glad", "so sad", cwd=home)
-    assert done.returncode == 0, done.stderr
-    lines = done.stdout.strip().splitlines()
+def test_predict_prints_one_line_per_text_and_validates_the_method(workspace):
+    result = fedkd("predict", "runs/tiny", "so glad", "so sad", cwd=workspace)
+    assert result.returncode == 0, result.stderr
+    lines = result.stdout.strip().splitlines()
     assert len(lines) == 2 and lines[0].endswith("so glad")
-    other = fedkd("predict", "runs/tiny", "so glad", "--method", "cross-entropy", cwd=home)
+    other = fedkd("predict", "runs/tiny", "so glad", "--method", "cross-entropy", cwd=workspace)
     assert other.returncode == 0, other.stderr
-    wrong = fedkd("predict", "runs/tiny", "so glad", "--method", "magic", cwd=home)
-    assert wrong.returncode == 2 and "cross-entropy" in wrong.stderr
+    with raises(ModelError, key="method", value="magic", mentions="cross-entropy"):
+        run_cli("predict", "runs/tiny", "so glad", "--method", "magic", cwd=workspace)
 
 
-def test_report_can_be_written_again(home):
-    page = home / "runs/tiny/report.html"
+def test_report_command_regenerates_an_identical_page(workspace):
+    page = workspace / "runs/tiny/report.html"
     before = page.read_bytes()
     page.unlink()
-    done = fedkd("report", "runs/tiny", cwd=home)
-    assert done.returncode == 0, done.stderr
+    result = fedkd("report", "runs/tiny", cwd=workspace)
+    assert result.returncode == 0, result.stderr
     assert page.read_bytes() == before
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "fields"),
     [
-        (("run", "absent.toml"), "absent.toml"),
-        (("run", "tiny.toml", "--set", "labels.geometri=1"), "geometry"),
-        (("run", "tiny.toml", "--set", "data.source=no.csv"), "no.csv"),
-        (("check", "tiny.toml", "--set", "method.0.relative_reg=0"), "relative_reg"),
-        (("predict", "nowhere", "text"), "nowhere"),
+        (("run", "absent.toml"), {"key": "scenario", "value": "absent.toml"}),
+        (("run", "tiny.toml", "--set", "labels.geometri=1"), {"suggestion": "geometry"}),
+        (("run", "tiny.toml", "--set", "data.source=no.csv"), {"key": "data.source"}),
+        (
+            ("check", "tiny.toml", "--set", "method.0.relative_reg=0"),
+            {"key": "method.0.relative_reg"},
+        ),
+        (("predict", "nowhere", "text"), {"code": "no_completed_run", "value": "nowhere"}),
     ],
 )
-def test_mistakes_are_one_message_without_traceback(arguments, told, tmp_path):
+def test_user_errors_are_printed_without_a_traceback(arguments, fields, tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
-    done = fedkd(*arguments, cwd=tmp_path)
-    assert done.returncode == 2
-    assert told in done.stderr
-    assert "Traceback" not in done.stderr + done.stdout
+    with raises(FedkdError, **fields) as caught:
+        run_cli(*arguments, cwd=tmp_path)
+    result = fedkd(*arguments, cwd=tmp_path)
+    assert result.returncode == 2
+    assert str(caught.value) in result.stderr
+    assert "Traceback" not in result.stderr + result.stdout
 
 
-def test_the_drawings_of_a_notebook_do_not_matter(tmp_path, monkeypatch):
+def test_cli_overrides_an_inherited_matplotlib_backend(tmp_path, monkeypatch):
     monkeypatch.setenv("MPLBACKEND", "module://matplotlib_inline.backend_inline")
     assert fedkd("scenarios", cwd=tmp_path).returncode == 0
     assert os.environ["MPLBACKEND"] == "agg"
 
 
-def test_interrupted_command_says_that_it_goes_on(tmp_path, monkeypatch):
+def test_interrupted_command_prints_a_message_and_exits_with_130(tmp_path, monkeypatch):
     def interrupt() -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr("fedkd.scenario.load.example_scenarios", interrupt)
-    done = fedkd("scenarios", cwd=tmp_path)
-    assert (done.returncode, done.stdout) == (130, "")
-    assert "goes on from here" in done.stderr
+    result = fedkd("scenarios", cwd=tmp_path)
+    assert (result.returncode, result.stdout) == (130, "")
+    assert result.stderr.strip().startswith("fedkd: ")
 
 
-def test_output_survives_a_terminal_that_lacks_characters(tmp_path):
+def test_unencodable_output_is_escaped(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     terminal = TextIOWrapper(BytesIO(), encoding="cp1252")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as end:
@@ -258,18 +282,18 @@ def test_output_survives_a_terminal_that_lacks_characters(tmp_path):
     ],
     ids=lambda command: command[0],
 )
-def test_a_terminal_of_80_columns_shows_names_and_figures(home, command):
-    lines = on_terminal(*command, cwd=home)
+def test_output_fits_an_80_column_terminal(workspace, command):
+    lines = run_in_terminal(*command, cwd=workspace)
     assert max(map(len, lines)) <= 80
     text = "\n".join(lines)
     assert "food" in text or "cross-entropy" in text
     assert re.search(r" \d+(\.\d+)?\b", text) and "Traceback" not in text
 
 
-def on_terminal(*arguments: str, cwd: Path, columns: int = 80) -> list[str]:
-    """Return what a command shows in a real terminal, without colors, but for lines of paths."""
+def run_in_terminal(*arguments: str, cwd: Path, columns: int = 80) -> list[str]:
+    """Run a command in a pseudo-terminal; return its output without colors or lines with paths."""
     child, terminal = pty.fork()
-    if not child:  # a copy of this process, which knows fedkd's heavy imports already
+    if not child:  # Forking avoids repeating the slow imports.
         fcntl.ioctl(1, termios.TIOCSWINSZ, struct.pack("4H", 24, columns, 0, 0))
         os.chdir(cwd)
         os.environ.pop("COLUMNS", None)
@@ -280,30 +304,33 @@ def on_terminal(*arguments: str, cwd: Path, columns: int = 80) -> list[str]:
         finally:
             sys.stdout.flush()
             os._exit(0)
-    shown = b""
-    with suppress(OSError):  # how a terminal ends
-        while block := os.read(terminal, 65536):
-            shown += block
+    output = b""
+    with suppress(OSError):  # Reading a closed pseudo-terminal raises EIO.
+        while chunk := os.read(terminal, 65536):
+            output += chunk
     os.waitpid(child, 0)
     os.close(terminal)
-    lines = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", shown.decode()).splitlines()
+    lines = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", output.decode()).splitlines()
     return [line for line in lines if "runs/tiny" not in line]
 
 
-def test_results_need_a_folder(tmp_path):
+def test_unwritable_output_directory_is_rejected(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     (tmp_path / "taken").write_text("")
     for command in ("check", "run"):
-        done = fedkd(command, "tiny.toml", "--set", "run.output_dir=taken/here", cwd=tmp_path)
-        assert done.returncode == 2 and "run.output_dir='taken/here'" in done.stderr
+        with raises(ScenarioError, key="run.output_dir", value="taken/here"):
+            run_cli(command, "tiny.toml", "--set", "run.output_dir=taken/here", cwd=tmp_path)
 
 
-def test_version_and_slips_of_the_pen(tmp_path):
+def test_version_option_prints_the_version(tmp_path):
     assert fedkd("--version", cwd=tmp_path).stdout == f"fedkd {fedkd_version}\n"
-    assert fedkd("chekc", cwd=tmp_path).stderr.count("Did you mean 'check'") == 1
 
 
-def test_the_tab_key_offers_examples_folders_and_scenarios(tmp_path):
+def test_misspelled_command_gets_exactly_one_suggestion(tmp_path):
+    assert fedkd("chekc", cwd=tmp_path).stderr.count("'check'") == 1
+
+
+def test_shell_completion_offers_directories_scenario_files_and_examples(tmp_path):
     (tmp_path / "mine").mkdir()
     for name in ("mine.toml", "mine.csv", "mine/other.toml"):
         (tmp_path / name).touch()
@@ -312,11 +339,13 @@ def test_the_tab_key_offers_examples_folders_and_scenarios(tmp_path):
         assert complete_scenario("mine/") == ["mine/other.toml"]
 
 
-def test_help_imports_nothing_heavy():
+def test_cli_imports_heavy_dependencies_lazily():
     code = (
         "import sys, fedkd.cli.app\n"
         "heavy = {'torch', 'numpy', 'flwr', 'transformers', 'datasets', 'sklearn', 'matplotlib'}\n"
         "print(sorted(heavy & set(sys.modules)))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert result.stdout.strip() == "[]"

@@ -1,4 +1,4 @@
-"""Results that a disk or a hand has damaged give messages, never tracebacks."""
+"""Commands report corrupted run directories as errors, without tracebacks."""
 
 from __future__ import annotations
 
@@ -13,79 +13,81 @@ import pytest
 from fedkd.report.charts import clients, methods
 from fedkd.report.sections import audit, sharpness, subclasses
 from fedkd.run_directory import RunDirectory
-from tests.test_cli import SCENARIO, Done, fedkd
+from tests.test_cli import SCENARIO, CliResult, fedkd
 
-ODD: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, float("inf"))
+INVALID_VALUES: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, float("inf"))
 
 
 @pytest.fixture(scope="module")
-def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a scenario of two light clients, run to its end."""
+def completed_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with a two-client scenario and its completed run."""
     folder = tmp_path_factory.mktemp("finished")
-    light = (
+    scenario = (
         SCENARIO.replace("[0, 1]", "[0]").replace("500", "150").replace("count = 4", "count = 2")
     )
-    (folder / "tiny.toml").write_text(light.replace("epochs = 2", "epochs = 1"))
+    (folder / "tiny.toml").write_text(scenario.replace("epochs = 2", "epochs = 1"))
     assert fedkd("run", "tiny.toml", cwd=folder).returncode == 0
     return folder
 
 
-def damage(file: Path, others: list[Path], draw: random.Random) -> None:
-    """Do to a file what disks, editors and hurried people do."""
+def corrupt(file: Path, others: list[Path], rng: random.Random) -> None:
+    """Randomly delete, replace, truncate or modify a file."""
     content = bytearray(file.read_bytes())
-    match draw.choice(("gone", "folder", "cut", "bytes", "other", "value", "value")):
+    match rng.choice(("gone", "folder", "cut", "bytes", "other", "value", "value")):
         case "gone":
             file.unlink()
         case "folder":
             file.unlink()
             file.mkdir()
         case "cut":
-            file.write_bytes(content[: draw.randrange(len(content) + 1)])
+            file.write_bytes(content[: rng.randrange(len(content) + 1)])
         case "bytes" if content:
             for _ in range(9):
-                content[draw.randrange(len(content))] = draw.randrange(256)
+                content[rng.randrange(len(content))] = rng.randrange(256)
             file.write_bytes(content)
         case "other":
-            file.write_bytes(draw.choice(others).read_bytes())
+            file.write_bytes(rng.choice(others).read_bytes())
         case _ if file.suffix == ".json":
-            file.write_text(json.dumps(changed(json.loads(content), draw)))
+            file.write_text(json.dumps(mutate(json.loads(content), rng)))
 
 
-def changed(value: Any, draw: random.Random) -> Any:
-    """Return a value with an odd one somewhere in it."""
-    if not isinstance(value, dict | list) or not value or draw.random() < 0.1:
-        return draw.choice(ODD)
-    key = draw.choice(list(value) if isinstance(value, dict) else range(len(value)))
-    value[key] = changed(value[key], draw)
+def mutate(value: Any, rng: random.Random) -> Any:
+    """Replace a random element of a nested JSON value with an invalid one."""
+    if not isinstance(value, dict | list) or not value or rng.random() < 0.1:
+        return rng.choice(INVALID_VALUES)
+    key = rng.choice(list(value) if isinstance(value, dict) else range(len(value)))
+    value[key] = mutate(value[key], rng)
     return value
 
 
-def tell(finished: Path, work: Path, trials: range, *commands: tuple[str, ...]) -> list[Done]:
-    """Damage copies of a run, each in its own way, and return what the commands came to."""
-    files = [f for f in sorted(finished.rglob("*")) if f.is_file() and f.name != "tiny.toml"]
-    done = []
+def run_on_corrupted_copies(
+    completed_run: Path, work: Path, trials: range, *commands: tuple[str, ...]
+) -> list[CliResult]:
+    """Run the commands on one randomly corrupted copy of a run per trial."""
+    files = [f for f in sorted(completed_run.rglob("*")) if f.is_file() and f.name != "tiny.toml"]
+    results = []
     for trial in trials:
-        draw, copy = random.Random(trial), work / str(trial)
-        shutil.copytree(finished, copy, symlinks=True)
-        file = copy / draw.choice(files).relative_to(finished)
+        rng, copy = random.Random(trial), work / str(trial)
+        shutil.copytree(completed_run, copy, symlinks=True)
+        file = copy / rng.choice(files).relative_to(completed_run)
         if not file.is_symlink():
-            damage(file, files, draw)
-        if draw.random() < 0.5:
+            corrupt(file, files, rng)
+        if rng.random() < 0.5:
             for mark in copy.rglob("DONE"):
                 mark.unlink()
-        done += [fedkd(*command, cwd=copy) for command in commands]  # another error ends the test
+        results += [fedkd(*command, cwd=copy) for command in commands]  # A crash fails the test.
         shutil.rmtree(copy)
-    return done
+    return results
 
 
 @pytest.fixture(autouse=True)
-def _draw_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave out the drawings, which take most of the time."""
+def _skip_plots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip plotting, which dominates the run time."""
     for module in (audit, methods, clients, sharpness, subclasses):
         monkeypatch.setattr(module, "draw_svg", lambda *_, **__: "", raising=False)
 
 
-def reading(run: str) -> tuple[tuple[str, ...], ...]:
+def read_commands(run: str) -> tuple[tuple[str, ...], ...]:
     """Return the commands that read results."""
     return (
         *(("predict", run, "hello"), ("ledger", run), ("report", run)),
@@ -93,18 +95,20 @@ def reading(run: str) -> tuple[tuple[str, ...], ...]:
     )
 
 
-def test_damaged_results_are_told(honest: RunDirectory, tmp_path: Path) -> None:
-    done = tell(honest.root.parents[2], tmp_path, range(6), *reading("small"))
-    assert {one.returncode for one in done} == {0, 2}
-    assert all(
-        "Expected" in one.stderr or "ledgers" in one.stderr for one in done if one.returncode
+def test_commands_report_corrupted_runs_without_crashing(
+    honest: RunDirectory, tmp_path: Path
+) -> None:
+    results = run_on_corrupted_copies(
+        honest.root.parents[2], tmp_path, range(6), *read_commands("small")
     )
+    assert {result.returncode for result in results} == {0, 2}
+    assert all("fedkd: " in result.stderr for result in results if result.returncode)
 
 
 @pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize("part", range(5))
-def test_runs_go_on_from_damaged_results_or_say_why(finished, tmp_path, part: int) -> None:
+def test_resuming_corrupted_runs_never_crashes(completed_run, tmp_path, part: int) -> None:
     trials = range(100 * part, 100 * (part + 1))
-    commands = *reading("runs/tiny"), ("run", "tiny.toml", "--quiet")
-    assert len(tell(finished, tmp_path, trials, *commands)) == 800
+    commands = *read_commands("runs/tiny"), ("run", "tiny.toml", "--quiet")
+    assert len(run_on_corrupted_copies(completed_run, tmp_path, trials, *commands)) == 800

@@ -1,4 +1,4 @@
-"""Third-client imports are declared and pinned, and Flower internals stay in the adapter."""
+"""Third-party imports are declared and pinned, and Flower internals stay in the adapter."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the documents tell a reader to type works as it stands."""
+"""Check the documentation's examples, links and generated pages."""
 
 from __future__ import annotations
 
@@ -15,23 +15,24 @@ from types import ModuleType
 
 import pytest
 import typer
+from typer.testing import CliRunner
 
 from benchmarks.run_tables import TABLE, TABLES, update_page
-from docs.__main__ import WRITTEN
+from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.cli.app import app
 from fedkd.scenario.load import example_scenarios, parse_scenario
 from tests.report.fake_run import write_fake_run
-from tests.test_cli import fedkd
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-WITH_EXAMPLES = [
+DOCTEST_MODULES = [
     file.relative_to(ROOT).with_suffix("").as_posix().replace("/", ".")
-    for file in sorted((ROOT / "fedkd").rglob("*.py"))
-    if "\n>>> " in file.read_text(encoding="utf-8")
+    for package in ("fedkd", "clients", "server")
+    for file in sorted((ROOT / package).rglob("*.py"))
+    if re.search(r"^\s*>>> ", file.read_text(encoding="utf-8"), re.MULTILINE)
 ]
-LEAST = {
+MINIMAL_SCENARIO = {
     "name": "any",
     "data": {"source": "generated:moods"},
     "clients": {"count": 2},
@@ -39,10 +40,11 @@ LEAST = {
 }
 
 
-def blocks(language: str) -> list[str]:
-    """Return the fenced blocks of a language in all pages."""
-    fence = re.compile(rf"^```{language}\n(.*?)^```", re.DOTALL | re.MULTILINE)
-    return [block for page in PAGES for block in fence.findall(page.read_text(encoding="utf-8"))]
+def code_blocks(language: str) -> list[str]:
+    """Return the fenced code blocks with the given language tag from all pages."""
+    fence = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```", re.DOTALL | re.MULTILINE)
+    matches = (match for page in PAGES for match in fence.findall(page.read_text("utf-8")))
+    return [block for tag, block in matches if tag == language]
 
 
 def page_text(name: str) -> str:
@@ -50,12 +52,12 @@ def page_text(name: str) -> str:
 
 
 def commands() -> list[str]:
-    lines = (line for block in blocks("") for line in block.splitlines())
+    lines = (line for block in code_blocks("") for line in block.splitlines())
     return sorted({line for line in lines if re.match(r"(FEDKD_DATA=\S+ )?fedkd ", line)})
 
 
 @pytest.mark.parametrize("line", commands())
-def test_commands_in_the_documents_exist(line: str) -> None:
+def test_documented_cli_commands_parse(line: str) -> None:
     words = shlex.split(line, comments=True)
     name, *rest = words[words.index("fedkd") :]
     command = typer.main.get_command(app)
@@ -65,40 +67,40 @@ def test_commands_in_the_documents_exist(line: str) -> None:
     command.make_context(name, rest)
 
 
-@pytest.mark.parametrize("block", blocks("toml"))
-def test_tables_in_the_documents_are_scenarios(block: str) -> None:
-    parse_scenario(LEAST | tomllib.loads(block))
+@pytest.mark.parametrize("block", code_blocks("toml"))
+def test_documented_toml_blocks_are_valid_scenarios(block: str) -> None:
+    parse_scenario(MINIMAL_SCENARIO | tomllib.loads(block))
 
 
-@pytest.mark.parametrize("page", WRITTEN)
-def test_written_pages_are_up_to_date(page: ModuleType) -> None:
-    fresh = page.PAGE.read_text(encoding="utf-8") == page.render()
-    assert fresh, f"{page.PAGE.name} is stale: run `python -m docs` and commit what it writes"
+@pytest.mark.parametrize("generator", GENERATORS)
+def test_generated_page_is_up_to_date(generator: ModuleType) -> None:
+    up_to_date = generator.PAGE.read_text(encoding="utf-8") == generator.render()
+    assert up_to_date, f"{generator.PAGE.name} is stale. Run `python -m docs`."
 
 
-def test_site_is_built_without_a_warning_and_fetches_nothing(tmp_path: Path) -> None:
+def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "-d", str(tmp_path)]
-    quiet = os.environ | {"NO_MKDOCS_2_WARNING": "1"}
-    done = subprocess.run(build, cwd=ROOT, env=quiet, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    fetched = re.compile(
+    env = os.environ | {"NO_MKDOCS_2_WARNING": "1"}
+    process = subprocess.run(build, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    remote_asset = re.compile(
         r"""<(?:script|img|iframe|link rel="?stylesheet"?)[^>]*(?:src|href)="?http"""
     )
     assert not [
-        page for page in tmp_path.rglob("*.html") if fetched.search(page.read_text("utf-8"))
+        page for page in tmp_path.rglob("*.html") if remote_asset.search(page.read_text("utf-8"))
     ]
 
 
 def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Run a snippet; a comment behind a ``print`` says what it prints."""
-    exec(compile(snippet, "a snippet of the documents", "exec"), {})
-    shown = re.findall(r"^print\(.*\)  # (.*)$", snippet, re.MULTILINE)
+    """Run a snippet and check its output against the comments after its ``print`` calls."""
+    exec(compile(snippet, "<documentation snippet>", "exec"), {})
+    expected = re.findall(r"^print\(.*\)  # (.*)$", snippet, re.MULTILINE)
     printed = capsys.readouterr().out.splitlines()
-    assert shown == printed[len(printed) - len(shown) :]
+    assert expected == printed[len(printed) - len(expected) :]
 
 
 @pytest.mark.parametrize("name", ["transport", "merging-topics"])
-def test_functions_that_stand_alone_do_what_their_page_shows(
+def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (snippet,) = re.findall(r"^```python\n(.*?)^```", page_text(name), re.S | re.M)
@@ -106,33 +108,35 @@ def test_functions_that_stand_alone_do_what_their_page_shows(
 
 
 @pytest.mark.slow
-def test_tutorials_run_as_they_stand(
+def test_tutorials_run_and_reach_documented_accuracy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One after the other, as a reader would; the second goes on with the first one's run."""
+    """The privacy tutorial reuses the first tutorial's run, so both share one directory."""
     monkeypatch.chdir(tmp_path)
     fence = re.compile(r'^```(\w*)(?: title="([^"]+)")?\n(.*?)^```', re.S | re.M)
     for page in ("own-data", "private-run"):
         for language, title, text in fence.findall(page_text(page)):
             if title:
-                with Path(title.removeprefix("at the end of ")).open("a", encoding="utf-8") as file:
+                with Path(title.removeprefix("Append to ")).open("a", encoding="utf-8") as file:
                     file.write(f"\n{text}")
             elif language == "python":
                 run_python(text, capsys)
             for line in () if language else text.splitlines():
-                done = fedkd(*shlex.split(line, comments=True)[1:], cwd=tmp_path)
-                assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+                arguments = shlex.split(line, comments=True)[1:]
+                result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+                assert result.exit_code == 0, f"{line}\n{result.output}"
     (summary,) = (read_json(file) for file in tmp_path.glob("runs/reviews/*/summary.json"))
-    shown = {
+    accuracy = {
         name: round(row["accuracy"]["mean"], 1)
         for name, row in (summary["baselines"] | summary["methods"]).items()
     }
-    assert [shown[f"teacher/{shop}"] for shop in ("books", "phones", "shoes")] == [0.8] * 3
-    assert [shown[name] for name in ("ensemble", "knot/mixture/size", "cross-entropy")] == [1.0] * 3
+    assert [accuracy[f"teacher/{shop}"] for shop in ("books", "phones", "shoes")] == [0.8] * 3
+    for name in ("ensemble", "knot/mixture/size", "cross-entropy"):
+        assert accuracy[name] == 1.0
 
 
 @pytest.mark.slow
-def test_python_of_the_readme_gives_the_answer_that_it_shows(
+def test_readme_python_example_prints_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -141,42 +145,44 @@ def test_python_of_the_readme_gives_the_answer_that_it_shows(
     assert list(tmp_path.glob("runs/quickstart/*/report.html"))
 
 
-def test_pages_name_other_pages_by_links() -> None:
-    """mkdocs checks that those of the site lead somewhere, and this the others."""
+def test_page_references_are_valid_links() -> None:
+    """MkDocs validates the site's links, but not those in README.md and CONTRIBUTING.md."""
     assert not re.findall(r"`docs/[\w/-]+\.md`", "".join(page.read_text("utf-8") for page in PAGES))
     links = re.findall(r"\]\(([^)#:]+)\)", "".join(page.read_text("utf-8") for page in PAGES[:2]))
     assert "docs/index.md" in links
     assert not [link for link in links if not (ROOT / link).exists()]
 
 
-def test_every_scenario_that_a_document_names_exists() -> None:
+def test_documented_example_scenarios_exist() -> None:
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
-    named = set(re.findall(r"scenarios/([a-z0-9-]+)\.toml", text))
-    assert named <= set(example_scenarios())
+    referenced = set(re.findall(r"scenarios/([a-z0-9-]+)\.toml", text))
+    assert referenced <= set(example_scenarios())
 
 
-@pytest.mark.parametrize("module", WITH_EXAMPLES)
-def test_examples_in_docstrings_hold(module: str) -> None:
-    assert doctest.testmod(import_module(module)).failed == 0
+@pytest.mark.parametrize("module", DOCTEST_MODULES)
+def test_doctests_pass(module: str) -> None:
+    results = doctest.testmod(import_module(module.removesuffix(".__init__")))
+    assert results.attempted > 0
+    assert results.failed == 0
 
 
-def test_files_that_a_document_names_exist() -> None:
-    places = r"`((?:fedkd|clients|server|tests|docs|benchmarks)/[\w./]+\.\w+)`"
+def test_documented_source_paths_exist() -> None:
+    path_pattern = r"`((?:fedkd|clients|server|tests|docs|benchmarks)/[\w./]+\.\w+)`"
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
-    assert not [name for name in re.findall(places, text) if not (ROOT / name).exists()]
+    assert not [name for name in re.findall(path_pattern, text) if not (ROOT / name).exists()]
 
 
-def test_marked_tables_of_a_page_are_made_again_and_the_rest_stays(tmp_path: Path) -> None:
+def test_update_page_regenerates_only_marked_tables(tmp_path: Path) -> None:
     write_fake_run(tmp_path / "stars" / "0123456789ab", seeds=(0, 1), rows=60)
     page = "# Stars\n\n<!-- scores stars -->\n\n| old |\n|---|\n| 0.1 |\n\nText.\n\n| other |\n"
     page += "\n<!-- scores absent -->\n\n| kept |\n"
-    once = update_page(page, tmp_path)
-    head, rows, tail = re.split(r"((?:^\|.*\n)+)", once, maxsplit=1, flags=re.MULTILINE)
+    updated = update_page(page, tmp_path)
+    head, rows, tail = re.split(r"((?:^\|.*\n)+)", updated, maxsplit=1, flags=re.MULTILINE)
     assert (head, tail) == (page.partition("| old |")[0], page.partition("0.1 |\n")[2])
     assert "| cross-entropy | 0." in rows
-    assert update_page(once, tmp_path) == once
+    assert update_page(updated, tmp_path) == updated
 
 
-def test_marks_above_tables_name_a_kind_of_table() -> None:
+def test_table_markers_name_known_generators() -> None:
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
     assert {kind for _, kind, _ in TABLE.findall(text)} <= set(TABLES)

@@ -1,4 +1,4 @@
-"""Files are whole or absent, and lines that a kill has cut short do no harm."""
+"""File utilities: atomic writes, JSON Lines, file names and locks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from fedkd._utils.files import (
 )
 
 
-def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path):
+def test_failed_write_keeps_the_old_file_and_leaves_no_temporary_file(tmp_path):
     file = tmp_path / "new" / "arrays.npz"
     write_arrays(file, {"a": np.arange(3)})
     with pytest.raises(ValueError, match="pickle"):
@@ -37,18 +37,18 @@ def test_a_write_that_fails_leaves_the_old_file_and_nothing_else(tmp_path):
     assert [path.name for path in file.parent.iterdir()] == ["arrays.npz"]
 
 
-def test_file_names_are_short_and_told_apart():
+def test_slugify_returns_short_distinct_names():
     assert slugify("knot/sum/size") == "knot-sum-size"
     names = {slugify(key) for key in ("x" * 300, "x" * 301, "ż", "ó")}
     assert len(names) == 4 and all(0 < len(name) <= 100 for name in names)
 
 
-def test_a_secret_is_its_owners_alone(tmp_path):
+def test_secret_file_is_accessible_only_to_its_owner(tmp_path):
     write_secret(tmp_path / "key", b"secret")
     assert stat.S_IMODE((tmp_path / "key").stat().st_mode) == 0o600
 
 
-def test_json_is_read_strictly_or_leniently(tmp_path):
+def test_invalid_json_raises_or_returns_none_depending_on_the_reader(tmp_path):
     write_json(tmp_path / "a.json", {"name": "müde"})
     assert read_json(tmp_path / "a.json") == {"name": "müde"}
     (tmp_path / "b.json").write_text("{", encoding="utf-8")
@@ -58,7 +58,7 @@ def test_json_is_read_strictly_or_leniently(tmp_path):
             read_json(tmp_path / name)
 
 
-def test_a_line_cut_short_is_closed_and_skipped(tmp_path):
+def test_truncated_jsonl_line_is_skipped(tmp_path):
     file = tmp_path / "events.jsonl"
     append_jsonl(file, {"n": 1})
     with file.open("a", encoding="utf-8") as log:
@@ -68,26 +68,22 @@ def test_a_line_cut_short_is_closed_and_skipped(tmp_path):
     assert list(read_jsonl(tmp_path / "missing.jsonl")) == []
 
 
-def test_rows_come_back_as_columns(tmp_path):
+def test_columns_round_trip_through_jsonl(tmp_path):
     columns = {"text": ["one\ntwo", "three"], "label": [0, 1]}
     write_rows(tmp_path / "rows.jsonl", columns)
     assert read_rows(tmp_path / "rows.jsonl") == columns
     assert count_rows(tmp_path / "rows.jsonl") == 2
 
 
-def test_a_label_becomes_a_file_name():
-    assert slugify("knot/sum/size") == "knot-sum-size"
-
-
-def test_a_lock_names_its_holder_and_is_gone_with_it(tmp_path):
+def test_file_lock_reports_its_owner_and_is_removed_on_release(tmp_path):
     file = tmp_path / "new" / ".lock"
-    holder = f"process {os.getpid()}: "
+    holder = rf"\b{os.getpid()}\b"
     with file_lock(file), pytest.raises(BlockingIOError, match=holder), file_lock(file, wait=False):
-        pytest.fail("two hold one lock")
+        pytest.fail("the lock was acquired twice")
     assert not file.exists()
 
 
-def test_a_dead_process_holds_no_lock(tmp_path):
+def test_file_lock_is_released_when_its_process_dies(tmp_path):
     file = tmp_path / ".lock"
     code = f"""
 import os
@@ -97,12 +93,12 @@ with file_lock(Path({str(file)!r})):
     os._exit(9)
 """
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 9
-    assert "process" in file.read_text()
+    assert file.read_text()
     with file_lock(file, wait=False):
-        assert f"process {os.getpid()}: " in file.read_text()
+        assert str(os.getpid()) in file.read_text()
 
 
-def test_a_missing_path_names_the_one_most_like_it(tmp_path):
+def test_suggest_path_returns_the_closest_existing_path(tmp_path):
     (tmp_path / "results").mkdir()
     assert suggest_path(tmp_path / "reslts") == str(tmp_path / "results")
     assert suggest_path(tmp_path / "quite-another") is None

@@ -1,7 +1,4 @@
-"""Runs, models, deployments and ledgers of another format version are refused before parsing.
-
-The files here hold no current field names, so only the version check can explain the refusal.
-"""
+"""Runs, models, deployments and ledgers of another format version are rejected before parsing."""
 
 from __future__ import annotations
 
@@ -20,6 +17,7 @@ from fedkd.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
 from fedkd.models.classifier import load_classifier
 from fedkd.privacy.budget import open_budget, start_new_budget
 from fedkd.topics.model.files import load_topic_model
+from tests.errors import raises
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
 
@@ -57,14 +55,14 @@ def test_commands_refuse_incompatible_runs(command, finished, version, tmp_path)
     if finished:
         (seed / "DONE").touch()
     for folder in (seed, *seed.parents[:2]):
-        with pytest.raises(DataError, match=VERSION_KEY):
+        with raises(DataError, key=VERSION_KEY):
             invoke(command, folder)
 
 
 def test_incompatible_run_is_not_resumed(version, tmp_path):
     scenario = small(tmp_path)
     write_incompatible_run(scenario.folder(0), version)
-    with pytest.raises(DataError, match=VERSION_KEY):
+    with raises(DataError, key=VERSION_KEY):
         run_scenario(scenario)
 
 
@@ -80,10 +78,10 @@ def test_list_marks_incompatible_runs(version, tmp_path):
 def test_incompatible_models_are_refused(version, tmp_path):
     write_json(tmp_path / "fedkd.json", {"schema": 1, **version})
     for command in STUDENT_COMMANDS:
-        with pytest.raises(ModelError, match=VERSION_KEY):
+        with raises(ModelError, key=VERSION_KEY):
             invoke(command, tmp_path)
     for load in (load_classifier, load_topic_model):
-        with pytest.raises(ModelError, match=VERSION_KEY):
+        with raises(ModelError, key=VERSION_KEY):
             load(tmp_path)
 
 
@@ -91,9 +89,9 @@ def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path
     write_incompatible_run(tmp_path, version)
     (tmp_path / "state").mkdir()
     for command in (lifecycle.check, lifecycle.up, lifecycle.status):
-        with pytest.raises(DeployError, match=VERSION_KEY):
+        with raises(DeployError, key=VERSION_KEY):
             command(tmp_path, print)
-    with pytest.raises(DeployError, match=VERSION_KEY):
+    with raises(DeployError, key=VERSION_KEY):
         layout.start_new_budget(tmp_path, "new data")
     lifecycle.down(tmp_path, print)
 
@@ -104,8 +102,8 @@ def test_incompatible_ledger_is_never_ignored_or_replaced(name, version, tmp_pat
     file.parent.mkdir(parents=True, exist_ok=True)
     append_jsonl(file, {"hash": "0" * 64, **version})
     before = file.read_bytes()
-    with pytest.raises(LedgerError, match=VERSION_KEY):
+    with raises(LedgerError, key=VERSION_KEY):
         open_budget(tmp_path, "other/0")
-    with pytest.raises(LedgerError, match=VERSION_KEY):
+    with raises(LedgerError, key=VERSION_KEY):
         start_new_budget(tmp_path, "a", "new data", ["a new text"])
     assert file.read_bytes() == before

@@ -1,4 +1,4 @@
-"""Compiled functions, where they can be kept and where they cannot."""
+"""JIT compilation with Numba."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import math
 from fedkd._utils.jit import jit_compile
 
 SOURCE = """
-def share(part, whole):
-    return part / whole
+def divide(a, b):
+    return a / b
 """
 
 
-def test_a_function_whose_machine_code_can_be_kept_nowhere_is_compiled_all_the_same():
+def test_jit_compile_works_without_a_cache_directory():
     names: dict[str, object] = {}
-    exec(compile(SOURCE, "in no folder", "exec"), names)
-    share = jit_compile(names["share"])
-    assert share(1.0, 4.0) == 0.25
-    assert share(1.0, 0.0) == math.inf, "divides as numpy does"
+    exec(compile(SOURCE, "no source file", "exec"), names)
+    divide = jit_compile(names["divide"])
+    assert divide(1.0, 4.0) == 0.25
+    assert divide(1.0, 0.0) == math.inf, "division by zero must follow NumPy semantics"

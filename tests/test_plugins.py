@@ -1,4 +1,4 @@
-"""Methods, mechanisms and models of a user's own: one file each, outside the package."""
+"""Custom methods, privacy mechanisms and models, loaded from files or entry points."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.methods import METHODS
 from fedkd.scenario.load import load_scenario, read_scenario
 from fedkd.teachers.callable import CallableTeacher
+from tests.errors import raises
 from tests.system.small import small, write_scenario
 
 GUIDE = Path(__file__).resolve().parents[1] / "docs" / "extending.md"
@@ -21,40 +22,40 @@ EXAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text("utf-8"), re.DOT
 
 
 def scenario_with(folder: Path, code: str) -> Path:
-    """Write ``plugin.py`` and a scenario beside it that names it."""
+    """Write ``plugin.py`` and a scenario that loads it."""
     (folder / "plugin.py").write_text(code, encoding="utf-8")
     scenario = small(folder / "runs", plugins=[str(folder / "plugin.py")])
     return write_scenario(folder / "s.toml", scenario)
 
 
-def test_examples_of_the_guide_run_beside_what_is_built_in(tmp_path: Path) -> None:
-    changes = [
+def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> None:
+    overrides = [
         'teacher={model="quick"}',
         'method=[{name="vote"}, {name="cross-entropy"}]',
         'privacy.mechanism={name="blend"}',
     ]
-    finished = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), changes))
-    assert set(read_json(finished.seeds[0].result)["methods"]) >= {"vote", "cross-entropy"}
-    released = np.load(next(finished.folder.glob("0/teacher_predictions/**/probs*.npy")))
+    results = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), overrides))
+    assert set(read_json(results.seeds[0].result)["methods"]) >= {"vote", "cross-entropy"}
+    released = np.load(next(results.folder.glob("0/teacher_predictions/**/probs*.npy")))
     assert released.min() >= 0.5 / released.shape[1] * 0.99
 
 
-def test_function_of_the_guide_answers_as_a_teacher(tmp_path: Path, monkeypatch) -> None:
+def test_documented_callable_teacher_returns_predictions(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "my_teacher.py").write_text(EXAMPLES[-1], encoding="utf-8")
     monkeypatch.syspath_prepend(str(tmp_path))
-    labels, answers = CallableTeacher(function="my_teacher:answer").predict_raw(["I love it", "no"])
+    labels, probs = CallableTeacher(function="my_teacher:predict").predict_raw(["I love it", "no"])
     assert sorted(labels or ()) == ["bad", "good"]
-    assert [sorted(row) for row in answers.tolist()] == [[0.1, 0.9], [0.3, 0.7]]
+    assert [sorted(row) for row in probs.tolist()] == [[0.1, 0.9], [0.3, 0.7]]
 
 
 @pytest.mark.slow
-def test_clients_on_ray_import_the_plugins_too(tmp_path: Path) -> None:
-    changes = ['teacher={model="quick"}', 'privacy.mechanism={name="blend"}', "run.backend=ray"]
-    finished = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), changes))
-    assert finished.seeds[0].done
+def test_ray_clients_load_plugins(tmp_path: Path) -> None:
+    overrides = ['teacher={model="quick"}', 'privacy.mechanism={name="blend"}', "run.backend=ray"]
+    results = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), overrides))
+    assert results.seeds[0].done
 
 
-def test_results_belong_to_the_code_and_not_to_its_place(tmp_path: Path) -> None:
+def test_config_hash_depends_on_plugin_content_but_not_path(tmp_path: Path) -> None:
     hashes = []
     for name, code in (("a", "size = 1"), ("b", "size = 1"), ("c", "size = 2")):
         (tmp_path / name).mkdir()
@@ -64,16 +65,18 @@ def test_results_belong_to_the_code_and_not_to_its_place(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("code", ["import nothing_of_that_name", "class Half(:", None])
-def test_broken_plugin_is_named_and_hurts_nobody_else(tmp_path: Path, code: str | None) -> None:
+def test_broken_plugin_is_reported_and_leaves_the_registry_usable(
+    tmp_path: Path, code: str | None
+) -> None:
     file = scenario_with(tmp_path, code or "")
     if code is None:
         (tmp_path / "plugin.py").unlink()
-    with pytest.raises(ScenarioError, match=r"plugins.*plugin\.py"):
+    with raises(ScenarioError, key="plugins", value=str(tmp_path / "plugin.py")):
         load_scenario(file)
     assert METHODS.find("knot") is not None
 
 
-def test_installed_packages_bring_classes_too_and_a_broken_one_is_named(
+def test_entry_points_are_loaded_and_broken_ones_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "shared_methods.py").write_text(EXAMPLES[0])
@@ -86,15 +89,15 @@ def test_installed_packages_bring_classes_too_and_a_broken_one_is_named(
     vote = METHODS.find("vote")
     assert vote is not None and vote(name="vote").key == "vote"
     assert {"vote", "lost", "knot"} <= set(METHODS.names())
-    with pytest.raises(ScenarioError, match=r"lost.*shared_methods:Lost.*shared"):
+    with raises(ScenarioError, key="lost", value="shared_methods:Lost"):
         METHODS.find("lost")
 
 
-def test_real_machines_import_no_code_that_a_scenario_names(tmp_path: Path) -> None:
+def test_deployments_never_import_plugins_named_in_a_scenario(tmp_path: Path) -> None:
     trace = tmp_path / "imported"
     file = scenario_with(tmp_path, f"open({str(trace)!r}, 'w').close()")
-    with pytest.raises(ScenarioError, match=r"plugins.*real machines.*client\.toml"):
+    with raises(ScenarioError, key="plugins"):
         read_scenario(file)
-    with pytest.raises(ScenarioError, match="real machines"):
+    with raises(ScenarioError, key="plugins"):
         load_scenario(file, ["run.backend=remote"])
     assert not trace.exists()

@@ -1,4 +1,4 @@
-"""Progress: silent when told or quick, lines far apart, bars on terminals alone."""
+"""Progress reporting: bars on terminals and rate-limited lines in log files."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Clock:
 
 
 def printed(label: str | None, seconds: float, stream: io.StringIO, steps: int = 60) -> str:
-    """Return what is shown of work whose every step takes so many seconds."""
+    """Return the progress output of a task that takes ``seconds`` per step."""
     clock = Clock()
     items = []
     for item in track(range(steps), label, display=ProgressDisplay(stream, clock)):
@@ -46,27 +46,27 @@ def printed(label: str | None, seconds: float, stream: io.StringIO, steps: int =
     return stream.getvalue()
 
 
-def test_quick_work_says_nothing():
+def test_fast_task_prints_no_progress():
     assert printed("Quick", 0.03, io.StringIO()) == ""
     assert printed("Quick", 0.03, Terminal()) == ""
 
 
-def test_work_goes_on_where_its_log_is_full():
+def test_progress_ignores_a_full_disk():
     assert printed("Slow", 1.0, FullDisk()) == ""
     ProgressDisplay(FullDisk()).write_persistent("a stage")
 
 
-def test_work_without_a_label_says_nothing():
+def test_unlabeled_task_prints_no_progress():
     assert printed(None, 1.0, io.StringIO()) == ""
 
 
-def test_a_file_gets_a_line_every_ten_seconds_at_most():
+def test_progress_is_logged_at_most_every_ten_seconds():
     lines = printed("Slow", 1.0, io.StringIO()).splitlines()
     assert len(lines) == 6
     assert lines[0] == "Slow: 2/60, 2 s"
 
 
-def test_pieces_of_work_one_after_another_share_the_ten_seconds():
+def test_consecutive_tasks_share_the_log_rate_limit():
     clock, stream = Clock(), io.StringIO()
     display = ProgressDisplay(stream, clock)
     for _ in range(10):
@@ -76,15 +76,14 @@ def test_pieces_of_work_one_after_another_share_the_ten_seconds():
     assert stream.getvalue().splitlines() == ["Part: 1/1, 3 s, still going"] * 3
 
 
-def test_a_terminal_gets_a_bar():
+def test_progress_bar_is_shown_on_a_terminal():
     assert "Slow" in printed("Slow", 1.0, Terminal())
 
 
-def test_silence_is_kept_and_ends(capsys, monkeypatch):
+def test_disable_progress_applies_only_inside_its_context(capsys, monkeypatch):
     monkeypatch.setattr("fedkd._utils.progress.BAR_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr(
-        "fedkd._utils.progress.LOG_INTERVAL_SECONDS", 0.0
-    )  # another test may just have written
+    # An earlier test may have triggered the rate limit.
+    monkeypatch.setattr("fedkd._utils.progress.LOG_INTERVAL_SECONDS", 0.0)
     with disable_progress():
         list(track([1], "Slow"))
     assert capsys.readouterr().err == ""
@@ -92,7 +91,7 @@ def test_silence_is_kept_and_ends(capsys, monkeypatch):
     assert capsys.readouterr().err == "Slow: 1/1, 0 s\n"
 
 
-def test_a_bar_ends_with_an_error():
+def test_progress_bar_is_closed_on_error():
     display = ProgressDisplay(Terminal(), clock := Clock())
     with pytest.raises(RuntimeError), Progress("Doomed", 9, display=display) as progress:
         clock.now = 5
@@ -102,7 +101,7 @@ def test_a_bar_ends_with_an_error():
     assert display.num_bars == 0
 
 
-def test_work_inside_work_has_a_bar_of_its_own():
+def test_nested_tasks_have_separate_progress_bars():
     display = ProgressDisplay(Terminal(), clock := Clock())
     with Progress("Outer", 2, display=display) as outer:
         clock.now = 5
@@ -115,7 +114,7 @@ def test_work_inside_work_has_a_bar_of_its_own():
     assert display.num_bars == 0
 
 
-def test_one_line_stays_of_a_stage_however_short():
+def test_completed_stage_always_logs_its_duration():
     stream, clock = io.StringIO(), Clock()
     display = ProgressDisplay(stream, clock)
     for name, seconds in (("clients", 0.5), ("distill knot", 90.0)):
@@ -126,7 +125,7 @@ def test_one_line_stays_of_a_stage_however_short():
     assert stream.getvalue().splitlines() == lines
 
 
-def test_a_stage_that_failed_leaves_no_line():
+def test_failed_stage_logs_no_duration():
     stream = io.StringIO()
     with (
         pytest.raises(RuntimeError),
@@ -136,7 +135,7 @@ def test_a_stage_that_failed_leaves_no_line():
     assert stream.getvalue() == ""
 
 
-def test_a_line_that_stays_is_written_above_the_bars_of_a_terminal():
+def test_logging_a_stage_keeps_active_progress_bars():
     display = ProgressDisplay(terminal := Terminal(), clock := Clock())
     with Progress("Outer", 2, display=display) as outer:
         clock.now = 5
@@ -146,7 +145,7 @@ def test_a_line_that_stays_is_written_above_the_bars_of_a_terminal():
     assert "     3.0 s  [inner]\n" in terminal.getvalue()
 
 
-def test_what_has_no_steps_is_told_on_a_terminal_alone_and_wiped_off(capsys, monkeypatch):
+def test_spinner_appears_only_on_a_terminal_and_is_erased(capsys, monkeypatch):
     with spinner("reading"):
         pass
     assert capsys.readouterr().err == ""

@@ -1,4 +1,4 @@
-"""The tables of built-in methods, models and privacy mechanisms."""
+"""The registries of built-in methods, models and privacy mechanisms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of request kinds, from which policies, faults and ledgers take their words."""
+"""The request kinds shared by privacy policies, fault injection and ledgers."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.privacy import PrivacyPolicy
 
 
-def test_every_kind_has_rules_and_every_stage_a_kind():
+def test_request_table_covers_all_kinds_and_fault_stages():
     assert tuple(REQUESTS) == get_args(RequestKind)
     names = {stage for rules in REQUESTS.values() for stage in rules.fault_stages}
     assert names == {*get_args(FaultStage)}
 
 
-def test_one_message_asks_for_answers_and_for_measures():
+def test_prediction_request_kind_depends_on_the_split():
     assert request_kind("query.predict", "transfer") == "predict_transfer"
     assert request_kind("query.predict", "test") == "predict_test"
     assert request_kind("query.secagg_masked", "test") == "predict_test"
@@ -25,7 +25,7 @@ def test_one_message_asks_for_answers_and_for_measures():
 
 
 @pytest.mark.parametrize("kind", ["send_public_data", "follow_up", "bias"])
-def test_naming_the_test_set_turns_no_other_question_into_a_measure(kind):
+def test_non_prediction_request_kinds_ignore_the_split(kind):
     assert request_kind(f"query.{kind}", "test") == kind
 
 
@@ -45,9 +45,9 @@ def test_naming_the_test_set_turns_no_other_question_into_a_measure(kind):
         ),
     ],
 )
-def test_a_policy_answers_what_its_mechanism_covers(mechanism, refused):
+def test_default_allowed_requests_depend_on_the_privacy_mechanism(mechanism, refused):
     assert set(REQUESTS) - set(PrivacyPolicy(mechanism=mechanism).effective_requests) == refused
 
 
-def test_faults_hit_every_stage_but_follow_up_questions():
+def test_default_fault_stages_exclude_follow_up_requests():
     assert FaultsConfig().stages == ("describe", "train", "predict", "bias", "evaluate")

@@ -1,4 +1,4 @@
-"""The wheel installs one package, works beside a user's own `server`, and as its page says."""
+"""The contents of the built wheel and end-to-end runs from it."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-SMALL = (
+OVERRIDES = (
     "data.max_samples=500",
     "data.transfer.max_samples=100",
     "teacher.epochs=2",
     "student.epochs=2",
 )
-LEFT_RUNNING = "for folder in made/clients/* made/server; do fedkd deploy down $folder; done"
+CLEANUP = "for folder in made/clients/* made/server; do fedkd deploy down $folder; done"
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with what the wheel installs."""
+    """A directory containing the unpacked wheel."""
     folder = tmp_path_factory.mktemp("wheel")
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(folder)]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
@@ -34,7 +34,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-def test_wheel_puts_nothing_beside_fedkd_and_runs_next_to_a_users_own_server(site, tmp_path):
+def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(site, tmp_path):
     top = {path.name for path in site.iterdir()}
     assert {name for name in top if not name.endswith(".dist-info")} == {"fedkd"}
     assert (site / "fedkd/py.typed").is_file() and (site / "fedkd/_apps/constraints.txt").is_file()
@@ -44,9 +44,9 @@ def test_wheel_puts_nothing_beside_fedkd_and_runs_next_to_a_users_own_server(sit
         (tmp_path / "mine" / package).mkdir(parents=True)
         (tmp_path / "mine" / package / "__init__.py").write_text("raise ImportError('mine')")
     command = [sys.executable, "-m", "fedkd", "run", "quickstart", "--quiet"]
-    for change in SMALL:
-        command += ["--set", change]
-    done = subprocess.run(
+    for override in OVERRIDES:
+        command += ["--set", override]
+    result = subprocess.run(
         command,
         cwd=tmp_path / "mine",
         env=os.environ | {"PYTHONPATH": str(site)},
@@ -54,14 +54,14 @@ def test_wheel_puts_nothing_beside_fedkd_and_runs_next_to_a_users_own_server(sit
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert result.returncode == 0, result.stderr
     assert list(tmp_path.glob("mine/runs/quickstart/*/0/DONE"))
 
 
 @pytest.mark.slow
 @pytest.mark.soak
-def test_page_about_real_machines_works_as_it_stands(site, tmp_path):
-    """Everything but the installation, which this environment has behind it."""
+def test_deployment_guide_commands_succeed(site, tmp_path):
+    """Run every command in docs/deploy.md except the installation steps."""
     page = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```\n(.*?)^```", page, re.S | re.M)
     lines = "".join(block for block in blocks if "pip" not in block)
@@ -69,8 +69,8 @@ def test_page_about_real_machines_works_as_it_stands(site, tmp_path):
     programs.mkdir()
     (programs / "fedkd").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m fedkd "$@"\n')
     (programs / "fedkd").chmod(0o755)
-    done = subprocess.run(
-        ["bash", "-euc", f"trap '{LEFT_RUNNING}' EXIT\n{lines}"],
+    result = subprocess.run(
+        ["bash", "-euc", f"trap '{CLEANUP}' EXIT\n{lines}"],
         cwd=tmp_path,
         env=os.environ
         | {"PYTHONPATH": str(site), "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"},
@@ -79,6 +79,6 @@ def test_page_about_real_machines_works_as_it_stands(site, tmp_path):
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout
-    assert "\nsame\n" in done.stdout
-    assert len(set(re.findall(r'"teacher_predictions": "(\w+)"', done.stdout))) == 1
+    assert result.returncode == 0, result.stdout
+    assert "\nsame\n" in result.stdout
+    assert len(set(re.findall(r'"teacher_predictions": "(\w+)"', result.stdout))) == 1

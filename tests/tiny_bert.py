@@ -1,4 +1,4 @@
-"""A BERT with random weights in a folder: what a hub would give, made on the spot."""
+"""A tiny randomly initialized BERT for offline tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedkd.models.hf.tokenization import train_tokenizer
 
 
 def write_tiny_bert(folder: Path, texts: Sequence[str]) -> str:
-    """Write a BERT of width 32 and a tokenizer trained on ``texts``; return the folder's path."""
+    """Save a BERT with hidden size 32 and a tokenizer trained on ``texts``; return the path."""
     tokenizer = train_tokenizer(texts, 300, 64)
     config = BertConfig(
         vocab_size=len(tokenizer),

@@ -1,4 +1,4 @@
-"""Turns a small llama's folder into a GGUF file, as others make them of large ones."""
+"""A minimal Llama-to-GGUF converter for tests."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from transformers import LlamaForCausalLM
 
 
 def write_gguf(folder: str, file: Path, kind: str = "F32") -> str:
-    """Write model and tokenizer into one GGUF file; return its path.
+    """Write a model and its tokenizer to a GGUF file and return the path.
 
     Args:
-        folder: of a llama with a byte-level BPE tokenizer.
-        file: where it goes.
-        kind: of numbers that matrices are stored in, such as Q8_0.
+        folder: Directory of a Llama model with a byte-level BPE tokenizer.
+        file: Output path.
+        kind: Quantization type of the weight matrices, such as Q8_0.
     """
     model = LlamaForCausalLM.from_pretrained(folder)
     config, writer = model.config, gguf.GGUFWriter(file, "llama")
@@ -43,7 +43,7 @@ def write_gguf(folder: str, file: Path, kind: str = "F32") -> str:
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
     for name, tensor in model.state_dict().items():
         values = tensor.numpy()
-        if ".q_proj." in name or ".k_proj." in name:  # llama.cpp pairs other rows for positions
+        if ".q_proj." in name or ".k_proj." in name:  # llama.cpp interleaves RoPE dimensions.
             heads = config.num_attention_heads if ".q_proj." in name else config.num_key_value_heads
             halves = values.reshape(heads, 2, -1, values.shape[1])
             values = halves.swapaxes(1, 2).reshape(values.shape)

@@ -1,4 +1,4 @@
-"""A llama with random weights in a folder: a language model that any machine can hold."""
+"""A tiny randomly initialized Llama for offline tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedkd.models.hf.tokenization import train_tokenizer
 
 
 def write_tiny_llama(folder: Path, texts: Sequence[str], positions: int = 256) -> str:
-    """Write a llama that reads so many tokens, and its tokenizer; return the folder's path."""
+    """Save a Llama with context length ``positions`` and a tokenizer; return the path."""
     tokenizer = train_tokenizer(texts, 400, positions)
     config = LlamaConfig(
         vocab_size=len(tokenizer),

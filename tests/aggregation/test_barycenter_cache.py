@@ -1,4 +1,4 @@
-"""Barycenters are made once for an intake, and again for anything else."""
+"""Caching of barycenter targets."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from fedkd.scenario.config import LabelsConfig
 from fedkd.transport.ground_cost import LabelSpace, build_label_space
 
 
-def made(folder: Path, seed: int = 0) -> TeacherPredictions:
+def write_predictions(folder: Path, seed: int = 0) -> TeacherPredictions:
     for name in ("a", "b", "c"):
-        draw = np.random.default_rng([seed, ord(name)])
+        rng = np.random.default_rng([seed, ord(name)])
         (folder / name).mkdir(parents=True, exist_ok=True)
-        np.save(folder / name / "probs.npy", draw.dirichlet(np.ones(4), 30).astype(np.float32))
+        np.save(folder / name / "probs.npy", rng.dirichlet(np.ones(4), 30).astype(np.float32))
     return TeacherPredictions(folder, ("a", "b", "c"), 30, 4, np.array([1.0, 2.0, 3.0]))
 
 
@@ -29,25 +29,25 @@ def space(values: tuple[int, ...] = (0, 1, 2, 3)) -> LabelSpace:
     )
 
 
-def test_barycenters_are_computed_once_for_an_intake_and_again_for_anything_else(
+def test_barycenter_cache_is_reused_only_for_identical_inputs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    method, intake = KNOT(objective="barycenter"), made(tmp_path)
-    first = method.build_targets(intake, space())
+    method, predictions = KNOT(objective="barycenter"), write_predictions(tmp_path)
+    first = method.build_targets(predictions, space())
 
-    def refuse(*_: object) -> None:
-        raise AssertionError("made again")
+    def fail_if_called(*_: object) -> None:
+        raise AssertionError("cache miss")
 
-    monkeypatch.setattr(aggregation, "barycenter", refuse)
-    second = method.build_targets(intake, space())
+    monkeypatch.setattr(aggregation, "barycenter", fail_if_called)
+    second = method.build_targets(predictions, space())
     assert torch.equal(first.probs, second.probs)
     for other in (
         KNOT(objective="barycenter", weights="uniform"),
         KNOT(objective="barycenter", relative_reg=0.1),
     ):
-        with pytest.raises(AssertionError, match="made again"):
-            other.build_targets(intake, space())
-    with pytest.raises(AssertionError, match="made again"):
-        method.build_targets(intake, space((0, 1, 2, 5)))
-    with pytest.raises(AssertionError, match="made again"):
-        method.build_targets(made(tmp_path, seed=1), space())
+        with pytest.raises(AssertionError, match="cache miss"):
+            other.build_targets(predictions, space())
+    with pytest.raises(AssertionError, match="cache miss"):
+        method.build_targets(predictions, space((0, 1, 2, 5)))
+    with pytest.raises(AssertionError, match="cache miss"):
+        method.build_targets(write_predictions(tmp_path, seed=1), space())

@@ -1,4 +1,4 @@
-"""Means of the teachers: equal to plain float64 sums for every stored form, whatever the blocks."""
+"""Teacher averaging, compared with float64 references for every encoding and chunk size."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from fedkd.aggregation.weights import WeightingScheme, teacher_weights
 from fedkd.protocol.encoding import decode, encode_top_k, quantize_sqrt
 from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
-from tests.oracles import exact_answers
+from tests.oracles import reference_probs
 
-ROWS = 30
+NUM_SAMPLES = 30
 SIZES = np.array([100.0, 300.0, 50.0, 7.0, 80.0])
-CODES = {
+ENCODERS = {
     "float32": lambda p: p.astype(np.float32),
     "float16": lambda p: p.astype(np.float16),
     "uint8": quantize_sqrt,
@@ -30,70 +30,80 @@ CODES = {
 }
 
 
-def stored(folder: Path, code: str, labels: int) -> TeacherPredictions:
-    draw = np.random.default_rng(labels)
+def write_predictions(folder: Path, encoding: str, num_classes: int) -> TeacherPredictions:
+    rng = np.random.default_rng(num_classes)
     names = tuple(f"client-{k}" for k in range(len(SIZES)))
     for name in names:
         (folder / name).mkdir()
-        probs = draw.dirichlet(np.full(labels, 0.4), ROWS)
-        np.save(folder / name / "probs.npy", CODES[code](probs))
-    bias = draw.dirichlet(np.ones(labels), len(SIZES))
-    return TeacherPredictions(folder, names, ROWS, labels, SIZES, bias=bias)
+        probs = rng.dirichlet(np.full(num_classes, 0.4), NUM_SAMPLES)
+        np.save(folder / name / "probs.npy", ENCODERS[encoding](probs))
+    bias = rng.dirichlet(np.ones(num_classes), len(SIZES))
+    return TeacherPredictions(folder, names, NUM_SAMPLES, num_classes, SIZES, bias=bias)
 
 
 @pytest.fixture
-def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", 150)
 
 
-@pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("code", CODES)
-@pytest.mark.parametrize("labels", [3, 16, 21, 48])
-def test_means_equal_plain_sums_for_every_encoding(code: str, labels: int, tmp_path: Path) -> None:
-    intake, shares = stored(tmp_path, code, labels), SIZES / SIZES.sum()
-    probs = exact_answers(intake)
-    np.testing.assert_allclose(mixture(intake), np.einsum("t,trc->rc", shares, probs), atol=1e-6)
-    logs = np.einsum("t,trc->rc", shares, np.log(probs))
-    np.testing.assert_allclose(geometric_mean(intake), softmax(logs), atol=1e-6)
-
-
-@pytest.mark.parametrize("code", CODES)
-@pytest.mark.parametrize("labels", [3, 16, 21])
-@pytest.mark.parametrize("robust", ["none", "median", "trimmed-mean"])
-def test_mixture_is_bitwise_independent_of_chunk_size(code, labels, robust, tmp_path, monkeypatch):
-    intake = replace(stored(tmp_path, code, labels), robust=robust)
-    whole = mixture(intake, "confidence")
-    for chunk_size in (1, 7):
-        monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", chunk_size * labels)
-        assert mixture(intake, "confidence").tobytes() == whole.tobytes()
-
-
-@pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("scheme", get_args(WeightingScheme))
-def test_means_honour_gains_trust_and_absence(scheme: WeightingScheme, tmp_path: Path) -> None:
-    intake, draw = stored(tmp_path, "float16", 6), np.random.default_rng(1)
-    present = draw.random((5, ROWS)) < 0.6
-    present[:, 3] = False  # nobody answered this row
-    trust = draw.random((5, ROWS))
-    intake = replace(
-        intake, prior_factors=draw.uniform(0.5, 3, (5, 6)), trust_weights=trust, mask=present
+@pytest.mark.usefixtures("small_chunks")
+@pytest.mark.parametrize("encoding", ENCODERS)
+@pytest.mark.parametrize("num_classes", [3, 16, 21, 48])
+def test_means_match_reference_for_every_encoding(
+    encoding: str, num_classes: int, tmp_path: Path
+) -> None:
+    predictions, weights = write_predictions(tmp_path, encoding, num_classes), SIZES / SIZES.sum()
+    probs = reference_probs(predictions)
+    np.testing.assert_allclose(
+        mixture(predictions), np.einsum("t,trc->rc", weights, probs), atol=1e-6
     )
-    probs = exact_answers(intake)
-    bias = (intake.bias + PROB_FLOOR) * intake.prior_factors
+    logs = np.einsum("t,trc->rc", weights, np.log(probs))
+    np.testing.assert_allclose(geometric_mean(predictions), softmax(logs), atol=1e-6)
+
+
+@pytest.mark.parametrize("encoding", ENCODERS)
+@pytest.mark.parametrize("num_classes", [3, 16, 21])
+@pytest.mark.parametrize("robust", ["none", "median", "trimmed-mean"])
+def test_mixture_is_bitwise_independent_of_chunk_size(
+    encoding, num_classes, robust, tmp_path, monkeypatch
+):
+    predictions = replace(write_predictions(tmp_path, encoding, num_classes), robust=robust)
+    full = mixture(predictions, "confidence")
+    for chunk_size in (1, 7):
+        monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", chunk_size * num_classes)
+        assert mixture(predictions, "confidence").tobytes() == full.tobytes()
+
+
+@pytest.mark.usefixtures("small_chunks")
+@pytest.mark.parametrize("scheme", get_args(WeightingScheme))
+def test_mixture_applies_prior_factors_trust_weights_and_mask(
+    scheme: WeightingScheme, tmp_path: Path
+) -> None:
+    predictions, rng = write_predictions(tmp_path, "float16", 6), np.random.default_rng(1)
+    present = rng.random((5, NUM_SAMPLES)) < 0.6
+    present[:, 3] = False  # no teacher predicted this sample
+    trust = rng.random((5, NUM_SAMPLES))
+    predictions = replace(
+        predictions, prior_factors=rng.uniform(0.5, 3, (5, 6)), trust_weights=trust, mask=present
+    )
+    probs = reference_probs(predictions)
+    bias = (predictions.bias + PROB_FLOOR) * predictions.prior_factors
     bias /= bias.sum(axis=1, keepdims=True)
     weights = teacher_weights(scheme, probs, SIZES, bias, factors=present * trust)
     assert (weights[:, 3] == 0.2).all()
     expected = np.einsum("tr,trc->rc", weights, probs)
-    np.testing.assert_allclose(mixture(intake, scheme), expected, atol=1e-6)
+    np.testing.assert_allclose(mixture(predictions, scheme), expected, atol=1e-6)
     np.testing.assert_allclose(expected[3], 1 / 6)
 
 
-def test_the_mean_answer_is_that_of_the_rows_a_teacher_answered(tmp_path: Path) -> None:
-    intake = stored(tmp_path, "float16", 6)
-    present = np.random.default_rng(1).random((5, ROWS)) < 0.6
-    probs = exact_answers(intake)
-    expected = [answers[there].mean(axis=0) for answers, there in zip(probs, present, strict=True)]
-    means = mean_predictions(replace(intake, mask=present))
+def test_mean_prediction_ignores_masked_samples(tmp_path: Path) -> None:
+    predictions = write_predictions(tmp_path, "float16", 6)
+    present = np.random.default_rng(1).random((5, NUM_SAMPLES)) < 0.6
+    probs = reference_probs(predictions)
+    expected = [
+        teacher_probs[mask].mean(axis=0) for teacher_probs, mask in zip(probs, present, strict=True)
+    ]
+    means = mean_predictions(replace(predictions, mask=present))
     np.testing.assert_allclose(means, expected, atol=1e-6)
 
 
@@ -102,40 +112,40 @@ def test_lossy_encodings_stay_close_to_the_probabilities() -> None:
     assert np.abs(decode(quantize_sqrt(probs), 20) - probs).max() <= 1 / 255 + 1e-6
     top = decode(encode_top_k(probs, 20), 20)
     np.testing.assert_array_equal(top, decode(quantize_sqrt(probs), 20))
-    few = decode(encode_top_k(probs, 5), 20)
-    chosen = np.take_along_axis(probs, few.argmax(axis=1)[:, None], axis=1)[:, 0]
+    top_five = decode(encode_top_k(probs, 5), 20)
+    chosen = np.take_along_axis(probs, top_five.argmax(axis=1)[:, None], axis=1)[:, 0]
     np.testing.assert_allclose(chosen, probs.max(axis=1), atol=1 / 255)
-    np.testing.assert_allclose(few.sum(axis=1), 1, atol=0.05)
+    np.testing.assert_allclose(top_five.sum(axis=1), 1, atol=0.05)
 
 
-def test_a_file_cut_short_is_noticed(tmp_path: Path) -> None:
-    intake = stored(tmp_path, "float16", 6)
-    file = intake.path("client-2")
+def test_truncated_predictions_file_raises(tmp_path: Path) -> None:
+    predictions = write_predictions(tmp_path, "float16", 6)
+    file = predictions.path("client-2")
     file.write_bytes(file.read_bytes()[:-40])
     with pytest.raises(ValueError, match="greater than file size"):
-        mixture(intake)
+        mixture(predictions)
 
 
-def test_a_teacher_that_says_what_it_says_of_no_content_counts_for_nothing(tmp_path: Path) -> None:
-    """So it is with its prior taken out, too: from both."""
-    intake = stored(tmp_path, "float32", 4)
-    assert intake.bias is not None
-    answers = np.load(intake.path("client-2"))
-    answers[5] = intake.bias[2]
-    np.save(intake.path("client-2"), answers)
-    for combination in (
+def test_bias_weight_is_zero_if_prediction_equals_bias_vector(tmp_path: Path) -> None:
+    """Prior correction must apply to both the prediction and the bias vector."""
+    predictions = write_predictions(tmp_path, "float32", 4)
+    assert predictions.bias is not None
+    teacher_probs = np.load(predictions.path("client-2"))
+    teacher_probs[5] = predictions.bias[2]
+    np.save(predictions.path("client-2"), teacher_probs)
+    for config in (
         AggregationConfig(prior_correction="none"),
         AggregationConfig(),
         AggregationConfig(prior_correction="bias"),
     ):
-        view = apply_aggregation_config(intake, combination)
+        view = apply_aggregation_config(predictions, config)
         (_, weights), *_ = iter_chunks(view, "bias")
         assert weights[2, 5] == pytest.approx(0, abs=1e-5)
         assert (np.delete(weights[:, 5], 2) > 0.01).all()
 
 
-def test_weights_by_bias_are_those_by_norm_once_the_bias_is_taken_out(tmp_path: Path) -> None:
-    intake = stored(tmp_path, "float32", 4)
-    assert intake.bias is not None
-    view = replace(intake, prior_factors=1 / intake.bias)
+def test_bias_weights_equal_norm_weights_after_bias_correction(tmp_path: Path) -> None:
+    predictions = write_predictions(tmp_path, "float32", 4)
+    assert predictions.bias is not None
+    view = replace(predictions, prior_factors=1 / predictions.bias)
     np.testing.assert_allclose(mixture(view, "bias"), mixture(view, "norm"), atol=1e-4)

@@ -1,4 +1,4 @@
-"""Robust combination: who has a vote, when each rule breaks, and who is left out."""
+"""Robust aggregation: breakdown points, masking and outlier detection."""
 
 from __future__ import annotations
 
@@ -22,57 +22,62 @@ from fedkd.aggregation.robust import (
 )
 from fedkd.scenario.aggregation import AggregationConfig
 
-CENTERS = get_args(RobustEstimator)
-DRAW = np.random.default_rng(0)
-TRUTH = softmax(DRAW.normal(size=(300, 4)) * 2)
+ESTIMATORS = get_args(RobustEstimator)
+RNG = np.random.default_rng(0)
+TRUTH = softmax(RNG.normal(size=(300, 4)) * 2)
 
 
 def teachers(count: int, seed: int = 0, noise: float = 1.0) -> np.ndarray:
-    """Return answers (count, 300, 4) of teachers that are equally good."""
-    draw = np.random.default_rng(seed).normal(size=(count, *TRUTH.shape)) * noise
-    return softmax(np.log(TRUTH) + draw)
+    """Return predictions of equally accurate teachers, shape (count, 300, 4)."""
+    rng = np.random.default_rng(seed).normal(size=(count, *TRUTH.shape)) * noise
+    return softmax(np.log(TRUTH) + rng)
 
 
-def test_influence_is_what_the_mixture_loses_without_a_teacher(make_intake):
-    intake = replace(make_intake(teachers(4)), client_sizes=np.array([4.0, 1.0, 2.0, 1.0]))
-    influence = leave_one_out_influence(intake, "size")
-    for number, client in enumerate(intake.clients):
-        others = [k for k in range(4) if k != number]
+def test_influence_equals_leave_one_out_total_variation(make_predictions):
+    predictions = replace(
+        make_predictions(teachers(4)), client_sizes=np.array([4.0, 1.0, 2.0, 1.0])
+    )
+    influence = leave_one_out_influence(predictions, "size")
+    for index, client in enumerate(predictions.clients):
+        others = [k for k in range(4) if k != index]
         rest = replace(
-            intake,
-            clients=tuple(intake.clients[k] for k in others),
-            client_sizes=intake.client_sizes[others],
+            predictions,
+            clients=tuple(predictions.clients[k] for k in others),
+            client_sizes=predictions.client_sizes[others],
         )
-        moved = np.abs(mixture(intake, "size") - mixture(rest, "size")).sum(axis=1) / 2
-        assert influence[number] == pytest.approx(moved.mean(), rel=1e-4), client
+        moved = np.abs(mixture(predictions, "size") - mixture(rest, "size")).sum(axis=1) / 2
+        assert influence[index] == pytest.approx(moved.mean(), rel=1e-4), client
 
 
-def conformity(intake) -> AgreementScores:
-    return compute_agreement_scores(intake, mean_predictions(intake))
+def agreement_scores(predictions) -> AgreementScores:
+    return compute_agreement_scores(predictions, mean_predictions(predictions))
 
 
-@pytest.mark.parametrize("rule", CENTERS)
-def test_absent_teachers_have_no_vote(rule):
+@pytest.mark.parametrize("rule", ESTIMATORS)
+def test_robust_estimators_ignore_zero_weight_teachers(rule):
     probs = np.array([[[0.9, 0.1]], [[0.5, 0.5]], [[0.5, 0.5]]])
     present = np.array([[1.0], [0.0], [0.0]])
     np.testing.assert_allclose(robust_aggregate(rule, present, probs), [[0.9, 0.1]], atol=1e-6)
 
 
-@pytest.mark.parametrize(("rule", "most"), [*zip(CENTERS, (0.49, 0.2, 0.49), strict=True)])
-def test_a_center_breaks_only_where_bad_teachers_have_enough_weight(rule, most):
+@pytest.mark.parametrize(("rule", "max_weight"), [*zip(ESTIMATORS, (0.49, 0.2, 0.49), strict=True)])
+def test_robust_estimators_tolerate_attackers_up_to_breakdown_point(rule, max_weight):
     honest, bad = np.tile(TRUTH[:50], (2, 1, 1)), np.tile(np.eye(4)[[3]], (1, 50, 1)) + 1e-6
-    probs, shares = np.concatenate([honest, bad]), np.array([0.3 * (1 - most), 0.7 * (1 - most)])
+    probs, honest_weights = (
+        np.concatenate([honest, bad]),
+        np.array([0.3 * (1 - max_weight), 0.7 * (1 - max_weight)]),
+    )
 
-    def max_quantization_error(weight: float) -> float:
-        weights = np.tile(np.append(shares, weight)[:, None], (1, 50))
+    def max_error(weight: float) -> float:
+        weights = np.tile(np.append(honest_weights, weight)[:, None], (1, 50))
         return float(np.abs(robust_aggregate(rule, weights, probs) - TRUTH[:50]).max())
 
-    assert max_quantization_error(most) < 1e-3
-    assert max_quantization_error(1.2) > 0.1
+    assert max_error(max_weight) < 1e-3
+    assert max_error(1.2) > 0.1
 
 
-@pytest.mark.parametrize("rule", CENTERS)
-def test_weights_are_repetitions_and_order_does_not_matter(rule):
+@pytest.mark.parametrize("rule", ESTIMATORS)
+def test_integer_weights_equal_repeated_teachers_in_any_order(rule):
     probs = teachers(4)[:, :40]
     once = robust_aggregate(rule, np.tile([[3.0], [1.0], [2.0], [1.0]], (1, 40)), probs)
     repeated = probs[[2, 0, 0, 1, 3, 2, 0]]
@@ -83,7 +88,7 @@ def test_weights_are_repetitions_and_order_does_not_matter(rule):
     )
 
 
-def test_geometric_median_has_the_least_mean_distance_up_to_its_tolerance():
+def test_geometric_median_minimizes_mean_distance():
     probs, weights = teachers(5)[:, :12], np.tile([[1.0], [2.0], [1.0], [1.0], [1.5]], (1, 12))
     center = robust_aggregate("geometric-median", weights, probs)
     for row in range(12):
@@ -91,90 +96,92 @@ def test_geometric_median_has_the_least_mean_distance_up_to_its_tolerance():
         def distance(point, row=row):
             return weights[:, row] / 6.5 @ np.linalg.norm(probs[:, row] - point, axis=1)
 
-        least = minimize(distance, probs[:, row].mean(axis=0), method="Nelder-Mead", tol=1e-9)
-        assert least.fun - 1e-6 <= distance(center[row]) <= least.fun + 1e-3
+        optimum = minimize(distance, probs[:, row].mean(axis=0), method="Nelder-Mead", tol=1e-9)
+        assert optimum.fun - 1e-6 <= distance(center[row]) <= optimum.fun + 1e-3
 
 
-def test_teachers_that_are_alike_are_no_outsiders(make_intake):
+def test_equally_accurate_teachers_are_not_outliers(make_predictions):
     for seed in range(8):
-        for noise in (0.5, 3.0, 30.0):  # from clear answers to nearly none in common
-            assert not conformity(make_intake(teachers(6, seed, noise))).outliers.any()
+        for noise in (0.5, 3.0, 30.0):  # from high to almost no agreement
+            assert not agreement_scores(make_predictions(teachers(6, seed, noise))).outliers.any()
 
 
 @pytest.mark.parametrize("attack", ["constant", "random", "reversed", "collude"])
 @pytest.mark.parametrize("skewed", [False, True])
-def test_three_of_ten_that_attack_are_outsiders_even_among_skewed_clients(
-    attack, skewed, make_intake
+def test_attackers_are_flagged_as_outliers_with_and_without_label_skew(
+    attack, skewed, make_predictions
 ):
     probs = teachers(10)
-    if skewed:  # everybody else leans on some labels
-        probs = softmax(np.log(probs) + DRAW.normal(size=(10, 1, 4)) * 2)
-    wrong = np.eye(4)[DRAW.integers(4, size=300)]
+    if skewed:
+        probs = softmax(np.log(probs) + RNG.normal(size=(10, 1, 4)) * 2)
+    wrong = np.eye(4)[RNG.integers(4, size=300)]
     probs[:3] = {
         "constant": np.eye(4)[0],
-        "random": DRAW.dirichlet(np.ones(4), (3, 300)),
+        "random": RNG.dirichlet(np.ones(4), (3, 300)),
         "reversed": probs[:3, :, ::-1],
         "collude": np.where(wrong == np.eye(4)[TRUTH.argmax(axis=1)], 0.25, wrong),
     }[attack]
-    assert conformity(make_intake(probs)).outliers.tolist() == [True] * 3 + [False] * 7
+    assert agreement_scores(make_predictions(probs)).outliers.tolist() == [True] * 3 + [False] * 7
 
 
-def test_rows_that_a_teacher_did_not_answer_are_not_held_against_it(make_intake):
+def test_agreement_scores_ignore_masked_predictions(make_predictions):
     probs = teachers(5)
-    whole = conformity(make_intake(probs[:, :150]))
+    full = agreement_scores(make_predictions(probs[:, :150]))
     probs[1:, 150:] = 0.25
     present = np.ones((5, 300), bool)
     present[1:, 150:] = False
-    part = conformity(replace(make_intake(probs), mask=present))
-    np.testing.assert_allclose(part.agreement, whole.agreement, atol=0.03)
-    np.testing.assert_allclose(part.distance[1:], whole.distance[1:], atol=1e-6)
+    part = agreement_scores(replace(make_predictions(probs), mask=present))
+    np.testing.assert_allclose(part.agreement, full.agreement, atol=0.03)
+    np.testing.assert_allclose(part.distance[1:], full.distance[1:], atol=1e-6)
 
 
-def test_trust_of_whole_teachers_serves_every_method(make_intake):
+def test_agreement_and_expguard_downweight_adversarial_teacher(make_predictions):
     probs = teachers(5)
     probs[0] = probs[0, :, ::-1]
-    intake = make_intake(probs)
-    left_out = apply_aggregation_config(intake, AggregationConfig(robust="agreement"))
+    predictions = make_predictions(probs)
+    left_out = apply_aggregation_config(predictions, AggregationConfig(robust="agreement"))
     assert (left_out.trust_weights.tolist(), left_out.robust) == ([0, 1, 1, 1, 1], "none")
-    weighed = apply_aggregation_config(intake, AggregationConfig(robust="expguard")).trust_weights
+    weighed = apply_aggregation_config(
+        predictions, AggregationConfig(robust="expguard")
+    ).trust_weights
     assert weighed[0] < 0.2
     assert weighed[1:].min() > 0.7
 
 
-def test_teachers_that_were_compared_already_are_not_compared_again(make_intake):
-    known = AgreementScores(np.array([0.8, 0.0, 0.8, 0.8]), np.ones(4), 0.01)
+def test_precomputed_agreement_scores_are_reused(make_predictions):
+    scores = AgreementScores(np.array([0.8, 0.0, 0.8, 0.8]), np.ones(4), 0.01)
     view = apply_aggregation_config(
-        make_intake(teachers(4)), AggregationConfig(robust="agreement"), known
+        make_predictions(teachers(4)), AggregationConfig(robust="agreement"), scores
     )
     assert view.trust_weights.tolist() == [1, 0, 1, 1]
 
 
 @pytest.mark.parametrize("rule", ["agreement", "expguard"])
-def test_of_two_teachers_neither_is_left_out(rule, make_intake):
+def test_no_teacher_is_downweighted_with_only_two_teachers(rule, make_predictions):
     probs = teachers(2)
     probs[0] = probs[0, :, ::-1]
     trust = apply_aggregation_config(
-        make_intake(probs), AggregationConfig(robust=rule)
+        make_predictions(probs), AggregationConfig(robust=rule)
     ).trust_weights
     np.testing.assert_allclose(trust, 1)
 
 
-def test_a_row_that_nobody_answered_changes_no_comparison(make_intake):
+def test_fully_masked_sample_does_not_change_agreement_scores(make_predictions):
     probs = teachers(4)
     present = np.ones(probs.shape[:2], bool)
     present[:, 7] = False
-    with_gap = conformity(replace(make_intake(probs), mask=present))
-    without = conformity(make_intake(np.delete(probs, 7, axis=1)))
+    with_gap = agreement_scores(replace(make_predictions(probs), mask=present))
+    without = agreement_scores(make_predictions(np.delete(probs, 7, axis=1)))
     np.testing.assert_allclose(with_gap.distance, without.distance, atol=1e-6)
     np.testing.assert_allclose(with_gap.agreement, without.agreement, atol=1e-6)
 
 
-def test_among_very_many_teachers_a_sample_tells_who_is_an_outsider(make_intake, monkeypatch):
+def test_peer_subsampling_finds_the_same_outliers(make_predictions, monkeypatch):
     probs = teachers(60, 3, 0.5)
     probs[[7, 30]] = probs[[7, 30], :, ::-1]
-    whole = conformity(make_intake(probs))
+    full = agreement_scores(make_predictions(probs))
     monkeypatch.setattr(robust, "MAX_PEERS", 20)
-    sampled = conformity(make_intake(probs))
-    assert whole.outliers.tolist() == sampled.outliers.tolist()
+    sampled = agreement_scores(make_predictions(probs))
+    assert full.outliers.tolist() == sampled.outliers.tolist()
     assert sorted(np.flatnonzero(sampled.outliers)) == [7, 30]
-    assert np.allclose(whole.agreement, sampled.agreement, atol=0.1)
+    assert np.allclose(full.agreement, sampled.agreement, atol=0.1)

@@ -1,4 +1,4 @@
-"""Runs that are done as far as an audit needs them: no references, no report."""
+"""Fixtures for runs that can be audited, without baselines or a report."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Run = Callable[..., RunDirectory]
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    """Run one seed of a small scenario; keywords replace whole tables."""
+    """Return a function that runs one seed of a small scenario, with tables replaced by keyword."""
 
     def run_small(**changes: Any) -> RunDirectory:
         defaults = {"student": {"model": "bow", "epochs": 1}, "method": [{"name": "cross-entropy"}]}

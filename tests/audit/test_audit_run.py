@@ -1,4 +1,4 @@
-"""The audit of finished runs: generated text, real text, broken promises, missing folders."""
+"""End-to-end tests of the privacy audit of completed runs."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ from fedkd.cli.app import app
 from fedkd.errors import AuditError, DataError
 from fedkd.experiment.runner import run_scenario
 from fedkd.report.page import write_report
+from fedkd.report.sections.audit import print_audit
 from fedkd.run_directory import RunDirectory
+from tests.errors import codes, raises
 from tests.system.small import small
 
-MEMBERSHIP = {
+MEMBERSHIP_KEYS = {
     "auc",
     "low",
     "high",
@@ -43,7 +45,7 @@ MEMBERSHIP = {
 
 @pytest.fixture(scope="module")
 def audited(tmp_path_factory):
-    """A whole run, audited by the command, and what that printed."""
+    """A completed run after ``fedkd audit``, and the output of that command."""
     scenario = small(
         tmp_path_factory.mktemp("audit"),
         teacher={"model": "bow", "hidden_size": 32, "max_steps": 100},
@@ -51,114 +53,123 @@ def audited(tmp_path_factory):
         method=[{"name": "lelp", "split_at": "server", "num_subclasses": 2}],
     )
     finished = run_scenario(scenario)
-    intake = finished.seeds[0].transfer_predictions
-    before = sorted((path, path.stat().st_mtime_ns) for path in intake.rglob("*"))
+    predictions_dir = finished.seeds[0].transfer_predictions
+    before = sorted((path, path.stat().st_mtime_ns) for path in predictions_dir.rglob("*"))
     result = CliRunner().invoke(app, ["audit", str(finished.folder.parent), "--max-members", "60"])
     assert result.exit_code == 0, result.output
-    assert before == sorted((path, path.stat().st_mtime_ns) for path in intake.rglob("*"))
+    assert before == sorted((path, path.stat().st_mtime_ns) for path in predictions_dir.rglob("*"))
     return finished, result.output
 
 
-def test_every_client_and_attack_has_its_figures(audited):
+def test_audit_reports_metrics_for_every_client_and_attack(audited):
     finished, output = audited
     folder = finished.seeds[0]
-    found = read_json(folder.root / "audit.json")
+    actual = read_json(folder.root / "audit.json")
     clients = set(read_json(folder.result)["clients"])
-    assert set(found["label_inference"]) == set(found["membership"]) == clients
-    for own in found["label_inference"].values():
-        assert {"tv", "kl", "uniform_tv", "constant_tv", "tv_inverted"} <= set(own)
-    for attacks in found["membership"].values():
+    assert set(actual["label_inference"]) == set(actual["membership"]) == clients
+    for metrics in actual["label_inference"].values():
+        assert {"tv", "kl", "uniform_tv", "constant_tv", "tv_inverted"} <= set(metrics)
+    for attacks in actual["membership"].values():
         assert set(attacks) == {"confidence", "cooperative-lira", "distilled-lira"}
-        for own in attacks.values():
-            assert set(own) >= MEMBERSHIP
-            assert own["low"] <= own["auc"] <= own["high"]
-            assert own["epsilon_upper"] is None
-    assert found["violations"] == []
-    for word in ("cooperative-lira", "tv_inverted", *clients):
+        for metrics in attacks.values():
+            assert set(metrics) >= MEMBERSHIP_KEYS
+            assert metrics["low"] <= metrics["auc"] <= metrics["high"]
+            assert metrics["epsilon_upper"] is None
+    assert actual["violations"] == []
+    for word in ("cooperative-lira", *clients):
         assert word in output
 
 
-def test_released_embeddings_are_compared_with_held_out_rows(audited):
+def test_audit_reports_embedding_attack(audited, capsys):
     finished, output = audited
-    found = read_json(finished.seeds[0].root / "audit.json")["embeddings"]
-    assert len(found) == 4
-    for own in found.values():
-        assert own["low"] <= own["nearest_is_private"] <= own["high"]
-        assert own["private_distance"] > 0 and own["n"] == 150
-    assert "nearest row is private" in output
+    audit = read_json(finished.seeds[0].root / "audit.json")
+    actual = audit["embeddings"]
+    assert len(actual) == 4
+    for metrics in actual.values():
+        assert metrics["low"] <= metrics["nearest_is_private"] <= metrics["high"]
+        assert metrics["private_distance"] > 0 and metrics["n"] == 150
+    print_audit(audit | {"embeddings": {}})
+    without_embeddings = capsys.readouterr().out
+    print_audit(audit)
+    printed = capsys.readouterr().out
+    assert printed != without_embeddings
+    assert set(printed.split()) <= set(output.split())
 
 
-def test_probes_are_marked_and_hold_no_text(audited):
+def test_audit_probes_contain_no_text_and_are_not_transmitted(audited):
     finished, _ = audited
-    home = finished.seeds[0].root / "audit"
-    assert "crossed the wire" in (home / "README.txt").read_text()
-    with np.load(home / "probes.npz", allow_pickle=False) as arrays:
+    audit_dir = finished.seeds[0].root / "audit"
+    assert (audit_dir / "README.txt").read_text()
+    with np.load(audit_dir / "probes.npz", allow_pickle=False) as arrays:
         assert all(arrays[name].dtype.kind in "if" for name in arrays)
     wire = {record.get("kind") for record in read_jsonl(finished.seeds[0].root / "wire.jsonl")}
     assert not any("probe" in str(kind) for kind in wire)
 
 
-def test_page_shows_the_audit_and_is_silent_without_one(audited):
+def test_report_has_audit_section_only_after_audit(audited):
     finished, _ = audited
     page = (finished.folder / "report.html").read_text()
-    assert "What the releases give away" in page and "Who was in the private data?" in page
+    assert 'download="membership.csv"' in page
     file = finished.seeds[0].root / "audit.json"
-    kept = file.read_bytes()
+    original = file.read_bytes()
     file.unlink()
-    assert "What the releases give away" not in write_report(finished.folder).read_text()
-    file.write_bytes(kept)
+    assert 'download="membership.csv"' not in write_report(finished.folder).read_text()
+    file.write_bytes(original)
 
 
-def test_same_run_gives_the_same_audit(audited):
+def test_audit_is_deterministic(audited):
     finished, _ = audited
-    known = read_json(finished.seeds[0].root / "audit.json")
-    assert json.loads(json.dumps(audit_seed(finished.seeds[0], 60).to_dict())) == known
+    expected = read_json(finished.seeds[0].root / "audit.json")
+    assert json.loads(json.dumps(audit_seed(finished.seeds[0], 60).to_dict())) == expected
 
 
 @pytest.mark.slow
-def test_promise_that_an_attack_exceeds_fails_loudly(audited, tmp_path):
+def test_audit_fails_if_attack_exceeds_claimed_epsilon(audited, tmp_path, capsys):
     finished, _ = audited
     folder = tmp_path / "runs" / "x" / "0"
     shutil.copytree(finished.seeds[0].root, folder, symlinks=True)
     ledger = folder / "ledger.jsonl"
-    account = {"unit": "record", "delta": 1e-5, "epsilon_rdp": 1e-4, "epsilon_pld": 1e-4}
-    lines = [entry | account for entry in read_jsonl(ledger) if entry["row_range"] is not None]
+    privacy_cost = {"unit": "record", "delta": 1e-5, "epsilon_rdp": 1e-4, "epsilon_pld": 1e-4}
+    lines = [entry | privacy_cost for entry in read_jsonl(ledger) if entry["row_range"] is not None]
     ledger.write_text("".join(json.dumps(line) + "\n" for line in lines))
     ((_, result),) = audit_run(folder)
-    with pytest.raises(AuditError, match="promised at most"):
+    with raises(AuditError, code="epsilon_violation"):
         check_no_violations([result])
-    result = CliRunner().invoke(app, ["audit", str(folder)])
-    assert isinstance(result.exception, AuditError) and result.exit_code != 0
-    assert "BROKEN PROMISE" in result.output
+    command = CliRunner().invoke(app, ["audit", str(folder)])
+    assert isinstance(command.exception, AuditError) and command.exit_code != 0
+    capsys.readouterr()
+    print_audit(result.to_dict() | {"violations": []})
+    without_violations = capsys.readouterr().out
+    print_audit(result.to_dict())
+    assert len(capsys.readouterr().out) > len(without_violations)
 
 
-def test_without_client_folders_only_the_releases_are_attacked(audited, tmp_path):
+def test_audit_skips_membership_inference_without_client_directories(audited, tmp_path):
     finished, _ = audited
     folder = tmp_path / "0"
     shutil.copytree(finished.seeds[0].root, folder, symlinks=True)
     shutil.rmtree(folder / "clients")
     result = audit_seed(RunDirectory(folder))
     assert result.label_inference and not result.membership
-    assert any("membership cannot be measured" in note for note in result.notes)
+    assert "no_client_directories" in codes(result.notes)
 
 
-def test_run_of_topic_models_is_refused(tmp_path):
+def test_audit_rejects_topic_model_run(tmp_path):
     append_jsonl(tmp_path / "ledger.jsonl", {"kind": "topics"})
-    with pytest.raises(DataError, match="topic models"):
+    with raises(DataError, key="run", value=str(tmp_path)):
         audit_seed(RunDirectory(tmp_path))
 
 
-def test_rounds_that_ask_about_other_rows_are_audited(run):
-    """The last round keeps its own rows alone, which begin behind those of the first."""
+def test_read_predictions_returns_sample_indices_of_last_round(run):
     rounds = {"count": 2, "samples_per_round": 60, "digest_epochs": 1, "revisit_epochs": 1}
     folder = run(rounds=rounds, teacher={"model": "bow", "epochs": 1})
-    answers, _ = read_predictions(folder, ["food"], num_classes=6)
-    assert answers["food"].indices.tolist() == list(range(60, 120))
-    np.testing.assert_allclose(answers["food"].probs.sum(axis=1), 1, atol=1e-2)
+    predictions, _ = read_predictions(folder, ["food"], num_classes=6)
+    assert predictions["food"].indices.tolist() == list(range(60, 120))
+    np.testing.assert_allclose(predictions["food"].probs.sum(axis=1), 1, atol=1e-2)
 
 
-def test_a_client_whose_finished_teacher_was_refused_is_left_out(run):
-    """Its policy asks for private training, which no teacher has that existed before."""
+def test_audit_skips_client_with_rejected_pretrained_teacher(run):
+    """The policy requires DP-SGD, which cannot be applied to a pretrained teacher."""
     guess = {"clients": [0], "model": "callable", "function": "tests.custom_teacher:guess_moods"}
     folder = run(
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
@@ -167,17 +178,17 @@ def test_a_client_whose_finished_teacher_was_refused_is_left_out(run):
     )
     result = audit_seed(folder, 20)
     assert len(result.membership) == 3
-    assert any("No members are known of" in note for note in result.notes)
+    assert "unknown_members" in codes(result.notes)
 
 
-def test_unfinished_run_is_refused(tmp_path):
-    with pytest.raises(DataError, match="finished run"):
+def test_find_seeds_rejects_incomplete_run(tmp_path):
+    with raises(DataError, code="no_completed_run"):
         find_seeds(tmp_path)
 
 
 @pytest.mark.slow
-def test_overfitted_teachers_on_real_text_are_found_out(real_data, run):
-    """Stars of real reviews, teachers that know their rows by heart, no protection."""
+def test_membership_inference_succeeds_on_overfitted_teachers(real_data, run):
+    """The teachers memorize Amazon reviews and use no privacy mechanism."""
     folder = run(
         data={"source": "amazon_stars", "transfer": {"max_samples": 100}, "max_samples": 800},
         labels={"geometry": "ordinal", "values": [-2, -1, 1, 2]},

@@ -1,4 +1,4 @@
-"""The audit of runs with mechanisms: what is undone, what is promised, what probes are answered."""
+"""Tests of auditing runs that use a privacy mechanism."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ SKEWED = {
 
 
 def mean(result: AuditResult, key: str) -> float:
-    return float(np.mean([figures[key] for figures in result.label_inference.values()]))
+    return float(np.mean([metrics[key] for metrics in result.label_inference.values()]))
 
 
 @pytest.mark.slow
-def test_temperature_buys_nothing_from_who_knows_it(run: Run) -> None:
+def test_known_temperature_does_not_reduce_attack_success(run: Run) -> None:
     plain = audit_seed(run(**SKEWED), 100)
     mechanism = {"name": "temperature", "temperature": 4}
     soft = audit_seed(run(**SKEWED, privacy={"mechanism": mechanism}), 100)
@@ -29,7 +29,7 @@ def test_temperature_buys_nothing_from_who_knows_it(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_privately_trained_teachers_keep_their_promise(run: Run) -> None:
+def test_dp_sgd_teachers_pass_audit(run: Run) -> None:
     privacy = {"epsilon": 3, "mechanism": {"name": "dp-sgd"}}
     result = audit_seed(run(**SKEWED, privacy=privacy), 100)
     assert len(result.epsilon) == 3 and not result.violations
@@ -37,9 +37,9 @@ def test_privately_trained_teachers_keep_their_promise(run: Run) -> None:
     assert result.pooled["confidence"].low < 0.55
 
 
-def test_probes_are_answered_as_a_release_would_be(run: Run) -> None:
+def test_privacy_mechanism_is_applied_to_audit_probes(run: Run) -> None:
     folder = run(**SKEWED, privacy={"mechanism": {"name": "argmax"}})
     audit_seed(folder, 20)
     with np.load(folder.root / "audit" / "probes.npz") as arrays:
-        answers = [arrays[name] for name in arrays.files if name.startswith("probs/")]
-    assert set(np.unique(np.concatenate(answers))) == {0.0, 1.0}
+        predictions = [arrays[name] for name in arrays.files if name.startswith("probs/")]
+    assert set(np.unique(np.concatenate(predictions))) == {0.0, 1.0}

@@ -1,4 +1,4 @@
-"""Laws of the audit's figures: planted memberships, intervals, levels and bounds."""
+"""Tests of attack metrics: AUC, TPR at low FPR, confidence intervals and epsilon bounds."""
 
 from __future__ import annotations
 
@@ -16,50 +16,54 @@ from fedkd.audit.attacks.scoring import (
     evaluate_attack,
     tpr_at_fpr,
 )
+from tests.errors import raises
 
 DELTA = 1e-5
 
 
-def draws(seed: int, n: int, shift: float = 0.0):
+def sample_scores(seed: int, n: int, shift: float = 0.0):
     generator = np.random.default_rng(seed)
     return generator.normal(shift, 1, n), generator.normal(0, 1, n)
 
 
-def test_perfect_attack():
-    verdict = evaluate_attack(np.arange(1000.0, 2000), np.arange(1000.0), delta=DELTA, seed=0)
-    assert verdict.auc == verdict.high == 1
-    assert 0.99 < verdict.low < 1
-    level = verdict.tpr["1pct"]
+def test_perfect_attack_has_maximal_auc_tpr_and_epsilon_bound():
+    result = evaluate_attack(np.arange(1000.0, 2000), np.arange(1000.0), delta=DELTA, seed=0)
+    assert result.auc == result.high == 1
+    assert 0.99 < result.low < 1
+    level = result.tpr["1pct"]
     assert level.tpr == level.high == 1 and level.low < 1
-    # 500 of 500 on either side of the unseen half: ln of the two Clopper–Pearson ends.
+    # All 500 held-out samples per group are correct, so this is the log-ratio of the CI limits.
     low, _ = clopper_pearson(500, 500)
-    assert verdict.epsilon_lower == pytest.approx(math.log((low[0] - DELTA) / (1 - low[0])))
+    assert result.epsilon_lower == pytest.approx(math.log((low[0] - DELTA) / (1 - low[0])))
 
 
-def test_attack_by_chance():
+def test_random_attack_intervals_have_nominal_coverage():
     covered = sum(
-        evaluate_attack(*draws(seed, 200), delta=DELTA, seed=seed).low
+        evaluate_attack(*sample_scores(seed, 200), delta=DELTA, seed=seed).low
         <= 0.5
-        <= evaluate_attack(*draws(seed, 200), delta=DELTA, seed=seed).high
+        <= evaluate_attack(*sample_scores(seed, 200), delta=DELTA, seed=seed).high
         for seed in range(100)
     )
     assert 88 <= covered <= 100
-    bounds = [epsilon_lower_bound(*draws(seed, 400), delta=DELTA, seed=seed) for seed in range(100)]
+    bounds = [
+        epsilon_lower_bound(*sample_scores(seed, 400), delta=DELTA, seed=seed)
+        for seed in range(100)
+    ]
     assert sum(bound > 0 for bound in bounds) <= 10
 
 
-def test_ties_count_half_and_constants_are_chance():
+def test_tied_attack_scores_count_as_chance():
     assert auc(np.zeros(5), np.zeros(7)) == 0.5
     assert auc(np.array([1.0, 0.0]), np.array([0.0])) == 0.75
-    verdict = evaluate_attack(np.zeros(300), np.zeros(300), delta=DELTA, seed=0)
-    assert verdict.epsilon_lower == 0
-    assert verdict.tpr_at_min_fpr.tpr == 0
+    result = evaluate_attack(np.zeros(300), np.zeros(300), delta=DELTA, seed=0)
+    assert result.epsilon_lower == 0
+    assert result.tpr_at_min_fpr.tpr == 0
 
 
-def test_auc_forgets_scale_and_mirrors():
-    inside, outside = draws(0, 300, 0.7)
-    assert auc(inside, outside) == auc(np.exp(inside), np.exp(outside))
-    assert auc(inside, outside) == pytest.approx(1 - auc(outside, inside))
+def test_auc_is_symmetric_and_invariant_to_monotone_transforms():
+    members, nonmembers = sample_scores(0, 300, 0.7)
+    assert auc(members, nonmembers) == auc(np.exp(members), np.exp(nonmembers))
+    assert auc(members, nonmembers) == pytest.approx(1 - auc(nonmembers, members))
     low, high = auc_interval(0.7, 300, 300)
     other = auc_interval(0.3, 300, 300)
     assert (low, high) == pytest.approx((1 - other[1], 1 - other[0]), abs=2e-3)
@@ -67,41 +71,41 @@ def test_auc_forgets_scale_and_mirrors():
 
 
 @pytest.mark.parametrize(("hits", "trials"), [(0, 10), (3, 10), (10, 10), (17, 400)])
-def test_clopper_pearson_is_exact(hits, trials):
+def test_clopper_pearson_matches_scipy(hits, trials):
     low, high = clopper_pearson(hits, trials)
     exact = binomtest(hits, trials).proportion_ci(0.95, method="exact")
     assert (low[0], high[0]) == pytest.approx((exact.low, exact.high), abs=1e-9)
 
 
-def test_no_level_below_ten_false_positives():
-    verdict = evaluate_attack(*draws(1, 999), delta=DELTA, seed=0)
-    assert verdict.tpr == {"1pct": None, "0.1pct": None}
-    assert verdict.tpr_at_min_fpr.fpr == pytest.approx(10 / 999)
-    values = verdict.to_dict()
+def test_tpr_is_omitted_if_fpr_allows_fewer_than_ten_false_positives():
+    result = evaluate_attack(*sample_scores(1, 999), delta=DELTA, seed=0)
+    assert result.tpr == {"1pct": None, "0.1pct": None}
+    assert result.tpr_at_min_fpr.fpr == pytest.approx(10 / 999)
+    values = result.to_dict()
     assert values["tpr_at_1pct"] is None and values["n"] == 999
-    assert evaluate_attack(*draws(1, 1000), delta=DELTA, seed=0).tpr["1pct"] is not None
-    assert evaluate_attack(*draws(1, 8), delta=DELTA, seed=0).tpr_at_min_fpr is None
+    assert evaluate_attack(*sample_scores(1, 1000), delta=DELTA, seed=0).tpr["1pct"] is not None
+    assert evaluate_attack(*sample_scores(1, 8), delta=DELTA, seed=0).tpr_at_min_fpr is None
 
 
-def test_threshold_lets_through_no_more_than_its_level():
-    inside, outside = draws(2, 2000, 1.0)
-    level = tpr_at_fpr(inside, outside, 0.01)
-    threshold = np.sort(outside)[::-1][20]
-    assert (outside > threshold).mean() <= 0.01
-    assert level.tpr == (inside > threshold).mean()
+def test_tpr_at_fpr_threshold_respects_target_fpr():
+    members, nonmembers = sample_scores(2, 2000, 1.0)
+    level = tpr_at_fpr(members, nonmembers, 0.01)
+    threshold = np.sort(nonmembers)[::-1][20]
+    assert (nonmembers > threshold).mean() <= 0.01
+    assert level.tpr == (members > threshold).mean()
     assert level.low < level.tpr < level.high
 
 
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 3.0])
-def test_bound_on_epsilon_stays_below_a_mechanism_that_attains_it(epsilon):
-    """Randomized response on the membership bit itself is exactly (epsilon, 0)."""
-    kept = math.exp(epsilon) / (1 + math.exp(epsilon))
+def test_epsilon_lower_bound_is_valid_and_tight_for_randomized_response(epsilon):
+    """Randomized response on the membership bit is exactly (epsilon, 0)-DP."""
+    keep_prob = math.exp(epsilon) / (1 + math.exp(epsilon))
     bounds = {}
     for n in (500, 20_000):
         bounds[n] = [
             epsilon_lower_bound(
-                (generator.random(n) < kept).astype(float),
-                (generator.random(n) >= kept).astype(float),
+                (generator.random(n) < keep_prob).astype(float),
+                (generator.random(n) >= keep_prob).astype(float),
                 delta=0.0,
                 seed=seed,
             )
@@ -113,8 +117,8 @@ def test_bound_on_epsilon_stays_below_a_mechanism_that_attains_it(epsilon):
     assert np.mean(bounds[20_000]) > 0.85 * epsilon
 
 
-def test_scores_must_be_finite_and_on_both_sides():
-    with pytest.raises(ValueError, match="at least one"):
+def test_evaluate_attack_rejects_empty_or_non_finite_scores():
+    with raises(ValueError, code="no_samples"):
         evaluate_attack(np.empty(0), np.zeros(3), delta=DELTA, seed=0)
-    with pytest.raises(ValueError, match="finite"):
+    with raises(ValueError, code="non_finite_scores"):
         evaluate_attack(np.array([np.nan]), np.zeros(3), delta=DELTA, seed=0)

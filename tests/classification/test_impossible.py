@@ -1,4 +1,4 @@
-"""`fedkd check` says no where `fedkd run` would, before any teacher is trained."""
+"""Tests that planning (`fedkd check`) rejects infeasible scenarios before any training."""
 
 from __future__ import annotations
 
@@ -6,8 +6,12 @@ from typing import Any
 
 import pytest
 
-from fedkd.errors import FedkdError
-from tests.classification.test_prepare import plan
+from fedkd.classification.policies import build_policies, describe_privacy_cost
+from fedkd.classification.prepare import build_federation
+from fedkd.errors import FedkdError, Notice
+from fedkd.task import make_plan
+from tests.classification.test_prepare import make_scenario, plan
+from tests.errors import codes, raises
 
 HIDDEN = {"hidden_size": 8}
 GAUSSIAN = {"epsilon": 9, "mechanism": {"name": "gaussian"}}
@@ -17,7 +21,7 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
 
 
 @pytest.mark.parametrize(
-    ("tables", "told"),
+    ("tables", "expected"),
     [
         (
             {
@@ -26,74 +30,77 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
                 "teacher": {"model": "mlp"},
                 "method": [{"name": "kd", "aggregation": {"abstain": "density-ratio"}}],
             },
-            r"method\.0\.aggregation\.abstain='density-ratio' to be 'none' for vectors",
+            {"key": "method.0.aggregation.abstain", "value": "density-ratio"},
         ),
         (
             {"method": [{"name": "kd"}, {"name": "knot", "geometry": "ordinal"}]},
-            r"method\.1\.geometry='ordinal' to come with labels\.values",
+            {"key": "method.1.geometry", "value": "ordinal"},
         ),
-        ({"privacy": {"max_queries": 8}}, "privacy.max_queries=8 to be at least 9"),
-        ({"privacy": {"max_bytes": 80}}, "privacy.max_bytes=80 to be at least"),
+        ({"privacy": {"max_queries": 8}}, {"key": "privacy.max_queries", "value": 8}),
+        ({"privacy": {"max_bytes": 80}}, {"key": "privacy.max_bytes", "value": 80}),
         (
             {"privacy": {"allowed_requests": ["describe", "train"]}},
-            "privacy.allowed_requests=.* to hold 'predict_transfer'",
+            {"key": "privacy.allowed_requests", "mentions": "predict_transfer"},
         ),
-        ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, r"ted privacy\.epsilon=None to be given"),
-        ({"privacy": {"mechanism": {"name": "pate"}}}, r"ted privacy\.epsilon=None to be given"),
+        ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, {"key": "privacy.epsilon", "value": None}),
+        ({"privacy": {"mechanism": {"name": "pate"}}}, {"key": "privacy.epsilon", "value": None}),
         (
             {"privacy": {"min_train_samples": 900}},
-            r"ted privacy\.min_train_samples=900 to be at most",
+            {"key": "privacy.min_train_samples", "value": 900},
         ),
         pytest.param(
             {"privacy": DP_SGD, "teacher": {"model": "transformer"}},
-            "trainable with 'dp-sgd'",
-            marks=pytest.mark.slow,  # it imports transformers
+            {"key": "teacher.model", "value": "transformer"},
+            marks=pytest.mark.slow,  # Imports transformers.
         ),
-        ({"privacy": PATE}, "private rows='fewer' to be at least 400 for 'pate'"),
+        ({"privacy": PATE}, {"code": "too_few_samples", "value": None}),
         (
             {"privacy": RESPONSE, "method": [{"name": "knot", "weights": "bias"}]},
-            "'randomized-response' to cover 'bias'",
+            {"key": "privacy.mechanism", "value": "randomized-response"},
         ),
         (
             {"privacy": GAUSSIAN, "method": [{"name": "lelp"}], "teacher": {"hidden_size": 64}},
-            "'gaussian' to cover 'send_consensus', which 'lelp",
+            {"key": "privacy.mechanism", "value": "gaussian"},
         ),
-        ({"student": {"model": "static", "name": "./gone"}}, r"student\.name='./gone' to be a fol"),
-        ({"teacher": {"model": "static", "name": "./gone"}}, r"teacher\.name='./gone' to be a fol"),
+        ({"student": {"model": "static", "name": "./gone"}}, {"key": "student.name"}),
+        ({"teacher": {"model": "static", "name": "./gone"}}, {"key": "teacher.name"}),
         (
             {
                 "method": [{"name": "lelp", "split_at": "server", "num_subclasses": 9}],
                 "teacher": HIDDEN,
             },
-            r"embedding=8 to be at least num_subclasses = 9 wide for 'lelp",
+            {"key": "teacher.embedding", "value": 8, "mentions": "9"},
         ),
-        ({"method": [{"name": "lelp"}], "teacher": HIDDEN}, r"subclasses \+ outputs = 12 wide"),
+        (
+            {"method": [{"name": "lelp"}], "teacher": HIDDEN},
+            {"key": "teacher.embedding", "value": 8, "mentions": "12"},
+        ),
         (
             {"method": [{"name": "lelp", "splitter": "learned"}], "teacher": {"num_subclasses": 3}},
-            r"teacher\.num_subclasses=3 to be 5",
+            {"key": "teacher.num_subclasses", "value": 3},
         ),
         (
             {
                 "method": [{"name": "lelp", "num_subclasses": 2}],
                 "teacher": {"hidden_size": 64, "override": [{"clients": [1], "hidden_size": 0}]},
             },
-            r"teacher\.override\.0\.hidden_size=0 to be above 0 for 'lelp.*'\. Try hidden_size = 64",
+            {"key": "teacher.override.0.hidden_size", "value": 0},
         ),
         (
             {"faults": {"rate": 1.0, "kinds": ["corrupt", "drop"]}},
-            "faults.rate=1.0 to leave clients.quorum=2 clients a whole reply",
+            {"key": "faults.rate", "value": 1.0},
         ),
         (
             {"faults": {"rate": 0.5, "clients": ["client-7"]}},
-            "faults.clients='client-7' to name a client .* Try 'client-",
+            {"key": "faults.clients", "value": "client-7", "suggestion": "client-1"},
         ),
         (
             {"privacy": DP_SGD, "seeds": [0, 1, 2], "run": {"backend": "remote"}},
-            "privacy.epsilon=9.0 to be at least .* 3 seeds, which share the budget",
+            {"key": "privacy.epsilon", "value": 9},
         ),
         (
             {"run": {"backend": "remote"}},
-            r"data\.transfer\.max_samples=9 to be at least 50 on real",
+            {"key": "data.transfer.max_samples", "value": 9},
         ),
         (
             {
@@ -101,54 +108,58 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
                 "method": [{"name": "knot", "weights": "bias"}],
                 "release": {"num_bias_inputs": 12},
             },
-            "privacy.max_queries=20 to be at least 21",
+            {"key": "privacy.max_queries", "value": 20, "mentions": "21"},
         ),
     ],
 )
-def test_what_no_client_would_answer_is_refused(tables: dict[str, Any], told: str) -> None:
-    with pytest.raises(FedkdError, match=told):
+def test_plan_rejects_infeasible_scenario(tables: dict[str, Any], expected: dict[str, Any]) -> None:
+    with raises(FedkdError, **expected):
         plan(**tables)
 
 
-def test_clients_that_the_quorum_spares_may_refuse() -> None:
+def test_plan_only_warns_about_refusing_client_if_quorum_is_met() -> None:
     override = {"clients": [1], "min_train_samples": 1000}
     planned = plan(privacy={"override": [override]}, clients={"count": 2, "quorum": 1})
-    assert any("client-1 would refuse" in warning for warning in planned.warnings)
+    warning = planned.warnings[codes(planned.warnings).index("client_would_refuse")]
+    assert warning.details == {"key": "privacy.override.0.min_train_samples"}
 
 
-def test_a_single_round_asks_all_clients_about_all_rows() -> None:
-    """Noise was calibrated to rounds.samples_per_round, and the budget did not suffice for all."""
-    alone = plan(privacy=GAUSSIAN)
+def test_single_round_ignores_client_and_sample_subsampling() -> None:
+    """Noise calibrated to ``samples_per_round`` would exceed the budget on all samples."""
+    default = plan(privacy=GAUSSIAN)
     rounds = {"count": 1, "samples_per_round": 4, "clients_per_round": 1}
     planned = plan(privacy=GAUSSIAN, rounds=rounds, clients={"count": 2, "quorum": 2})
-    assert planned.releases == alone.releases
-    assert plan(rounds=rounds | {"samples_per_round": 4000}).num_transfer == alone.num_transfer
+    assert planned.releases == default.releases
+    assert plan(rounds=rounds | {"samples_per_round": 4000}).num_transfer == default.num_transfer
 
 
-def test_what_one_client_lacks_is_told_of_the_table_that_it_is_alone_in() -> None:
-    """A common epsilon would be refused: the other client has no mechanism that bounds it."""
+def test_missing_epsilon_error_points_to_the_clients_override() -> None:
+    """A shared epsilon is no fix, because the other client has no DP mechanism."""
     override = {"clients": ["client-1"], "mechanism": {"name": "randomized-response"}}
-    with pytest.raises(FedkdError, match=r"ted privacy\.override\.0\.epsilon=None to be given"):
+    with raises(FedkdError, key="privacy.override.0.epsilon"):
         plan(privacy={"override": [override]})
     plan(privacy={"override": [override | {"epsilon": 3}]})
-    with pytest.raises(FedkdError, match=r"ted privacy\.mechanism='none' to bound epsilon"):
+    with raises(FedkdError, key="privacy.mechanism", value="none"):
         plan(privacy={"override": [override], "epsilon": 3})
 
 
 @pytest.mark.parametrize(
-    ("backend", "told"),
-    [
-        ("inline", ("50 of a seed epsilon 9 of", "ends after 50 answers", "2 seeds is accounted")),
-        (
-            "remote",
-            ("50 of a seed epsilon 5", "ends after 100 answers", "share the budget: epsilon 9"),
-        ),
-    ],
+    ("backend", "per_seed", "max_queries", "total"),
+    [("inline", 9, 50, 13.8), ("remote", 5.9, 100, 9)],
 )
-def test_the_budget_is_forecast_over_the_seeds_that_share_it(
-    backend: str, told: tuple[str, ...]
+def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
+    backend: str, per_seed: float, max_queries: int, total: float
 ) -> None:
     data = {"source": "generated:moods", "transfer": {"max_samples": 50}, "max_samples": 150}
-    planned = plan(privacy=GAUSSIAN, seeds=[0, 1], run={"backend": backend}, data=data)
-    sentences = " ".join(sentence for _, sentence in planned.releases)
-    assert all(part in sentences for part in told), sentences
+    scenario = make_scenario(privacy=GAUSSIAN, seeds=[0, 1], run={"backend": backend}, data=data)
+    federation = build_federation(scenario, 0)
+    resolved = build_policies(scenario, federation)
+    policy, event = resolved.policies["client-0"], resolved.events["client-0"]
+    lines = list(describe_privacy_cost(scenario, federation, policy, event))
+    shown = " ".join(text for _, text in make_plan(scenario).releases).lower()
+    assert all(line.lower() in shown for line in lines)
+    forecast = {line.code: line.details for line in lines if isinstance(line, Notice)}
+    assert forecast["seed_cost"] == pytest.approx({"count": 50, "epsilon": per_seed}, abs=0.1)
+    assert forecast["max_queries"] == {"count": max_queries}
+    code = "shared_budget" if backend == "remote" else "separate_budgets"
+    assert forecast[code]["epsilon"] == pytest.approx(total, abs=0.1)

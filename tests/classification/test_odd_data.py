@@ -1,8 +1,7 @@
-"""What users' own files hold that they did not mean: told by `fedkd check`, never silent."""
+"""Tests that planning (`fedkd check`) reports data quality problems in user-supplied files."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from itertools import product
 from pathlib import Path
@@ -14,28 +13,31 @@ from fedkd.errors import FedkdError
 from fedkd.report.terminal.plan import Plan
 from fedkd.scenario.load import parse_scenario
 from fedkd.task import make_plan
+from tests.errors import codes, raises
 
 Files = Mapping[str, str]
 
 
-def rows(*labels: str, count: int = 60, mark: str = "", domains: tuple[str, ...] = ("",)) -> str:
-    """Return a csv file whose texts differ and whose labels and domains take turns."""
+def make_csv(
+    *labels: str, count: int = 60, prefix: str = "", domains: tuple[str, ...] = ("",)
+) -> str:
+    """Return CSV content with distinct texts, cycling through the labels and domains."""
     lines = (
-        f"word{n % 7} and {mark}{n},{labels[n % len(labels)]},{domains[n % len(domains)]}\n"
+        f"word{n % 7} and {prefix}{n},{labels[n % len(labels)]},{domains[n % len(domains)]}\n"
         for n in range(count)
     )
     return "text,label,site\n" + "".join(lines)
 
 
-def plan(folder: Path, files: Files, tables: Mapping[str, Any]) -> Plan:
+def plan(data_dir: Path, files: Files, tables: Mapping[str, Any]) -> Plan:
     for name, content in files.items():
-        (folder / name).write_text(content, encoding="utf-8")
-    data = {"source": str(folder), "transfer": {"max_samples": 9}} | dict(tables.get("data", {}))
+        (data_dir / name).write_text(content, encoding="utf-8")
+    data = {"source": str(data_dir), "transfer": {"max_samples": 9}} | dict(tables.get("data", {}))
     common = {"name": "a", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     return make_plan(parse_scenario(common | dict(tables) | {"data": data}))
 
 
-PLAIN = {"train.csv": rows("a", "b")}
+CLEAN = {"train.csv": make_csv("a", "b")}
 BY_SITE = {
     "data": {"domain_column": "site"},
     "clients": {"count": 2, "partition": {"by": "domain"}},
@@ -44,148 +46,173 @@ ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
 
 
 @pytest.mark.parametrize(
-    ("files", "tables", "told"),
+    ("files", "tables", "code", "mentions"),
     [
-        ({"train.csv": rows("a", "b", "a\u200b")}, {}, r"'a', 'a\\u200b' look alike"),
-        ({"train.csv": rows("1.5", "2", "1.50")}, {}, r"'1\.5', '1\.50' look alike"),
-        ({"train.csv": rows("a", "b", "nan")}, {}, "20 rows .* label 'nan', as tools write an em"),
-        ({"train.csv": rows("a", "b") + "None,a,\n"}, {}, "1 row .* text 'None', as tools write"),
+        ({"train.csv": make_csv("a", "b", "a\u200b")}, {}, "similar_names", [r"'a\u200b'"]),
+        ({"train.csv": make_csv("1.5", "2", "1.50")}, {}, "similar_names", ["'1.5'", "'1.50'"]),
+        ({"train.csv": make_csv("a", "b", "nan")}, {}, "missing_value_marker", ["20", "'nan'"]),
+        ({"train.csv": make_csv("a", "b") + "None,a,\n"}, {}, "missing_value_marker", ["'None'"]),
         (
-            {"train.csv": rows("a", "b", "b", "a", domains=("Bonn", "NA"))},
+            {"train.csv": make_csv("a", "b", "b", "a", domains=("Bonn", "NA"))},
             BY_SITE,
-            "30 rows .* domain 'NA', as tools write .* such as 'other'",
+            "missing_value_marker",
+            ["30", "'NA'"],
         ),
-        (PLAIN | {"labels.json": '["a", "b", "c"]'}, {}, "no training row has the label 'c'"),
+        (CLEAN | {"labels.json": '["a", "b", "c"]'}, {}, "empty_class", ["'c'"]),
         (
-            PLAIN | {"more.csv": rows("a", "c", mark="m")},
+            CLEAN | {"more.csv": make_csv("a", "c", prefix="m")},
             {"data": {"transfer": {"from": "more", "max_samples": 9}}},
-            "no training row has the label 'c'",
+            "empty_class",
+            ["'c'"],
         ),
-        (PLAIN | {"Test.csv": rows("a", "b")}, {}, "20% of its training rows .* Test is not read"),
-        ({"train.csv": rows("a", "b") + rows("b", "a")[16:]}, {}, "48 of 48 .* several labels"),
-        ({"train.csv": rows("a", "b") + 2 * rows("a", "b")[16:]}, {}, "96 of 144 .* repeat the"),
-        (PLAIN | {"test.csv": rows("b", mark="t")}, {}, "no test row has the label 'a'"),
+        (CLEAN | {"Test.csv": make_csv("a", "b")}, {}, "unused_splits", ["20%", "Test"]),
         (
-            PLAIN | {"test.csv": rows("b", *"a" * 14, mark="t")},
+            {"train.csv": make_csv("a", "b") + make_csv("b", "a")[16:]},
             {},
-            "93% of the test rows have the label 'a'",
+            "conflicting_labels",
+            ["48"],
         ),
         (
-            PLAIN,
+            {"train.csv": make_csv("a", "b") + 2 * make_csv("a", "b")[16:]},
+            {},
+            "duplicate_samples",
+            ["96", "144"],
+        ),
+        (CLEAN | {"test.csv": make_csv("b", prefix="t")}, {}, "untested_classes", ["'a'"]),
+        (
+            CLEAN | {"test.csv": make_csv("b", *"a" * 14, prefix="t")},
+            {},
+            "imbalanced_test_set",
+            ["93%", "'a'"],
+        ),
+        (
+            CLEAN,
             {"labels": {"geometry": "ordinal", "values": {"a": 0, "b": 1, "bb": 2}}},
-            "labels.values has places for bb",
+            "unknown_classes",
+            ["bb"],
         ),
-        ({"train.csv": rows("a", "b", "c")}, {"labels": ORDINAL}, "costs nothing: a and b"),
+        ({"train.csv": make_csv("a", "b", "c")}, {"labels": ORDINAL}, "zero_cost_classes", []),
         (
-            {"train.csv": rows("a", "b", domains=("Bonn", "bonn", "Ulm"))},
+            {"train.csv": make_csv("a", "b", domains=("Bonn", "bonn", "Ulm"))},
             BY_SITE,
-            "'Bonn', 'bonn' look alike",
+            "similar_names",
+            ["'Bonn'", "'bonn'"],
         ),
         (
-            {"train.csv": rows("a", "b", domains=(*59 * ("Bonn",), "Ulm"))},
+            {"train.csv": make_csv("a", "b", domains=(*59 * ("Bonn",), "Ulm"))},
             BY_SITE,
-            "no private row is left of Ulm",
+            "empty_domains",
+            ["Ulm"],
         ),
     ],
 )
-def test_odd_data_are_warned_about(tmp_path: Path, files: Files, tables, told: str) -> None:
-    (few_rows,) = plan(tmp_path, PLAIN, {}).warnings
-    assert "transfer rows are few" in few_rows
-    warnings = plan(tmp_path, files, tables).warnings
-    assert sum(re.search(told, warning) is not None for warning in warnings) == 1, warnings
+def test_plan_warns_about_suspicious_data(
+    tmp_path: Path, files: Files, tables, code: str, mentions: list[str]
+) -> None:
+    assert codes(plan(tmp_path, CLEAN, {}).warnings) == ["small_transfer_set"]
+    (warning,) = (w for w in plan(tmp_path, files, tables).warnings if w.code == code)
+    assert all(value in warning for value in mentions), warning
 
 
 @pytest.mark.parametrize(
-    ("files", "tables", "told"),
+    ("files", "tables", "expected"),
     [
         (
-            {"train.csv": rows("1", "2", "3"), "labels.json": '["x", "y", "z"]'},
+            {"train.csv": make_csv("1", "2", "3"), "labels.json": '["x", "y", "z"]'},
             {"data": {"on_bad_rows": "drop"}},
-            "count the names x, y, z from 0, not from 1",
+            {"code": "one_based_labels"},
         ),
-        (PLAIN, {"data": {"label_column": "text"}}, "60 texts and 60 labels differ"),
-        (PLAIN, {"data": {"source": ""}}, "data.source='' to name a source"),
-        (PLAIN, {"data": {"source": "C:\new.csv"}}, "control characters. Try 'single quotes'"),
-        (PLAIN | {"test.csv": rows("a", "b")}, {}, "all 60 are in the test set too"),
+        (CLEAN, {"data": {"label_column": "text"}}, {"key": "data.source", "mentions": "60"}),
+        (CLEAN, {"data": {"source": ""}}, {"key": "data.source", "value": ""}),
+        (
+            CLEAN,
+            {"data": {"source": "C:\new.csv"}},
+            {"key": "data.source", "code": "control_characters"},
+        ),
+        (
+            CLEAN | {"test.csv": make_csv("a", "b")},
+            {},
+            {"key": "data.transfer.from", "value": "train"},
+        ),
         (
             {
-                "train.csv": rows("a", "b", "b", "a", domains=("Bonn", "Ulm")),
-                "test.csv": rows("a", "b", mark="t", domains=("Rome",)),
+                "train.csv": make_csv("a", "b", "b", "a", domains=("Bonn", "Ulm")),
+                "test.csv": make_csv("a", "b", prefix="t", domains=("Rome",)),
             },
             BY_SITE,
-            "give some client a test row: all 60 are of Rome",
+            {"key": "data.domain_column", "value": "site", "mentions": "Rome"},
         ),
         (
-            PLAIN,
+            CLEAN,
             {"data": {"test_size": 0.001}},
-            "data.test_size=0.001 to hold out at least one of 60 texts",
+            {"key": "data.test_size", "value": 0.001},
         ),
         (
-            PLAIN,
+            CLEAN,
             {"data": {"transfer": {"source": "gone.csv"}}},
-            r"Expected data\.transfer\.source='gone\.csv' to be a file",
+            {"key": "data.transfer.source", "value": "gone.csv"},
         ),
-        (PLAIN, {"server": {"source": "gone.csv"}}, r"Expected server\.source='gone\.csv' to be"),
+        (CLEAN, {"server": {"source": "gone.csv"}}, {"key": "server.source", "value": "gone.csv"}),
         (
-            PLAIN,
+            CLEAN,
             {"server": {"model_path": "gone", "max_samples": 9}},
-            r"ted server\.model_path='gone' to hold fedkd",
+            {"key": "server.model_path", "value": "gone"},
         ),
-        (PLAIN, {"student": {"model": "mlp"}}, "be finite numbers.* or a model of texts"),
-        ({"train.csv": rows("a")}, {}, "Try another column as data.label_column"),
+        (CLEAN, {"student": {"model": "mlp"}}, {"code": "invalid_vector"}),
+        ({"train.csv": make_csv("a")}, {}, {"key": "data.label_column", "code": "too_few_classes"}),
         (
-            {"Reviews_Train.csv": rows("a", "b"), "reviews_test.csv": rows("a", "b")},
+            {"Reviews_Train.csv": make_csv("a", "b"), "reviews_test.csv": make_csv("a", "b")},
             {},
-            r"Try data\.source = { train = '.*Reviews_Train\.csv', test = '.*reviews_test\.csv' }",
+            {"key": "data.source", "mentions": ["/Reviews_Train.csv", "/reviews_test.csv"]},
         ),
-        (PLAIN, {"labels": {"rename": {"a": ""}}}, "labels.rename.a"),
-        (PLAIN, {"name": "my data"}, "my-data"),
-        (PLAIN, BY_SITE, "which 39 private rows lack"),
-        (PLAIN, {"server": {"max_samples": 99}}, "Try max_samples = 9 under .server."),
+        (CLEAN, {"labels": {"rename": {"a": ""}}}, {"key": "labels.rename.a"}),
+        (CLEAN, {"name": "my data"}, {"key": "name", "suggestion": "my-data"}),
+        (CLEAN, BY_SITE, {"key": "data.domain_column", "mentions": "39"}),
+        (CLEAN, {"server": {"max_samples": 99}}, {"key": "server.max_samples", "value": 99}),
         (
-            PLAIN,
+            CLEAN,
             {"privacy": {"epsilon": 1, "delta": 0.2, "mechanism": {"name": "gaussian"}}},
-            "privacy.delta=0.2",
+            {"key": "privacy.delta", "value": 0.2},
         ),
     ],
 )
-def test_data_that_cannot_be_meant_are_refused(tmp_path: Path, files, tables, told: str) -> None:
-    with pytest.raises(FedkdError, match=told):
+def test_plan_rejects_unusable_data(tmp_path: Path, files, tables, expected) -> None:
+    with raises(FedkdError, **expected):
         plan(tmp_path, files, tables)
 
 
-@pytest.mark.parametrize(("known", "advised"), [(1, True), (2, True), (3, False)])
-def test_clients_that_lack_most_labels_are_told_to_abstain(
-    tmp_path: Path, known: int, advised: bool
+@pytest.mark.parametrize(("classes_per_client", "advised"), [(1, True), (2, True), (3, False)])
+def test_plan_recommends_abstention_under_strong_label_skew(
+    tmp_path: Path, classes_per_client: int, advised: bool
 ) -> None:
     lines = [
-        f"text {site} {label} {number},{(site + label) % 4},{site}\n"
-        for site, label, number in product(range(4), range(known), range(30))
+        f"text {site} {label} {index},{(site + label) % 4},{site}\n"
+        for site, label, index in product(range(4), range(classes_per_client), range(30))
     ]
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
     tables = BY_SITE | {"clients": {"count": 4, "partition": {"by": "domain"}}}
-    warnings = " ".join(plan(tmp_path, files, tables).warnings)
-    assert ("aggregation.abstain = 'density-ratio'" in warnings) == advised
+    assert ("abstention_recommended" in codes(plan(tmp_path, files, tables).warnings)) == advised
     abstaining = tables | {"aggregation": {"abstain": "density-ratio"}}
-    assert "guesses" not in " ".join(plan(tmp_path, files, abstaining).warnings)
+    assert "abstention_recommended" not in codes(plan(tmp_path, files, abstaining).warnings)
 
 
-def test_numbers_name_domains_and_places_as_they_name_labels(tmp_path: Path) -> None:
-    train = rows("1", "2", "3", domains=("1.0", "2.0"))
-    files = {"train.csv": train, "test.csv": rows("3", "1", mark="t", domains=("1", "2"))}
+def test_numeric_domain_and_class_names_match_across_int_and_float_spellings(
+    tmp_path: Path,
+) -> None:
+    train = make_csv("1", "2", "3", domains=("1.0", "2.0"))
+    files = {"train.csv": train, "test.csv": make_csv("3", "1", prefix="t", domains=("1", "2"))}
     values = {"1.0": 1, "2": 2, "3.0": 3}
     planned = plan(tmp_path, files, BY_SITE | {"labels": {"geometry": "ordinal", "values": values}})
     assert [(client.name, client.num_test) for client in planned.clients] == [("1", 30), ("2", 30)]
 
 
-@pytest.mark.parametrize(("each", "warned"), [(1, True), (3, False)])
-def test_transport_needs_teachers_that_know_most_labels(
-    tmp_path: Path, each: int, warned: bool
+@pytest.mark.parametrize(("classes_per_client", "warned"), [(1, True), (3, False)])
+def test_plan_warns_about_knot_sum_objective_under_strong_label_skew(
+    tmp_path: Path, classes_per_client: int, warned: bool
 ) -> None:
-    """Four shops know one label of four, or three."""
     lines = [
-        f"{noun} {number} of {shop},label{(shop + own) % 4},shop{shop}\n"
-        for shop, own, number in product(range(4), range(each), range(12))
+        f"{noun} {index} of {shop},label{(shop + offset) % 4},shop{shop}\n"
+        for shop, offset, index in product(range(4), range(classes_per_client), range(12))
         for noun in ("cover", "price")
     ]
     files = {"train.csv": "text,label,site\n" + "".join(lines)}
@@ -194,9 +221,11 @@ def test_transport_needs_teachers_that_know_most_labels(
         "data": {"domain_column": "site", "transfer": {"max_samples": 20}},
         "clients": clients,
     }
-    warnings = " ".join(
+    warnings = codes(
         plan(tmp_path, files, tables | {"method": [{"name": "knot", "objective": "sum"}]}).warnings
     )
-    assert ("the median of the teachers, most of whom guess" in warnings) == warned
+    assert ("knot_label_skew" in warnings) == warned
     other = [{"name": "knot"}, {"name": "cross-entropy"}]
-    assert "median" not in " ".join(plan(tmp_path, files, tables | {"method": other}).warnings)
+    assert "knot_label_skew" not in codes(
+        plan(tmp_path, files, tables | {"method": other}).warnings
+    )

@@ -1,4 +1,4 @@
-"""Folders of invented runs, written once."""
+"""Fixtures shared with the report tests."""
 
 from __future__ import annotations
 

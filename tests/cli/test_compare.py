@@ -1,4 +1,4 @@
-"""``fedkd compare``: laws of paired differences between runs, and which runs it refuses."""
+"""``fedkd compare``: paired differences between runs, and input validation."""
 
 from __future__ import annotations
 
@@ -12,22 +12,23 @@ from fedkd.errors import DataError
 from fedkd.experiment.comparison import compare_settings, load_runs
 from fedkd.report.comparison import compare_runs
 from fedkd.report.comparison_page import comparison_page, describe_comparison
+from tests.errors import codes, raises
 from tests.report.fake_run import write_fake_run
 
 METHODS = ("cross-entropy", "knot/sum/size")
 
 
-def altered(folder: Path, gain: float) -> Path:
-    """Add the same gain in accuracy to every seed of every method."""
+def increase_accuracy(folder: Path, gain: float) -> Path:
+    """Increase every accuracy by ``gain``, plus a small seed-dependent offset."""
     for file in folder.glob("*/result.json"):
         result = json.loads(file.read_text())
-        for number, row in enumerate(result["methods"].values()):
-            row["accuracy"] += gain + 1e-3 * (result["seed"] % 2) * (number + 1)
+        for index, row in enumerate(result["methods"].values()):
+            row["accuracy"] += gain + 1e-3 * (result["seed"] % 2) * (index + 1)
         file.write_text(json.dumps(result))
     return folder
 
 
-def test_a_run_differs_from_itself_by_nothing(five_seeds):
+def test_run_compared_with_itself_has_zero_differences(five_seeds):
     students = compare_runs(load_runs([five_seeds, five_seeds]))
     compared = [student for student in students if student.run == "B"]
     assert len(compared) == 5
@@ -37,10 +38,10 @@ def test_a_run_differs_from_itself_by_nothing(five_seeds):
         assert set(student.p_values.values()) == {1.0}
 
 
-def test_differences_are_those_of_equal_seeds(tmp_path):
+def test_differences_are_paired_by_seed(tmp_path):
     first = write_fake_run(tmp_path / "one", seeds=(0, 1, 2, 3), methods=METHODS, rows=60)
     second = write_fake_run(tmp_path / "two", seeds=(2, 3, 9), methods=METHODS, rows=60)
-    runs = load_runs([first, altered(second, 0.1)])
+    runs = load_runs([first, increase_accuracy(second, 0.1)])
     for student in compare_runs(runs):
         if student.run == "B":
             difference = student.differences["accuracy"]
@@ -48,18 +49,18 @@ def test_differences_are_those_of_equal_seeds(tmp_path):
             assert difference.interval.mean == pytest.approx(0.1, abs=2e-3)
 
 
-def test_verdicts_hold_for_all_students_together(tmp_path):
+def test_p_values_are_holm_corrected_across_students(tmp_path):
     first = write_fake_run(tmp_path / "one", methods=METHODS, rows=60)
     second = write_fake_run(tmp_path / "two", methods=METHODS, rows=60)
-    students = compare_runs(load_runs([first, altered(second, 0.05)]))
+    students = compare_runs(load_runs([first, increase_accuracy(second, 0.05)]))
     compared = students[len(METHODS) :]
-    alone = [student.differences["accuracy"].p_value for student in compared]
-    together = [student.p_values["accuracy"] for student in compared]
-    assert min(together) == len(METHODS) * min(alone)
-    assert all(corrected >= p for corrected, p in zip(together, alone, strict=True))
+    raw = [student.differences["accuracy"].p_value for student in compared]
+    adjusted = [student.p_values["accuracy"] for student in compared]
+    assert min(adjusted) == len(METHODS) * min(raw)
+    assert all(corrected >= p for corrected, p in zip(adjusted, raw, strict=True))
 
 
-def test_a_method_without_its_like_is_compared_with_the_baseline(tmp_path):
+def test_unmatched_method_is_compared_with_the_baseline(tmp_path):
     first = write_fake_run(tmp_path / "one", methods=METHODS, rows=60)
     second = write_fake_run(tmp_path / "two", methods=("logit-average",), rows=60)
     *_, student = compare_runs(load_runs([first, second]))
@@ -72,20 +73,22 @@ def test_runs_without_a_common_seed_have_no_differences(tmp_path):
     runs = load_runs([first, second])
     students = compare_runs(runs)
     assert not any(student.differences for student in students)
-    assert "no seed in common" in describe_comparison(runs, students)[0]
+    assert codes(describe_comparison(runs, students)) == ["no_common_seed"]
 
 
-def test_runs_on_other_data_are_refused_and_the_key_is_named(tmp_path, five_seeds):
+def test_comparison_rejects_different_test_sets_and_a_single_run(tmp_path, five_seeds):
     other = write_fake_run(tmp_path / "other", methods=METHODS, rows=60)
     for file in other.glob("*/scenario.toml"):
         file.write_text(file.read_text().replace("amazon_stars", "sst5"))
-    with pytest.raises(DataError, match=r'data.source is "amazon_stars" and "sst5"'):
+    with raises(
+        DataError, code="test_set_mismatch", mentions=["data.source", "amazon_stars", "sst5"]
+    ):
         load_runs([five_seeds, other])
-    with pytest.raises(DataError, match="two or more"):
+    with raises(DataError, key="runs", value=[str(five_seeds)]):
         load_runs([five_seeds])
 
 
-def test_page_names_what_the_scenarios_differ_in(tmp_path, five_seeds):
+def test_comparison_page_lists_differing_settings_and_escapes_paths(tmp_path, five_seeds):
     other = write_fake_run(tmp_path / "other", methods=METHODS, rows=60)
     for file in other.glob("*/scenario.toml"):
         file.write_text(file.read_text() + "\n[teacher]\nepochs = 7\n")
@@ -97,15 +100,18 @@ def test_page_names_what_the_scenarios_differ_in(tmp_path, five_seeds):
     assert "teacher.epochs" in page and "runs/&lt;b&gt;" in page
 
 
-def test_all_runs_of_a_scenario_are_compared_whatever_lies_beside_them(tmp_path, capsys):
+def test_compare_skips_reports_and_sweep_directories(tmp_path, capsys):
     for name in ("1", "2"):
         write_fake_run(tmp_path / "a" / name, methods=METHODS, rows=60)
     (tmp_path / "a/report.html").touch()
     (tmp_path / "a/sweep").mkdir()
     (tmp_path / "a/sweep/sweep.json").touch()
     compare(sorted((tmp_path / "a").iterdir()), latex=tmp_path / "both.tex")
-    assert "What the scenarios differ in" in (tmp_path / "a/comparison.html").read_text()
-    assert "no student differs from A" in capsys.readouterr().out
+    runs = load_runs([tmp_path / "a/1", tmp_path / "a/2"])
+    verdict = describe_comparison(runs, compare_runs(runs))[0]
+    assert codes([verdict]) == ["no_significant_difference"]
+    assert verdict in (tmp_path / "a/comparison.html").read_text()
+    assert verdict in " ".join(capsys.readouterr().out.split())
     names = [line.split(" & ")[0] for line in (tmp_path / "both.tex").read_text().splitlines()]
     assert [name for name in names if name.endswith(")")] == [
         f"{method} ({run})" for run in "AB" for method in METHODS

@@ -1,4 +1,4 @@
-"""``fedkd export --to``: what other programs read is what was measured."""
+"""``fedkd export``: tables, plots, experiment trackers and ONNX."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from fedkd.errors import DataError, FedkdError
 from fedkd.models.bow.config import BagOfWords
 from fedkd.run_directory import lock_run_directory
 from fedkd.task import task_from_results
+from tests.errors import raises
 from tests.report.fake_run import write_fake_run
 
 
@@ -27,14 +28,14 @@ def run(tmp_path_factory) -> Path:
     return folder
 
 
-def test_csv_and_parquet_hold_exactly_the_figures_of_the_summary(run, tmp_path):
+def test_csv_and_parquet_exports_match_the_summary(run, tmp_path):
     export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
     export(run, tmp_path / "metrics.parquet", to=ExportFormat.PARQUET)
     with (tmp_path / "metrics.csv").open() as file:
         lines = list(csv.DictReader(file))
     columns = pq.read_table(tmp_path / "metrics.parquet").to_pylist()
     numbers = [
-        {name: value if name in ("model", "kind", "client", "metric") else number(value)}
+        {name: value if name in ("model", "kind", "client", "metric") else parse_float(value)}
         for line in lines
         for name, value in line.items()
     ]
@@ -42,11 +43,11 @@ def test_csv_and_parquet_hold_exactly_the_figures_of_the_summary(run, tmp_path):
     summary = json.loads((run / "summary.json").read_text())
     rows = summary["methods"] | summary["baselines"]
     expected = {
-        (model, client, measure): (figure["mean"], *figure["interval"], *figure["values"])
+        (model, client, metric): (estimate["mean"], *estimate["interval"], *estimate["values"])
         for model, row in rows.items()
-        for client, measures in {"": row, **row["clients"]}.items()
-        for measure, figure in measures.items()
-        if measure != "clients" and figure is not None
+        for client, metrics in {"": row, **row["clients"]}.items()
+        for metric, estimate in metrics.items()
+        if metric != "clients" and estimate is not None
     }
     seeds = [f"seed {seed}" for seed in summary["seeds"]]
     assert expected == {
@@ -65,11 +66,11 @@ def small_run(tmp_path_factory) -> Path:
     return folder
 
 
-def number(text: str) -> float | None:
+def parse_float(text: str) -> float | None:
     return float(text) if text else None
 
 
-def test_latex_has_a_line_a_method_and_the_best_value_in_bold(run, tmp_path):
+def test_latex_table_has_one_row_per_method_and_the_best_value_in_bold(run, tmp_path):
     export(run, tmp_path / "table.tex", to=ExportFormat.LATEX)
     text = (tmp_path / "table.tex").read_text()
     check_latex(text)
@@ -85,7 +86,7 @@ def test_latex_has_a_line_a_method_and_the_best_value_in_bold(run, tmp_path):
 
 
 def check_latex(text: str) -> None:
-    """Check what would keep a table from compiling: braces, math, environments, columns."""
+    """Assert that braces, math delimiters, environments and column counts are consistent."""
     code = "\n".join(re.sub(r"(?<!\\)%.*", "", line) for line in text.splitlines())
     plain = re.sub(r"\\[&%$#_{}\\]", "", code)
     assert plain.count("{") == plain.count("}") and plain.count("$") % 2 == 0
@@ -96,7 +97,7 @@ def check_latex(text: str) -> None:
     assert columns and {len(re.findall(r"(?<!\\)&", row)) + 1 for row in rows} == {len(columns[1])}
 
 
-def test_names_from_data_are_escaped_for_latex(tmp_path):
+def test_latex_export_escapes_method_names(tmp_path):
     methods = ("cross-entropy", "my_50%&{x}~^$#\\")
     folder = write_fake_run(tmp_path / "a" / "b", methods=methods, rows=60, seeds=(0,))
     export(folder, tmp_path / "table.tex", to=ExportFormat.LATEX)
@@ -104,38 +105,38 @@ def test_names_from_data_are_escaped_for_latex(tmp_path):
 
 
 @pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
-def test_drawings_are_files_of_the_same_bytes_each_time(run, tmp_path, to):
+def test_plot_export_is_deterministic(run, tmp_path, to):
     for name in ("one", "two"):
         export(run, tmp_path / f"{name}.{to}", to=to)
     one, two = ((tmp_path / f"{name}.{to}").read_bytes() for name in ("one", "two"))
     assert one == two and one.startswith(b"%PDF" if to == "pdf" else b"<?xml")
 
 
-def test_a_run_in_progress_is_not_exported(run, tmp_path):
-    with lock_run_directory(run), pytest.raises(DataError, match="a process works on it"):
+def test_export_rejects_a_run_in_progress(run, tmp_path):
+    with lock_run_directory(run), raises(DataError, key="run", value=str(run)):
         export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
 
 
 @pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF, ExportFormat.TENSORBOARD])
-def test_a_place_that_cannot_be_written_is_named(run, tmp_path, to):
+def test_export_rejects_unwritable_paths(run, tmp_path, to):
     (tmp_path / "taken").touch()
-    place = tmp_path if to != "tensorboard" else tmp_path / "taken"
-    for file in (place, tmp_path / "taken" / "below"):
-        with pytest.raises(FedkdError, match=r"that can be written\. Try another name"):
+    wrong_type = tmp_path if to != "tensorboard" else tmp_path / "taken"
+    for file in (wrong_type, tmp_path / "taken" / "below"):
+        with raises(FedkdError, code="not_writable", value=str(file)):
             export(run, file, to=to)
 
 
-def test_a_student_and_a_run_are_told_apart(run, tmp_path):
+def test_metrics_export_requires_a_run_and_exactly_one_format(run, tmp_path):
     (tmp_path / "fedkd.json").write_text("{}")
-    with pytest.raises(DataError, match="a student alone"):
+    with raises(DataError, key="folder", value=str(tmp_path)):
         export(tmp_path, to=ExportFormat.CSV)
-    with pytest.raises(FedkdError, match=r"one of csv, .*--onnx"):
+    with raises(FedkdError, key="--to", value=None):
         export(run)
-    with pytest.raises(FedkdError, match="not be given with --onnx"):
+    with raises(FedkdError, key="--to", value="csv"):
         export(run, to=ExportFormat.CSV, onnx=True)
 
 
-def test_a_graph_lies_beside_its_student_whose_folder_stays_as_it_was(tmp_path, monkeypatch):
+def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch):
     student = tmp_path / "student"
     texts = ["a good day", "a bad day"]
     built = BagOfWords().build(2, seed=0, public_texts=texts, fit_texts=texts)
@@ -148,36 +149,37 @@ def test_a_graph_lies_beside_its_student_whose_folder_stays_as_it_was(tmp_path, 
 
 
 @pytest.mark.parametrize("to", [ExportFormat.MLFLOW, ExportFormat.TENSORBOARD, ExportFormat.WANDB])
-def test_a_tracker_that_is_missing_is_named_with_its_extra(run, tmp_path, to, monkeypatch):
+def test_export_reports_a_missing_tracker_package(run, tmp_path, to, monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, str(to), None)
-    with pytest.raises(FedkdError, match=rf"fedkd\[{to}\]"):
+    with raises(FedkdError, code="missing_package") as caught:
         export(run, tmp_path / to, to=to)
+    assert caught.value.value.partition(".")[0] == to
 
 
-def test_trackers_have_every_student_once_with_what_was_measured(small_run, tmp_path):
+def test_repeated_tracker_export_logs_each_student_once(small_run, tmp_path):
     tensorboard = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     mlflow = pytest.importorskip("mlflow")
     for _ in range(2):
         export(small_run, tmp_path / "boards", to=ExportFormat.TENSORBOARD)
         export(small_run, tmp_path / "mlflow", to=ExportFormat.MLFLOW)
     summary = json.loads((small_run / "summary.json").read_text())
-    measured = {
-        f"{slugify(name)}-seed-{seed}": row["accuracy"]["values"][place]
+    expected = {
+        f"{slugify(name)}-seed-{seed}": row["accuracy"]["values"][index]
         for name, row in summary["methods"].items()
-        for place, seed in enumerate(summary["seeds"])
+        for index, seed in enumerate(summary["seeds"])
     }
     boards = {}
     for folder in (tmp_path / "boards").iterdir():
         events = tensorboard.EventAccumulator(str(folder)).Reload()
         boards[folder.name] = [event.value for event in events.Scalars("accuracy")]
-    assert boards == {name: [pytest.approx(value)] for name, value in measured.items()}
+    assert boards == {name: [pytest.approx(value)] for name, value in expected.items()}
     client = mlflow.MlflowClient(f"sqlite:///{tmp_path / 'mlflow' / 'mlflow.db'}")
     runs = client.search_runs([e.experiment_id for e in client.search_experiments()])
-    assert {r.info.run_name: r.data.metrics["accuracy"] for r in runs} == measured
-    assert len(runs) == len(measured)
+    assert {r.info.run_name: r.data.metrics["accuracy"] for r in runs} == expected
+    assert len(runs) == len(expected)
 
 
-def test_weights_and_biases_keeps_its_runs_here(small_run, tmp_path):
+def test_wandb_export_writes_offline_runs(small_run, tmp_path):
     pytest.importorskip("wandb")
     export(small_run, tmp_path / "records", to=ExportFormat.WANDB)
     files = list((tmp_path / "records").glob("wandb/offline-run-*/run-*.wandb"))
@@ -185,7 +187,7 @@ def test_weights_and_biases_keeps_its_runs_here(small_run, tmp_path):
     assert all(file.stat().st_size for file in files)
 
 
-def test_a_drawing_names_every_method_and_measure_in_text_that_stays_text(run, tmp_path):
+def test_svg_export_has_method_and_metric_names_as_text(run, tmp_path):
     export(run, tmp_path / "figure.svg", to=ExportFormat.SVG)
     texts = re.findall(r"<text[^>]*>([^<]+)</text>", (tmp_path / "figure.svg").read_text())
     summary = json.loads((run / "summary.json").read_text())

@@ -1,4 +1,4 @@
-"""``fedkd push`` against a stand-in of the hub on this machine, spoken to by its own client."""
+"""``fedkd push`` with the real Hugging Face client and a local fake Hub."""
 
 from __future__ import annotations
 
@@ -13,54 +13,56 @@ from threading import Thread
 import huggingface_hub.constants
 import pytest
 
+from fedkd.errors import DataError, FedkdError, ModelError
 from fedkd.models.serialization import update_readme
 from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.results import load_results
 from fedkd.run_directory import RunDirectory
+from tests.errors import raises, run_cli
 from tests.models.conftest import LABELS, make, sentences
 from tests.test_cli import fedkd
 
 
 class Hub(ThreadingHTTPServer):
-    """What the hub answers to a new model and one commit; keeps what it was sent."""
+    """A fake Hub that records created repositories and uploaded files."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), Answers)
+        super().__init__(("127.0.0.1", 0), HubHandler)
         self.address = f"http://127.0.0.1:{self.server_port}"
         self.created: list[dict[str, object]] = []
         self.private = True
         self.files: dict[str, bytes] = {}
 
 
-class Answers(BaseHTTPRequestHandler):
+class HubHandler(BaseHTTPRequestHandler):
     server: Hub
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
         url = f"{self.server.address}/owner/reviews"
-        answer: dict[str, object] = {"errors": [], "warnings": []}
+        response: dict[str, object] = {"errors": [], "warnings": []}
         if self.path == "/api/repos/create":
             self.server.created.append(json.loads(body))
-            answer = {"url": url}
+            response = {"url": url}
         elif self.path == "/api/models/owner/reviews/preupload/main":
-            asked = [file["path"] for file in json.loads(body)["files"]]
-            answer = {
+            paths = [file["path"] for file in json.loads(body)["files"]]
+            response = {
                 "files": [
-                    {"path": p, "uploadMode": "regular", "shouldIgnore": False} for p in asked
+                    {"path": p, "uploadMode": "regular", "shouldIgnore": False} for p in paths
                 ]
             }
         elif self.path == "/api/models/owner/reviews/commit/main":
             lines = [json.loads(line) for line in body.splitlines()]
             sent = [line["value"] for line in lines if line["key"] == "file"]
             self.server.files |= {f["path"]: base64.b64decode(f["content"]) for f in sent}
-            answer = {"commitUrl": f"{url}/commit/1", "commitOid": "1", "hookOutput": ""}
-        self.reply(answer)
+            response = {"commitUrl": f"{url}/commit/1", "commitOid": "1", "hookOutput": ""}
+        self.reply(response)
 
     def do_GET(self) -> None:
         self.reply({"id": "owner/reviews", "private": self.server.private})
 
-    def reply(self, answer: dict[str, object]) -> None:
-        content = json.dumps(answer).encode()
+    def reply(self, response: dict[str, object]) -> None:
+        content = json.dumps(response).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(content)))
@@ -68,7 +70,7 @@ class Answers(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @pytest.fixture
@@ -84,7 +86,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
 
 @pytest.fixture
 def model(tmp_path: Path) -> Path:
-    """A model as a client's teacher and a student are both saved."""
+    """A saved model, in the layout shared by teachers and students."""
     from fedkd.models.bow.config import BagOfWords
 
     texts, _ = sentences(20)
@@ -93,58 +95,60 @@ def model(tmp_path: Path) -> Path:
     return tmp_path / "model"
 
 
-def complete(model: Path) -> None:
+def write_student_card(model: Path) -> None:
     update_readme(model, {"Training": "by knot", "Privacy": "none"}, {"license": "mit"})
 
 
-def test_student_arrives_as_it_is_without_the_figures_of_its_run(hub: Hub, model: Path) -> None:
-    complete(model)
-    listed = fedkd("push", "model", "hub:owner/reviews", "--dry-run", cwd=model.parent)
-    assert (listed.returncode, hub.created, hub.files) == (0, [], {})
-    done = fedkd("push", "model", "hub:owner/reviews", cwd=model.parent)
-    assert done.returncode == 0, done.stderr
-    assert f"{hub.address}/owner/reviews" in done.stdout
+def test_push_uploads_model_files_privately_without_run_artifacts(hub: Hub, model: Path) -> None:
+    write_student_card(model)
+    dry_run = fedkd("push", "model", "hub:owner/reviews", "--dry-run", cwd=model.parent)
+    assert (dry_run.returncode, hub.created, hub.files) == (0, [], {})
+    result = fedkd("push", "model", "hub:owner/reviews", cwd=model.parent)
+    assert result.returncode == 0, result.stderr
+    assert f"{hub.address}/owner/reviews" in result.stdout
     assert [created["visibility"] for created in hub.created] == ["private"]
     assert set(hub.files) == {"README.md", "fedkd.json", "model.safetensors"}
     for name, content in hub.files.items():
         assert content == (model / name).read_bytes()
-        assert f"{len(content):,}  {name}" in listed.stdout
-    assert "predictions" not in listed.stdout
-    assert "no privacy guarantee" not in listed.stderr
+        assert f"{len(content):,}  {name}" in dry_run.stdout
+    assert "predictions" not in dry_run.stdout
+    assert not dry_run.stderr
 
 
-def test_clients_without_a_guarantee_are_named_before_a_student_leaves(
+def test_push_warns_about_clients_without_a_privacy_guarantee(
     honest: RunDirectory, tmp_path: Path
 ) -> None:
     run = shutil.copytree(honest.root.parent, tmp_path / "run", symlinks=True)
     write_model_cards(load_results(run), {})
-    told = fedkd("push", "run", "hub:owner/moods", "--dry-run", cwd=tmp_path)
+    result = fedkd("push", "run", "hub:owner/moods", "--dry-run", cwd=tmp_path)
     names = ", ".join(sorted(load_results(run)[0].clients))
-    assert f"no privacy guarantee covers {names}: whoever has the student" in told.stderr
+    assert names in result.stderr
 
 
-def test_nothing_leaves_but_students(hub: Hub, model: Path) -> None:
-    refused = fedkd("push", "model", "hub:owner/reviews", cwd=model.parent)
-    assert refused.returncode == 2 and "complete model card" in refused.stderr
-    complete(model)
+def test_push_rejects_non_student_models_and_invalid_targets(hub: Hub, model: Path) -> None:
+    with raises(ModelError, key="RUN", value=str(model)):
+        run_cli("push", model, "hub:owner/reviews")
+    write_student_card(model)
     (model / "fedkd.json").unlink()
-    assert fedkd("push", "model", "hub:owner/reviews", cwd=model.parent).returncode == 2
-    assert fedkd("push", "model", "owner/reviews", cwd=model.parent).returncode == 2
+    with raises(DataError, code="no_completed_run"):
+        run_cli("push", model, "hub:owner/reviews")
+    with raises(FedkdError, key="target"):
+        run_cli("push", model, "owner/reviews")
     assert (hub.created, hub.files) == ([], {})
 
 
-def test_a_model_that_is_open_already_gets_no_private_student(hub: Hub, model: Path) -> None:
-    complete(model)
+def test_push_to_a_public_repository_requires_the_public_flag(hub: Hub, model: Path) -> None:
+    write_student_card(model)
     hub.private = False
-    refused = fedkd("push", "model", "hub:owner/reviews", cwd=model.parent)
-    assert refused.returncode == 2 and "open to everybody" in refused.stderr
+    with raises(FedkdError, code="public_repository", value="owner/reviews"):
+        run_cli("push", model, "hub:owner/reviews")
     assert hub.files == {}
     assert fedkd("push", "model", "hub:owner/reviews", "--public", cwd=model.parent).returncode == 0
 
 
-def test_a_hub_that_refuses_is_named_with_a_way_out(hub: Hub, model: Path) -> None:
-    complete(model)
+def test_push_reports_an_unreachable_hub(hub: Hub, model: Path) -> None:
+    write_student_card(model)
     hub.shutdown()
     hub.server_close()
-    done = fedkd("push", "model", "hub:owner/reviews", cwd=model.parent)
-    assert done.returncode == 2 and hub.address in done.stderr and "--dry-run" in done.stderr
+    with raises(FedkdError, key="hub", value=hub.address):
+        run_cli("push", model, "hub:owner/reviews")

@@ -1,4 +1,4 @@
-"""``fedkd schema``: one key explained, and all of them for editors."""
+"""``fedkd schema``: key documentation and the JSON Schema."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from jsonschema import Draft7Validator
 from fedkd.cli.schema import json_schema, schema
 from fedkd.errors import ScenarioError
 from fedkd.scenario.load import example_scenarios
+from tests.errors import raises
 
 
 @pytest.fixture(scope="module")
@@ -17,10 +18,10 @@ def validator() -> Draft7Validator:
     return Draft7Validator(json_schema())
 
 
-def test_editors_find_every_example_right(validator):
+def test_json_schema_accepts_all_example_scenarios(validator):
     for file in example_scenarios().values():
-        faults = list(validator.iter_errors(tomllib.loads(file.read_text(encoding="utf-8"))))
-        assert not faults, f"{file.name}: {faults[0].message}"
+        errors = list(validator.iter_errors(tomllib.loads(file.read_text(encoding="utf-8"))))
+        assert not errors, f"{file.name}: {errors[0].message}"
 
 
 @pytest.mark.parametrize(
@@ -35,37 +36,38 @@ def test_editors_find_every_example_right(validator):
         {"privacy": {"mechanism": {"name": "gaussian", "delta": "x"}}},
     ],
 )
-def test_editors_mark_what_a_run_would_refuse(validator, change):
+def test_json_schema_rejects_invalid_scenarios(validator, change):
     text = example_scenarios()["quickstart"].read_text(encoding="utf-8")
     assert list(validator.iter_errors(tomllib.loads(text) | change))
 
 
-def test_methods_and_models_of_ones_own_have_keys_that_no_schema_knows(validator):
+def test_json_schema_allows_unknown_keys_of_plugin_methods(validator):
     text = example_scenarios()["quickstart"].read_text(encoding="utf-8")
-    own = {"plugins": ["mine.py"], "method": [{"name": "mine", "depth": 3}]}
-    assert not list(validator.iter_errors(tomllib.loads(text) | own))
+    plugin = {"plugins": ["mine.py"], "method": [{"name": "mine", "depth": 3}]}
+    assert not list(validator.iter_errors(tomllib.loads(text) | plugin))
 
 
 @pytest.mark.parametrize(
-    ("key", "told"),
+    ("key", "expected"),
     [
         ("geometry", "# labels.geometry"),
-        ("labels.geometry", "all mistakes cost the same"),
+        ("labels.geometry", "geometry = "),
         ("method.knot", "[aggregation]"),
         ("[clients]", "count = (required)"),
         ("teacher.epochs", 'model = "bow"'),
     ],
 )
-def test_a_key_is_explained_wherever_it_stands(capsys, key, told):
+def test_schema_looks_up_keys_and_tables_by_full_or_partial_path(capsys, key, expected):
     schema(key)
-    assert told in capsys.readouterr().out
+    assert expected in capsys.readouterr().out
 
 
-def test_an_unknown_key_is_answered_with_the_nearest():
-    with pytest.raises(ScenarioError, match=r"Try 'labels\.geometry'|Try 'geometry'"):
+def test_schema_suggests_the_closest_key():
+    with raises(ScenarioError, value="geometri", suggestion="geometry"):
         schema("geometri")
 
 
-def test_an_unknown_key_is_answered_with_the_whole_list_too():
-    with pytest.raises(ScenarioError, match=r"Try .*`fedkd schema`, which lists all"):
+def test_schema_gives_a_hint_for_an_unknown_key():
+    with raises(ScenarioError, key="key", value="nonsense") as caught:
         schema("nonsense")
+    assert caught.value.hint

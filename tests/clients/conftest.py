@@ -1,4 +1,4 @@
-"""A simulated client that is asked one message at a time."""
+"""Fixtures that send individual requests to a simulated or deployed client."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from fedkd.engines.inline import InlineGrid
 from fedkd.experiment.prepare import prepare_run
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import refusal_reason, request_content
+from fedkd.protocol.messages import read_refusal, request_content
 from fedkd.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
 from fedkd.protocol.release import fingerprint
 from fedkd.run_directory import RunDirectory
@@ -28,20 +28,20 @@ from fedkd.scenario.privacy import PrivacyPolicy
 from server.requests import Request, ledger_entry
 from tests.system.small import small
 
-Ask = Callable[..., RecordDict]
+SendRequest = Callable[..., RecordDict]
 
 
 @pytest.fixture(scope="session")
 def prepared(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """A run folder with four clients that nobody has asked anything; copied for each test."""
+    """A shared, read-only run directory with four untrained clients."""
     teacher = {"model": "bow", "epochs": 1}
     out = tmp_path_factory.mktemp("prepared")
     return prepare_run(small(out, teacher=teacher, method=[{"name": "cross-entropy"}]), 0)
 
 
 @pytest.fixture
-def folder(prepared: RunDirectory, tmp_path: Path) -> RunDirectory:
-    """A run folder of the test's own."""
+def run_dir(prepared: RunDirectory, tmp_path: Path) -> RunDirectory:
+    """A writable copy of the prepared run directory."""
     return RunDirectory(shutil.copytree(prepared.root, tmp_path / "run", symlinks=True))
 
 
@@ -63,66 +63,66 @@ def send(run_folder: Path, message_type: str, request: str = "", **fields: Any) 
 
 
 @pytest.fixture
-def ask(folder: RunDirectory) -> Ask:
+def send_request(run_dir: RunDirectory) -> SendRequest:
     """Send one message to the first client and return the reply's content."""
-    texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    return partial(send, folder.root.resolve(), transfer_id=fingerprint(texts))
+    texts = read_rows(run_dir.public / "transfer.jsonl")["text"]
+    return partial(send, run_dir.root.resolve(), transfer_id=fingerprint(texts))
 
 
 @dataclass(frozen=True)
 class DeployedClient:
-    """A client on real machines, whose runs share a root, asked in this process."""
+    """An in-process client in deployment mode, whose runs share one state directory."""
 
     state: Path
     prepared: RunDirectory
 
     def __post_init__(self) -> None:
-        """Give it a node key."""
+        """Generate the client's node key."""
         self.state.parent.mkdir(parents=True, exist_ok=True)
         public = make_node_key(self.state.parent / NODE_KEY_FILE, "food")
         (self.state.parent / "node.pub").write_bytes(public)
 
-    def home(self, run: str) -> Path:
-        """The client's folder of a run, ``CONFIGURATION/SEED``, made where it is missing."""
-        home = self.state / run
-        if not home.exists():
-            shutil.copytree(self.prepared.client(0), home)
+    def directory(self, run: str) -> Path:
+        """Return the directory of a run (``CONFIGURATION/SEED``), creating it if needed."""
+        client_dir = self.state / run
+        if not client_dir.exists():
+            shutil.copytree(self.prepared.client(0), client_dir)
             changes = {"deployed": True, "public_dir": str(self.prepared.public.resolve())}
-            changes["seed"] = int(home.name)
-            write_json(home / "client.json", read_json(home / "client.json") | changes)
-        return home
+            changes["seed"] = int(client_dir.name)
+            write_json(client_dir / "client.json", read_json(client_dir / "client.json") | changes)
+        return client_dir
 
-    def ask(self, run: str, message_type: str, request: str = "", **fields: Any) -> RecordDict:
-        """Send one message of a run and return the reply's content, signed as it must be."""
-        place = self.state.parent / "runs" / run / "clients" / "0000"
-        place.parent.mkdir(parents=True, exist_ok=True)
-        with suppress(FileExistsError):  # trials ask twice at once
-            place.symlink_to(self.home(run))
+    def request(self, run: str, message_type: str, request: str = "", **fields: Any) -> RecordDict:
+        """Send a request, verify the reply's signed receipt and return the reply's content."""
+        link = self.state.parent / "runs" / run / "clients" / "0000"
+        link.parent.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError):  # Race tests send concurrent requests.
+            link.symlink_to(self.directory(run))
         texts = read_rows(self.prepared.public / "transfer.jsonl")["text"]
         values = {"transfer_id": fingerprint(texts), **fields}
-        content = send(place.parents[1], message_type, request, **values)
-        if refusal_reason(content) is None:
+        content = send(link.parents[1], message_type, request, **values)
+        if read_refusal(content) is None:
             receipt = detach_receipt(content)
             entry = ledger_entry(Request("food", message_type, request or message_type), content)
             assert verify_receipt(self.state.parent / "node.pub", comparable_fields(entry), receipt)
         return content
 
-    def protect(self, run: str, **terms: Any) -> None:
-        """Give the client a policy for a run."""
-        write_policy(self.home(run), PrivacyPolicy(**terms))
+    def set_policy(self, run: str, **settings: Any) -> None:
+        """Write the client's privacy policy for a run."""
+        write_policy(self.directory(run), PrivacyPolicy(**settings))
 
 
 @pytest.fixture(scope="session")
 def trained(prepared: RunDirectory, tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """The same run folder after the first client has trained its teacher; never changed."""
-    folder = tmp_path_factory.mktemp("trained") / "run"
-    shutil.copytree(prepared.root, folder, symlinks=True)
-    assert refusal_reason(send(folder, "train.teacher")) is None
-    (folder / "clients" / "0000" / "ledger.jsonl").unlink()
-    return RunDirectory(folder)
+    """A shared, read-only run directory whose first client has a trained teacher."""
+    run_dir = tmp_path_factory.mktemp("trained") / "run"
+    shutil.copytree(prepared.root, run_dir, symlinks=True)
+    assert read_refusal(send(run_dir, "train.teacher")) is None
+    (run_dir / "clients" / "0000" / "ledger.jsonl").unlink()
+    return RunDirectory(run_dir)
 
 
 @pytest.fixture
 def deployed(trained: RunDirectory, tmp_path: Path) -> DeployedClient:
-    """A client on real machines that has its teacher, and that nobody has asked anything."""
+    """A deployed client with a trained teacher and an empty ledger."""
     return DeployedClient(tmp_path / "state", trained)

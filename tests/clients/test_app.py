@@ -1,4 +1,4 @@
-"""What a client replies to a message: a release, figures, or a refusal that quotes no text."""
+"""Tests for request dispatch, error replies and fault injection in the Flower client app."""
 
 from __future__ import annotations
 
@@ -7,69 +7,76 @@ from flwr.app import Context, RecordDict
 
 from clients.app import client_folder
 from clients.classification.client import ClassifierClient
+from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.protocol.messages import parse_metrics, refusal_reason
+from fedkd.errors import ReleaseError
+from fedkd.protocol.messages import parse_metrics
 from fedkd.scenario.load import dump_scenario
+from tests.errors import assert_refused
 from tests.system.small import small
 
 
-def test_an_error_leaves_with_its_type_alone(folder, ask, monkeypatch):
-    secret = read_rows(folder.client(0) / "private.jsonl")["text"][0]
+def test_unexpected_error_discloses_only_its_type_to_the_server(run_dir, send_request, monkeypatch):
+    secret = read_rows(run_dir.client(0) / "private.jsonl")["text"][0]
 
     def leak(client: ClassifierClient) -> None:
         raise ValueError(secret)
 
     monkeypatch.setattr(ClassifierClient, "train", leak)
-    assert refusal_reason(ask("train.teacher")) == "ValueError; see errors.log of this client"
-    assert secret in (folder.client(0) / "errors.log").read_text()
+    reply = send_request("train.teacher")
+    assert_refused(reply, ValueError, code="withheld")
+    assert secret.encode() not in encode_content(reply)
+    assert secret in (run_dir.client(0) / "errors.log").read_text()
 
 
-def test_a_mistake_in_the_request_explains_itself(ask):
-    reason = refusal_reason(ask("query.predict", transfer_id="0" * 64))
-    assert reason is not None and reason.startswith("ReleaseError: Expected transfer_id=")
-    assert "KeyError" in (refusal_reason(ask("query.send_public_data")) or "")
+def test_malformed_request_is_refused_with_its_error_type(send_request):
+    assert_refused(
+        send_request("query.predict", transfer_id="0" * 64), ReleaseError, key="transfer_id"
+    )
+    assert_refused(send_request("query.send_public_data"), KeyError, code="withheld")
 
 
 @pytest.mark.parametrize(
     "message_type",
     ["query.predict", "query.bias", "query.send_consensus", "query.follow_up", "evaluate.teacher"],
 )
-def test_who_agreed_to_secure_sums_answers_nothing_alone(message_type, folder, ask):
-    file = folder.client(0) / "client.json"
+def test_secure_aggregation_client_refuses_unmasked_requests(message_type, run_dir, send_request):
+    file = run_dir.client(0) / "client.json"
     write_json(file, read_json(file) | {"secure_aggregation": True})
     for name in ("transfer", "test"):
-        reason = refusal_reason(ask(message_type, set=name))
-        assert reason is not None and "sum over clients" in reason
-    assert not (folder.client(0) / "teacher.json").exists()
+        assert_refused(send_request(message_type, set=name), ReleaseError, key="query")
+    assert not (run_dir.client(0) / "teacher.json").exists()
 
 
-def test_a_client_that_answers_alone_takes_no_part_in_secure_sums(ask):
-    reason = refusal_reason(ask("query.secagg_keys", session="transfer-0123456789ab"))
-    assert reason is not None and "client.json" in reason
+def test_client_refuses_secure_aggregation_unless_enabled(send_request):
+    reply = send_request("query.secagg_keys", session="transfer-0123456789ab")
+    assert_refused(reply, ReleaseError, key="secure_aggregation")
 
 
 @pytest.mark.parametrize(
-    ("kind", "told"),
+    ("kind", "records"),
     [("corrupt", {"garbage"}), ("oversize", {"metrics", "padding"}), ("replay", {"metrics"})],
 )
-def test_drawn_faults_spoil_the_reply_and_not_the_client(kind, told, folder, ask):
-    file = folder.client(0) / "client.json"
+def test_injected_fault_affects_the_reply_but_not_client_state(
+    kind, records, run_dir, send_request
+):
+    file = run_dir.client(0) / "client.json"
     honest = read_json(file)
     write_json(file, honest | {"faults": {"rate": 1.0, "kinds": [kind], "stages": ["train"]}})
-    assert set(ask("train.teacher")) == told
+    assert set(send_request("train.teacher")) == records
     write_json(file, honest)
-    assert parse_metrics(ask("train.teacher"))["num_samples"] > 0
+    assert parse_metrics(send_request("train.teacher"))["num_samples"] > 0
 
 
-def test_a_scenario_that_is_edited_meanwhile_counts_from_the_next_run_on(tmp_path):
+def test_scenario_edits_take_effect_only_in_the_next_run(tmp_path):
     file = tmp_path / "small.toml"
     config = {"run-folder": "", "scenario": str(file), "overrides": "[]", "seed": 0}
 
-    def folder_in(run):
+    def dir_for(run):
         return client_folder(Context(run, 1, {"partition-id": 3}, RecordDict(), config))
 
     file.write_text(dump_scenario(small(tmp_path)))
-    before = folder_in(run=1)
+    before = dir_for(run=1)
     file.write_text(dump_scenario(small(tmp_path, student={"model": "bow", "epochs": 3})))
-    assert folder_in(run=1) == before
-    assert folder_in(run=2) != before
+    assert dir_for(run=1) == before
+    assert dir_for(run=2) != before

@@ -1,4 +1,4 @@
-"""A client's teacher: trained once, asked once, and the same bytes for the same question."""
+"""Tests for a classification client's predictions, bias vectors and follow-up queries."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ from fedkd.run_directory import RunDirectory
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import encode_membership
 from tests.clients.conftest import DeployedClient
+from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
 
 
 @pytest.fixture
-def client(folder) -> Client:
-    return load_client(folder.client(0))
+def client(run_dir) -> Client:
+    return load_client(run_dir.client(0))
 
 
 @pytest.fixture
@@ -34,20 +35,20 @@ def teacher(client) -> ClassifierClient:
     return ClassifierClient(client)
 
 
-def test_answers_are_slices_of_one_reading(client, teacher):
+def test_prediction_chunks_match_full_predictions_without_retraining(client, teacher):
     texts = client.public_texts("transfer")
-    known = fingerprint(texts)
-    whole = teacher.release_predictions("transfer", (0, len(texts)), known)
+    transfer_id = fingerprint(texts)
+    whole = teacher.release_predictions("transfer", (0, len(texts)), transfer_id)
     trained = (client.folder / "teacher.json").stat().st_mtime_ns
     part = ClassifierClient(load_client(client.folder)).release_predictions(
-        "transfer", (10, 20), known
+        "transfer", (10, 20), transfer_id
     )
     np.testing.assert_array_equal(part.arrays["probs"], whole.arrays["probs"][10:20])
     assert part.row_range == (10, 20) and part.label_id == fingerprint(client.config.class_names)
     assert teacher.train() and (client.folder / "teacher.json").stat().st_mtime_ns == trained
 
 
-def test_a_real_client_embeds_each_text_once_for_all_its_runs(
+def test_deployed_client_caches_embeddings_across_runs(
     prepared: RunDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     embedded: Counter[str] = Counter()
@@ -57,99 +58,102 @@ def test_a_real_client_embeds_each_text_once_for_all_its_runs(
         return np.array([[len(text)] * encoder.embedding_dim for text in texts], np.float32)
 
     monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
-    here = DeployedClient(tmp_path / "state", prepared)
+    deployed = DeployedClient(tmp_path / "state", prepared)
     bert = write_tiny_bert(tmp_path / "bert", ["a text"])
     for run in ("one/0", "one/1", "two/0"):
-        home = here.home(run)
+        client_dir = deployed.directory(run)
         teacher = {"model": "encoder", "name": bert, "max_steps": 1}
-        write_json(home / "client.json", read_json(home / "client.json") | {"teacher": teacher})
-        client = load_client(home)
-        known = fingerprint(client.public_texts("transfer"))
-        ClassifierClient(client).release_predictions("transfer", (0, 50), known)
+        write_json(
+            client_dir / "client.json", read_json(client_dir / "client.json") | {"teacher": teacher}
+        )
+        client = load_client(client_dir)
+        transfer_id = fingerprint(client.public_texts("transfer"))
+        ClassifierClient(client).release_predictions("transfer", (0, 50), transfer_id)
     texts = {text for name in ("private", "transfer") for text in client.texts(name)}
     assert embedded == Counter(texts)
 
 
 @pytest.mark.parametrize("rows", [(0, 0), (5, 4), (-1, 3), (0, 151)])
-def test_rows_that_are_not_there_are_refused(rows, client, teacher):
-    known = fingerprint(client.public_texts("transfer"))
-    with pytest.raises(ReleaseError, match="rows"):
-        teacher.release_predictions("transfer", rows, known)
+def test_empty_or_out_of_bounds_sample_range_is_rejected(rows, client, teacher):
+    transfer_id = fingerprint(client.public_texts("transfer"))
+    with raises(ReleaseError, key="row_range", value=rows):
+        teacher.release_predictions("transfer", rows, transfer_id)
 
 
-def test_a_bias_vector_counts_or_averages_what_random_inputs_say(client, teacher):
-    known = fingerprint(client.public_texts("transfer"))
-    mean = teacher.release_bias(known).arrays["bias"]
+def test_bias_vector_is_normalized_and_argmax_estimator_uses_smoothed_counts(client, teacher):
+    transfer_id = fingerprint(client.public_texts("transfer"))
+    mean = teacher.release_bias(transfer_id).arrays["bias"]
     file = client.folder / "client.json"
     write_json(file, read_json(file) | {"bias_estimator": "argmax"})
-    counts = ClassifierClient(load_client(client.folder)).release_bias(known).arrays["bias"]
-    inputs, labels = client.config.num_bias_inputs, len(client.config.class_names)
+    counts = ClassifierClient(load_client(client.folder)).release_bias(transfer_id).arrays["bias"]
+    num_inputs, num_classes = client.config.num_bias_inputs, len(client.config.class_names)
     np.testing.assert_allclose([mean.sum(), counts.sum()], 1, rtol=1e-5)
-    assert counts.min() >= 1 / (inputs + labels) - 1e-9
+    assert counts.min() >= 1 / (num_inputs + num_classes) - 1e-9
     np.testing.assert_allclose(
-        counts * (inputs + labels), np.rint(counts * (inputs + labels)), atol=1e-2
+        counts * (num_inputs + num_classes), np.rint(counts * (num_inputs + num_classes)), atol=1e-2
     )
 
 
-def test_a_bias_vector_of_one_random_text_is_a_distribution_too(client):
-    known = fingerprint(client.public_texts("transfer"))
+def test_bias_vector_from_a_single_input_sums_to_one(client):
+    transfer_id = fingerprint(client.public_texts("transfer"))
     for seed in range(3):
         one = replace(client, config=replace(client.config, num_bias_inputs=1, seed=seed))
-        bias = ClassifierClient(one).release_bias(known).arrays["bias"]
+        bias = ClassifierClient(one).release_bias(transfer_id).arrays["bias"]
         assert bias.sum(dtype=float) == pytest.approx(1, abs=1e-6)
 
 
-def test_without_private_rows_it_says_which_file_is_missing(client, teacher):
+def test_training_without_private_data_reports_the_missing_file(client, teacher):
     (client.folder / "private.jsonl").unlink()
-    with pytest.raises(DataError, match=r"private\.jsonl"):
+    with raises(DataError, code="missing_client_data", value="private.jsonl"):
         teacher.train()
 
 
-def test_a_follow_up_question_needs_the_whole_consensus(client, teacher):
-    known = fingerprint(client.public_texts("transfer"))
+def test_subclass_query_requires_complete_consensus(client, teacher):
+    transfer_id = fingerprint(client.public_texts("transfer"))
     fields = SubclassConfig().to_fields() | {
         "kind": "subclasses",
         "name": "subclasses-0123456789ab",
     }
-    with pytest.raises(ReleaseError, match="consensus"):
-        teacher.release_follow_up(fields, (0, 5), known)
+    with raises(ReleaseError, key="consensus"):
+        teacher.release_follow_up(fields, (0, 5), transfer_id)
 
 
-def test_a_real_client_answers_the_follow_up_questions_of_its_scenario_alone(client):
+def test_deployed_client_refuses_follow_up_queries_outside_its_scenario(client):
     teacher = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
-    known = fingerprint(client.public_texts("transfer"))
+    transfer_id = fingerprint(client.public_texts("transfer"))
     write_json(
         client.folder / "allowed-queries.json",
         [{"kind": "subclasses", **SubclassConfig().to_fields()}],
     )
-    for kind, split, reason in (
+    for kind, split, key in (
         ("subclasses", SubclassConfig(), "consensus"),
-        ("embeddings", SubclassConfig(), "agreed scenario"),
-        ("subclasses", SubclassConfig(subclasses=9), "agreed scenario"),
+        ("embeddings", SubclassConfig(), "query"),
+        ("subclasses", SubclassConfig(subclasses=9), "query"),
     ):
         fields = split.to_fields() | {"kind": kind, "name": f"{kind}-0123456789ab"}
-        with pytest.raises(ReleaseError, match=reason):
-            teacher.release_follow_up(fields, (0, 5), known)
+        with raises(ReleaseError, key=key):
+            teacher.release_follow_up(fields, (0, 5), transfer_id)
 
 
-def test_a_consensus_cannot_fill_the_disk_or_be_any_number_of_others(client):
-    real = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
-    asked = [
+def test_client_limits_size_and_number_of_stored_consensus_versions(client):
+    deployed = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
+    queries = [
         {"kind": kind, **SubclassConfig().to_fields()} for kind in ("subclasses", "embeddings")
     ]
-    write_json(client.folder / "allowed-queries.json", asked)
+    write_json(client.folder / "allowed-queries.json", queries)
 
-    def send(number: int, start: int, rows: int) -> object:
-        block = encode_membership(np.zeros((rows, len(client.config.class_names)), np.float16))
-        name = f"subclasses-{number:012x}"
-        return real.receive_consensus({"name": name, "start": start, "membership": block})
+    def send(index: int, start: int, rows: int) -> object:
+        chunk = encode_membership(np.zeros((rows, len(client.config.class_names)), np.float16))
+        name = f"subclasses-{index:012x}"
+        return deployed.receive_consensus({"name": name, "start": start, "membership": chunk})
 
-    taken = (0, 20, 40), (0, 20, 40), (1, 0, 150), (2, 0, 1)
-    assert [send(*block) for block in taken] == [{"num_samples": rows} for *_, rows in taken]
+    accepted = (0, 20, 40), (0, 20, 40), (1, 0, 150), (2, 0, 1)
+    assert [send(*chunk) for chunk in accepted] == [{"num_samples": rows} for *_, rows in accepted]
     for start, rows in ((20, 39), (0, 21), (140, 11), (-1, 1), (10**9, 1)):
-        with pytest.raises(ReleaseError, match="rows"):
+        overlaps = start in (0, 20)
+        with raises(ReleaseError, key="row_range" if overlaps else "start"):
             send(0, start, rows)
-    with pytest.raises(PolicyError, match="one of the first 3"):
+    with raises(PolicyError, key="consensus"):
         send(3, 0, 150)
     stored = [file.name for file in (client.folder / "consensus").rglob("*.npy")]
     assert sorted(stored) == ["000000000000.npy", "000000000000.npy", "000000000020.npy"]

@@ -1,4 +1,4 @@
-"""What a server could learn by rounds beyond what a client's policy allows, and does not."""
+"""Tests that a server cannot use co-distillation to bypass a client's privacy policy."""
 
 from __future__ import annotations
 
@@ -12,97 +12,98 @@ from fedkd.protocol.messages import (
     parse_description,
     parse_metrics,
     parse_release,
-    refusal_reason,
+    read_refusal,
 )
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.subclass.query import encode_membership
 from tests.clients.test_teacher_changes import remove_teacher
 from tests.system.small import small
 
-ROWS, LABELS = 150, 7
+NUM_SAMPLES, NUM_CLASSES = 150, 7
 RUNS = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/0"
 
 
 @pytest.fixture
-def teach(deployed):
-    """Let the client's teacher of a run learn that one label is likely everywhere."""
+def codistill(deployed):
+    """A function that co-distills a run's teacher from soft labels that favor one class."""
 
-    def send(run, likely, **rounds):
-        file = deployed.home(run) / "client.json"
+    def send(run, top_class, **rounds):
+        file = deployed.directory(run) / "client.json"
         write_json(file, read_json(file) | {"rounds": {"count": 2, **rounds}})
-        probs = np.full((ROWS, LABELS), 0.1 / (LABELS - 1), np.float16)
-        probs[:, likely] = 0.9
-        fields = {"first": 0, "last": ROWS, "start": 0, "probs": encode_membership(probs)}
-        reply = deployed.ask(run, "train.codistill", "codistill", round_number=1, **fields)
-        assert parse_metrics(reply) == {"num_samples": ROWS}
+        probs = np.full((NUM_SAMPLES, NUM_CLASSES), 0.1 / (NUM_CLASSES - 1), np.float16)
+        probs[:, top_class] = 0.9
+        fields = {"first": 0, "last": NUM_SAMPLES, "start": 0, "probs": encode_membership(probs)}
+        reply = deployed.request(run, "train.codistill", "codistill", round_number=1, **fields)
+        assert parse_metrics(reply) == {"num_samples": NUM_SAMPLES}
 
     return send
 
 
-def test_a_digest_of_no_round_tells_nothing_of_the_first_training(deployed):
-    """How many epochs that took depends on private rows."""
-    deployed.protect(RUNS[0], epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
-    reply = deployed.ask(RUNS[0], "train.codistill")
-    assert "be one that this client has agreed to" in str(parse_description(reply)["refused"])
+def test_codistillation_request_for_round_zero_is_refused(deployed):
+    """A reply would reveal the initial training's epoch count, which depends on private data."""
+    deployed.set_policy(RUNS[0], epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
+    reply = deployed.request(RUNS[0], "train.codistill")
+    assert parse_description(reply)["refused_key"] == "round"
 
 
-def test_two_digests_never_meet_the_same_noise(deployed, teach):
-    """Else what two runs of one seed answer would differ by private gradients alone."""
+def test_dp_sgd_noise_is_independent_for_different_consensus_labels(deployed, codistill):
+    """Shared noise would cancel between two runs with one seed and expose private gradients."""
     steps = []
-    for likely, run in enumerate(RUNS):
-        remove_teacher(deployed.home(run))
-        deployed.protect(
+    for top_class, run in enumerate(RUNS):
+        remove_teacher(deployed.directory(run))
+        deployed.set_policy(
             run,
             allow_codistillation=True,
             mechanism={"name": "dp-sgd", "noise_multiplier": 50.0, "steps": 1},
         )
-        assert refusal_reason(deployed.ask(run, "train.teacher")) is None
-        teach(run, likely)
-        home = deployed.home(run) / "rounds" / "1"
+        assert read_refusal(deployed.request(run, "train.teacher")) is None
+        codistill(run, top_class)
+        client_dir = deployed.directory(run) / "rounds" / "1"
         before, after = (
-            load_file(next((home / name).glob("*.safetensors"))) for name in ("digested", "teacher")
+            load_file(next((client_dir / name).glob("*.safetensors")))
+            for name in ("digested", "teacher")
         )
         steps.append(np.concatenate([(after[k] - before[k]).ravel() for k in sorted(after)]))
     assert abs(np.corrcoef(steps)[0, 1]) < 0.5
 
 
-def test_two_lists_of_labels_never_meet_the_same_noise(deployed):
-    """A label that no row has changes every gradient, and nothing else of a training."""
+def test_dp_sgd_noise_is_independent_for_different_class_lists(deployed):
+    """An unused class changes every gradient although the training data is the same."""
     teachers = []
-    labels = read_json(deployed.home(RUNS[0]) / "client.json")["class_names"]
+    class_names = read_json(deployed.directory(RUNS[0]) / "client.json")["class_names"]
     for run, unused in ((RUNS[0], []), (RUNS[0], []), (RUNS[1], ["zeal"])):
-        home = deployed.home(run)
-        remove_teacher(home)
-        config = read_json(home / "client.json")
-        write_json(home / "client.json", config | {"class_names": labels + unused})
-        deployed.protect(run, mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
-        assert refusal_reason(deployed.ask(run, "train.teacher")) is None
-        weights = load_file(next((home / "teacher").glob("*.safetensors")))["weight"]
-        teachers.append(weights[:, :LABELS].ravel())
+        client_dir = deployed.directory(run)
+        remove_teacher(client_dir)
+        config = read_json(client_dir / "client.json")
+        write_json(client_dir / "client.json", config | {"class_names": class_names + unused})
+        deployed.set_policy(run, mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
+        assert read_refusal(deployed.request(run, "train.teacher")) is None
+        weights = load_file(next((client_dir / "teacher").glob("*.safetensors")))["weight"]
+        teachers.append(weights[:, :NUM_CLASSES].ravel())
     first, again, other = teachers
     assert np.array_equal(first, again) and abs(np.corrcoef(first, other)[0, 1]) < 0.5
 
 
-def test_what_an_unprotected_teacher_became_never_answers_for_a_protected_one(deployed, teach):
+def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(deployed, codistill):
     run = RUNS[0]
-    deployed.protect(run, allow_codistillation=True)
-    teach(run, 1, private_training="first-round")
-    deployed.protect(
+    deployed.set_policy(run, allow_codistillation=True)
+    codistill(run, 1, private_training="first-round")
+    deployed.set_policy(
         run,
         allow_codistillation=True,
         mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2},
     )
-    remove_teacher(deployed.home(run))
+    remove_teacher(deployed.directory(run))
     later, first = (
-        parse_release(deployed.ask(run, "query.predict", name, round_number=number), name)
-        for name, number in (("later", 1), ("first", 0))
+        parse_release(deployed.request(run, "query.predict", name, round_number=index), name)
+        for name, index in (("later", 1), ("first", 0))
     )
     assert later.privacy_cost.unit == "record"
     np.testing.assert_array_equal(later.arrays["probs"], first.arrays["probs"])
-    assert not (deployed.home(run) / "rounds").exists()
+    assert not (deployed.directory(run) / "rounds").exists()
 
 
-def test_who_lists_requests_without_digests_refuses_each_and_stays_in_the_rounds(tmp_path):
+def test_omitting_codistill_from_allowed_requests_disables_it_without_excluding_client(tmp_path):
     scenario = small(tmp_path, method=[{"name": "cross-entropy"}], rounds={"count": 2})
     allowed = ("describe", "train", "predict_transfer")
     policy = restrict_policy(

@@ -1,4 +1,4 @@
-"""What clients leave in memory when they take turns in one process."""
+"""Tests for memory leaks when several clients run in one process."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from clients.client import load_client
 from fedkd.experiment.prepare import prepare_run
 from tests.system.small import small
 
-CLIENTS = 20
+NUM_CLIENTS = 20
 TEACHER = {
-    **{
-        "model": "transformer",
-        "num_layers": 1,
-        "hidden_size": 8,
-        "num_heads": 1,
-        "vocab_size": 280,
-    },
-    **{"max_length": 8, "max_steps": 1, "batch_size": 4},
+    "model": "transformer",
+    "num_layers": 1,
+    "hidden_size": 8,
+    "num_heads": 1,
+    "vocab_size": 280,
+    "max_length": 8,
+    "max_steps": 1,
+    "batch_size": 4,
 }
 
 
-def held_bytes() -> int:
-    """Return the bytes of all tensors that this process still holds."""
+def live_tensor_bytes() -> int:
+    """Return the total storage size of all live tensors in this process."""
     gc.collect()
     kinds = (torch.Tensor, torch.nn.Parameter)
     tensors = [value for value in gc.get_objects() if type(value) in kinds]
@@ -34,10 +34,10 @@ def held_bytes() -> int:
     return sum(store.nbytes() for store in stores.values())
 
 
-def test_no_client_leaves_its_model_in_memory(tmp_path: Path) -> None:
+def test_tensor_memory_does_not_grow_with_number_of_clients(tmp_path: Path) -> None:
     scenario = small(
         tmp_path,
-        clients={"count": CLIENTS, "partition": {"by": "iid"}},
+        clients={"count": NUM_CLIENTS, "partition": {"by": "iid"}},
         teacher=TEACHER,
         data={
             "source": "generated:moods",
@@ -45,11 +45,11 @@ def test_no_client_leaves_its_model_in_memory(tmp_path: Path) -> None:
             "transfer": {"from": "train", "max_samples": 20},
         },
     )
-    folder, held = prepare_run(scenario, 0), {}
-    for number in range(CLIENTS):
-        client = ClassifierClient(load_client(folder.client(number)))
+    run_dir, usage = prepare_run(scenario, 0), {}
+    for index in range(NUM_CLIENTS):
+        client = ClassifierClient(load_client(run_dir.client(index)))
         assert len(client.predict(client.client.public_texts("transfer"))) == 20
         del client
-        if number in (2, CLIENTS - 1):  # the first ones fill caches of a fixed size
-            held[number] = held_bytes()
-    assert held[CLIENTS - 1] <= held[2]
+        if index in (2, NUM_CLIENTS - 1):  # The first clients warm up fixed-size caches.
+            usage[index] = live_tensor_bytes()
+    assert usage[NUM_CLIENTS - 1] <= usage[2]

@@ -1,4 +1,4 @@
-"""What a server learns of a real client's rows from its refusals: nothing."""
+"""Tests that a deployed client's refusals do not leak private data."""
 
 from __future__ import annotations
 
@@ -8,38 +8,40 @@ from clients import refusals
 from clients.classification.client import ClassifierClient
 from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.errors import DataError
+from fedkd.errors import DataError, PolicyError
 from fedkd.protocol.client_config import DELIVERED_DIR
-from fedkd.protocol.messages import refusal_reason
+from fedkd.protocol.messages import read_refusal
 from fedkd.protocol.release import fingerprint
+from tests.errors import assert_refused
 
 RUN = "0123456789ab/0"
 
 
-def test_near_duplicates_tell_a_server_no_member(deployed, prepared):
-    """It sent a set for each text that it wondered about; refused were those of the client."""
-    deployed.protect(RUN, max_near_duplicate_fraction=0.0)
-    home = deployed.home(RUN)
+def test_near_duplicate_refusals_do_not_enable_membership_inference(deployed, prepared):
+    """The attacker sends one transfer set per candidate text and observes which are refused."""
+    deployed.set_policy(RUN, max_near_duplicate_fraction=0.0)
+    client_dir = deployed.directory(RUN)
     write_json(
-        home / "client.json", read_json(home / "client.json") | {"public_dir": DELIVERED_DIR}
+        client_dir / "client.json",
+        read_json(client_dir / "client.json") | {"public_dir": DELIVERED_DIR},
     )
     filler = read_rows(prepared.public / "transfer.jsonl")["text"][:59]
-    members = read_rows(home / "private.jsonl")["text"][:20]
-    others = read_rows(prepared.client(1) / "private.jsonl")["text"][:20]
-    reasons = []
-    for number, text in enumerate((*members, *others)):
+    members = read_rows(client_dir / "private.jsonl")["text"][:20]
+    non_members = read_rows(prepared.client(1) / "private.jsonl")["text"][:20]
+    failures = []
+    for index, text in enumerate((*members, *non_members)):
         texts = [text, *filler]
-        asked = {"transfer_id": fingerprint(texts), "start": 0, "stop": 60}
-        sent = asked | {"num_samples": 60, "texts": json.dumps(texts)}
-        replies = [deployed.ask(RUN, "query.send_public_data", f"receive {number}", **sent)]
-        replies.append(deployed.ask(RUN, "query.predict", f"answer {number}", **asked))
-        reasons.append([refusal_reason(reply) for reply in replies])
-    assert reasons[0][0] is None and all(refused for _, refused in reasons)
-    assert len({refused for _, refused in reasons}) == 1, "the answer is the same for all"
-    assert len({refused for refused, _ in reasons[1:]}) == 1, "there is no second set"
+        query = {"transfer_id": fingerprint(texts), "start": 0, "stop": 60}
+        sent = query | {"num_samples": 60, "texts": json.dumps(texts)}
+        replies = [deployed.request(RUN, "query.send_public_data", f"receive {index}", **sent)]
+        replies.append(deployed.request(RUN, "query.predict", f"predict {index}", **query))
+        failures.append([read_refusal(reply) for reply in replies])
+    assert failures[0][0] is None and all(refused for _, refused in failures)
+    assert len({refused for _, refused in failures}) == 1, "all refusals must be identical"
+    assert len({refused for refused, _ in failures[1:]}) == 1, "later sets are refused identically"
 
 
-def test_errors_beside_private_rows_have_one_text_and_an_end(deployed, monkeypatch):
+def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(deployed, monkeypatch):
     private = DataError("only 3 rows say 'gout'", key="gout", value=3, code="rare_label")
     errors = iter([private, KeyError("gout"), *[ValueError()] * 9])
 
@@ -48,16 +50,17 @@ def test_errors_beside_private_rows_have_one_text_and_an_end(deployed, monkeypat
 
     monkeypatch.setattr(ClassifierClient, "train", fail)
     monkeypatch.setattr(refusals, "MAX_REDACTED_REFUSALS", 4)
-    runs = [RUN, RUN, "0123456789ab/1"] * 2  # counted together
-    replies = [deployed.ask(run, "train.teacher", run) for run in runs]
+    runs = [RUN, RUN, "0123456789ab/1"] * 2  # Failures are counted across runs.
+    replies = [deployed.request(run, "train.teacher", run) for run in runs]
     assert len({encode_content(reply) for reply in replies[:4]}) == 1
-    reasons = [refusal_reason(reply) for reply in replies]
-    assert reasons[:4] == [refusals.REDACTED_MESSAGE] * 4
-    assert all("until its operator has read errors.log" in reason for reason in reasons[4:])
-    log = (deployed.home(RUN) / "errors.log").read_text()
+    assert_refused(replies[0], DataError, key=None, code="withheld")
+    assert not any(b"gout" in encode_content(reply) for reply in replies)
+    for reply in replies[4:]:
+        assert_refused(reply, PolicyError, code="too_many_refusals")
+    log = (deployed.directory(RUN) / "errors.log").read_text()
     assert "only 3 rows say 'gout'" in log and "KeyError" in log
 
 
-def test_what_no_row_decides_is_explained(deployed):
-    deployed.protect(RUN, allowed_requests=("describe",))
-    assert "be one of describe" in refusal_reason(deployed.ask(RUN, "train.teacher"))
+def test_policy_errors_are_not_redacted(deployed):
+    deployed.set_policy(RUN, allowed_requests=("describe",))
+    assert_refused(deployed.request(RUN, "train.teacher"), PolicyError, key="request")

@@ -1,4 +1,4 @@
-"""What a client refuses in a secure aggregation, whoever the server says that the others are."""
+"""Tests for a client's defenses against a malicious server in secure aggregation."""
 
 from __future__ import annotations
 
@@ -17,126 +17,126 @@ from fedkd.privacy.policy import write_policy
 from fedkd.privacy.secure_aggregation import masking
 from fedkd.protocol.release import fingerprint
 from fedkd.scenario.privacy import PrivacyPolicy
+from tests.errors import raises
 
 NAMES = ("a", "b", "c", "d")
-TRANSFER = [f"transfer row {number}" for number in range(9)]
-TEST = [f"test row {number}" for number in range(9)]
+TRANSFER = [f"transfer row {index}" for index in range(9)]
+TEST = [f"test row {index}" for index in range(9)]
 SESSION = f"transfer-{fingerprint(TRANSFER)[:12]}"
 
 
 @pytest.fixture
 def clients(prepared, tmp_path) -> dict[str, Client]:
-    """Four clients of a deployment, without rows and teachers."""
+    """Four deployed clients with each other's public keys, but no private data or teachers."""
     config = load_client(prepared.client(0)).config
     config = replace(config, public_dir="texts", deployed=True, secure_aggregation=True)
-    keys = {name: make_node_key(tmp_path / name / "node.key", name) for name in homes(tmp_path)}
+    keys = {
+        name: make_node_key(tmp_path / name / "node.key", name) for name in make_peer_dirs(tmp_path)
+    }
     clients = {}
     for name in NAMES:
         for peer, key in keys.items():
             (tmp_path / name / "peers" / f"{peer}.pub").write_bytes(key)
-        folder = tmp_path / name / "state" / "0123456789ab" / "0"
-        write_rows(folder / "texts" / "transfer.jsonl", {"text": TRANSFER})
-        write_rows(folder / "texts" / "test.jsonl", {"text": TEST})
-        clients[name] = Client(folder, replace(config, name=name))
+        directory = tmp_path / name / "state" / "0123456789ab" / "0"
+        write_rows(directory / "texts" / "transfer.jsonl", {"text": TRANSFER})
+        write_rows(directory / "texts" / "test.jsonl", {"text": TEST})
+        clients[name] = Client(directory, replace(config, name=name))
     return clients
 
 
-def homes(folder):
+def make_peer_dirs(directory):
     for name in NAMES:
-        (folder / name / "peers").mkdir(parents=True)
+        (directory / name / "peers").mkdir(parents=True)
         yield name
 
 
-def offered(clients, session=SESSION):
+def advertise_keys(clients, session=SESSION):
     return {
         name: SecureAggregationClient(p, session).advertise_keys() for name, p in clients.items()
     }
 
 
-def share(client, keys, session=SESSION):
+def share_secrets(client, keys, session=SESSION):
     return SecureAggregationClient(client, session).share_secrets({"keys": json.dumps(keys)})
 
 
-def test_partners_that_nobody_knows_open_nothing(clients):
-    keys = offered(clients)
-    assert set(json.loads(share(clients["a"], keys)["sealed"])) == {"b", "c", "d"}
-    invented = {
-        key: masking.public_key(masking.generate_secret()).hex() for key in ("mask", "seal")
-    }
+def test_client_rejects_keys_not_signed_by_a_known_peer(clients):
+    keys = advertise_keys(clients)
+    assert set(json.loads(share_secrets(clients["a"], keys)["sealed"])) == {"b", "c", "d"}
+    forged = {key: masking.public_key(masking.generate_secret()).hex() for key in ("mask", "seal")}
     victim = clients["b"]
     for name, pair in (
-        ("stranger", invented),
-        ("a", invented),
-        ("a", keys["a"] | {"mask": invented["mask"]}),
-        ("a", offered(clients, f"test-{fingerprint(TEST)[:12]}")["a"]),
+        ("stranger", forged),
+        ("a", forged),
+        ("a", keys["a"] | {"mask": forged["mask"]}),
+        ("a", advertise_keys(clients, f"test-{fingerprint(TEST)[:12]}")["a"]),
     ):
-        with pytest.raises(ReleaseError, match=f"keys='{name}' to be signed"):
-            share(victim, keys | {name: pair})
-    assert share(victim, keys)
+        with raises(ReleaseError, key="keys", value=name):
+            share_secrets(victim, keys | {name: pair})
+    assert share_secrets(victim, keys)
 
 
-def test_too_few_clients_hide_nobody(clients):
-    keys = offered(clients)
+def test_secure_aggregation_requires_min_clients(clients):
+    keys = advertise_keys(clients)
     two = {name: keys[name] for name in "ab"}
-    with pytest.raises(ReleaseError, match="3 clients or more"):
-        share(clients["a"], two)
+    with raises(ReleaseError, key="keys", value=["a", "b"]):
+        share_secrets(clients["a"], two)
     write_policy(clients["a"].folder, PrivacyPolicy(min_clients=4))
-    with pytest.raises(ReleaseError, match="4 clients or more"):
-        share(clients["a"], {name: keys[name] for name in "abc"})
-    assert share(clients["a"], keys)
+    with raises(ReleaseError, key="keys", value=["a", "b", "c"]):
+        share_secrets(clients["a"], {name: keys[name] for name in "abc"})
+    assert share_secrets(clients["a"], keys)
 
 
-def test_a_third_of_all_clients_cannot_be_alone_with_one(clients):
-    """Of nine, three may work with the server; two of them in a sum of three would know the other's
-    answers."""
-    keys, folder = offered(clients), clients["a"].root.parent / "peers"
+def test_client_rejects_group_too_small_to_resist_collusion(clients):
+    """Three of nine clients may collude, and two in a group of three could unmask the third."""
+    keys, directory = advertise_keys(clients), clients["a"].root.parent / "peers"
     for other in "efghi":
-        shutil.copy(folder / "d.pub", folder / f"{other}.pub")
-    with pytest.raises(ReleaseError, match="of more of the 9 clients"):
-        share(clients["a"], {name: keys[name] for name in "abc"})
+        shutil.copy(directory / "d.pub", directory / f"{other}.pub")
+    with raises(ReleaseError, key="keys", code="collusion_risk"):
+        share_secrets(clients["a"], {name: keys[name] for name in "abc"})
     safe = [count for count in range(3, 10) if masking.is_collusion_resistant(count, 9)]
     assert safe == [6, 8, 9]
 
 
-def test_one_text_in_two_sets_is_summed_once(clients):
-    """Two sums over the same answers, weighed differently, can be solved for single ones."""
+def test_secure_aggregation_rejects_overlapping_transfer_and_test_sets(clients):
+    """Differently weighted sums over one sample could be solved for individual predictions."""
     client = clients["a"]
     write_rows(client.folder / "texts" / "test.jsonl", {"text": [*TEST, TRANSFER[3].upper()]})
-    with pytest.raises(ReleaseError, match="share no row with the test set"):
-        share(client, offered(clients))
+    with raises(ReleaseError, key="session"):
+        share_secrets(client, advertise_keys(clients))
 
 
-def open_sum(client, session, alive):
-    """Ask a client to open a sum of all four, as if it had sent its answers."""
-    client_ = SecureAggregationClient(client, session)
-    folder = client.folder / "secure" / session
-    write_json(folder / "sum.json", {"participants": list(NAMES)})
-    return client_.reveal_shares({"alive": json.dumps(alive), "sealed": json.dumps({})})
+def unmask(client, session, alive):
+    """Request unmasking shares as if all four clients had sent masked predictions."""
+    secagg = SecureAggregationClient(client, session)
+    directory = client.folder / "secure" / session
+    write_json(directory / "sum.json", {"participants": list(NAMES)})
+    return secagg.reveal_shares({"alive": json.dumps(alive), "sealed": json.dumps({})})
 
 
-def test_all_sums_have_the_same_members(clients):
-    keys, client = offered(clients), clients["a"]
-    share(client, keys)
+def test_unmasking_requires_same_participants_across_sessions_and_seeds(clients):
+    keys, client = advertise_keys(clients), clients["a"]
+    share_secrets(client, keys)
     for alive in (["a", "b"], ["a", "a", "b"], ["b", "c", "d"], ["a", "b", "stranger"]):
-        with pytest.raises(ReleaseError, match="3 clients or more, this one too"):
-            open_sum(client, SESSION, alive)
-    with pytest.raises(ReleaseError, match="sealed share"):
-        open_sum(client, SESSION, ["a", "b", "c"])  # agreed to; only the shares are missing
+        with raises(ReleaseError, key="alive"):
+            unmask(client, SESSION, alive)
+    with raises(ReleaseError, key="sealed"):
+        unmask(client, SESSION, ["a", "b", "c"])  # Pins the participants before it fails.
     session = f"test-{fingerprint(TEST)[:12]}"
-    share(client, offered(clients, session), session)
-    with pytest.raises(ReleaseError, match="members"):
-        open_sum(client, session, list(NAMES))
-    # The teachers of another seed answer much alike, so its sum must not be of others either.
+    share_secrets(client, advertise_keys(clients, session), session)
+    with raises(ReleaseError, key="members"):
+        unmask(client, session, list(NAMES))
+    # Predictions are similar across seeds, so different participants would allow differencing.
     other = replace(client, folder=client.folder.with_name("1"))
     shutil.copytree(client.folder / "texts", other.folder / "texts")
     others = {n: replace(p, folder=p.folder.with_name("1")) for n, p in clients.items()}
-    share(other, offered(others))
-    with pytest.raises(ReleaseError, match="members"):
-        open_sum(other, SESSION, list(NAMES))
+    share_secrets(other, advertise_keys(others))
+    with raises(ReleaseError, key="members"):
+        unmask(other, SESSION, list(NAMES))
 
 
-def test_clients_that_were_told_otherwise_share_no_mask():
-    """Else all others could be told to weigh nothing, and the sum be one client's answers."""
+def test_mask_keys_depend_on_every_aggregation_setting():
+    """Otherwise the server could isolate one client by giving all others a weight of zero."""
     settings = masking.SecureAggregationSettings(NAMES, "size", 100, 0.0)
     others = [
         replace(settings, total_samples=10**9),

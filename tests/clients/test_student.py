@@ -1,4 +1,4 @@
-"""What a client does with the finished student, and with what pretends to be one."""
+"""Tests for receiving an untrusted student model and evaluating it on a client."""
 
 from __future__ import annotations
 
@@ -16,183 +16,195 @@ from clients.classification.student import MAX_STUDENT_BYTES
 from clients.client import Client
 from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_json, read_rows, write_json, write_rows
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.models import classifier, parse_model
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import parse_metrics, refusal_reason
+from fedkd.protocol.messages import parse_metrics, read_refusal
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.training import trainer
 from server.classification.client_evaluation import iter_student_chunks
+from tests.errors import assert_refused
 
 SETTINGS = {"model": "bow", "epochs": 2, "hidden_size": 4, "num_features": 4096}
 
 
-def make_student(home: Path, folder: RunDirectory, **changes: Any) -> Path:
-    """Save a student that knows other texts than the clients' public ones, too."""
+def make_student(directory: Path, run_dir: RunDirectory, **changes: Any) -> Path:
+    """Train and save a student whose vocabulary extends beyond the transfer set."""
     model = parse_model(ModelSpec(**SETTINGS | changes), "student")
-    labels = read_json(folder.client(0) / "client.json")["class_names"]
-    texts = [*read_rows(folder.public / "transfer.jsonl")["text"], "words nobody else has here"]
+    labels = read_json(run_dir.client(0) / "client.json")["class_names"]
+    texts = [*read_rows(run_dir.public / "transfer.jsonl")["text"], "words nobody else has here"]
     student = model.build(len(labels), seed=3, public_texts=texts, fit_texts=texts)
-    rows = np.arange(len(texts)) % len(labels)
-    trainer.fit(student, texts, trainer.hard_label_loss(rows), model, seed=3)
-    student.save(home, labels)
-    return home
+    targets = np.arange(len(texts)) % len(labels)
+    trainer.fit(student, texts, trainer.hard_label_loss(targets), model, seed=3)
+    student.save(directory, labels)
+    return directory
 
 
 @pytest.fixture
-def student(tmp_path, folder) -> Path:
-    """A student, and a first client that has agreed to measure it."""
-    file = folder.client(0) / "client.json"
+def student(tmp_path, run_dir) -> Path:
+    """Enable student evaluation on the first client and return a saved student's directory."""
+    file = run_dir.client(0) / "client.json"
     write_json(file, read_json(file) | {"student": SETTINGS})
-    return make_student(tmp_path / "student", folder)
+    return make_student(tmp_path / "student", run_dir)
 
 
-def send(ask, student: Path, step: int = 2**30, **changes: Any) -> RecordDict:
-    for fields in iter_student_chunks(student, step):
-        reply = ask("query.send_student", f"send/{fields['start']}", **fields | changes)
+def send_student(
+    send_request, student: Path, chunk_size: int = 2**30, **changes: Any
+) -> RecordDict:
+    for fields in iter_student_chunks(student, chunk_size):
+        reply = send_request("query.send_student", f"send/{fields['start']}", **fields | changes)
     return reply
 
 
-def test_client_measures_the_student_and_tells_three_digits(student, ask, folder):
-    own = read_rows(folder.client(0) / "test.jsonl")
-    probs = trainer.predict_proba(classifier.load_classifier(student), own["text"])
-    accuracy = (probs.argmax(axis=1) == own["label"]).mean()
+def test_client_evaluates_student_and_reports_metrics_rounded_to_three_decimals(
+    student, send_request, run_dir
+):
+    local_test = read_rows(run_dir.client(0) / "test.jsonl")
+    probs = trainer.predict_proba(classifier.load_classifier(student), local_test["text"])
+    accuracy = (probs.argmax(axis=1) == local_test["label"]).mean()
     size = (student / WEIGHTS_FILE).stat().st_size
-    assert parse_metrics(send(ask, student, 5000)) == {"bytes": size}
-    told = parse_metrics(ask("evaluate.student"))
-    assert told["num_samples"] == len(own["text"])
-    assert told["accuracy"] == round(accuracy, 3) and told["nll"] == round(told["nll"], 3)
-    kept = read_json(folder.client(0) / "student.json")
-    assert kept["student"]["accuracy"] == pytest.approx(accuracy)
-    assert kept["local_only"] == parse_metrics(ask("evaluate.teacher"))
+    assert parse_metrics(send_student(send_request, student, 5000)) == {"bytes": size}
+    metrics = parse_metrics(send_request("evaluate.student"))
+    assert metrics["num_samples"] == len(local_test["text"])
+    assert metrics["accuracy"] == round(accuracy, 3) and metrics["nll"] == round(metrics["nll"], 3)
+    saved = read_json(run_dir.client(0) / "student.json")
+    assert saved["student"]["accuracy"] == pytest.approx(accuracy)
+    assert saved["local_only"] == parse_metrics(send_request("evaluate.teacher"))
     assert np.array_equal(
         trainer.predict_proba(
-            classifier.load_classifier(folder.client(0) / "student"), own["text"]
+            classifier.load_classifier(run_dir.client(0) / "student"), local_test["text"]
         ),
         probs,
     )
-    again = [ask("query.send_student", **fields) for fields in iter_student_chunks(student, 5000)]
+    again = [
+        send_request("query.send_student", **fields)
+        for fields in iter_student_chunks(student, 5000)
+    ]
     assert [parse_metrics(reply)["bytes"] for reply in again] == [*range(5000, size, 5000), size]
 
 
-def change(student: Path, **arrays: Any) -> None:
-    """Exchange some of a student's weights."""
+def replace_weights(student: Path, **arrays: Any) -> None:
+    """Overwrite tensors in a saved student's weights file."""
     weights = load_file(student / WEIGHTS_FILE)
     save_file(weights | arrays, student / WEIGHTS_FILE)
 
 
-def spoil(student: Path, name: str) -> None:
-    """Turn a student into a hostile file."""
+def corrupt(student: Path, name: str) -> None:
+    """Corrupt a saved student's weights file in the named way."""
     weights = load_file(student / WEIGHTS_FILE)
     words, out = weights["features.buckets"], weights["out.bias"]
     match name:
         case "pickle":
             (student / WEIGHTS_FILE).write_bytes(pickle.dumps({"weight": out}))
-        case "cut":
+        case "truncated":
             (student / WEIGHTS_FILE).write_bytes((student / WEIGHTS_FILE).read_bytes()[:-9])
         case "header":
             (student / WEIGHTS_FILE).write_bytes(b"\xff" * 64)
         case "path":
             save_file(weights | {"../../policy.toml": out}, student / WEIGHTS_FILE)
         case "shape":
-            change(student, **{"out.bias": np.zeros(len(out) + 1, out.dtype)})
+            replace_weights(student, **{"out.bias": np.zeros(len(out) + 1, out.dtype)})
         case "dtype":
-            change(student, **{"out.bias": out.astype(np.float64)})
+            replace_weights(student, **{"out.bias": out.astype(np.float64)})
         case "scalar":
-            change(student, weight=np.array(1, np.float32))
+            replace_weights(student, weight=np.array(1, np.float32))
         case "nan":
-            change(student, **{"out.bias": np.full_like(out, np.nan)})
-        case "words":
-            change(student, **{"features.buckets": words[::-1].copy()})
-        case "word out of order":
-            words[1:4] = 2**31 - 1, 2 - 2**31, -1  # steps up, where a difference overflows
-            change(student, **{"features.buckets": words})
-        case "far word":
-            change(student, **{"features.buckets": words + 10**6})
+            replace_weights(student, **{"out.bias": np.full_like(out, np.nan)})
+        case "reversed buckets":
+            replace_weights(student, **{"features.buckets": words[::-1].copy()})
+        case "overflowing buckets":
+            words[1:4] = 2**31 - 1, 2 - 2**31, -1  # Looks sorted if int32 differences overflow.
+            replace_weights(student, **{"features.buckets": words})
+        case "out-of-range buckets":
+            replace_weights(student, **{"features.buckets": words + 10**6})
 
 
 @pytest.mark.parametrize(
-    ("name", "reason"),
+    ("name", "expected"),
     [
-        ("pickle", "be a safetensors file"),
-        ("cut", "be a safetensors file"),
-        ("header", "be a safetensors file"),
-        ("path", "names of weights"),
-        ("shape", "dtype and shape of out.bias"),
-        ("dtype", "dtype and shape of out.bias"),
-        ("scalar", "dtype and shape of"),
-        ("nan", "be finite"),
-        ("words", "make up a classifier"),
-        ("word out of order", "make up a classifier"),
-        ("far word", "make up a classifier"),
+        ("pickle", {"code": "invalid_safetensors"}),
+        ("truncated", {"code": "invalid_safetensors"}),
+        ("header", {"code": "invalid_safetensors"}),
+        ("path", {"code": "tensor_names"}),
+        ("shape", {"key": "out.bias", "code": "tensor_shape"}),
+        ("dtype", {"key": "out.bias", "code": "tensor_shape"}),
+        ("scalar", {"code": "tensor_shape"}),
+        ("nan", {"key": "out.bias", "code": "not_finite"}),
+        ("reversed buckets", {"code": "invalid_classifier"}),
+        ("overflowing buckets", {"code": "invalid_classifier"}),
+        ("out-of-range buckets", {"code": "invalid_classifier"}),
     ],
 )
-def test_what_is_no_student_is_refused(name, reason, student, ask, folder):
-    spoil(student, name)
-    assert reason in str(refusal_reason(send(ask, student)))
-    assert not [path for path in folder.client(0).iterdir() if "student" in path.name]
-    assert refusal_reason(ask("evaluate.student")) is not None
+def test_malformed_student_weights_are_refused(name, expected, student, send_request, run_dir):
+    corrupt(student, name)
+    assert_refused(send_student(send_request, student), ReleaseError, **expected)
+    assert not [path for path in run_dir.client(0).iterdir() if "student" in path.name]
+    assert_refused(send_request("evaluate.student"), ReleaseError, key="student")
 
 
-def test_blocks_are_taken_in_order_and_never_beyond_the_announced_size(student, ask, folder):
-    assert "follow the 0 bytes" in str(refusal_reason(send(ask, student, start=1)))
-    assert "be at most" in str(refusal_reason(send(ask, student, size=MAX_STUDENT_BYTES + 1)))
-    assert "of 9" in str(refusal_reason(send(ask, student, size=9)))
-    assert "announced digest" in str(refusal_reason(send(ask, student, sha256="0" * 64)))
-    assert not (folder.client(0) / "student.part").exists()
+def test_student_chunk_with_wrong_offset_size_or_hash_is_refused(student, send_request, run_dir):
+    assert_refused(send_student(send_request, student, start=1), ReleaseError, key="start")
+    assert_refused(
+        send_student(send_request, student, size=MAX_STUDENT_BYTES + 1), ReleaseError, key="size"
+    )
+    assert_refused(send_student(send_request, student, size=9), ReleaseError, key="start")
+    assert_refused(send_student(send_request, student, sha256="0" * 64), ReleaseError, key="sha256")
+    assert not (run_dir.client(0) / "student.part").exists()
 
 
-def test_a_client_that_is_killed_while_it_measures_needs_the_last_block_alone(
-    student, ask, folder, tmp_path, monkeypatch
+def test_client_killed_during_student_evaluation_resumes_from_last_chunk(
+    student, send_request, run_dir, tmp_path, monkeypatch
 ):
-    """That is what a server sends again where no reply comes."""
-    home, left = folder.client(0), tmp_path / "left"
-    rows = Client.load_private_data
+    """The server resends only the chunk that got no reply."""
+    directory, snapshot = run_dir.client(0), tmp_path / "left"
+    load_private_data = Client.load_private_data
 
-    def keep_disk(client: Client, name: str) -> dict[str, list[Any]]:
-        if not left.exists():
-            shutil.copytree(home, left)
-        return rows(client, name)
+    def snapshot_and_load(client: Client, name: str) -> dict[str, list[Any]]:
+        if not snapshot.exists():
+            shutil.copytree(directory, snapshot)
+        return load_private_data(client, name)
 
-    monkeypatch.setattr(Client, "load_private_data", keep_disk)
-    assert refusal_reason(send(ask, student, 5000)) is None
-    measured = read_json(home / "student.json")
-    assert not (home / "student.part").exists() and not (left / "student.json").exists()
-    shutil.rmtree(home)
-    left.rename(home)
+    monkeypatch.setattr(Client, "load_private_data", snapshot_and_load)
+    assert read_refusal(send_student(send_request, student, 5000)) is None
+    metrics = read_json(directory / "student.json")
+    assert not (directory / "student.part").exists() and not (snapshot / "student.json").exists()
+    shutil.rmtree(directory)
+    snapshot.rename(directory)
     *_, last = iter_student_chunks(student, 5000)
-    assert refusal_reason(ask("query.send_student", **last)) is None
-    assert read_json(home / "student.json") == measured
+    assert read_refusal(send_request("query.send_student", **last)) is None
+    assert read_json(directory / "student.json") == metrics
 
 
-def test_a_student_of_another_build_is_refused(student, ask, folder, tmp_path):
-    other = make_student(tmp_path / "other", folder, num_features=2048)
-    assert "by the agreed scenario" in str(refusal_reason(send(ask, other)))
+def test_student_with_different_architecture_is_refused(student, send_request, run_dir, tmp_path):
+    other = make_student(tmp_path / "other", run_dir, num_features=2048)
+    assert_refused(send_student(send_request, other), ReleaseError, key="structure")
 
 
-def test_one_student_is_measured_and_no_second(student, ask, folder):
-    assert refusal_reason(send(ask, student)) is None
-    change(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
-    assert "be the one that this client has taken" in str(refusal_reason(send(ask, student)))
+def test_client_refuses_second_student_in_the_same_run(student, send_request, run_dir):
+    assert read_refusal(send_student(send_request, student)) is None
+    replace_weights(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
+    assert_refused(send_student(send_request, student), PolicyError, key="student")
 
 
-def test_a_teacher_that_is_trained_later_makes_room_for_no_second_student(student, ask, folder):
-    """A teacher that cannot be trained would else let any number of them in."""
-    private = folder.client(0) / "private.jsonl"
+def test_failed_teacher_training_does_not_reset_the_one_student_limit(
+    student, send_request, run_dir
+):
+    private = run_dir.client(0) / "private.jsonl"
     private.write_text("")
-    assert refusal_reason(send(ask, student)) is None
-    told = parse_metrics(ask("evaluate.student"))
-    assert told["num_samples"] > 0 and refusal_reason(ask("train.teacher")) is not None
-    change(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
-    assert "be the one that this client has taken" in str(refusal_reason(send(ask, student)))
+    assert read_refusal(send_student(send_request, student)) is None
+    metrics = parse_metrics(send_request("evaluate.student"))
+    assert metrics["num_samples"] > 0 and read_refusal(send_request("train.teacher")) is not None
+    replace_weights(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
+    assert_refused(send_student(send_request, student), PolicyError, key="student")
 
 
-def test_a_student_without_an_answer_for_a_row_tells_no_more_of_it(student, ask, folder):
-    """Figures that were missing altogether would say that some row holds a word."""
-    texts = read_rows(folder.client(0) / "test.jsonl")["text"]
+def test_nan_student_predictions_are_scored_as_uniform(student, send_request, run_dir):
+    """Missing metrics would reveal that a test sample contains the word that triggers the NaN."""
+    texts = read_rows(run_dir.client(0) / "test.jsonl")["text"]
     word = classifier.load_classifier(student).featurize(texts[:1]).columns[0]
     arrays = {name: 0 * array for name, array in load_file(student / WEIGHTS_FILE).items()}
     arrays["features.buckets"] = load_file(student / WEIGHTS_FILE)["features.buckets"]
@@ -201,46 +213,47 @@ def test_a_student_without_an_answer_for_a_row_tells_no_more_of_it(student, ask,
     arrays["out.weight"][:, 0] = 1e-38
     save_file(arrays, student / WEIGHTS_FILE)
     assert np.isnan(trainer.predict_proba(classifier.load_classifier(student), texts[:1])).all()
-    assert refusal_reason(send(ask, student)) is None
-    told = parse_metrics(ask("evaluate.student"))
-    labels = len(read_json(folder.client(0) / "client.json")["class_names"])
-    assert (told["num_samples"], told["nll"]) == (len(texts), round(np.log(labels), 3))
+    assert read_refusal(send_student(send_request, student)) is None
+    metrics = parse_metrics(send_request("evaluate.student"))
+    labels = len(read_json(run_dir.client(0) / "client.json")["class_names"])
+    assert (metrics["num_samples"], metrics["nll"]) == (len(texts), round(np.log(labels), 3))
 
 
-def test_reply_is_the_same_whatever_the_student_says_of_private_rows(student, ask, folder):
-    """Else a server could ask about single rows where a guarantee lets no average out."""
+def test_reply_to_student_upload_is_independent_of_local_test_data(student, send_request, run_dir):
+    """Otherwise the server could probe test samples even if the policy withholds metrics."""
     replies = []
     for rows in ({"text": ["a"], "label": [0]}, {"text": ["a"], "label": [99]}, {}):
-        write_rows(folder.client(0) / "test.jsonl", rows)
-        replies.append(encode_content(send(ask, student)))
-        (folder.client(0) / "student.json").unlink()
+        write_rows(run_dir.client(0) / "test.jsonl", rows)
+        replies.append(encode_content(send_student(send_request, student)))
+        (run_dir.client(0) / "student.json").unlink()
     assert replies[0] == replies[1] == replies[2]
 
 
-def test_under_a_guarantee_the_figures_stay(student, ask, folder):
+def test_student_metrics_are_withheld_under_differential_privacy(student, send_request, run_dir):
     policy = PrivacyPolicy(mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
-    write_policy(folder.client(0), policy)
-    assert refusal_reason(send(ask, student)) is None
-    assert "PolicyError" in str(refusal_reason(ask("evaluate.student")))
-    assert read_json(folder.client(0) / "student.json")["student"]["num_samples"] > 0
-    (entry,) = read_ledger(folder.client(0) / "ledger.jsonl")
+    write_policy(run_dir.client(0), policy)
+    assert read_refusal(send_student(send_request, student)) is None
+    assert_refused(send_request("evaluate.student"), PolicyError, key="request")
+    assert read_json(run_dir.client(0) / "student.json")["student"]["num_samples"] > 0
+    (entry,) = read_ledger(run_dir.client(0) / "ledger.jsonl")
     assert (entry["kind"], entry["metric_names"]) == ("send_student", ["bytes"])
 
 
-def test_a_real_client_takes_no_student_unless_its_operator_says_so(deployed, folder, tmp_path):
-    run, student = "aaaaaaaaaaaa/0", make_student(tmp_path / "student", folder)
+def test_deployed_client_requires_opt_in_for_student_evaluation(deployed, run_dir, tmp_path):
+    run, student = "aaaaaaaaaaaa/0", make_student(tmp_path / "student", run_dir)
     (fields,) = iter_student_chunks(student, 2**30)
-    assert "agreed scenario" in str(
-        refusal_reason(deployed.ask(run, "query.send_student", **fields))
+    assert_refused(
+        deployed.request(run, "query.send_student", **fields), ReleaseError, key="request"
     )
-    file = deployed.home(run) / "client.json"
+    file = deployed.directory(run) / "client.json"
     write_json(file, read_json(file) | {"student": SETTINGS})
-    assert "allow_student_evaluation" in str(
-        refusal_reason(deployed.ask(run, "query.send_student", **fields))
+    reply = deployed.request(run, "query.send_student", **fields)
+    assert_refused(reply, PolicyError, key="allow_student_evaluation")
+    deployed.set_policy(run, allow_student_evaluation=True)
+    assert read_refusal(deployed.request(run, "query.send_student", **fields)) is None
+    assert parse_metrics(deployed.request(run, "evaluate.student"))["num_samples"] > 0
+    assert read_metadata(deployed.directory(run) / "student").kind == "bow"
+    deployed.set_policy(run, allow_student_evaluation=False)
+    assert_refused(
+        deployed.request(run, "evaluate.student"), PolicyError, key="allow_student_evaluation"
     )
-    deployed.protect(run, allow_student_evaluation=True)
-    assert refusal_reason(deployed.ask(run, "query.send_student", **fields)) is None
-    assert parse_metrics(deployed.ask(run, "evaluate.student"))["num_samples"] > 0
-    assert read_metadata(deployed.home(run) / "student").kind == "bow"
-    deployed.protect(run, allow_student_evaluation=False)
-    assert "allow_student_evaluation" in str(refusal_reason(deployed.ask(run, "evaluate.student")))

@@ -1,4 +1,4 @@
-"""A teacher that is trained anew, or a policy that changes: no old answer leaves, none is free."""
+"""Tests for privacy accounting and cache invalidation after a teacher or policy changes."""
 
 from __future__ import annotations
 
@@ -13,22 +13,24 @@ from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import read_rows, write_rows
+from fedkd.errors import PolicyError
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.ledger import read_ledger
-from fedkd.protocol.messages import parse_release, refusal_reason
+from fedkd.protocol.messages import parse_release
 from fedkd.protocol.release import fingerprint
 from tests.clients.conftest import DeployedClient
+from tests.errors import assert_refused
 
 RUN = "aaaaaaaaaaaa/0"
 
 
-def remove_teacher(home: Path) -> None:
-    """What the refusals advise."""
-    shutil.rmtree(home / "teacher")
-    (home / "teacher.json").unlink()
+def remove_teacher(client_dir: Path) -> None:
+    """Delete a client's saved teacher to force retraining."""
+    shutil.rmtree(client_dir / "teacher")
+    (client_dir / "teacher.json").unlink()
 
 
-def answers(content: RecordDict, request: str) -> GenericArray:
+def parse_probs(content: RecordDict, request: str) -> GenericArray:
     return parse_release(content, request).arrays["probs"]
 
 
@@ -36,68 +38,71 @@ def events(client: DeployedClient) -> list[dict[str, object] | None]:
     return [entry["event"] for entry in read_ledger(client.state / "ledger.jsonl")]
 
 
-def test_a_teacher_trained_on_other_rows_is_paid_for_again(deployed):
-    deployed.protect(RUN, epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
-    first, home = deployed.ask(RUN, "query.predict", "a"), deployed.home(RUN)
-    remove_teacher(home)
-    same = deployed.ask(RUN, "query.predict", "a")
-    np.testing.assert_array_equal(answers(first, "a"), answers(same, "a"))
-    assert len(events(deployed)) == 1, "the same rows and seed give the same teacher"
-    remove_teacher(home)
-    rows = {name: column[1:] for name, column in read_rows(home / "private.jsonl").items()}
-    write_rows(home / "private.jsonl", rows)
-    other = parse_release(deployed.ask(RUN, "query.predict", "a"), "a")
-    assert not np.array_equal(other.arrays["probs"], answers(first, "a"))
-    paid = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
-    assert events(deployed) == [paid.to_dict()] * 2
-    assert other.epsilon_spent == pytest.approx(epsilon_rdp([paid] * 2, 1e-5))
+def test_teacher_retrained_on_different_data_spends_privacy_budget_again(deployed):
+    deployed.set_policy(RUN, epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
+    first, client_dir = deployed.request(RUN, "query.predict", "a"), deployed.directory(RUN)
+    remove_teacher(client_dir)
+    same = deployed.request(RUN, "query.predict", "a")
+    np.testing.assert_array_equal(parse_probs(first, "a"), parse_probs(same, "a"))
+    assert len(events(deployed)) == 1, "the same data and seed give the same teacher"
+    remove_teacher(client_dir)
+    rows = {name: column[1:] for name, column in read_rows(client_dir / "private.jsonl").items()}
+    write_rows(client_dir / "private.jsonl", rows)
+    other = parse_release(deployed.request(RUN, "query.predict", "a"), "a")
+    assert not np.array_equal(other.arrays["probs"], parse_probs(first, "a"))
+    event = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
+    assert events(deployed) == [event.to_dict()] * 2
+    assert other.epsilon_spent == pytest.approx(epsilon_rdp([event] * 2, 1e-5))
 
 
-def test_labels_that_are_equal_by_chance_are_paid_for(deployed):
-    """A server could else ask row by row, and get most answers of a new teacher for nothing."""
-    deployed.protect(RUN, mechanism={"name": "randomized-response", "epsilon_per_query": 12.0})
+def test_retrained_teacher_spends_budget_even_if_predictions_are_unchanged(deployed):
+    """Otherwise single-sample queries would get most of its predictions at no privacy cost."""
+    deployed.set_policy(RUN, mechanism={"name": "randomized-response", "epsilon_per_query": 12.0})
 
-    def ask_row_by_row() -> list[int]:
-        blocks = [(f"row {row}", {"start": row, "stop": row + 1}) for row in range(10)]
+    def predict_individually() -> list[int]:
+        chunks = [(f"row {row}", {"start": row, "stop": row + 1}) for row in range(10)]
         replies = [
-            (deployed.ask(RUN, "query.predict", name, **rows), name) for name, rows in blocks
+            (deployed.request(RUN, "query.predict", name, **rows), name) for name, rows in chunks
         ]
-        return [int(answers(*reply).argmax()) for reply in replies]
+        return [int(parse_probs(*reply).argmax()) for reply in replies]
 
-    first, home = ask_row_by_row(), deployed.home(RUN)
-    remove_teacher(home)
-    rows = {name: column[1:] for name, column in read_rows(home / "private.jsonl").items()}
-    write_rows(home / "private.jsonl", rows)
-    assert any(map(int.__eq__, first, ask_row_by_row()))
+    first, client_dir = predict_individually(), deployed.directory(RUN)
+    remove_teacher(client_dir)
+    rows = {name: column[1:] for name, column in read_rows(client_dir / "private.jsonl").items()}
+    write_rows(client_dir / "private.jsonl", rows)
+    assert any(map(int.__eq__, first, predict_individually()))
     assert len(events(deployed)) == 20 and None not in events(deployed)
 
 
 MECHANISMS = {
-    "trained without noise": {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2},
-    "sub-teachers": {"name": "pate", "noise_scale": 4.0, "num_teachers": 3},
+    "dp-sgd": {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2},
+    "pate": {"name": "pate", "noise_scale": 4.0, "num_teachers": 3},
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("told", MECHANISMS)
-def test_answers_of_an_unprotected_teacher_never_leave_under_a_mechanism(
-    told, deployed, prepared, tmp_path
+@pytest.mark.parametrize(
+    ("name", "key"), [("dp-sgd", "teacher"), ("pate", "mechanism.num_teachers")]
+)
+def test_cached_non_private_predictions_are_not_released_under_a_dp_policy(
+    name, key, deployed, prepared, tmp_path
 ):
-    home = deployed.home(RUN)
-    client = load_client(home)
+    client_dir = deployed.directory(RUN)
+    client = load_client(client_dir)
     public_id = fingerprint(client.public_texts("transfer"))
     unprotected = (
         ClassifierClient(client).release_predictions("transfer", (0, 50), public_id).arrays["probs"]
     )
-    deployed.protect(RUN, mechanism=MECHANISMS[told])
-    reason = refusal_reason(deployed.ask(RUN, "query.predict", "a"))
-    assert told in reason and "removing teacher/ and teacher.json" in reason
-    remove_teacher(home)
-    protected = answers(deployed.ask(RUN, "query.predict", "a"), "a")
-    # A client with the same key that never had another teacher.
+    deployed.set_policy(RUN, mechanism=MECHANISMS[name])
+    assert_refused(deployed.request(RUN, "query.predict", "a"), PolicyError, key=key)
+    remove_teacher(client_dir)
+    protected = parse_probs(deployed.request(RUN, "query.predict", "a"), "a")
+    # Compare with a fresh client that has the same noise key.
     pristine = DeployedClient(tmp_path / "pristine" / "state", prepared)
-    pristine.protect(RUN, mechanism=MECHANISMS[told])
+    pristine.set_policy(RUN, mechanism=MECHANISMS[name])
     shutil.copy(deployed.state / "noise.key", pristine.state / "noise.key")
-    np.testing.assert_array_equal(protected, answers(pristine.ask(RUN, "query.predict", "a"), "a"))
+    np.testing.assert_array_equal(
+        protected, parse_probs(pristine.request(RUN, "query.predict", "a"), "a")
+    )
     assert not np.array_equal(protected, unprotected)
     assert None not in events(deployed)

@@ -11,7 +11,7 @@ Write = Callable[..., Path]
 
 @pytest.fixture
 def write(tmp_path: Path) -> Write:
-    """Write rows as a csv file under the test's folder: ``write("a/train.csv", rows)``."""
+    """Return a function that writes a CSV file in ``tmp_path``: ``write("a/train.csv", rows)``."""
 
     def writer(
         name: str, rows: Sequence[Sequence[object]], header: Sequence[str] = ("text", "label")

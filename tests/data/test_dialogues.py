@@ -1,20 +1,19 @@
-"""Utterances are read with those before them, whatever order the rows have."""
+"""Appending previous dialogue turns to utterances as context."""
 
 from __future__ import annotations
 
-import pytest
-
 from fedkd.data.federation import split_federation
 from fedkd.data.readers.dialogues import join_context
-from fedkd.errors import DataError
+from fedkd.errors import DataError, ScenarioError
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
 from fedkd.scenario.load import parse_scenario
 from fedkd.task import make_plan
+from tests.errors import codes, raises
 
 HEADER = ("text", "label", "dialogue_id", "utterance_id")
 
 
-def test_latest_come_first_and_dialogues_stay_apart() -> None:
+def test_context_is_most_recent_first_and_stays_within_dialogue() -> None:
     texts, dialogues, turns = list("abcdx"), list("11112"), list("01230")
     assert join_context(texts, dialogues, turns, 2)[0] == [
         "a",
@@ -29,7 +28,7 @@ def test_latest_come_first_and_dialogues_stay_apart() -> None:
     assert join_context(["a", "b"], ["", "1"], ["0", "two"], 8) == (["a", "b"], [0, 1])
 
 
-def test_rows_whose_label_is_not_kept_are_context_all_the_same(write) -> None:
+def test_turns_of_excluded_classes_remain_as_context(write) -> None:
     words = (("low", "x"), ("mid", "y"), ("end", "z"))
     rows = [(f"{w} {n}", label, n, i) for n in range(9) for i, (w, label) in enumerate(words)]
     for split in ("train", "test", "validation"):
@@ -45,30 +44,29 @@ def test_rows_whose_label_is_not_kept_are_context_all_the_same(write) -> None:
         "clients": {"count": 1},
         "method": [{"name": "cross-entropy"}],
     }
-    advice = "data.context_turns=2 mixes an utterance"
-    assert any(advice in text for text in make_plan(parse_scenario(tables)).warnings)
+    assert "bow_with_context" in codes(make_plan(parse_scenario(tables)).warnings)
     encoder = {"student": {"model": "transformer"}}
-    assert advice not in str(make_plan(parse_scenario(tables | encoder)).warnings)
+    assert "bow_with_context" not in codes(make_plan(parse_scenario(tables | encoder)).warnings)
 
 
-def test_dialogues_without_turn_numbers_are_refused(write) -> None:
+def test_rejects_dialogues_without_turn_numbers(write) -> None:
     data = {"context_turns": 8, "transfer": {"from": "validation"}}
     folder = str(write("a/train.csv", [("hi", "x", 1)], HEADER[:3]).parent)
     for split in ("test", "validation"):
         write(f"a/{split}.csv", [("hi", "x", 1)], HEADER[:3])
-    with pytest.raises(DataError, match=r"data\.turn_column='utterance_id' to be a column"):
+    with raises(DataError, key="data.turn_column", value="utterance_id"):
         split_federation(
             DataConfig(source=folder, **data), LabelsConfig(), ClientsConfig(count=1), 0
         )  # type: ignore[arg-type]
     for split in ("train", "test", "validation"):
         write(f"a/{split}.csv", [("hi", "x", 1, 0), ("ho", "y", 1, "")], HEADER)
-    with pytest.raises(DataError, match="no dialogue or no turn number: 2"):
+    with raises(DataError, code="bad_rows", value=[2, 2, 2]):
         split_federation(
             DataConfig(source=folder, **data), LabelsConfig(), ClientsConfig(count=1), 0
         )  # type: ignore[arg-type]
 
 
-def test_private_dialogues_are_not_told_by_transfer_rows() -> None:
+def test_rejects_context_if_transfer_set_comes_from_private_dialogues() -> None:
     tables = {"name": "a", "clients": {"count": 1}, "method": [{"name": "knot"}]}
-    with pytest.raises(Exception, match=r"data\.context_turns=8 to be 0 where transfer rows"):
+    with raises(ScenarioError, key="data.context_turns", value=8):
         parse_scenario(tables | {"data": {"source": "meld", "context_turns": 8}})

@@ -8,6 +8,7 @@ import pytest
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.samples import normalize_text
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from tests.errors import codes
 
 MOODS = {"source": "generated:moods", "domain_column": "domain", "transfer": {"max_samples": 1000}}
 
@@ -22,7 +23,7 @@ def texts(federation: Federation, part: str) -> list[str]:
     return [text for client in federation.clients for text in getattr(client, part).text]
 
 
-def check_laws(federation: Federation) -> None:
+def assert_invariants(federation: Federation) -> None:
     train, test = ({normalize_text(t) for t in texts(federation, p)} for p in ("train", "test"))
     transfer = {normalize_text(text) for text in federation.transfer.text}
     assert not transfer & train and not transfer & test
@@ -33,51 +34,51 @@ def check_laws(federation: Federation) -> None:
 
 
 @pytest.mark.parametrize("by", ["iid", "dirichlet", "shards", "quantity", "domain"])
-def test_a_federation_keeps_its_laws(by: str) -> None:
+def test_federation_splits_are_disjoint_for_every_partitioner(by: str) -> None:
     kind = {"by": by} | ({"alpha": 0.5} if by == "dirichlet" else {})
     federation = split(MOODS, {"count": 4, "partition": kind})
-    check_laws(federation)
+    assert_invariants(federation)
     assert not [t for t, n in Counter(texts(federation, "train")).items() if n > 1]
     assert len(federation.transfer) == 1000 and federation.coordinates is not None
     assert set(federation.coordinates) == set(federation.class_names)
     assert len(texts(federation, "test")) == 1000
 
 
-def test_the_order_of_names_changes_nothing_but_the_order() -> None:
+def test_client_data_is_invariant_to_order_of_client_names() -> None:
     names = ["work", "food", "music"]
-    there, back = (
+    original, reordered = (
         split(MOODS, {"count": 3, "names": order, "partition": {"by": "domain"}})
         for order in (names, names[::-1])
     )
-    assert [client.name for client in there.clients] == names
-    assert there.transfer.text == back.transfer.text
-    for one, other in zip(there.clients, reversed(back.clients), strict=True):
+    assert [client.name for client in original.clients] == names
+    assert original.transfer.text == reordered.transfer.text
+    for one, other in zip(original.clients, reversed(reordered.clients), strict=True):
         assert (one.name, one.train.text, one.test.text) == (
             other.name,
             other.train.text,
             other.test.text,
         )
-    assert any("private rows belong to no client" in text for text in there.warnings)
+    assert "unassigned_samples" in codes(original.warnings)
 
 
-def test_another_seed_is_another_split() -> None:
+def test_different_seeds_give_different_splits() -> None:
     one, other = (split(MOODS, {"count": 3}, seed=seed) for seed in (0, 1))
     assert one.transfer.text != other.transfer.text
     assert one.clients[0].train.text != other.clients[0].train.text
 
 
-def test_an_answer_is_kept_until_a_file_changes(write) -> None:
+def test_federation_is_cached_until_source_file_changes(write) -> None:
     rows = [(f"row {n}", "ab"[n % 2]) for n in range(40)]
     data = {"source": str(write("a.csv", rows)), "transfer": {"max_samples": 5}}
     first = split(data, {"count": 2})
     assert split(data, {"count": 2}) is first
     write("a.csv", [*rows, ("a new row", "a")])
     second = split(data, {"count": 2})
-    held = [*texts(second, "train"), *texts(second, "test"), *second.transfer.text]
-    assert sorted(held) == sorted([*(text for text, _ in rows), "a new row"])
+    all_texts = [*texts(second, "train"), *texts(second, "test"), *second.transfer.text]
+    assert sorted(all_texts) == sorted([*(text for text, _ in rows), "a new row"])
 
 
-def test_thin_clients_and_leaks_are_counted(write) -> None:
+def test_warns_about_degenerate_clients_and_train_test_overlap(write) -> None:
     train = [(f"good {n}", "good", "shop") for n in range(9)] + [("bad", "bad", "club")]
     test = [("Good 1", "good", "shop"), ("so so", "bad", "bar")]
     header = ("text", "label", "domain")
@@ -85,18 +86,16 @@ def test_thin_clients_and_leaks_are_counted(write) -> None:
     write("a/test.csv", test, header)
     pool = str(write("pool.csv", [("public", "")]))
     data = {"source": source, "domain_column": "domain", "transfer": {"source": pool}}
-    notes = " | ".join(split(data, {"count": 2, "partition": {"by": "domain"}}).warnings)
-    for part in (
-        "1 test rows have the text of a private training row",
-        "1 test rows belong to no client (1 in 'bar')",
-        "2 of 2 clients hold rows of one label only: club, shop",
-        "1 of 2 clients hold fewer than 2 rows, the number of labels: club",
-        "1 of 2 clients have no test rows: club",
-    ):
-        assert part in notes
+    federation = split(data, {"count": 2, "partition": {"by": "domain"}})
+    details = {warning.code: warning.details for warning in federation.warnings}
+    assert details["train_test_overlap"] == {"count": 1}
+    assert details["unassigned_samples"] == {"split": "test", "count": 1}
+    assert details["single_class_clients"] == {"clients": ["club", "shop"]}
+    assert details["small_clients"] == {"clients": ["club"]}
+    assert details["clients_without_test"] == {"clients": ["club"]}
 
 
-def test_the_real_federations_keep_the_laws(real_data: Path) -> None:
+def test_federation_splits_are_disjoint_on_real_datasets(real_data: Path) -> None:
     domains = {"by": "domain"}
     stars = split(
         {"source": "amazon_stars", "domain_column": "domain", "transfer": {"max_samples": 1600}},
@@ -106,7 +105,7 @@ def test_the_real_federations_keep_the_laws(real_data: Path) -> None:
         {"source": "sst5", "transfer": {"max_samples": 2000}},
         {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}},
     )
-    talk = split(
+    dialogues = split(
         {
             "source": ["meld", "dailydialog"],
             "domain_column": "source",
@@ -115,9 +114,9 @@ def test_the_real_federations_keep_the_laws(real_data: Path) -> None:
         {"count": 2, "partition": domains},
         {"rename": {"joy": "happiness"}},
     )
-    for federation in (stars, sst, talk):
-        check_laws(federation)
+    for federation in (stars, sst, dialogues):
+        assert_invariants(federation)
     assert stars.values == (1.0, 2.0, 4.0, 5.0)
-    assert talk.class_names[3] == "happiness" and talk.coordinates is not None
-    assert talk.coordinates["happiness"] == (0.9, 0.2)
-    assert [client.name for client in talk.clients] == ["dailydialog", "meld"]
+    assert dialogues.class_names[3] == "happiness" and dialogues.coordinates is not None
+    assert dialogues.coordinates["happiness"] == (0.9, 0.2)
+    assert [client.name for client in dialogues.clients] == ["dailydialog", "meld"]

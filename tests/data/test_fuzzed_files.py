@@ -1,4 +1,4 @@
-"""Damaged and odd files give rows or one clear message, never another error."""
+"""Fuzz tests for the JSON Lines and Parquet readers."""
 
 from __future__ import annotations
 
@@ -40,38 +40,38 @@ COLUMNS = (
 )
 
 
-def json_lines(draw: random.Random) -> bytes:
+def json_lines(rng: random.Random) -> bytes:
     rows = [
         {
-            key: draw.choice(VALUES) if draw.random() < 0.2 else f"{key} {n % 2}"
+            key: rng.choice(VALUES) if rng.random() < 0.2 else f"{key} {n % 2}"
             for key in ("text", "label", "domain")
-            if draw.random() < 0.95
+            if rng.random() < 0.95
         }
         for n in range(9)
     ]
-    lines = [json.dumps(draw.choice(VALUES) if draw.random() < 0.05 else row) for row in rows]
+    lines = [json.dumps(rng.choice(VALUES) if rng.random() < 0.05 else row) for row in rows]
     return "\n".join(lines).encode()
 
 
-def parquet(draw: random.Random) -> bytes:
+def parquet(rng: random.Random) -> bytes:
     names = ("text", "label", "domain", "text", "")
-    columns = {name: draw.choice(COLUMNS) for name in draw.sample(names, draw.randint(1, 4))}
+    columns = {name: rng.choice(COLUMNS) for name in rng.sample(names, rng.randint(1, 4))}
     table = pa.table(columns)
-    if draw.random() < 0.3:
-        told = draw.choice([b"", b"{", b"[]", b'{"info": 1}', CLASSES, CLASSES])
-        table = table.replace_schema_metadata({b"huggingface": told})
+    if rng.random() < 0.3:
+        metadata = rng.choice([b"", b"{", b"[]", b'{"info": 1}', CLASSES, CLASSES])
+        table = table.replace_schema_metadata({b"huggingface": metadata})
     output = pa.BufferOutputStream()
     pq.write_table(table, output)
     return output.getvalue().to_pybytes()
 
 
-def damage(content: bytes, draw: random.Random) -> bytes:
-    """Return the bytes cut short, with some changed, or as they are."""
+def corrupt(content: bytes, rng: random.Random) -> bytes:
+    """Randomly truncate the content, overwrite some bytes, or leave it unchanged."""
     changed = bytearray(content)
-    if draw.random() < 0.3:
-        del changed[draw.randrange(len(changed) + 1) :]
-    for _ in range(draw.choice([0, 0, 1, 9]) if changed else 0):
-        changed[draw.randrange(len(changed))] = draw.randrange(256)
+    if rng.random() < 0.3:
+        del changed[rng.randrange(len(changed) + 1) :]
+    for _ in range(rng.choice([0, 0, 1, 9]) if changed else 0):
+        changed[rng.randrange(len(changed))] = rng.randrange(256)
     return bytes(changed)
 
 
@@ -79,17 +79,17 @@ def damage(content: bytes, draw: random.Random) -> bytes:
     "trials", [pytest.param(50, id="some"), pytest.param(1000, id="many", marks=pytest.mark.soak)]
 )
 @pytest.mark.parametrize(("suffix", "write"), [(".jsonl", json_lines), (".parquet", parquet)])
-def test_any_file_gives_rows_or_one_message(tmp_path: Path, suffix, write, trials: int) -> None:
-    draw, read = random.Random(trials), 0
+def test_fuzzed_file_loads_or_raises_data_error(tmp_path: Path, suffix, write, trials: int) -> None:
+    rng, read = random.Random(trials), 0
     for trial in range(trials):
         file = tmp_path / f"file{suffix}"
-        file.write_bytes(damage(write(draw), draw))
-        on_bad_rows = draw.choice(("drop", "error"))
+        file.write_bytes(corrupt(write(rng), rng))
+        on_bad_rows = rng.choice(("drop", "error"))
         columns = ColumnNames("text", "label", None, on_bad_rows=on_bad_rows)
         try:
             table, _ = read_table(file, "file", columns)
         except DataError as error:
-            assert "Try" in str(error), trial
+            assert error.key or error.code, trial
         else:
             read += 1
             assert len(table.text) == len(table.label or ()) and all(table.text)

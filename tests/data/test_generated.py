@@ -8,6 +8,7 @@ from sklearn.naive_bayes import MultinomialNB
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.errors import DataError
+from tests.errors import raises
 
 COLUMNS = ColumnNames("text", "label", "domain")
 
@@ -18,11 +19,11 @@ def corpus() -> tuple[dict[str, Table], tuple[str, ...], dict[str, tuple[float, 
 
 
 def fit(texts: list[str], labels: np.ndarray) -> tuple[HashingVectorizer, MultinomialNB]:
-    words = HashingVectorizer(ngram_range=(1, 2), n_features=2**14, alternate_sign=False)
-    return words, MultinomialNB(alpha=0.01).fit(words.transform(texts), labels)
+    vectorizer = HashingVectorizer(ngram_range=(1, 2), n_features=2**14, alternate_sign=False)
+    return vectorizer, MultinomialNB(alpha=0.01).fit(vectorizer.transform(texts), labels)
 
 
-def test_the_corpus_is_made_of_its_seed(corpus) -> None:
+def test_synthetic_corpus_is_determined_by_seed(corpus) -> None:
     tables, names, coordinates = corpus
     again, *_ = generate_moods(COLUMNS)
     other, *_ = generate_moods(COLUMNS, seed=1)
@@ -35,34 +36,32 @@ def test_the_corpus_is_made_of_its_seed(corpus) -> None:
     assert not any("{" in text for text in texts)
 
 
-def test_a_linear_model_is_good_but_not_perfect_and_errs_towards_near_emotions(corpus) -> None:
+def test_linear_model_has_moderate_accuracy_and_confuses_nearby_classes(corpus) -> None:
     tables, names, coordinates = corpus
     train, test = tables["train"], tables["test"]
-    words, model = fit(list(train.text[:2000]), np.array(train.label[:2000]))
-    truth, predicted = np.array(test.label), model.predict(words.transform(test.text))
+    vectorizer, model = fit(list(train.text[:2000]), np.array(train.label[:2000]))
+    truth, predicted = np.array(test.label), model.predict(vectorizer.transform(test.text))
     assert 0.6 < (predicted == truth).mean() < 0.9
     points = np.array([coordinates[name] for name in names])
     distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
     wrong = predicted != truth
     at, to = ([names.index(name) for name in side[wrong]] for side in (truth, predicted))
-    of_chance = distance[at].sum(axis=1) / (len(names) - 1)
-    assert distance[at, to].mean() < 0.85 * of_chance.mean()
+    chance_distance = distance[at].sum(axis=1) / (len(names) - 1)
+    assert distance[at, to].mean() < 0.85 * chance_distance.mean()
 
 
-def test_each_domain_is_best_known_to_its_own_model(corpus) -> None:
+def test_in_domain_accuracy_exceeds_out_of_domain_accuracy(corpus) -> None:
     tables, *_ = corpus
     train, test = tables["train"], tables["test"]
     domains = np.array(train.domain)
     for domain in sorted(set(train.domain)):
         rows = np.flatnonzero(domains == domain)
-        words, model = fit([train.text[i] for i in rows], np.array(train.label)[rows])
-        right = model.predict(words.transform(test.text)) == np.array(test.label)
-        at_home = np.array(test.domain) == domain
-        assert right[at_home].mean() > right[~at_home].mean() + 0.05
+        vectorizer, model = fit([train.text[i] for i in rows], np.array(train.label)[rows])
+        correct = model.predict(vectorizer.transform(test.text)) == np.array(test.label)
+        in_domain = np.array(test.domain) == domain
+        assert correct[in_domain].mean() > correct[~in_domain].mean() + 0.05
 
 
-def test_a_column_that_is_not_there_is_named() -> None:
-    with pytest.raises(
-        DataError, match=r"data\.label_column='emotion'.*Try data\.label_column = 'label'"
-    ):
+def test_synthetic_corpus_rejects_unknown_column() -> None:
+    with raises(DataError, key="data.label_column", value="emotion"):
         generate_moods(ColumnNames("text", "emotion", None))

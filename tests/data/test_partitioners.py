@@ -1,4 +1,4 @@
-"""Rows are dealt as the partitioners of flwr-datasets deal them, which take seconds to import."""
+"""Equivalence with the partitioners of flwr-datasets, which is too slow to import at run time."""
 
 from __future__ import annotations
 
@@ -17,47 +17,47 @@ from fedkd.errors import DataError
 from fedkd.scenario.config import ClientsConfig
 
 KINDS: dict[str, tuple[dict[str, Any], Any]] = {
-    "iid": ({}, lambda count, draw: peers.IidPartitioner(count)),
-    "quantity": ({}, lambda count, draw: peers.LinearPartitioner(count)),
+    "iid": ({}, lambda count, seed: peers.IidPartitioner(count)),
+    "quantity": ({}, lambda count, seed: peers.LinearPartitioner(count)),
     "shards": (
         {"shards_per_client": 3},
-        lambda count, draw: peers.ShardPartitioner(count, "label", 3, seed=draw),
+        lambda count, seed: peers.ShardPartitioner(count, "label", 3, seed=seed),
     ),
     "dirichlet": (
         {"alpha": 0.3},
-        lambda count, draw: peers.DirichletPartitioner(
-            count, "label", 0.3, min_partition_size=1, seed=draw
+        lambda count, seed: peers.DirichletPartitioner(
+            count, "label", 0.3, min_partition_size=1, seed=seed
         ),
     ),
 }
 
 
 @pytest.mark.parametrize("by", KINDS)
-def test_clients_get_the_rows_that_flower_would_give_them(by):
+def test_partitions_match_flwr_datasets(by):
     settings, peer = KINDS[by]
     outcomes = set()
     for seed in range(25):
-        draw = np.random.default_rng(seed)
-        size, count = int(draw.integers(8, 300)), int(draw.integers(1, 9))
-        rows = TextDataset(tuple(map(str, range(size))), draw.integers(0, 5, size), ("",) * size)
+        rng = np.random.default_rng(seed)
+        size, count = int(rng.integers(8, 300)), int(rng.integers(1, 9))
+        dataset = TextDataset(tuple(map(str, range(size))), rng.integers(0, 5, size), ("",) * size)
         partitioner = peer(count, derive_seed(seed, "", 0, "partition"))
-        theirs = from_flower(partitioner, rows, count, seed)
+        expected = from_flower(partitioner, dataset, count, seed)
         clients = ClientsConfig(count=count, partition={"by": by, **settings})  # type: ignore[arg-type]
         try:
-            ours = [share.tolist() for share in partition_indices(rows, clients, seed)]
+            actual = [indices.tolist() for indices in partition_indices(dataset, clients, seed)]
         except DataError:
-            ours = None
-        assert ours == theirs
-        outcomes.add(ours is None)
+            actual = None
+        assert actual == expected
+        outcomes.add(actual is None)
     assert False in outcomes
 
 
 def from_flower(
-    partitioner: Any, rows: TextDataset, count: int, seed: int
+    partitioner: Any, dataset: TextDataset, count: int, seed: int
 ) -> list[list[int]] | None:
-    """Return each client's rows, or None where the partitioner refuses."""
-    order = hash_order(rows, seed, "partition")
-    columns = {"row": order.tolist(), "label": rows.label[order].tolist()}
+    """Return each client's sample indices, or None if the partitioner fails."""
+    order = hash_order(dataset, seed, "partition")
+    columns = {"row": order.tolist(), "label": dataset.label[order].tolist()}
     partitioner.dataset = datasets.Dataset.from_dict(columns)
     try:
         with warnings.catch_warnings():

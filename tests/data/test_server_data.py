@@ -1,4 +1,4 @@
-"""The server's labeled rows meet no text that is tested on, transferred or a client's."""
+"""Selection of the server's labeled data."""
 
 from __future__ import annotations
 
@@ -18,97 +18,105 @@ from fedkd.data.server_data import (
 from fedkd.errors import DataError
 from fedkd.scenario.config import DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
-from tests.data.test_transfer import choose, forms, rows, some
+from tests.data.test_transfer import labeled_texts, make_dataset, normalized, split_transfer
+from tests.errors import raises
 
 NAMES = ("x", "y", "z")
 
 
-def draw(
+def split_server(
     train, test, *, labels=NAMES, transfer=3, keep=None, seed=0, **server: object
 ) -> ServerSplit:
-    """Take three transfer rows of the training rows, then the server's."""
-    corpus = Corpus(labels, {"train": rows(train), "test": rows(test)}, None, None, ())
-    choice = choose(rows(train), rows(test), seed, max_samples=transfer)
+    """Split off the transfer set and then the server's data."""
+    corpus = Corpus(
+        labels, {"train": make_dataset(train), "test": make_dataset(test)}, None, None, ()
+    )
+    choice = split_transfer(make_dataset(train), make_dataset(test), seed, max_samples=transfer)
     table = ServerConfig(**server)  # type: ignore[arg-type]
     return split_server_data(
         corpus, choice, DataConfig(source="given"), LabelsConfig(keep=keep), table, seed=seed
     )
 
 
-@given(some, some, st.integers(1, 10), st.randoms(use_true_random=False))
-def test_server_shares_no_text_with_anybody(train, test, size, random) -> None:
+@given(labeled_texts, labeled_texts, st.integers(1, 10), st.randoms(use_true_random=False))
+def test_server_data_is_disjoint_from_test_transfer_and_private_data(
+    train, test, size, random
+) -> None:
     try:
-        drawn = draw(train, test, labels=("x",), max_samples=size)
+        split = split_server(train, test, labels=("x",), max_samples=size)
     except DataError:
         return
-    own = concat_datasets([drawn.dataset.validation, drawn.dataset.train])
-    transfer = choose(rows(train), rows(test), max_samples=3).transfer
-    assert not forms(own) & (forms(rows(test)) | forms(transfer) | forms(drawn.private))
-    assert len(forms(own)) == len(own) <= size
-    again = draw(random.sample(train, len(train)), test, labels=("x",), max_samples=size)
-    assert again.dataset.train.text == drawn.dataset.train.text
+    dataset = concat_datasets([split.dataset.validation, split.dataset.train])
+    transfer = split_transfer(make_dataset(train), make_dataset(test), max_samples=3).transfer
+    assert not normalized(dataset) & (
+        normalized(make_dataset(test)) | normalized(transfer) | normalized(split.private)
+    )
+    assert len(normalized(dataset)) == len(dataset) <= size
+    again = split_server(random.sample(train, len(train)), test, labels=("x",), max_samples=size)
+    assert again.dataset.train.text == split.dataset.train.text
 
 
-def test_repeats_are_dropped_and_counted(write) -> None:
+def test_overlapping_samples_are_dropped_with_warnings(write) -> None:
     train = [(f"row {n}", n % 3) for n in range(40)]
-    theirs = [(text, NAMES[label]) for text, label in train]
-    file = write("own.csv", [*theirs[:30], ("Tested", "x"), *((f"new {n}", "z") for n in range(9))])
-    drawn = draw(train, [("tested", 0)], source=str(file))
-    own = concat_datasets([drawn.dataset.validation, drawn.dataset.train])
-    transfer = forms(choose(rows(train), rows([("tested", 0)]), max_samples=3).transfer)
-    assert not forms(own) & ({"tested"} | transfer)
-    assert len(own) + len(drawn.private) == 40 - 3 + 9
+    client_rows = [(text, NAMES[label]) for text, label in train]
+    file = write(
+        "own.csv", [*client_rows[:30], ("Tested", "x"), *((f"new {n}", "z") for n in range(9))]
+    )
+    split = split_server(train, [("tested", 0)], source=str(file))
+    dataset = concat_datasets([split.dataset.validation, split.dataset.train])
+    transfer = normalized(
+        split_transfer(make_dataset(train), make_dataset([("tested", 0)]), max_samples=3).transfer
+    )
+    assert not normalized(dataset) & ({"tested"} | transfer)
+    assert len(dataset) + len(split.private) == 40 - 3 + 9
     shared = len(transfer & {text for text, _ in train[:30]})
     assert shared
-    assert drawn.warnings[-3:] == (
-        f"1 texts of {str(file)!r} are in the test set (no rows of the server)",
-        f"{shared} texts of {str(file)!r} are in the transfer set (no rows of the server)",
-        f"{30 - shared} private rows have the text of a server's row (dropped)",
+    assert [(w.code, w.details["count"]) for w in split.warnings[-3:]] == [
+        ("server_data_overlap", 1),
+        ("server_data_overlap", shared),
+        ("private_server_overlap", 30 - shared),
+    ]
+
+
+def test_server_holds_out_validation_set_and_rejects_unknown_domain() -> None:
+    train = [(f"row {n}", n % 3) for n in range(43)]
+    split = split_server(train, [("t", 0)], max_samples=20)
+    assert (len(split.dataset.validation), len(split.dataset.train)) == (5, 15)
+    with raises(DataError, key="server.domain", value="books"):
+        split_server(train, [("t", 0)], domain="books")
+
+
+@pytest.mark.parametrize(("key", "value"), [("max_samples", 2), ("from", "test"), ("from", "dev")])
+def test_rejects_invalid_server_data_settings(key, value) -> None:
+    server = {key: value}
+    with raises(DataError, key=f"server.{key}", value=value):
+        split_server([(f"row {n}", n % 3) for n in range(20)], [("t", 0)], **server)
+
+
+def test_server_classes_must_occur_in_dataset_or_be_excluded(write) -> None:
+    file = write("own.csv", [(f"new {n}", "xyw"[n % 3]) for n in range(12)])
+    train = [(f"row {n}", n % 3) for n in range(20)]
+    with raises(DataError, key="server.source", value=str(file)):
+        split_server(train, [("t", 0)], source=str(file))
+    split = split_server(train, [("t", 0)], source=str(file), keep=NAMES)
+    details = {warning.code: warning.details for warning in split.warnings}
+    assert details["excluded_classes"] == {"count": 4}
+    assert details["server_missing_classes"] == {"classes": ["z"]}
+
+
+def test_warns_about_server_only_classes() -> None:
+    dataset = ServerDataset(make_dataset([("a", 0)]), make_dataset([("b", 2)]))
+    (warning,) = find_server_only_classes(dataset, [make_dataset([("c", 0), ("d", 1)])], NAMES)
+    assert (warning.code, warning.details["classes"]) == ("server_only_classes", ["z"])
+    assert not find_server_only_classes(
+        dataset, [make_dataset([("c", 0)]), make_dataset([("d", 2)])], NAMES
     )
 
 
-def test_rows_are_of_one_domain_and_a_quarter_judges() -> None:
-    train = [(f"row {n}", n % 3) for n in range(43)]
-    drawn = draw(train, [("t", 0)], max_samples=20)
-    assert (len(drawn.dataset.validation), len(drawn.dataset.train)) == (5, 15)
-    with pytest.raises(DataError, match=r"server\.domain='books'"):
-        draw(train, [("t", 0)], domain="books")
-
-
-@pytest.mark.parametrize(
-    ("server", "words"),
-    [
-        ({"max_samples": 2}, r"server\.max_samples=2 to be at least the number of labels, 3"),
-        ({"from": "test"}, r"server\.from='test'"),
-        ({"from": "dev"}, r"server\.from='dev'"),
-    ],
-)
-def test_impossible_rows_are_refused(server, words) -> None:
-    with pytest.raises(DataError, match=words):
-        draw([(f"row {n}", n % 3) for n in range(20)], [("t", 0)], **server)
-
-
-def test_labels_are_those_of_the_data(write) -> None:
-    file = write("own.csv", [(f"new {n}", "xyw"[n % 3]) for n in range(12)])
-    train = [(f"row {n}", n % 3) for n in range(20)]
-    with pytest.raises(DataError, match="not w"):
-        draw(train, [("t", 0)], source=str(file))
-    drawn = draw(train, [("t", 0)], source=str(file), keep=NAMES)
-    assert any("outside labels.keep" in text for text in drawn.warnings)
-    assert any("no row of the server has the label z" in text for text in drawn.warnings)
-
-
-def test_labels_that_no_client_has_are_named() -> None:
-    own = ServerDataset(rows([("a", 0)]), rows([("b", 2)]))
-    (told,) = find_server_only_classes(own, [rows([("c", 0), ("d", 1)])], NAMES)
-    assert told.endswith("has: z")
-    assert not find_server_only_classes(own, [rows([("c", 0)]), rows([("d", 2)])], NAMES)
-
-
-def test_rows_are_read_as_they_were_written(tmp_path) -> None:
-    own = ServerDataset(rows([("a", 0), ("b", 2)]), rows([]))
-    own.write(tmp_path)
+def test_server_dataset_round_trips_through_disk(tmp_path) -> None:
+    dataset = ServerDataset(make_dataset([("a", 0), ("b", 2)]), make_dataset([]))
+    dataset.write(tmp_path)
     again = ServerDataset.read(tmp_path)
-    assert again.train.text == own.train.text
-    assert np.array_equal(again.train.label, own.train.label)
+    assert again.train.text == dataset.train.text
+    assert np.array_equal(again.train.label, dataset.train.label)
     assert not len(again.validation)

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,12 +9,13 @@ from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.data.transfer import TransferSplit, split_transfer_set
 from fedkd.errors import DataError
 from fedkd.scenario.config import DataConfig
+from tests.errors import raises
 
 words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)
-some = st.lists(st.tuples(words, st.integers(0, 2)), min_size=1, max_size=40)
+labeled_texts = st.lists(st.tuples(words, st.integers(0, 2)), min_size=1, max_size=40)
 
 
-def rows(pairs: list[tuple[str, int]]) -> TextDataset:
+def make_dataset(pairs: list[tuple[str, int]]) -> TextDataset:
     return TextDataset(
         tuple(text for text, _ in pairs),
         np.array([label for _, label in pairs], dtype=np.int64),
@@ -23,62 +23,76 @@ def rows(pairs: list[tuple[str, int]]) -> TextDataset:
     )
 
 
-def choose(
+def split_transfer(
     train: TextDataset, test: TextDataset, seed: int = 0, **transfer: object
 ) -> TransferSplit:
     corpus = Corpus(("x", "y", "z"), {"train": train, "test": test}, None, None, ())
     return split_transfer_set(corpus, DataConfig(source="given", transfer=transfer), seed)  # type: ignore[arg-type]
 
 
-def forms(given: TextDataset) -> set[str]:
-    return {normalize_text(text) for text in given.text}
+def normalized(dataset: TextDataset) -> set[str]:
+    return {normalize_text(text) for text in dataset.text}
 
 
-@given(some, some, st.integers(1, 10), st.integers(0, 3), st.randoms(use_true_random=False))
-def test_transfer_private_and_test_share_no_text(train, test, size, seed, random) -> None:
+@given(
+    labeled_texts,
+    labeled_texts,
+    st.integers(1, 10),
+    st.integers(0, 3),
+    st.randoms(use_true_random=False),
+)
+def test_transfer_set_is_disjoint_from_private_and_test_data(
+    train, test, size, seed, random
+) -> None:
     try:
-        chosen = choose(rows(train), rows(test), seed, max_samples=size)
+        split = split_transfer(make_dataset(train), make_dataset(test), seed, max_samples=size)
     except DataError:
-        fresh = forms(rows(train)) - forms(rows(test))
-        assert not fresh or (size >= len(fresh) and forms(rows(train)) == fresh)
+        fresh = normalized(make_dataset(train)) - normalized(make_dataset(test))
+        assert not fresh or (size >= len(fresh) and normalized(make_dataset(train)) == fresh)
         return
-    assert not forms(chosen.transfer) & (forms(rows(test)) | forms(chosen.private))
-    assert len(forms(chosen.transfer)) == len(chosen.transfer) <= size
-    assert forms(chosen.transfer) | forms(chosen.private) == forms(rows(train))
+    assert not normalized(split.transfer) & (
+        normalized(make_dataset(test)) | normalized(split.private)
+    )
+    assert len(normalized(split.transfer)) == len(split.transfer) <= size
+    assert normalized(split.transfer) | normalized(split.private) == normalized(make_dataset(train))
     shuffled = random.sample(train, len(train))
-    again = choose(rows(shuffled), rows(test), seed, max_samples=size)
-    assert again.transfer.text == chosen.transfer.text
-    assert again.transfer.label.tolist() == chosen.transfer.label.tolist()
+    again = split_transfer(make_dataset(shuffled), make_dataset(test), seed, max_samples=size)
+    assert again.transfer.text == split.transfer.text
+    assert again.transfer.label.tolist() == split.transfer.label.tolist()
 
 
-def test_a_smaller_transfer_set_is_the_start_of_a_larger_one() -> None:
-    train, test = rows([(f"row {n}", n % 3) for n in range(100)]), rows([("t", 0)])
-    small, large = (choose(train, test, max_samples=size).transfer for size in (10, 30))
+def test_smaller_transfer_set_is_prefix_of_larger_one() -> None:
+    train, test = make_dataset([(f"row {n}", n % 3) for n in range(100)]), make_dataset([("t", 0)])
+    small, large = (split_transfer(train, test, max_samples=size).transfer for size in (10, 30))
     assert large.text[:10] == small.text
-    assert choose(train, test, seed=1, max_samples=10).transfer.text != small.text
+    assert split_transfer(train, test, seed=1, max_samples=10).transfer.text != small.text
 
 
-def test_repeats_of_test_rows_and_missing_rows_are_counted() -> None:
-    train = rows([("Hello  World", 0), *((f"row {n}", 1) for n in range(20))])
-    chosen = choose(train, rows([("hello world", 0)]), max_samples=19)
-    assert any(text.startswith("1 texts of 'train'") for text in chosen.warnings)
-    spare = rows([(f"row {n}", 1) for n in range(5)] * 2)
-    with pytest.raises(DataError, match=r"transfer\.max_samples=9 to leave private rows"):
-        choose(spare, rows([("t", 0)]), max_samples=9)
+def test_transfer_split_warns_on_test_overlap_and_must_leave_private_data() -> None:
+    train = make_dataset([("Hello  World", 0), *((f"row {n}", 1) for n in range(20))])
+    split = split_transfer(train, make_dataset([("hello world", 0)]), max_samples=19)
+    assert [w.details["count"] for w in split.warnings if w.code == "transfer_overlap"] == [1]
+    spare = make_dataset([(f"row {n}", 1) for n in range(5)] * 2)
+    with raises(DataError, key="data.transfer.max_samples", value=9):
+        split_transfer(spare, make_dataset([("t", 0)]), max_samples=9)
 
 
-def test_nothing_left_to_transfer_is_an_error() -> None:
-    with pytest.raises(DataError, match="all 1 are in the test set"):
-        choose(rows([("a", 0), ("A", 1)]), rows([(" a ", 0)]))
-    with pytest.raises(DataError, match=r"transfer\.from='test'"):
-        choose(rows([("a", 0)]), rows([("b", 0)]), **{"from": "test"})
+def test_rejects_transfer_set_made_of_test_samples() -> None:
+    with raises(DataError, key="data.transfer.from", value="train"):
+        split_transfer(make_dataset([("a", 0), ("A", 1)]), make_dataset([(" a ", 0)]))
+    with raises(DataError, key="data.transfer.from", value="test"):
+        split_transfer(make_dataset([("a", 0)]), make_dataset([("b", 0)]), **{"from": "test"})
 
 
-def test_another_source_is_unlabeled_and_leaves_the_private_rows_whole(write) -> None:
+def test_external_transfer_set_is_unlabeled_and_preserves_private_data(write) -> None:
     path = write("pool.csv", [("a", 5), ("PRIVATE", 5), ("tested", 5), ("b", 5), ("b", 5)])
-    train = rows([("private", 0), ("more", 1)])
-    chosen = choose(train, rows([("Tested", 0)]), source=str(path), max_samples=4)
-    assert set(chosen.transfer.text) == {"a", "b"}
-    assert chosen.transfer.label.tolist() == [-1, -1]
-    assert chosen.private.text == train.text
-    assert [text.split()[0] for text in chosen.warnings] == ["1", "1", "4"]
+    train = make_dataset([("private", 0), ("more", 1)])
+    split = split_transfer(train, make_dataset([("Tested", 0)]), source=str(path), max_samples=4)
+    assert set(split.transfer.text) == {"a", "b"}
+    assert split.transfer.label.tolist() == [-1, -1]
+    assert split.private.text == train.text
+    assert [(w.code, w.details["count"]) for w in split.warnings] == [
+        ("transfer_overlap", 1),
+        ("transfer_overlap", 1),
+        ("small_transfer_set", 2),
+    ]

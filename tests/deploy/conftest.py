@@ -1,4 +1,4 @@
-"""One deployment for all tests of this room that only read it."""
+"""Shared fixtures for the deployment tests."""
 
 from __future__ import annotations
 
@@ -11,24 +11,32 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from fedkd.deploy.init import init_deployment
+from fedkd.errors import Notice
 from fedkd.experiment.prepare import prepare_run
 from fedkd.run_directory import RunDirectory
-from tests.deploy.topic_deployment import deployment_of, scenario_for
+from tests.deploy.topic_deployment import make_topic_deployment, topic_scenario
 from tests.system.small import small, write_scenario
 
 CLIENTS = ("food", "music+sport", "travel", "work")
 
 
-def at_operators(folder: Path, names: Sequence[str]) -> ClientApp:
-    """The clients' app as their own nodes run it, each with its operator's folder."""
+def deployed_client_app(folder: Path, names: Sequence[str]) -> ClientApp:
+    """Return a ClientApp that serves each node from that client's deployment directory."""
 
-    class OwnFolders(ClientApp):
+    class DeployedClientApp(ClientApp):
         def __call__(self, message: Message, context: Context) -> Message:
             name = names[int(str(context.node_config["partition-id"]))]
-            own = {"data-dir": str(folder / "clients" / name / "state")}
-            return app(message, Context(1, context.node_id, own, RecordDict(), context.run_config))
+            config = {"data-dir": str(folder / "clients" / name / "state")}
+            return app(
+                message, Context(1, context.node_id, config, RecordDict(), context.run_config)
+            )
 
-    return OwnFolders()
+    return DeployedClientApp()
+
+
+def notice_counts(notes: Sequence[str], code: str) -> list[int]:
+    """Return the ``count`` detail of each notice with this code."""
+    return [n.details["count"] for n in notes if isinstance(n, Notice) and n.code == code]
 
 
 @pytest.fixture
@@ -37,19 +45,19 @@ def scenario_file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A deployment that nobody has started."""
+def deployment_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An initialized deployment with no running processes. Tests must not modify it."""
     folder = tmp_path_factory.mktemp("deployment")
     scenario = write_scenario(folder / "small.toml", small(folder / "runs"))
-    init_deployment(folder / "made", CLIENTS, "fedkd.example.org", 8443, scenario)
-    return folder / "made"
+    init_deployment(folder / "deployment", CLIENTS, "fedkd.example.org", 8443, scenario)
+    return folder / "deployment"
 
 
 @pytest.fixture(scope="module")
-def dealt(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    return prepare_run(scenario_for(tmp_path_factory.mktemp("simulated")), 0)
+def simulated_topics(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    return prepare_run(topic_scenario(tmp_path_factory.mktemp("simulated")), 0)
 
 
 @pytest.fixture
-def with_topics(tmp_path: Path, dealt: RunDirectory) -> Path:
-    return deployment_of(tmp_path, scenario_for(tmp_path / "runs"), dealt)
+def topic_deployment(tmp_path: Path, simulated_topics: RunDirectory) -> Path:
+    return make_topic_deployment(tmp_path, topic_scenario(tmp_path / "runs"), simulated_topics)

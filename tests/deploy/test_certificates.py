@@ -1,4 +1,4 @@
-"""What a machine believes: its own authority, the right host, today; and nothing else."""
+"""TLS certificates, node keys and connection diagnostics."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ from fedkd.deploy.certificates import (
 )
 from fedkd.deploy.probe import check_port_free, check_server
 from fedkd.errors import DeployError
+from tests.errors import raises
 
 
 def certificate(path: Path) -> x509.Certificate:
@@ -38,7 +39,7 @@ def certificate(path: Path) -> x509.Certificate:
 
 @contextmanager
 def listening(handle: Callable[[socket.socket], None]) -> Iterator[int]:
-    """A server on loopback that treats every connection with ``handle``; gives its port."""
+    """Yield the port of a loopback server that passes each connection to ``handle``."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
@@ -72,9 +73,11 @@ def tls_server(folder: Path) -> Iterator[int]:
         yield port
 
 
-def test_server_certificate_verifies_for_its_host_alone(made: Path) -> None:
-    leaf = certificate(made / "server" / "server.crt")
-    store = Store([certificate(made / "server" / "ca.crt")])
+def test_server_certificate_is_valid_only_for_configured_host_and_loopback(
+    deployment_dir: Path,
+) -> None:
+    leaf = certificate(deployment_dir / "server" / "server.crt")
+    store = Store([certificate(deployment_dir / "server" / "ca.crt")])
     verifier = PolicyBuilder().store(store).time(datetime.now(UTC))
     for host in ("fedkd.example.org", "localhost"):
         chain = verifier.build_server_verifier(x509.DNSName(host)).verify(leaf, [])
@@ -83,15 +86,15 @@ def test_server_certificate_verifies_for_its_host_alone(made: Path) -> None:
         verifier.build_server_verifier(x509.DNSName("example.org")).verify(leaf, [])
 
 
-def test_authority_signs_servers_and_no_authorities(made: Path) -> None:
-    ca = certificate(made / "authority" / "ca.crt")
+def test_ca_signs_server_certificate_and_forbids_intermediate_cas(deployment_dir: Path) -> None:
+    ca = certificate(deployment_dir / "authority" / "ca.crt")
     assert ca.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length == 0
     assert isinstance(ca.public_key(), ec.EllipticCurvePublicKey)
     assert ca.public_key().curve.name == "secp384r1"
-    certificate(made / "server" / "server.crt").verify_directly_issued_by(ca)
+    certificate(deployment_dir / "server" / "server.crt").verify_directly_issued_by(ca)
 
 
-def test_address_as_host(tmp_path: Path) -> None:
+def test_server_certificate_supports_ip_address(tmp_path: Path) -> None:
     make_server_certificate(tmp_path, make_authority(tmp_path), ["192.0.2.7"])
     names = certificate(tmp_path / "server.crt").extensions.get_extension_for_class(
         x509.SubjectAlternativeName
@@ -99,7 +102,7 @@ def test_address_as_host(tmp_path: Path) -> None:
     assert "192.0.2.7" in [str(a) for a in names.value.get_values_for_type(x509.IPAddress)]
 
 
-def test_node_key_is_a_nist_key_and_private(tmp_path: Path) -> None:
+def test_node_key_uses_p384_and_owner_only_permissions(tmp_path: Path) -> None:
     line = make_node_key(tmp_path / "node.key", "food")
     assert stat.S_IMODE((tmp_path / "node.key").stat().st_mode) == 0o600
     secret = serialization.load_ssh_private_key((tmp_path / "node.key").read_bytes(), None)
@@ -109,7 +112,7 @@ def test_node_key_is_a_nist_key_and_private(tmp_path: Path) -> None:
     assert secret.public_key() == public
 
 
-def test_key_is_never_replaced(tmp_path: Path) -> None:
+def test_make_node_key_does_not_overwrite_existing_key(tmp_path: Path) -> None:
     make_node_key(tmp_path / "node.key", "food")
     before = (tmp_path / "node.key").read_bytes()
     with pytest.raises(FileExistsError):
@@ -117,29 +120,25 @@ def test_key_is_never_replaced(tmp_path: Path) -> None:
     assert (tmp_path / "node.key").read_bytes() == before
 
 
-def test_right_server_is_believed(tmp_path: Path) -> None:
+def test_check_server_accepts_valid_certificate(tmp_path: Path) -> None:
     make_server_certificate(tmp_path, make_authority(tmp_path), ["localhost"])
     with tls_server(tmp_path) as port:
         check_server(f"127.0.0.1:{port}", tmp_path / "ca.crt")
 
 
 @pytest.mark.parametrize(
-    ("days", "names", "own_ca", "told"),
-    [
-        (30, [], False, "signed by this authority"),
-        (-1, [], True, "valid today"),
-    ],
+    ("days", "same_ca", "code"), [(30, False, "wrong_ca"), (-1, True, "certificate_expired")]
 )
-def test_wrong_certificates_are_told_apart(
-    tmp_path: Path, days: int, names: list[str], own_ca: bool, told: str
+def test_check_server_distinguishes_wrong_ca_from_expired_certificate(
+    tmp_path: Path, days: int, same_ca: bool, code: str
 ) -> None:
-    make_server_certificate(tmp_path, make_authority(tmp_path), names, days)
+    make_server_certificate(tmp_path, make_authority(tmp_path), [], days)
     ca = tmp_path / "ca.crt"
-    if not own_ca:
+    if not same_ca:
         (tmp_path / "other").mkdir()
         make_authority(tmp_path / "other")
         ca = tmp_path / "other" / "ca.crt"
-    with tls_server(tmp_path) as port, pytest.raises(DeployError, match=told):
+    with tls_server(tmp_path) as port, raises(DeployError, code=code):
         check_server(f"127.0.0.1:{port}", ca)
 
 
@@ -151,18 +150,19 @@ def test_wrong_certificates_are_told_apart(
         (20, 10, ["ca.crt", "server.crt"]),
     ],
 )
-def test_renewed_certificate_is_believed_by_clients_that_changed_nothing(
+def test_renewed_certificate_verifies_against_old_and_new_ca(
     tmp_path: Path, authority_days: int, server_days: int, renewed: list[str]
 ) -> None:
-    client, server = tmp_path / "client", tmp_path / "authority"  # one folder plays both here
+    client, server = tmp_path / "client", tmp_path / "authority"  # The CA doubles as the server.
     client.mkdir()
     server.mkdir()
     authority = make_authority(server, authority_days)
     make_server_certificate(server, authority, ["192.0.2.7"], server_days)
     shutil.copyfile(server / "ca.crt", client / "ca.crt")
     before, key = certificate(server / "server.crt"), (server / "server.key").read_bytes()
-    told = renew_certificates(server)
-    assert [Path(line.partition(":")[0]).name for line in told] == renewed
+    old = {file: file.read_bytes() for file in sorted(server.glob("*.crt"))}
+    assert len(renew_certificates(server)) == len(renewed)
+    assert [file.name for file in old if file.read_bytes() != old[file]] == renewed
     after = certificate(server / "server.crt")
     assert after.extensions.get_extension_for_class(
         x509.SubjectAlternativeName
@@ -175,40 +175,41 @@ def test_renewed_certificate_is_believed_by_clients_that_changed_nothing(
             check_server(f"127.0.0.1:{port}", trusted / "ca.crt")
 
 
-def test_end_is_told_thirty_days_before(tmp_path: Path) -> None:
+def test_check_expiry_warns_within_30_days_and_raises_after_expiry(tmp_path: Path) -> None:
     authority = make_authority(tmp_path)
-    for days, warnings in ((31, 0), (29, 1)):
+    for days, expected in ((31, []), (29, [("certificate_expiring", "server.crt")])):
         make_server_certificate(tmp_path, authority, [], days)
         (tmp_path / "server.key").unlink()
-        told = check_expiry(tmp_path)
-        assert len(told) == warnings and all("server.crt ends on" in line for line in told)
+        assert [(w.code, w.details["file"]) for w in check_expiry(tmp_path)] == expected
     make_server_certificate(tmp_path, authority, [], -1)
-    with pytest.raises(DeployError, match="Try `fedkd deploy renew`"):
+    with raises(DeployError, code="certificate_expired"):
         check_expiry(tmp_path)
 
 
-def test_only_the_authority_of_a_certificate_renews_it(tmp_path: Path) -> None:
-    with pytest.raises(DeployError, match=r"ca\.key.*be an authority's private key"):
+def test_renewal_requires_the_issuing_ca_key(tmp_path: Path) -> None:
+    with raises(DeployError, key="key", value=str(tmp_path / "ca.key")):
         renew_certificates(tmp_path)
     (tmp_path / "other").mkdir()
     make_authority(tmp_path)
     make_server_certificate(tmp_path, make_authority(tmp_path / "other"), [])
     before = (tmp_path / "server.crt").read_bytes()
-    with pytest.raises(DeployError, match="be signed by the authority beside it"):
+    with raises(DeployError, key="certificate", value=str(tmp_path / "server.crt")):
         renew_certificates(tmp_path)
     assert (tmp_path / "server.crt").read_bytes() == before
 
 
-def test_certificate_of_another_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_server_rejects_hostname_mismatch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("fedkd.deploy.certificates.LOOPBACK", ())
     make_server_certificate(tmp_path, make_authority(tmp_path), ["elsewhere.example.org"])
     with tls_server(tmp_path) as port:
         for host in ("127.0.0.1", "localhost"):
-            with pytest.raises(DeployError, match="made for this host"):
+            with raises(DeployError, code="wrong_host"):
                 check_server(f"{host}:{port}", tmp_path / "ca.crt")
 
 
-def test_no_tls_nobody_and_no_such_host(tmp_path: Path) -> None:
+def test_check_server_distinguishes_plain_http_closed_port_and_unknown_host(tmp_path: Path) -> None:
     make_authority(tmp_path)
     ca = tmp_path / "ca.crt"
 
@@ -216,31 +217,31 @@ def test_no_tls_nobody_and_no_such_host(tmp_path: Path) -> None:
         connection.recv(64)
         connection.sendall(b"HTTP/1.0 400 Bad Request\r\n\r\n")
 
-    with listening(plain) as port, pytest.raises(DeployError, match="speak TLS"):
+    with listening(plain) as port, raises(DeployError, code="no_tls"):
         check_server(f"127.0.0.1:{port}", ca)
-    with pytest.raises(DeployError, match="connection refused"):
+    with raises(DeployError, code="unreachable"):
         check_server(f"127.0.0.1:{port}", ca)
-    with pytest.raises(DeployError, match="be a host that can be found"):
+    with raises(DeployError, code="unknown_host"):
         check_server("nowhere.invalid:8443", ca)
 
 
 @pytest.mark.parametrize("address", ["localhost", "localhost:0", "localhost:x", "http://a:1", ""])
-def test_bad_addresses(address: str, tmp_path: Path) -> None:
-    with pytest.raises(DeployError, match="read HOST:PORT"):
+def test_check_server_rejects_malformed_address(address: str, tmp_path: Path) -> None:
+    with raises(DeployError, key="server", value=address, code=None):
         check_server(address, tmp_path / "ca.crt")
 
 
-def test_missing_and_garbled_authority(tmp_path: Path) -> None:
-    with pytest.raises(DeployError, match="be the authority's certificate"):
+def test_check_server_rejects_missing_or_corrupt_ca_file(tmp_path: Path) -> None:
+    with raises(DeployError, key="--ca"):
         check_server("localhost:1", tmp_path / "ca.crt")
     (tmp_path / "ca.crt").write_text("no certificate")
-    with pytest.raises(DeployError, match="PEM form"):
+    with raises(DeployError, key="--ca"):
         check_server("localhost:1", tmp_path / "ca.crt")
 
 
-def test_port_in_use() -> None:
+def test_check_port_free_raises_only_while_port_is_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
-        with pytest.raises(DeployError, match=f"127.0.0.1:{port}.*be free"):
-            check_port_free("127.0.0.1", port, "another one")
-    check_port_free("127.0.0.1", port, "another one")
+        with raises(DeployError, key="port", value=f"127.0.0.1:{port}"):
+            check_port_free("127.0.0.1", port, "Use another port.")
+    check_port_free("127.0.0.1", port, "Use another port.")

@@ -1,4 +1,4 @@
-"""A background process is started once, told about, and ended with everything it has started."""
+"""Starting, finding and stopping a background process and its descendants."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ import pytest
 from fedkd._utils.processes import is_alive
 from fedkd.deploy.daemon import Daemon
 from fedkd.errors import DeployError
+from tests.errors import raises
 
-FAMILY = """\
+PROCESS_TREE_SCRIPT = """\
 setsid sleep 300 &
-echo $! > away
+echo $! > detached
 sleep 300 &
 echo $! > child
 echo ready
@@ -33,14 +34,14 @@ def script(tmp_path: Path) -> Callable[[str], Path]:
     return write
 
 
-def test_everything_ends_also_what_left_the_group(
+def test_stop_terminates_descendants_outside_the_process_group(
     tmp_path: Path, script: Callable[[str], Path]
 ) -> None:
-    daemon = Daemon(tmp_path, "family")
-    daemon.start(script(FAMILY), lambda: daemon.log_contains("ready"), 30)
+    daemon = Daemon(tmp_path, "tree")
+    daemon.start(script(PROCESS_TREE_SCRIPT), lambda: daemon.log_contains("ready"), 30)
     process = daemon.process()
     assert process is not None
-    pids = [process.pid, *(int((tmp_path / name).read_text()) for name in ("away", "child"))]
+    pids = [process.pid, *(int((tmp_path / name).read_text()) for name in ("detached", "child"))]
     assert all(psutil.pid_exists(pid) for pid in pids)
     assert daemon.stop()
     assert daemon.process() is None
@@ -49,32 +50,32 @@ def test_everything_ends_also_what_left_the_group(
     assert not daemon.stop()
 
 
-def test_a_process_is_found_after_its_folder_has_lost_the_state(
+def test_daemon_is_found_after_state_directory_is_deleted(
     tmp_path: Path, script: Callable[[str], Path]
 ) -> None:
-    daemon = Daemon(tmp_path, "family")
-    daemon.start(script(FAMILY), lambda: daemon.log_contains("ready"), 30)
+    daemon = Daemon(tmp_path, "tree")
+    daemon.start(script(PROCESS_TREE_SCRIPT), lambda: daemon.log_contains("ready"), 30)
     process = daemon.process()
     shutil.rmtree(daemon.pid_file.parent)
     assert process is not None and daemon.process() == process
-    assert Daemon(tmp_path / "other", "family").process() is None
+    assert Daemon(tmp_path / "other", "tree").process() is None
     assert daemon.stop() and not is_alive(process)
     assert daemon.process() is None
 
 
-def test_end_before_ready_tells_the_last_words(
-    tmp_path: Path, script: Callable[[str], Path]
-) -> None:
+def test_early_exit_error_includes_log_tail(tmp_path: Path, script: Callable[[str], Path]) -> None:
     daemon = Daemon(tmp_path, "short")
-    with pytest.raises(DeployError, match=r"code 7(?s:.)*my last words"):
-        daemon.start(script("echo my last words; exit 7\n"), lambda: False, 30)
+    with raises(DeployError, code="daemon_exited", mentions="final log line"):
+        daemon.start(script("echo final log line; exit 7\n"), lambda: False, 30)
     assert daemon.process() is None and not daemon.pid_file.exists()
 
 
-def test_what_a_process_left_behind_ends_too(tmp_path: Path, script: Callable[[str], Path]) -> None:
+def test_stop_terminates_orphans_of_a_dead_daemon(
+    tmp_path: Path, script: Callable[[str], Path]
+) -> None:
     daemon = Daemon(tmp_path, "gone")
-    left = f"tail -f '{tmp_path}/run.sh' > /dev/null & echo $! > child; echo ready; sleep 1\n"
-    daemon.start(script(left), lambda: daemon.log_contains("ready"), 30)
+    text = f"tail -f '{tmp_path}/run.sh' > /dev/null & echo $! > child; echo ready; sleep 1\n"
+    daemon.start(script(text), lambda: daemon.log_contains("ready"), 30)
     process = daemon.process()
     assert process is not None
     process.kill()
@@ -85,14 +86,16 @@ def test_what_a_process_left_behind_ends_too(tmp_path: Path, script: Callable[[s
     assert not is_alive(child)
 
 
-def test_never_ready_leaves_nothing(tmp_path: Path, script: Callable[[str], Path]) -> None:
+def test_start_timeout_terminates_the_process(
+    tmp_path: Path, script: Callable[[str], Path]
+) -> None:
     daemon = Daemon(tmp_path, "slow")
-    with pytest.raises(DeployError, match="not ready"):
+    with raises(DeployError, code="daemon_timeout"):
         daemon.start(script("echo $$ > pid; sleep 300\n"), lambda: False, 2)
     assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
 
 
-def test_stale_pid_file_is_not_believed(tmp_path: Path) -> None:
+def test_stale_pid_file_is_ignored(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, "old")
     daemon.pid_file.parent.mkdir()
     for text in ("", "{}", '{"pid": 1, "created": 1.0}', '{"pid": 999999999, "created": 1.0}'):

@@ -1,4 +1,4 @@
-"""The folders that server and clients lay out apart fit together as a simulation's do."""
+"""Preparation of the server and client directories of a classification deployment."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ from fedkd.errors import (
     ScenarioError,
 )
 from fedkd.experiment.prepare import prepare_run
+from fedkd.privacy.description import describe_guarantee
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.policy import read_policy
 from fedkd.protocol.client_config import DELIVERED_DIR, read_client_config
@@ -40,7 +41,8 @@ from fedkd.protocol.release import fingerprint
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.privacy import PrivacyPolicy
-from tests.deploy.conftest import CLIENTS
+from tests.deploy.conftest import CLIENTS, notice_counts
+from tests.deploy.topic_deployment import seed_dir, set_data
 from tests.errors import raises
 from tests.system.small import own_rows, small, write_scenario
 
@@ -52,8 +54,8 @@ def simulated(tmp_path: Path) -> RunDirectory:
 
 @pytest.fixture
 def deployment(tmp_path: Path, scenario_file: Path, simulated: RunDirectory) -> Path:
-    """A deployment whose clients own the rows that a simulation would have dealt to them."""
-    folder = tmp_path / "made"
+    """A deployment whose clients use the same private data as the simulated run."""
+    folder = tmp_path / "deployment"
     init_deployment(folder, CLIENTS, "localhost", 8443, scenario_file)
     for index, name in enumerate(CLIENTS):
         assert read_client_config(simulated.client(index)).name == name
@@ -61,17 +63,11 @@ def deployment(tmp_path: Path, scenario_file: Path, simulated: RunDirectory) -> 
     return folder
 
 
-def set_data(client: Path, path: str, more: str = "") -> None:
-    lines = (client / "client.toml").read_text().splitlines()
-    new = [f'path = "{path}"\n{more}' if one.startswith("path =") else one for one in lines]
-    (client / "client.toml").write_text("\n".join(new))
-
-
-def test_where_a_finished_teacher_lies_is_for_its_client_to_say(
+def test_pretrained_teacher_path_comes_from_client_settings(
     tmp_path: Path, simulated: RunDirectory
 ) -> None:
     teacher = {"model": "predictions", "path": "of/the/scenario.csv", "on_unmapped": "drop"}
-    folder, file = tmp_path / "made", tmp_path / "finished.toml"
+    folder, file = tmp_path / "deployment", tmp_path / "pretrained.toml"
     write_scenario(file, small(tmp_path / "runs", teacher=teacher))
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
     client = folder / "clients" / CLIENTS[0]
@@ -79,159 +75,161 @@ def test_where_a_finished_teacher_lies_is_for_its_client_to_say(
     with raises(ScenarioError, key="teacher.path", code="missing_key"):
         prepare_client_dirs(client)
     with (client / "client.toml").open("a") as settings:
-        settings.write('\npath = "own.csv"\n')
-    known = read_rows(simulated.public / "transfer.jsonl")["text"][:-10]
-    with (client / "own.csv").open("w", newline="") as table:
-        csv.writer(table).writerows([("text", "calm", "joy"), *((text, 1, 0) for text in known)])
-    assert "own.csv has no answer for 10 of 150 texts" in " ".join(prepare_client_dirs(client))
-    laid_out = load_client(home(client))
-    assert laid_out.describe()["num_samples"] == laid_out.num_samples == 0
-    public = fingerprint(laid_out.public_texts("transfer"))
-    answer = (
-        ClassifierClient(laid_out).release_predictions("transfer", (0, 5), public).arrays["probs"]
+        settings.write('\npath = "local.csv"\n')
+    covered = read_rows(simulated.public / "transfer.jsonl")["text"][:-10]
+    with (client / "local.csv").open("w", newline="") as table:
+        csv.writer(table).writerows([("text", "calm", "joy"), *((text, 1, 0) for text in covered)])
+    assert notice_counts(prepare_client_dirs(client), "missing_predictions") == [10]
+    prepared = load_client(seed_dir(client))
+    assert prepared.describe()["num_samples"] == prepared.num_samples == 0
+    public = fingerprint(prepared.public_texts("transfer"))
+    probs = (
+        ClassifierClient(prepared).release_predictions("transfer", (0, 5), public).arrays["probs"]
     )
-    assert answer[:, laid_out.config.class_names.index("calm")].tolist() == [1] * 5
+    assert probs[:, prepared.config.class_names.index("calm")].tolist() == [1] * 5
 
 
-def home(folder: Path) -> Path:
-    return folder / "state" / load_deployed_scenario(folder).config_hash / "0"
-
-
-def test_client_folder_is_that_of_the_simulation(deployment: Path, simulated: RunDirectory) -> None:
+def test_deployed_client_files_match_simulation(deployment: Path, simulated: RunDirectory) -> None:
     for index, name in enumerate(CLIENTS):
         client = deployment / "clients" / name
         prepare_client_dirs(client)
-        own, theirs = home(client), simulated.client(index)
-        assert (own / "private.jsonl").read_bytes() == (theirs / "private.jsonl").read_bytes()
+        actual, expected = seed_dir(client), simulated.client(index)
+        assert (actual / "private.jsonl").read_bytes() == (expected / "private.jsonl").read_bytes()
         transfer = (simulated.public / "transfer.jsonl").read_bytes()
-        assert (own / "texts" / "transfer.jsonl").read_bytes() == transfer
-        card, other = read_json(own / "client.json"), read_json(theirs / "client.json")
-        told = {"public_dir": "", "deployed": True}
-        assert card | told == other | told
-        assert card["deployed"] and not other["deployed"]
+        assert (actual / "texts" / "transfer.jsonl").read_bytes() == transfer
+        config, other = read_json(actual / "client.json"), read_json(expected / "client.json")
+        ignored = {"public_dir": "", "deployed": True}
+        assert config | ignored == other | ignored
+        assert config["deployed"] and not other["deployed"]
 
 
-def test_server_and_clients_agree_and_the_server_holds_no_private_row(deployment: Path) -> None:
+def test_server_and_clients_share_public_sets_but_no_private_data(deployment: Path) -> None:
     with (deployment / "server" / "server.toml").open("a") as settings:
         settings.write("max_client_samples = { food = 100 }\n")
     prepare_server_dirs(deployment / "server")
     scenario = load_deployed_scenario(deployment / "server")
     run = RunDirectory(deployment / "server" / "work" / scenario.folder(0))
-    agreed = {name: {} for name in CLIENTS} | {"food": {"num_samples": 100}}
+    approved = {name: {} for name in CLIENTS} | {"food": {"num_samples": 100}}
     assert run.client_key("work").is_file()
     (deployment / "server" / "nodes" / "work.pub").unlink()
     prepare_server_dirs(deployment / "server")
-    assert not run.client_key("work").exists(), "its key was revoked"
-    assert read_json(run.deployment)["clients"] == agreed
+    assert not run.client_key("work").exists(), "a revoked key must be removed"
+    assert read_json(run.deployment)["clients"] == approved
     texts = {name: read_rows(run.public / f"{name}.jsonl")["text"] for name in ("transfer", "test")}
     private: set[str] = set()
     for name in CLIENTS:
         client = deployment / "clients" / name
         prepare_client_dirs(client)
-        for public, mine in texts.items():
-            assert read_rows(home(client) / "texts" / f"{public}.jsonl")["text"] == mine
-        private |= set(read_rows(home(client) / "private.jsonl")["text"])
-    held = "".join(p.read_text() for p in run.root.rglob("*.json*"))
-    assert not [text for text in private - set(texts["test"]) if text in held]
+        for public, server_texts in texts.items():
+            assert read_rows(seed_dir(client) / "texts" / f"{public}.jsonl")["text"] == server_texts
+        private |= set(read_rows(seed_dir(client) / "private.jsonl")["text"])
+    server_content = "".join(p.read_text() for p in run.root.rglob("*.json*"))
+    assert not [text for text in private - set(texts["test"]) if text in server_content]
     with np.load(run.test_labels) as truth:
         assert len(truth["test"]) == len(texts["test"])
     assert set(read_json(run.root / "federation.json")["clients"]) == set(CLIENTS)
 
 
-def test_public_texts_come_from_the_server_only_where_all_agreed_to_it(deployment: Path) -> None:
+def test_client_accepts_texts_from_server_only_with_server_delivery(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     prepare_client_dirs(client)
-    local = load_client(home(client))
+    local = load_client(seed_dir(client))
     assert local.config.public_dir != DELIVERED_DIR
     text = (client / "scenario.toml").read_text()
     changed = text.replace("[data.transfer]", '[data.transfer]\ndelivery = "server"')
     assert changed != text
     (client / "scenario.toml").write_text(changed)
     prepare_client_dirs(client)
-    assert home(client) != local.folder
-    assert load_client(home(client)).config.public_dir == DELIVERED_DIR
-    assert not list(home(client).rglob("transfer.jsonl"))
+    assert seed_dir(client) != local.folder
+    assert load_client(seed_dir(client)).config.public_dir == DELIVERED_DIR
+    assert not list(seed_dir(client).rglob("transfer.jsonl"))
 
 
-def test_label_names_and_csv_are_read(deployment: Path, simulated: RunDirectory) -> None:
+def test_client_reads_csv_with_class_names_as_labels(
+    deployment: Path, simulated: RunDirectory
+) -> None:
     client = deployment / "clients" / "food"
     rows = read_rows(simulated.client(0) / "private.jsonl")
-    labels = read_client_config(simulated.client(0)).class_names
-    with (client / "mine.csv").open("w", newline="", encoding="utf-8") as file:
+    class_names = read_client_config(simulated.client(0)).class_names
+    with (client / "local.csv").open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow(["id", "text", "label"])
         writer.writerows(
-            (i, text, labels[y])
+            (i, text, class_names[y])
             for i, (text, y) in enumerate(zip(rows["text"], rows["label"], strict=True))
         )
-    set_data(client, "mine.csv", 'test = "mine.csv"')
+    set_data(client, "local.csv", 'test = "local.csv"')
     prepare_client_dirs(client)
-    assert read_rows(home(client) / "private.jsonl") == rows
-    assert read_rows(home(client) / "test.jsonl") == rows
+    assert read_rows(seed_dir(client) / "private.jsonl") == rows
+    assert read_rows(seed_dir(client) / "test.jsonl") == rows
 
 
-def test_public_texts_are_not_trained_on(deployment: Path, simulated: RunDirectory) -> None:
+def test_transfer_texts_are_dropped_from_private_data(
+    deployment: Path, simulated: RunDirectory
+) -> None:
     client = deployment / "clients" / "food"
     public = read_rows(simulated.public / "transfer.jsonl")["text"][:3]
-    lines = [f'{{"text": "{text}", "label": 0}}' for text in ["a text of my own", *public]]
-    (client / "mine.jsonl").write_text("\n".join(lines))
-    set_data(client, "mine.jsonl")
-    assert any("3 rows of mine.jsonl" in note for note in prepare_client_dirs(client))
-    assert read_rows(home(client) / "private.jsonl")["text"] == ["a text of my own"]
-    (client / "mine.jsonl").write_text("\n".join(lines[1:]))
-    with pytest.raises(DataError, match="hold rows that are not public"):
+    lines = [f'{{"text": "{text}", "label": 0}}' for text in ["a private text", *public]]
+    (client / "local.jsonl").write_text("\n".join(lines))
+    set_data(client, "local.jsonl")
+    assert notice_counts(prepare_client_dirs(client), "transfer_overlap") == [3]
+    assert read_rows(seed_dir(client) / "private.jsonl")["text"] == ["a private text"]
+    (client / "local.jsonl").write_text("\n".join(lines[1:]))
+    with raises(DataError, key="data.path", value="local.jsonl"):
         prepare_client_dirs(client)
 
 
 @pytest.mark.parametrize(
-    ("path", "content", "told"),
+    ("path", "content", "fields"),
     [
-        ("", "", r"data\.path of client food=''"),
-        ("gone.csv", None, r"data\.path of client food='gone\.csv'"),
-        ("rows.txt", "text,label\na,0\n", "be a csv, jsonl or parquet file"),
-        ("rows.csv", "words,label\na,0\n", r"data\.text_column='text' to be a column"),
-        ("rows.csv", "text,mood\na,0\n", r"data\.label_column='label' to be a column"),
-        ("rows.csv", "text,label\na,glee\n", "rows.csv with label 'glee'"),
-        ("rows.csv", "text,label\na,77\n", "rows.csv with label '77'"),
-        ("rows.csv", "text,label\n", "it is empty"),
+        ("", "", {"key": "data.path", "value": ""}),
+        ("missing.csv", None, {"key": "data.path", "value": "missing.csv"}),
+        ("data.txt", "text,label\na,0\n", {"key": "data.path", "value": "data.txt"}),
+        ("data.csv", "words,label\na,0\n", {"key": "data.text_column", "value": "text"}),
+        ("data.csv", "text,mood\na,0\n", {"key": "data.label_column", "value": "label"}),
+        ("data.csv", "text,label\na,glee\n", {"code": "bad_rows", "mentions": "glee"}),
+        ("data.csv", "text,label\na,77\n", {"code": "bad_rows", "mentions": "77"}),
+        ("data.csv", "text,label\n", {"code": "empty_file"}),
     ],
 )
-def test_unfit_data_is_told(deployment: Path, path: str, content: str | None, told: str) -> None:
+def test_invalid_private_data_is_rejected(
+    deployment: Path, path: str, content: str | None, fields: dict[str, str]
+) -> None:
     client = deployment / "clients" / "food"
     if path and content is not None:
         (client / path).write_text(content)
     set_data(client, path)
-    with pytest.raises(DataError, match=told):
+    with raises(DataError, **fields):
         prepare_client_dirs(client)
-    assert not (home(client) / "client.json").exists()
+    assert not (seed_dir(client) / "client.json").exists()
 
 
-def test_unknown_teacher_is_told(deployment: Path) -> None:
+def test_unknown_teacher_checkpoint_is_rejected(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     with (client / "client.toml").open("a") as file:
         file.write('\nname = "no/such-model"\n')
     text = (client / "client.toml").read_text().replace('model = "bow"', 'model = "transformer"')
     (client / "client.toml").write_text(text)
-    with pytest.raises(ModelError, match="no/such-model"):
+    with raises(ModelError, value="no/such-model"):
         prepare_client_dirs(client)
 
 
-def test_laying_out_again_keeps_the_teacher_and_refuses_other_rows(deployment: Path) -> None:
+def test_repeated_preparation_keeps_teacher_and_rejects_changed_data(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     prepare_client_dirs(client)
-    ClassifierClient(load_client(home(client))).train()
-    teacher = {p: p.read_bytes() for p in (home(client) / "teacher").iterdir()}
+    ClassifierClient(load_client(seed_dir(client))).train()
+    teacher = {p: p.read_bytes() for p in (seed_dir(client) / "teacher").iterdir()}
     prepare_client_dirs(client)
-    assert {p: p.read_bytes() for p in (home(client) / "teacher").iterdir()} == teacher
+    assert {p: p.read_bytes() for p in (seed_dir(client) / "teacher").iterdir()} == teacher
     (client / "other.csv").write_text("text,label\nsomething else,0\n")
     set_data(client, "other.csv")
-    before = (home(client) / "private.jsonl").read_bytes()
-    with pytest.raises(DataError, match="changed after the teacher was trained"):
+    before = (seed_dir(client) / "private.jsonl").read_bytes()
+    with raises(DataError, code="inputs_changed", value=["private.jsonl"]):
         prepare_client_dirs(client)
-    assert (home(client) / "private.jsonl").read_bytes() == before
+    assert (seed_dir(client) / "private.jsonl").read_bytes() == before
 
 
-def test_files_that_the_scenario_names_lie_in_each_operators_own_folder(tmp_path: Path) -> None:
+def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path) -> None:
     with own_rows(tmp_path / "public.csv").open(newline="") as file:
         names = {row["label"] for row in csv.DictReader(file)}
     np.save(tmp_path / "cost.npy", 1 - np.eye(len(names)))
@@ -242,153 +240,157 @@ def test_files_that_the_scenario_names_lie_in_each_operators_own_folder(tmp_path
         clients={"count": 1},
         teacher={"model": "bow", "loss": "transport"},
     )
-    made = tmp_path / "made"
-    init_deployment(made, ["a"], "localhost", 8443, write_scenario(tmp_path / "s.toml", scenario))
-    server, client = made / "server", made / "clients" / "a"
+    root = tmp_path / "deployment"
+    init_deployment(root, ["a"], "localhost", 8443, write_scenario(tmp_path / "s.toml", scenario))
+    server, client = root / "server", root / "clients" / "a"
     set_data(client, "public.csv")
     for folder in (server, client):
-        with pytest.raises(DataError, match=f"relative to {folder}"):
+        with raises(DataError, key="data.source", value="public.csv"):
             lifecycle.check(folder, print)
         for name in ("public.csv", "cost.npy"):
             (folder / name).write_bytes((tmp_path / name).read_bytes())
-    (public,) = prepare_server_dirs(server)[1:]
-    assert public.rpartition(" ")[2] in " ".join(prepare_client_dirs(client))
+    outputs = [" ".join(prepare_server_dirs(server)), " ".join(prepare_client_dirs(client))]
+    transfer = fingerprint(load_client(seed_dir(client)).public_texts("transfer"))
+    assert all(transfer[:16] in output for output in outputs)
 
 
-def test_a_new_budget_does_not_claim_that_nothing_was_spent_where_the_state_is_lost(
+def test_new_budget_warns_if_ledger_is_lost(
     deployment: Path,
 ) -> None:
     client = deployment / "clients" / CLIENTS[0]
     prepare_client_dirs(client)
-    assert "of which nothing is spent" in start_new_budget(client, "other rows")
-    (client / "state" / "seen.json").write_text("7")  # as a refusal leaves it
-    assert "counts nowhere" in start_new_budget(client, "the disk broke")
+    assert start_new_budget(client, "new dataset").code == "budget_started"
+    # The client writes this file when the server has seen entries that its ledger lacks.
+    (client / "state" / "seen.json").write_text("7")
+    assert start_new_budget(client, "disk failure").code == "ledger_lost"
 
 
-def test_server_keeps_a_run_folder_that_holds_answers(deployment: Path) -> None:
+def test_server_preparation_preserves_existing_run_directory(deployment: Path) -> None:
     server = deployment / "server"
     prepare_server_dirs(server)
     run = RunDirectory(server / "work" / load_deployed_scenario(server).folder(0))
     run.transfer_predictions.mkdir()
-    (run.transfer_predictions / "answer").write_text("kept")
+    (run.transfer_predictions / "probs.npy").write_text("kept")
     before = (run.root / "federation.json").stat().st_mtime_ns
     prepare_server_dirs(server)
-    assert (run.transfer_predictions / "answer").read_text() == "kept"
+    assert (run.transfer_predictions / "probs.npy").read_text() == "kept"
     assert (run.root / "federation.json").stat().st_mtime_ns == before
 
 
-def asked(client: Path, run_folder: str) -> Path:
-    """Return the folder from which a client answers a run; raises where it does not."""
+def resolve_run(client: Path, run_folder: str) -> Path:
+    """Return the directory from which a client serves a run, or raise if it refuses."""
     config = {"data-dir": str(client / "state")}
     return client_folder(Context(1, 1, config, RecordDict(), {"run-folder": run_folder}))
 
 
-def test_node_answers_only_what_its_client_has_agreed_to(deployment: Path) -> None:
+def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     prepare_client_dirs(client)
-    agreed = load_deployed_scenario(client).folder(0).as_posix()
+    approved = load_deployed_scenario(client).folder(0).as_posix()
 
-    assert asked(client, agreed) == home(client)
+    assert resolve_run(client, approved) == seed_dir(client)
     others = (
-        agreed[:-1] + "7",
+        approved[:-1] + "7",
         "runs/small/0123456789ab/0",
         "",
         "../../..",
-        f"{agreed}/../../{home(client).parent.name}",
+        f"{approved}/../../{seed_dir(client).parent.name}",
     )
     for other in others:
-        with pytest.raises(DataError, match="has agreed to"):
-            asked(client, other)
+        with raises(DataError, key="run"):
+            resolve_run(client, other)
     other_transfer = fingerprint(["another transfer set"])
-    with pytest.raises(ReleaseError, match="transfer_id"):
-        ClassifierClient(load_client(home(client))).release_predictions(
+    with raises(ReleaseError, key="transfer_id"):
+        ClassifierClient(load_client(seed_dir(client))).release_predictions(
             "transfer", (0, 1), other_transfer
         )
-    # A stricter policy holds at once, and what was agreed to before is not left with the old one.
+    # Editing the policy revokes earlier approvals, so no run continues under the old policy.
     (client / "policy.toml").write_text("max_queries = 5\n")
-    with pytest.raises(PolicyError, match=r"policy\.toml='changed'.*fedkd deploy check"):
-        asked(client, agreed)
+    with raises(PolicyError, key="policy.toml"):
+        resolve_run(client, approved)
     file = client / "scenario.toml"
     file.write_text(file.read_text().replace("epochs = ", "epochs = 1"))
     prepare_client_dirs(client)
-    assert asked(client, load_deployed_scenario(client).folder(0).as_posix()) == home(client)
-    with pytest.raises(DataError, match="has agreed to"):
-        asked(client, agreed)
+    assert resolve_run(client, load_deployed_scenario(client).folder(0).as_posix()) == seed_dir(
+        client
+    )
+    with raises(DataError, key="run"):
+        resolve_run(client, approved)
 
 
-def test_up_makes_a_changed_policy_hold_for_a_client_that_runs(
+def test_up_applies_changed_policy_without_restarting_client(
     deployment: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, notes = deployment / "clients" / "food", []
+    client = deployment / "clients" / "food"
     prepare_client_dirs(client)
-    agreed = load_deployed_scenario(client).folder(0).as_posix()
+    approved = load_deployed_scenario(client).folder(0).as_posix()
     (client / "policy.toml").write_text("max_queries = 5000\n")
-    with pytest.raises(PolicyError, match="changed"):
-        asked(client, agreed)
+    with raises(PolicyError, key="policy.toml"):
+        resolve_run(client, approved)
     monkeypatch.setattr(Daemon, "process", lambda daemon: psutil.Process())
-    lifecycle.up(client, notes.append)
-    assert "was running already" in notes[-1]
-    policy = read_policy(asked(client, agreed))
+    monkeypatch.setattr(Daemon, "start", lambda *_: pytest.fail("the client was restarted"))
+    lifecycle.up(client, print)
+    policy = read_policy(resolve_run(client, approved))
     assert policy is not None and policy.max_queries == 5000
 
 
-def test_a_client_that_has_decided_nothing_allows_what_the_scenario_needs(deployment: Path) -> None:
+def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
     client = deployment / "clients" / "food"
-    assert "has the last word" in (client / "policy.toml").read_text()
     assert read_policy(client) == PrivacyPolicy()
     notes = prepare_client_dirs(client)
-    assert any("No formal privacy guarantee" in note for note in notes)
+    assert any(describe_guarantee(PrivacyPolicy()) in note for note in notes)
     needed = ("describe", "train", "predict_transfer", "predict_test", "evaluate")
-    assert read_policy(home(client)) == PrivacyPolicy(allowed_requests=needed)
+    assert read_policy(seed_dir(client)) == PrivacyPolicy(allowed_requests=needed)
 
 
-def test_a_new_budget_is_written_down_with_its_reason(deployment: Path) -> None:
+def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     command = ["deploy", "new-budget", str(client), "--reason", "other patients"]
-    assert "nothing is spent" in CliRunner().invoke(app, command).output
+    assert CliRunner().invoke(app, command).exit_code == 0
     (entry,) = read_ledger(client / "state" / "ledger.jsonl")
     assert (entry["client"], entry["processing"]) == ("food", "other patients")
 
 
-def test_questions_about_single_texts_are_refused(deployment: Path) -> None:
-    for folder, write_federation in (
+def test_transfer_set_below_minimum_size_is_rejected(deployment: Path) -> None:
+    for folder, prepare in (
         ("clients/food", prepare_client_dirs),
         ("server", prepare_server_dirs),
     ):
         file = deployment / folder / "scenario.toml"
         file.write_text(file.read_text().replace("max_samples = 150", "max_samples = 49"))
-        with pytest.raises(DataError, match=r"data.transfer.max_samples=49 to be at least 50"):
-            write_federation(deployment / folder)
+        with raises(DataError, key="data.transfer.max_samples", value=49):
+            prepare(deployment / folder)
 
 
-def test_a_policy_that_cannot_be_read_keeps_the_client_from_starting(deployment: Path) -> None:
+def test_invalid_policy_aborts_client_preparation(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     (client / "policy.toml").write_text("unit = 'record'\nepsilon = 0\n")
     with raises(PolicyError, file="policy.toml", line=2):
         prepare_client_dirs(client)
-    assert not home(client).exists()
+    assert not seed_dir(client).exists()
 
 
-def test_the_clients_policy_is_calibrated_and_bounds_the_scenario(deployment: Path) -> None:
+def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deployment: Path) -> None:
     client = deployment / "clients" / "food"
-    own = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'gaussian' }\n"
-    (client / "policy.toml").write_text(own)
+    policy = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'gaussian' }\n"
+    (client / "policy.toml").write_text(policy)
     notes = prepare_client_dirs(client)
-    assert any("epsilon 3 at delta 1e-06" in note for note in notes)
-    settled = read_policy(home(client))
-    assert settled is not None and (settled.mechanism.noise_scale or 0) > 1
+    calibrated = read_policy(seed_dir(client))
+    assert calibrated is not None and (calibrated.mechanism.noise_scale or 0) > 1
+    assert (calibrated.epsilon, calibrated.delta) == (3, 1e-6)
+    assert any(describe_guarantee(calibrated) in note for note in notes)
     file = client / "scenario.toml"
-    asked = file.read_text() + "\n[privacy]\nepsilon = 50\nmechanism = { name = 'argmax' }\n"
-    file.write_text(asked)
-    with pytest.raises(PolicyError, match="gaussian"):
+    relaxed = file.read_text() + "\n[privacy]\nepsilon = 50\nmechanism = { name = 'argmax' }\n"
+    file.write_text(relaxed)
+    with raises(PolicyError, key="privacy.mechanism", value="argmax"):
         prepare_client_dirs(client)
-    file.write_text(asked.replace("argmax", "gaussian"))
+    file.write_text(relaxed.replace("argmax", "gaussian"))
     prepare_client_dirs(client)
-    both = read_policy(home(client))
-    assert both is not None and both.epsilon == 3 and both.delta == 1e-6
+    merged = read_policy(seed_dir(client))
+    assert merged is not None and merged.epsilon == 3 and merged.delta == 1e-6
 
 
-def test_client_uses_code_that_its_own_operator_names(deployment: Path) -> None:
+def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     (client / "mine.py").write_text(
         "from typing import Literal\n"
@@ -398,20 +400,20 @@ def test_client_uses_code_that_its_own_operator_names(deployment: Path) -> None:
         "    protection = 'heuristic'\n"
     )
     (client / "policy.toml").write_text('mechanism = { name = "mine" }\n')
-    with pytest.raises(PolicyError, match="mine"):
+    with raises(PolicyError, code="unknown_name", value="mine"):
         prepare_client_dirs(client)
     settings = (client / "client.toml").read_text()
     (client / "client.toml").write_text(f'plugins = ["mine.py"]\n{settings}')
     prepare_client_dirs(client)
-    assert read_client_config(home(client)).plugins == (str(client / "mine.py"),)
-    assert read_policy(home(client)).mechanism.name == "mine"
+    assert read_client_config(seed_dir(client)).plugins == (str(client / "mine.py"),)
+    assert read_policy(seed_dir(client)).mechanism.name == "mine"
 
 
-def test_client_attacks_by_its_own_settings_alone(deployment: Path) -> None:
+def test_adversary_is_configured_in_client_settings(deployment: Path) -> None:
     client = deployment / "clients" / CLIENTS[0]
     with (client / "client.toml").open("a") as file:
         file.write('\n[adversary]\nkind = "farthest"\nfraction = 0.5\n')
     prepare_client_dirs(client)
-    config = read_client_config(home(client))
+    config = read_client_config(seed_dir(client))
     assert config.adversary == AttackConfig(kind="farthest", fraction=0.5)
     assert np.shape(config.ground_cost) == (len(config.class_names),) * 2

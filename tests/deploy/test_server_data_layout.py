@@ -1,4 +1,4 @@
-"""On real machines the server's labeled rows lie in its own folder, and students are the same."""
+"""Labeled server data in a deployment."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from fedkd.deploy.layout import load_deployed_scenario, prepare_client_dirs, pre
 from fedkd.engines.inline import InlineGrid
 from fedkd.run_directory import RunDirectory
 from server.run import run_seed
-from tests.deploy.conftest import CLIENTS, at_operators
+from tests.deploy.conftest import CLIENTS, deployed_client_app
 from tests.deploy.topic_deployment import set_data
 from tests.system.small import own_rows, run, small, write_scenario
 
 
 @pytest.mark.slow
-def test_no_client_needs_the_servers_rows(tmp_path: Path) -> None:
-    file = own_rows(tmp_path / "own.csv")
-    quick = {"model": "bow", "epochs": 1}
+def test_deployment_matches_simulation_without_sharing_server_data(tmp_path: Path) -> None:
+    file = own_rows(tmp_path / "local.csv")
+    model = {"model": "bow", "epochs": 1}
     scenario = small(
         tmp_path / "runs",
         server={"source": str(file)},
-        teacher=quick,
+        teacher=model,
         run={"output_dir": str(tmp_path)},
     )
-    inline, folder = run(scenario), tmp_path / "made"
+    inline, folder = run(scenario), tmp_path / "deployment"
     settings = write_scenario(tmp_path / "small.toml", scenario)
     init_deployment(folder, CLIENTS, "localhost", 8443, settings)
     prepare_server_dirs(folder / "server")
@@ -37,10 +37,12 @@ def test_no_client_needs_the_servers_rows(tmp_path: Path) -> None:
         prepare_client_dirs(folder / "clients" / name)
         files = [file for file in (folder / "clients" / name).rglob("*") if file.is_file()]
         assert not [file for file in files if b" indeed" in file.read_bytes()]
-    agreed = load_deployed_scenario(folder / "server")
-    apart = RunDirectory(folder / "server" / "work" / agreed.folder(0))
-    for rows in ("train.jsonl", "validation.jsonl"):
-        assert (apart.server / rows).read_bytes() == (inline.server / rows).read_bytes()
-    config = {"seed": 0, "run-folder": str(apart.root)}
-    run_seed(InlineGrid(at_operators(folder, CLIENTS), 4, config, None), agreed, 0, apart)
-    assert read_json(apart.result)["hashes"] == read_json(inline.result)["hashes"]
+    deployed = load_deployed_scenario(folder / "server")
+    run_dir = RunDirectory(folder / "server" / "work" / deployed.folder(0))
+    for filename in ("train.jsonl", "validation.jsonl"):
+        assert (run_dir.server / filename).read_bytes() == (inline.server / filename).read_bytes()
+    config = {"seed": 0, "run-folder": str(run_dir.root)}
+    run_seed(
+        InlineGrid(deployed_client_app(folder, CLIENTS), 4, config, None), deployed, 0, run_dir
+    )
+    assert read_json(run_dir.result)["hashes"] == read_json(inline.result)["hashes"]

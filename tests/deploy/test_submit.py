@@ -1,4 +1,4 @@
-"""Following a run on a server that is out of reach for a while, or for good."""
+"""Polling a run's status during transient and permanent server outages."""
 
 from __future__ import annotations
 
@@ -12,37 +12,40 @@ from fedkd.deploy import submit
 COMPLETED = submit.COMPLETED
 
 
-def server(*replies: str) -> SimpleNamespace:
-    """Return a control interface that tells these statuses, "" for none, the last for ever."""
-    left = list(replies)
+def fake_control(*replies: str) -> SimpleNamespace:
+    """Return a Control API stub that reports these statuses in order and repeats the last.
+
+    An empty string simulates a connection error.
+    """
+    remaining = list(replies)
 
     def status(run: int) -> str:
-        reply = left.pop(0) if len(left) > 1 else left[0]
+        reply = remaining.pop(0) if len(remaining) > 1 else remaining[0]
         if not reply:
             raise httpx.ConnectError("connection refused")
         return reply
 
     stopped: list[int] = []
     return SimpleNamespace(
-        status=status, stream_logs=lambda run: iter(()), stop=stopped.append, ended=stopped
+        status=status, stream_logs=lambda run: iter(()), stop=stopped.append, stopped=stopped
     )
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("POLL_SECONDS", "RETRY_SECONDS"):
         monkeypatch.setattr(submit, name, 0.001)
     monkeypatch.setattr(submit, "UNRESPONSIVE_TIMEOUT", 0.2)
 
 
-def test_a_run_is_not_given_up_for_a_moment_without_an_answer() -> None:
-    control = server("running", "", "", "running", "", COMPLETED)
+def test_follow_run_retries_after_transient_connection_errors() -> None:
+    control = fake_control("running", "", "", "running", "", COMPLETED)
     submit.follow_run(control, 1, "runs/any/0", lambda line: None)
-    assert not control.ended
+    assert not control.stopped
 
 
-def test_a_server_that_stays_away_is_told_in_the_end() -> None:
-    control = server("running", "")
+def test_follow_run_raises_if_server_stays_unreachable() -> None:
+    control = fake_control("running", "")
     with pytest.raises(httpx.ConnectError):
         submit.follow_run(control, 1, "runs/any/0", lambda line: None)
-    assert not control.ended, "nobody is there to stop the run"
+    assert not control.stopped, "a stop request cannot reach the server"

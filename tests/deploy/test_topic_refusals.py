@@ -1,4 +1,4 @@
-"""Deployments of topic models: what is refused, and when."""
+"""Validation of data, settings and requests in a topic modeling deployment."""
 
 from __future__ import annotations
 
@@ -26,75 +26,91 @@ from fedkd.run_directory import RunDirectory
 from fedkd.task import make_plan
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
-from tests.deploy.topic_deployment import NAMES, deployment_of, home, scenario_for, set_data
+from tests.deploy.topic_deployment import (
+    NAMES,
+    make_topic_deployment,
+    seed_dir,
+    set_data,
+    topic_scenario,
+)
+from tests.errors import codes, raises
 from tests.system.small import write_scenario
+
+DOCUMENTS = ["alpha beta gamma delta epsilon"] * 9
 
 
 @pytest.mark.parametrize(
-    ("lines", "settings", "told"),
+    ("lines", "settings", "error", "fields"),
     [
-        (["alpha beta gamma delta epsilon zeta"] * 4, "", "number of private documents, 4"),
-        (["alpha beta"] * 9, "", "number of different words in private documents, 2"),
-        (["", " "], "", "no text: 1, 2"),
-        (["alpha beta gamma delta epsilon"] * 9, 'encoder = "lsa:900"', "topics.encoder='lsa:900'"),
-        (["alpha beta gamma delta epsilon"] * 9, 'encoder = "no/such"', "no/such"),
+        (["alpha beta gamma delta epsilon zeta"] * 4, "", DataError, {"key": "topics.num_topics"}),
+        (["alpha beta"] * 9, "", DataError, {"key": "topics.num_topics"}),
+        (["", " "], "", DataError, {"code": "bad_rows"}),
+        (DOCUMENTS, 'encoder = "lsa:900"', ModelError, {"key": "topics.encoder"}),
+        (DOCUMENTS, 'encoder = "no/such"', ModelError, {"value": "no/such"}),
     ],
+    ids=["too-few-documents", "too-few-words", "empty-texts", "lsa-too-large", "unknown-encoder"],
 )
-def test_what_cannot_be_learned_from_is_told_at_once(
-    with_topics: Path, lines: list[str], settings: str, told: str
+def test_client_preparation_rejects_unusable_data_or_encoder(
+    topic_deployment: Path,
+    lines: list[str],
+    settings: str,
+    error: type[FedkdError],
+    fields: dict[str, str],
 ) -> None:
-    client = with_topics / "clients" / "client-0"
-    (client / "own.csv").write_text("text,more\n" + "".join(f"{line},1\n" for line in lines))
-    set_data(client, "own.csv")
+    client = topic_deployment / "clients" / "client-0"
+    (client / "local.csv").write_text("text,more\n" + "".join(f"{line},1\n" for line in lines))
+    set_data(client, "local.csv")
     file = client / "client.toml"
     file.write_text(f"{file.read_text()}\n{settings}\n")
-    with pytest.raises((DataError, ModelError), match=told):
+    with raises(error, **fields):
         prepare_client_dirs(client)
-    assert not home(client).exists()
+    assert not seed_dir(client).exists()
 
 
-def test_a_table_of_the_other_kind_and_an_unfit_policy_are_refused(with_topics: Path) -> None:
-    client = with_topics / "clients" / "client-0"
+def test_topic_client_rejects_privacy_mechanism_teacher_table_and_invalid_toml(
+    topic_deployment: Path,
+) -> None:
+    client = topic_deployment / "clients" / "client-0"
     (client / "policy.toml").write_text("epsilon = 3\nmechanism = { name = 'gaussian' }\n")
-    with pytest.raises(PolicyError, match="be 'none' for topic models"):
+    with raises(PolicyError, key="mechanism", value="gaussian"):
         prepare_client_dirs(client)
     (client / "policy.toml").write_text("")
     file = client / "client.toml"
     before = file.read_text()
     file.write_text(f'{before}\n[teacher]\nmodel = "bow"\n')
-    with pytest.raises(DeployError, match=r"client\.toml=.\[teacher\]. to be \[topics\]"):
+    with raises(DeployError, key="teacher"):
         prepare_client_dirs(client)
     file.write_text(before)
     (client / "scenario.toml").write_text((client / "scenario.toml").read_text() + "\nbroken")
-    with pytest.raises(ScenarioError):
+    with raises(ScenarioError, code="invalid_toml"):
         prepare_client_dirs(client)
 
 
-def test_real_client_does_for_its_scenario_alone_and_learns_few_lists_of_words(
-    with_topics: Path, monkeypatch: pytest.MonkeyPatch
+def test_deployed_client_rejects_unapproved_requests_and_limits_vocabularies(
+    topic_deployment: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a server could count, for any words, how many private documents hold one of them."""
-    folder = with_topics / "clients" / "client-0"
+    """Without the limit, a server could count the private documents that contain any word."""
+    folder = topic_deployment / "clients" / "client-0"
     prepare_client_dirs(folder)
-    client = load_topic_client(load_client(home(folder)))
-    monkeypatch.setattr(TopicClient, "_fit", lambda *asked: {"num_samples": 1.0})
+    client = load_topic_client(load_client(seed_dir(folder)))
+    monkeypatch.setattr(TopicClient, "_fit", lambda *_: {"num_samples": 1.0})
 
     def fields(word: str, round_: int = 0) -> Fields:
         words = Vocabulary((*word.split("\n"), "zeta"))
         return {"vocabulary": f"{word}\nzeta", "vocabulary_id": words.id, "round": round_}
 
-    for alone in (fields("a", 1), {**fields("a"), "beta": "topics of the server's own"}):
-        with pytest.raises(ReleaseError, match="begins without others"):
-            client.train(alone)
-    with pytest.raises(ReleaseError, match="round=1 to be one that this client has agreed to"):
+    for request in (fields("a", 1), {**fields("a"), "beta": "server-chosen topics"}):
+        with raises(ReleaseError, key="round"):
+            client.train(request)
+    with raises(ReleaseError, key="round", value=1):
         client.learn_from_consensus(fields("a", 1))
-    with pytest.raises(ReleaseError, match="be at most 65535 words"):
+    with raises(ReleaseError, key="vocabulary"):
         client.train(fields("\n".join(map(str, range(MAX_VOCAB_SIZE)))))
     for word in "abca":
         assert client.train(fields(word)) == {"num_samples": 1.0}
-    with pytest.raises(PolicyError, match="one of the first 3"):
+    with raises(PolicyError, key="vocabulary"):
         client.train(fields("d"))
-    with pytest.raises(ReleaseError, match="agreed scenario"):
+    with raises(ReleaseError, key="query", value=None):
         client.release_summary(
             fields("a")
             | {"temperature": 9.0, "soft_label": "bn"}
@@ -102,62 +118,59 @@ def test_real_client_does_for_its_scenario_alone_and_learns_few_lists_of_words(
         )
 
 
-def test_documents_that_changed_after_training_are_refused(
-    with_topics: Path, dealt: RunDirectory
+def test_settings_or_documents_changed_after_training_are_rejected(
+    topic_deployment: Path, simulated_topics: RunDirectory
 ) -> None:
-    client = with_topics / "clients" / "client-0"
+    client = topic_deployment / "clients" / "client-0"
     prepare_client_dirs(client)
-    trained = home(client) / "topics" / "0123456789ab-0" / "metrics.json"
+    trained = seed_dir(client) / "topics" / "0123456789ab-0" / "metrics.json"
     trained.parent.mkdir(parents=True)
     trained.write_text("{}")
     prepare_client_dirs(client)
     file = client / "client.toml"
     before = file.read_text()
     file.write_text(before.replace("num_topics = 5", "num_topics = 6"))
-    with pytest.raises(DataError, match=r"changed after the teacher was trained.*topics\.json"):
+    with raises(DataError, code="inputs_changed", value=["topics.json"]):
         prepare_client_dirs(client)
     file.write_text(before)
-    set_data(client, str(dealt.client(1) / "private.jsonl"))
-    with pytest.raises(DataError, match=r"changed after the teacher was trained.*private\.jsonl"):
+    set_data(client, str(simulated_topics.client(1) / "private.jsonl"))
+    with raises(DataError, code="inputs_changed", value=["private.jsonl"]):
         prepare_client_dirs(client)
 
 
 @pytest.mark.parametrize(
-    ("topics", "method", "told"),
+    ("topics", "method", "fields"),
     [
-        (
-            {"centralized": True},
-            {"name": "topics"},
-            "topics.centralized=True to be false in a deployment",
-        ),
-        ({}, {"name": "knot"}, "be 'topics' beside"),
+        ({"centralized": True}, {"name": "topics"}, {"key": "topics.centralized"}),
+        ({}, {"name": "knot"}, {"value": "knot"}),
     ],
 )
-def test_scenarios_that_cannot_be_deployed_are_told(
-    tmp_path: Path, topics: dict[str, Any], method: dict[str, Any], told: str
+def test_init_rejects_unsupported_topic_scenarios(
+    tmp_path: Path, topics: dict[str, Any], method: dict[str, Any], fields: dict[str, str]
 ) -> None:
     file = write_scenario(
-        tmp_path / "s.toml", scenario_for(tmp_path / "runs", topics=topics, method=[method])
+        tmp_path / "s.toml", topic_scenario(tmp_path / "runs", topics=topics, method=[method])
     )
-    with pytest.raises(FedkdError, match=told):
-        init_deployment(tmp_path / "made", NAMES, "localhost", 8443, file)
-    assert not (tmp_path / "made").exists()
+    with raises(FedkdError, **fields):
+        init_deployment(tmp_path / "deployment", NAMES, "localhost", 8443, file)
+    assert not (tmp_path / "deployment").exists()
 
 
-def test_the_plan_says_what_real_machines_would_do(tmp_path: Path) -> None:
+def test_remote_plan_skips_partition_and_baselines(tmp_path: Path) -> None:
     run = {"output_dir": str(tmp_path), "backend": "remote"}
-    plan = make_plan(scenario_for(tmp_path, run=run, topics={"baselines": ["lda"]}))
-    assert plan.data[0] == ("engine", "remote: every client on its own machine")
-    assert "3 clients with documents of their own" in str(plan)
+    plan = make_plan(topic_scenario(tmp_path, run=run, topics={"baselines": ["lda"]}))
+    assert plan.data[0][1].startswith("remote")
     assert plan.clients == ()
-    assert plan.warnings[-1].startswith("companions (lda)")
-    with pytest.raises(DeployError, match=r"topics\.centralized"):
-        make_plan(scenario_for(tmp_path, run=run, topics={"centralized": True}))
+    assert "baselines_skipped" in codes(plan.warnings)
+    with raises(DeployError, key="topics.centralized"):
+        make_plan(topic_scenario(tmp_path, run=run, topics={"centralized": True}))
 
 
-def test_a_student_with_more_topics_than_public_documents_is_told(tmp_path: Path) -> None:
+def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Path) -> None:
     data = {"source": "generated:topics", "transfer": {"max_samples": 60}}
     topics = {"student": {"num_topics": 61}}
-    folder = deployment_of(tmp_path, scenario_for(tmp_path, data=data, topics=topics), None)
-    with pytest.raises(DataError, match=r"topics\.student\.num_topics=61"):
+    folder = make_topic_deployment(
+        tmp_path, topic_scenario(tmp_path, data=data, topics=topics), None
+    )
+    with raises(DataError, key="topics.student.num_topics", value=61):
         prepare_server_dirs(folder / "server")

@@ -1,4 +1,4 @@
-"""The warm process that answers for a client: replaced when it dies, and bounded in its memory."""
+"""The persistent client worker process and the validation of submitted runs."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ RUN = "runs/small/0123456789ab/0"
 NODE = 7
 
 
-def ask(kind: str, **fields: int | str) -> Message:
-    """Return a request as it reaches a client."""
+def make_request(kind: str, **fields: int | str) -> Message:
+    """Build a request message with a unique ID."""
     set_identity(1)
     message = Message(request_content({"request_id": kind, "attempt": 0, **fields}), NODE, kind)
     message.metadata.__dict__["_message_id"] = f"{kind}/{time.monotonic_ns()}"
@@ -43,12 +43,12 @@ def ask(kind: str, **fields: int | str) -> Message:
 
 
 @dataclass(frozen=True)
-class WarmClient:
-    """A client of a finished run behind its warm process."""
+class WorkerClient:
+    """A client from a completed run, served by a worker process."""
 
     worker: Worker
 
-    def answer(self, message: Message) -> Message:
+    def send(self, message: Message) -> Message:
         return self.worker.handle(message, NODE, {"run-folder": RUN})
 
     @property
@@ -57,59 +57,65 @@ class WarmClient:
 
 
 @pytest.fixture(scope="module")
-def warm(honest: RunDirectory, tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmClient]:
+def worker_client(
+    honest: RunDirectory, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[WorkerClient]:
     state = tmp_path_factory.mktemp("state")
     shutil.copytree(honest.client(0), state / "0123456789ab" / "0")
     write_agreement(state, None, ["0123456789ab/0"])
-    client = WarmClient(Worker(state))
+    client = WorkerClient(Worker(state))
     yield client
     client.worker.stop()
 
 
 @pytest.mark.slow
-def test_killed_in_mid_answer_the_next_request_is_answered(warm: WarmClient) -> None:
-    before = warm.answer(ask("query.describe"))
-    victim = warm.process
-    victim.suspend()  # so that the request has come and the answer has not left
+def test_worker_restarts_after_being_killed_during_a_request(worker_client: WorkerClient) -> None:
+    before = worker_client.send(make_request("query.describe"))
+    victim = worker_client.process
+    victim.suspend()  # Keeps the request in flight until the kill.
     replies: list[Message] = []
-    asking = threading.Thread(target=lambda: replies.append(warm.answer(ask("query.describe"))))
-    asking.start()
-    asking.join(0.5)
-    assert asking.is_alive()
+    thread = threading.Thread(
+        target=lambda: replies.append(worker_client.send(make_request("query.describe")))
+    )
+    thread.start()
+    thread.join(0.5)
+    assert thread.is_alive()
     victim.send_signal(signal.SIGKILL)
-    asking.join(30)
+    thread.join(30)
     assert replies[0].has_error() and replies[0].error.code == 8
-    after = warm.answer(ask("query.describe"))
-    assert warm.process.pid != victim.pid
+    after = worker_client.send(make_request("query.describe"))
+    assert worker_client.process.pid != victim.pid
     assert parse_description(after.content)["client"] == "food"
     assert encode_content(after.content) == encode_content(before.content)
 
 
 @pytest.mark.slow
-def test_unknown_request_is_an_error_and_costs_nothing_else(warm: WarmClient) -> None:
-    pid = warm.process.pid
-    assert warm.answer(ask("query.everything")).has_error()
-    assert warm.answer(ask("query.describe")).has_content()
-    assert warm.process.pid == pid
-
-
-@pytest.mark.slow
-def test_memory_that_the_first_reply_needed_is_kept(
-    warm: WarmClient, monkeypatch: pytest.MonkeyPatch
+def test_unknown_request_returns_error_without_restarting_worker(
+    worker_client: WorkerClient,
 ) -> None:
-    warm.answer(ask("evaluate.teacher"))
-    pid = warm.process.pid
-    monkeypatch.setattr(worker, "MAX_MEMORY_GROWTH", 0.01)  # less than the process holds
-    assert warm.process.memory_percent() > 1
-    warm.answer(ask("evaluate.teacher"))
-    assert warm.process.pid == pid
-    monkeypatch.setattr(worker, "MAX_MEMORY_GROWTH", -1)
-    warm.answer(ask("query.describe"))
-    assert warm.process.pid != pid
+    pid = worker_client.process.pid
+    assert worker_client.send(make_request("query.everything")).has_error()
+    assert worker_client.send(make_request("query.describe")).has_content()
+    assert worker_client.process.pid == pid
 
 
 @pytest.mark.slow
-def test_nothing_outlives_a_node_that_is_killed(tmp_path: Path) -> None:
+def test_worker_restarts_only_on_memory_growth_after_first_reply(
+    worker_client: WorkerClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker_client.send(make_request("evaluate.teacher"))
+    pid = worker_client.process.pid
+    monkeypatch.setattr(worker, "MAX_MEMORY_GROWTH", 0.01)  # Below the worker's total usage.
+    assert worker_client.process.memory_percent() > 1
+    worker_client.send(make_request("evaluate.teacher"))
+    assert worker_client.process.pid == pid
+    monkeypatch.setattr(worker, "MAX_MEMORY_GROWTH", -1)
+    worker_client.send(make_request("query.describe"))
+    assert worker_client.process.pid != pid
+
+
+@pytest.mark.slow
+def test_worker_exits_when_node_is_killed(tmp_path: Path) -> None:
     code = f"""
 import time
 from pathlib import Path
@@ -120,38 +126,38 @@ time.sleep(300)
     node = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
     assert node.stdout is not None
     worker = psutil.Process(int(node.stdout.readline()))
-    family = [worker, *psutil.Process(node.pid).children(recursive=True)]
+    processes = [worker, *psutil.Process(node.pid).children(recursive=True)]
     os.kill(node.pid, signal.SIGKILL)
     node.wait()
-    assert not wait_for_exit(family, 60)
+    assert not wait_for_exit(processes, 60)
 
 
 @pytest.mark.soak
-def test_memory_is_stable_over_200_messages(warm: WarmClient) -> None:
+def test_worker_memory_is_stable_over_200_messages(worker_client: WorkerClient) -> None:
     def after(messages: int) -> int:
         for _ in range(messages):
-            assert warm.answer(ask("evaluate.teacher")).has_content()
-        return int(warm.process.memory_info().rss)
+            assert worker_client.send(make_request("evaluate.teacher")).has_content()
+        return int(worker_client.process.memory_info().rss)
 
     first, last = after(20), after(200)
     assert last < 1.05 * first, f"{first / 1e6:.0f} MB grew to {last / 1e6:.0f} MB"
 
 
 @pytest.mark.parametrize("changes", [{"seed": 1}, {"run-folder": ""}, {"run-folder": "../0"}])
-def test_run_has_the_folder_of_its_seed(changes: dict[str, str | int]) -> None:
-    """Whoever starts runs could else mix the answers of one seed with draws of another."""
+def test_run_directory_must_be_inside_runs_and_match_seed(changes: dict[str, str | int]) -> None:
+    """Otherwise, a submitter could mix one seed's predictions with another seed's randomness."""
     config = {"code": installed_code_version(), "run-folder": RUN, "seed": 0} | changes
-    with pytest.raises(DeployError, match="end with the seed"):
+    with raises(DeployError, key="run-folder", code=None):
         run_server_app(
             installed_code_version(), InlineGrid, Context(1, 1, {}, RecordDict(), config)
         )
 
 
-def test_run_works_in_the_operators_folder_and_writes_below_work(
+def test_run_directory_must_be_prepared_and_resolves_under_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[object] = []
-    run = lambda grid, context: told.append(context.run_config["run-folder"])  # noqa: E731
+    paths: list[object] = []
+    run = lambda grid, context: paths.append(context.run_config["run-folder"])  # noqa: E731
     monkeypatch.setattr(worker, "server_app", lambda: run)
     monkeypatch.chdir(tmp_path)
     config = {"code": installed_code_version(), "run-folder": RUN, "seed": 0}
@@ -162,21 +168,21 @@ def test_run_works_in_the_operators_folder_and_writes_below_work(
     (tmp_path / "work" / RUN).mkdir(parents=True)
     (tmp_path / "work" / RUN / "scenario.toml").touch()
     run_server_app(installed_code_version(), InlineGrid, Context(1, 1, {}, RecordDict(), config))
-    assert told == [str(tmp_path / "work" / RUN)]
+    assert paths == [str(tmp_path / "work" / RUN)]
 
 
-def test_run_of_another_fedkd_is_refused_with_the_remedy() -> None:
+def test_missing_or_mismatched_code_version_is_rejected() -> None:
     check_code_version({"code": installed_code_version()}, installed_code_version())
     for other in ({}, {"code": "0.0.1+0123456789ab"}):
-        with pytest.raises(DeployError, match="the same release of fedkd on every machine"):
+        with raises(DeployError, code="version_mismatch"):
             check_code_version(other, installed_code_version())
 
 
-def test_script_that_starts_programs_of_flower_s_is_refused_and_replaced(tmp_path: Path) -> None:
+def test_modified_start_script_is_rejected_and_restored(tmp_path: Path) -> None:
     (tmp_path / "client.toml").touch()
     script = tmp_path / "supernode.sh"
     script.write_text("exec flower-supernode\n")
-    with pytest.raises(DeployError, match="runs installed code only"):
+    with raises(DeployError, key="script", value=script.name):
         lifecycle.check_script(tmp_path)
     assert "flower-" not in script.read_text() and os.access(script, os.X_OK)
     lifecycle.check_script(tmp_path)

@@ -1,4 +1,4 @@
-"""A small deployment of topic models for the tests of this room."""
+"""Helpers that create a small topic modeling deployment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.small import write_scenario
 from tests.topics.small_run import small_topics
 
 NAMES = ("client-0", "client-1", "client-2")
-UNLIKE = {
+HETEROGENEOUS_TEACHERS = {
     "num_topics": 5,
     "hidden_sizes": [12],
     "epochs": 2,
@@ -21,14 +21,14 @@ UNLIKE = {
 }
 
 
-def scenario_for(out: Path, **changes: Any) -> Scenario:
-    topics = {"teacher": UNLIKE} | changes.pop("topics", {})
+def topic_scenario(out: Path, **changes: Any) -> Scenario:
+    topics = {"teacher": HETEROGENEOUS_TEACHERS} | changes.pop("topics", {})
     return small_topics(out, topics=topics, **changes)
 
 
-def deployment_of(base: Path, scenario: Scenario, private: RunDirectory | None) -> Path:
-    """A deployment whose clients own the documents that a simulation has dealt to them."""
-    folder = base / "made"
+def make_topic_deployment(base: Path, scenario: Scenario, private: RunDirectory | None) -> Path:
+    """Create a deployment whose clients use the documents of the simulated run ``private``."""
+    folder = base / "deployment"
     init_deployment(folder, NAMES, "localhost", 8443, write_scenario(base / "small.toml", scenario))
     for index, name in enumerate(NAMES):
         if private is not None:
@@ -36,11 +36,11 @@ def deployment_of(base: Path, scenario: Scenario, private: RunDirectory | None) 
     return folder
 
 
-def set_data(client: Path, path: str, more: str = "") -> None:
+def set_data(client: Path, path: str, extra: str = "") -> None:
     lines = (client / "client.toml").read_text().splitlines()
-    new = [f'path = "{path}"\n{more}' if one.startswith("path =") else one for one in lines]
+    new = [f'path = "{path}"\n{extra}' if line.startswith("path =") else line for line in lines]
     (client / "client.toml").write_text("\n".join(new))
 
 
-def home(folder: Path) -> Path:
+def seed_dir(folder: Path) -> Path:
     return folder / "state" / load_deployed_scenario(folder).config_hash / "0"

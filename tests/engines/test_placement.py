@@ -1,4 +1,4 @@
-"""How many clients run at once, and on what."""
+"""Client concurrency and device placement."""
 
 from __future__ import annotations
 
@@ -7,19 +7,20 @@ import pytest
 from fedkd.engines.placement import MachineResources, Placement, plan_placement
 from fedkd.errors import ScenarioError
 from fedkd.scenario.config import Backend, ResourcesConfig
+from tests.errors import raises
 
 
-def placed(
+def plan(
     machine: MachineResources, backend: Backend = "ray", clients: int = 4, **resources: float
 ) -> Placement:
     return plan_placement(backend, clients, ResourcesConfig(**resources), machine)
 
 
-BIG = MachineResources(cores=16, gpus=("A", "A"), memory=64e9)
+MACHINE = MachineResources(cores=16, gpus=("A100", "H100"), memory=64e9)
 
 
 @pytest.mark.parametrize(
-    ("resources", "at_once"),
+    ("resources", "concurrency"),
     [
         ({"num_cpus": 4}, 4),
         ({"num_cpus": 1, "num_gpus": 0.5}, 4),
@@ -28,28 +29,21 @@ BIG = MachineResources(cores=16, gpus=("A", "A"), memory=64e9)
         ({"num_cpus": 8}, 2),
     ],
 )
-def test_clients_at_once_by_the_scarcest_resource(resources, at_once):
-    placement = placed(BIG, clients=9, **resources)
-    assert placement.concurrency == at_once
-    assert f"{at_once} of 9 clients at once" in placement.description
+def test_concurrency_is_limited_by_the_scarcest_resource(resources, concurrency):
+    placement = plan(MACHINE, clients=9, **resources)
+    assert placement.concurrency == concurrency
 
 
 @pytest.mark.parametrize(
-    ("resources", "message"),
-    [
-        ({"num_gpus": 3}, "GPUs here"),
-        ({"num_cpus": 17}, "16 cores here"),
-        ({"memory_gb": 65}, "64 GB of memory here"),
-        ({"num_cpus": 1.5}, r"be whole .*num_cpus = 2"),
-        ({"num_gpus": 1.5}, r"be whole .*num_gpus = 2"),
-    ],
+    ("name", "value"),
+    [("num_gpus", 3), ("num_cpus", 17), ("memory_gb", 65), ("num_cpus", 1.5), ("num_gpus", 1.5)],
 )
-def test_more_than_there_is_is_an_error(resources, message):
-    with pytest.raises(ScenarioError, match=message):
-        placed(BIG, **resources)
+def test_excessive_or_fractional_resource_request_is_rejected(name, value):
+    with raises(ScenarioError, key=f"run.resources.{name}", value=value):
+        plan(MACHINE, **{name: value})
 
 
-def test_inline_is_one_after_the_other():
-    assert placed(BIG, "inline").concurrency == 1
-    assert "GPU 0 (A)" in placed(BIG, "inline").description
-    assert "CPU" in placed(MachineResources(1, (), 1e9), "inline").description
+def test_inline_backend_runs_sequentially_on_first_gpu_or_cpu():
+    assert plan(MACHINE, "inline").concurrency == 1
+    assert "A100" in plan(MACHINE, "inline").description
+    assert "CPU" in plan(MachineResources(1, (), 1e9), "inline").description

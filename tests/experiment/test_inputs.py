@@ -1,4 +1,4 @@
-"""Results go on only from the files that they were made from."""
+"""A run can be resumed only if its input files are unchanged."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
 from fedkd.task import check_resumable, make_plan
+from tests.errors import raises
 
 FILES = ("d/train.csv", "d/test.csv", "public.jsonl", "cost.csv", "encoder/config.json")
 
 
 @pytest.fixture
 def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
-    """A scenario that reads all of ``FILES``, with its first seed laid out."""
+    """A scenario that reads all of ``FILES``, with seed 0 prepared."""
     monkeypatch.chdir(tmp_path)
     for folder in ("d", "encoder"):
         Path(folder).mkdir()
@@ -43,49 +44,49 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     return scenario
 
 
-def test_every_file_that_was_read_is_recorded(scenario: Scenario) -> None:
+def test_manifest_records_every_input_file(scenario: Scenario) -> None:
     recorded = json.loads((scenario.folder(0) / "federation.json").read_text())["inputs"]
     assert set(recorded) == set(FILES)
     check_resumable(scenario)
 
 
 @pytest.mark.parametrize("file", [*FILES, "d/labels.json"])
-def test_a_changed_file_is_named_before_any_work(scenario: Scenario, file: str) -> None:
-    known = Path(file).exists()
-    Path(file).write_text(Path(file).read_text() + "\n" if known else '["a", "b"]')
+def test_changed_input_file_prevents_resuming(scenario: Scenario, file: str) -> None:
+    exists = Path(file).exists()
+    Path(file).write_text(Path(file).read_text() + "\n" if exists else '["a", "b"]')
     other_seed = scenario.model_copy(update={"seeds": (1,)})
-    for go_on in (run_scenario, make_plan):
-        with pytest.raises(DataError, match=rf"files=\['{file}'\].*--fresh"):
-            go_on(other_seed)
+    for resume in (run_scenario, make_plan):
+        with raises(DataError, code="inputs_changed", value=[file]):
+            resume(other_seed)
 
 
-def hub_set(folder: Path) -> datasets.DatasetDict:
-    """Return a data set whose rows lie where the hub's library would keep those of a commit."""
+def cached_hub_dataset(folder: Path) -> datasets.DatasetDict:
+    """Return a dataset stored in ``folder``, which mimics the cache directory of a Hub commit."""
     rows = {"text": [f"text {n}" for n in range(40)], "label": ["a", "b"] * 20}
     datasets.Dataset.from_dict(rows).save_to_disk(folder)
     (file,) = folder.glob("*.arrow")
     return datasets.DatasetDict({"train": datasets.Dataset.from_file(str(file))})
 
 
-def test_data_of_the_hub_are_known_by_their_commit(tmp_path: Path, monkeypatch) -> None:
-    commits = {name: hub_set(tmp_path / (40 * name)) for name in "ab"}
-    asked = {"data": {"source": "hub:owner/name", "transfer": {"max_samples": 9}}}
+def test_hub_datasets_are_identified_by_commit(tmp_path: Path, monkeypatch) -> None:
+    commits = {name: cached_hub_dataset(tmp_path / (40 * name)) for name in "ab"}
+    data = {"data": {"source": "hub:owner/name", "transfer": {"max_samples": 9}}}
     common = {"name": "own", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     run = {"run": {"output_dir": str(tmp_path / "runs")}}
-    scenario = parse_scenario(common | asked | run)
+    scenario = parse_scenario(common | data | run)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["a"])
     prepare_run(scenario, 0)
     check_resumable(scenario)
     monkeypatch.setattr(datasets, "load_dataset", lambda *_, **__: commits["b"])
-    with pytest.raises(DataError, match=r"files=\['hub:owner/name'\]"):
+    with raises(DataError, code="inputs_changed", value=["hub:owner/name"]):
         check_resumable(scenario)
-    # Without a connection the library gives what it has, whatever revision was asked for.
+    # When offline, `datasets` returns the cached revision regardless of the requested one.
     pinned = {"source": f"hub:owner/name@{40 * 'a'}", "transfer": {"max_samples": 9}}
-    with pytest.raises(DataError, match="at hand at its revision, not only at bbb"):
+    with raises(DataError, key="data.source", value=pinned["source"], mentions=40 * "b"):
         make_plan(parse_scenario(common | run | {"data": pinned}))
 
 
-def test_files_beside_the_data_do_not_count(scenario: Scenario) -> None:
+def test_unrelated_files_do_not_prevent_resuming(scenario: Scenario) -> None:
     for name in ("validation.csv", "notes.txt"):
         (Path("d") / name).write_text("text,label\n")
     check_resumable(scenario)

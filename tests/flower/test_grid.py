@@ -1,4 +1,4 @@
-"""The server's way to the clients: what goes wrong with one reply costs no other."""
+"""Fault isolation between replies in the long-polling grid."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from fedkd._flower.runtime import set_identity
 from fedkd.protocol.messages import max_reply_bytes, request_content
 
 
-def busy_server() -> SimpleNamespace:
-    """Return a server that fails once, then has all replies; no piece of the first can be had."""
+def flaky_server() -> SimpleNamespace:
+    """Return a SuperLink stub whose first pull fails and whose first reply's chunks time out."""
     requests: list[Message] = []
     failures = [httpx.Response(500, request=httpx.Request("POST", "https://server"))]
 
     def push(request: PushAppMessagesRequest) -> PushAppMessagesResponse:
-        for head, tree in zip(request.messages_list, request.message_object_trees, strict=True):
-            message = IncomingMessage(head, tree).read(lambda piece: b"")
+        for header, tree in zip(request.messages_list, request.message_object_trees, strict=True):
+            message = IncomingMessage(header, tree).read(lambda chunk: b"")
             assert message is not None
             requests.append(message)
         return PushAppMessagesResponse(session_id="one")
@@ -38,32 +38,32 @@ def busy_server() -> SimpleNamespace:
     def pull(request: PullAppMessagesRequest) -> PullAppMessagesResponse:
         if failures:
             failures.pop().raise_for_status()
-        parcels = []
-        for number, message in enumerate(requests):
-            arrays = ArrayRecord({"probs": Array(np.zeros(5 if number else MAX_INLINE_BYTES))})
-            parcels.append(
+        replies = []
+        for index, message in enumerate(requests):
+            arrays = ArrayRecord({"probs": Array(np.zeros(5 if index else MAX_INLINE_BYTES))})
+            replies.append(
                 OutgoingMessage.from_message(
                     Message(RecordDict({"arrays": arrays}), reply_to=message)
                 )
             )
         return PullAppMessagesResponse(
-            messages_list=[parcel.header for parcel in parcels],
-            message_object_trees=[parcel.tree for parcel in parcels],
+            messages_list=[outgoing.header for outgoing in replies],
+            message_object_trees=[outgoing.tree for outgoing in replies],
         )
 
-    def pull_piece(request: PullObjectRequest) -> PullObjectResponse:
+    def pull_chunk(request: PullObjectRequest) -> PullObjectResponse:
         raise httpx.ReadTimeout("too slow")
 
     return SimpleNamespace(
-        PushMessages=push, PullMessages=pull, PullObject=pull_piece, PushObject=None
+        PushMessages=push, PullMessages=pull, PullObject=pull_chunk, PushObject=None
     )
 
 
-def test_server_that_fails_and_a_piece_that_never_comes_end_no_run(
+def test_grid_retries_server_error_and_isolates_unreadable_reply(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     set_identity(1)
-    monkeypatch.setattr(executor, "_runtime_client", lambda *_: busy_server())
+    monkeypatch.setattr(executor, "_runtime_client", lambda *_: flaky_server())
     fields = {"request_id": "a", "attempt": 0, "limit": 10 * MAX_INLINE_BYTES}
     requests = [Message(request_content(fields), node, "query.predict") for node in (7, 8)]
     replies = list(

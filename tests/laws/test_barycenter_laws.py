@@ -1,4 +1,4 @@
-"""Laws of debiased transport, of Gaussians and of barycenters."""
+"""Property-based tests of the Sinkhorn divergence and Wasserstein barycenters."""
 
 from __future__ import annotations
 
@@ -14,58 +14,58 @@ from fedkd.transport.sinkhorn import sinkhorn
 from tests.laws.test_transport_laws import Problem, problems
 from tests.oracles import gaussian_barycenter
 
-lawful = settings(max_examples=25, deadline=None, derandomize=True)
+property_settings = settings(max_examples=25, deadline=None, derandomize=True)
 
 
 def divergence(a: torch.Tensor, b: torch.Tensor, gibbs: GibbsKernel) -> torch.Tensor:
-    """Return OT(a, b) − ½ OT(a, a) − ½ OT(b, b) of every row (Feydy et al. 2019).
+    """Return OT(a, b) − ½ OT(a, a) − ½ OT(b, b) for each row (Feydy et al., 2019).
 
-    Its gradient in ``a`` is the potential of (a, b) less that of (a, a).
+    The gradient with respect to ``a`` is the dual potential of (a, b) minus that of (a, a).
     """
 
     def biased(x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
         return sinkhorn(x, y, gibbs, iterations=20_000, tolerance=1e-11)
 
-    of_a = biased(a, a.detach())
-    # ∂OT(a, a)/∂a is twice the potential; the value must count half, the gradient once.
-    return biased(a, b) - of_a + (of_a.detach() - biased(b, b)) / 2
+    self_cost = biased(a, a.detach())
+    # ∂OT(a, a)/∂a is twice the potential, so halve the value but not the gradient.
+    return biased(a, b) - self_cost + (self_cost.detach() - biased(b, b)) / 2
 
 
-@lawful
+@property_settings
 @given(problems(zeros=False), st.sampled_from([1.0, 0.3, 0.1]))
-def test_equal_marginals_are_no_distance_apart_once_debiased(
+def test_divergence_is_symmetric_non_negative_and_zero_for_equal_marginals(
     problem: Problem, epsilon: float
 ) -> None:
     a, b, cost = problem
     gibbs = gibbs_kernel(cost, epsilon)
     leaf = a.clone().requires_grad_()
     same = divergence(leaf, a, gibbs)
-    (slope,) = torch.autograd.grad(same.sum(), leaf)
+    (grad,) = torch.autograd.grad(same.sum(), leaf)
     assert float(same.detach().abs().max()) <= 1e-9
-    assert float((slope - slope.mean(dim=1, keepdim=True)).abs().max()) <= 1e-6
-    apart = divergence(a, b, gibbs)
-    assert bool((apart >= -1e-9).all())
-    torch.testing.assert_close(apart, divergence(b, a, gibbs))
+    assert float((grad - grad.mean(dim=1, keepdim=True)).abs().max()) <= 1e-6
+    distance = divergence(a, b, gibbs)
+    assert bool((distance >= -1e-9).all())
+    torch.testing.assert_close(distance, divergence(b, a, gibbs))
 
 
-@lawful
+@property_settings
 @given(problems(labels=5, zeros=False))
-def test_the_debiased_gradient_equals_finite_differences(problem: Problem) -> None:
+def test_debiased_gradient_matches_finite_differences(problem: Problem) -> None:
     a, b, cost = problem
     gibbs = gibbs_kernel(cost, 0.2)
     leaf = a.clone().requires_grad_()
     value = divergence(leaf, b, gibbs)
-    (slope,) = torch.autograd.grad(value.sum(), leaf)
-    move = torch.zeros_like(a)
-    move[:, 0], move[:, 1] = 1e-6, -1e-6
-    up = divergence(a + move, b, gibbs)
-    down = divergence(a - move, b, gibbs)
-    torch.testing.assert_close((up - down) / 2e-6, slope[:, 0] - slope[:, 1], atol=1e-5, rtol=1e-4)
+    (grad,) = torch.autograd.grad(value.sum(), leaf)
+    delta = torch.zeros_like(a)
+    delta[:, 0], delta[:, 1] = 1e-6, -1e-6
+    up = divergence(a + delta, b, gibbs)
+    down = divergence(a - delta, b, gibbs)
+    torch.testing.assert_close((up - down) / 2e-6, grad[:, 0] - grad[:, 1], atol=1e-5, rtol=1e-4)
 
 
 @st.composite
 def gaussians(draw: st.DrawFn) -> tuple[torch.Tensor, ...]:
-    """Return means and spreads (teachers, d), weights (teachers,), and one more of each."""
+    """Draw the teachers' means, standard deviations and weights, and one student Gaussian."""
     generator = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
     teachers, width = draw(st.integers(1, 6)), draw(st.integers(1, 8))
     parts = (
@@ -78,21 +78,21 @@ def gaussians(draw: st.DrawFn) -> tuple[torch.Tensor, ...]:
     return tuple(torch.as_tensor(part) for part in parts)
 
 
-@lawful
+@property_settings
 @given(gaussians())
-def test_distances_to_gaussians_are_one_distance_to_their_barycenter(
-    drawn: tuple[torch.Tensor, ...],
+def test_weighted_gaussian_w2_equals_distance_to_barycenter_plus_constant(
+    case: tuple[torch.Tensor, ...],
 ) -> None:
-    means, spreads, weights, mean, spread = drawn
-    middle, width = gaussian_barycenter(means, spreads, weights)
-    constant = (weights * gaussian_w2(middle, width, means, spreads)).sum()
-    total = (weights * gaussian_w2(mean, spread, means, spreads)).sum()
-    torch.testing.assert_close(total, gaussian_w2(mean, spread, middle, width) + constant)
+    means, stds, weights, mean, std = case
+    center, width = gaussian_barycenter(means, stds, weights)
+    constant = (weights * gaussian_w2(center, width, means, stds)).sum()
+    total = (weights * gaussian_w2(mean, std, means, stds)).sum()
+    torch.testing.assert_close(total, gaussian_w2(mean, std, center, width) + constant)
 
 
-@lawful
+@property_settings
 @given(problems(labels=5, zeros=False), st.randoms(use_true_random=False))
-def test_permuting_the_labels_permutes_the_barycenter(problem: Problem, random: object) -> None:
+def test_barycenter_is_equivariant_to_class_order(problem: Problem, random: object) -> None:
     a, b, cost = problem
     order = list(range(len(cost)))
     random.shuffle(order)  # type: ignore[attr-defined]

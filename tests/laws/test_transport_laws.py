@@ -1,4 +1,4 @@
-"""Laws of entropic transport over random costs and distributions."""
+"""Property-based tests of entropic optimal transport."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from fedkd.transport.sinkhorn import SinkhornOutput, sinkhorn, solve
 from tests.oracles import linear_program, transport_cost
 
 Problem = tuple[Tensor, Tensor, Tensor]
-lawful = settings(max_examples=25, deadline=None, derandomize=True)
+property_settings = settings(max_examples=25, deadline=None, derandomize=True)
 PRECISE = {"iterations": 20_000, "tolerance": 1e-11}
 
 
 @st.composite
 def problems(draw: st.DrawFn, *, labels: int = 7, zeros: bool = True) -> Problem:
-    """Return a, b (4, labels) and a cost of largest entry 1, all float64."""
+    """Draw float64 marginals of shape (4, num_classes) and a cost matrix with maximum 1."""
     count = draw(st.integers(2, labels))
     generator = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
     points = generator.normal(size=(count, draw(st.integers(1, 3))))
@@ -34,13 +34,13 @@ def problems(draw: st.DrawFn, *, labels: int = 7, zeros: bool = True) -> Problem
     return torch.as_tensor(a), torch.as_tensor(b), torch.as_tensor(cost / cost.max())
 
 
-def solved(problem: Problem, epsilon: float = 0.1) -> SinkhornOutput:
+def solve_precisely(problem: Problem, epsilon: float = 0.1) -> SinkhornOutput:
     a, b, cost = problem
     return solve(a, b, gibbs_kernel(cost, epsilon), **PRECISE)  # type: ignore[arg-type]
 
 
-def differentiated(problem: Problem, epsilon: float = 0.1) -> Tensor:
-    """Return the gradient with respect to a within the simplex, (batch, labels)."""
+def projected_gradient(problem: Problem, epsilon: float = 0.1) -> Tensor:
+    """Return the gradient with respect to ``a``, projected onto the simplex's tangent space."""
     a, b, cost = problem
     leaf = a.clone().requires_grad_()
     (grad,) = torch.autograd.grad(
@@ -51,7 +51,7 @@ def differentiated(problem: Problem, epsilon: float = 0.1) -> Tensor:
 
 
 def reference(problem: Problem, epsilon: float, steps: int = 3000) -> tuple[Tensor, Tensor]:
-    """Return value and f of a plain float64 log-domain Sinkhorn, differentiable throughout."""
+    """Return the value and potential ``f`` of an unrolled float64 log-domain Sinkhorn solver."""
     a, b, cost = problem
     kernel, g = -cost / epsilon, torch.zeros_like(b)
     f = g
@@ -61,19 +61,19 @@ def reference(problem: Problem, epsilon: float, steps: int = 3000) -> tuple[Tens
     return (a * f).sum(dim=1) + (b * g).sum(dim=1), f - f.mean(dim=1, keepdim=True)
 
 
-@lawful
+@property_settings
 @given(problems())
-def test_value_and_gradient_equal_a_log_domain_reference(problem: Problem) -> None:
+def test_sinkhorn_value_and_gradient_match_log_domain_reference(problem: Problem) -> None:
     value, f = reference(problem, 0.1)
-    found = solved(problem)
-    torch.testing.assert_close(found.value, value, atol=1e-8, rtol=1e-8)
-    torch.testing.assert_close(found.f, f, atol=1e-7, rtol=1e-7)
-    torch.testing.assert_close(differentiated(problem), f, atol=1e-7, rtol=1e-7)
+    result = solve_precisely(problem)
+    torch.testing.assert_close(result.value, value, atol=1e-8, rtol=1e-8)
+    torch.testing.assert_close(result.f, f, atol=1e-7, rtol=1e-7)
+    torch.testing.assert_close(projected_gradient(problem), f, atol=1e-7, rtol=1e-7)
 
 
-@lawful
+@property_settings
 @given(problems(), st.sampled_from([0.3, 0.1, 0.05, 0.026]))
-def test_float32_stays_close_to_float64(problem: Problem, epsilon: float) -> None:
+def test_sinkhorn_float32_is_close_to_float64(problem: Problem, epsilon: float) -> None:
     a, b, cost = problem
     exact = solve(a, b, gibbs_kernel(cost, epsilon), iterations=20_000, tolerance=1e-5)
     single = solve(
@@ -82,17 +82,17 @@ def test_float32_stays_close_to_float64(problem: Problem, epsilon: float) -> Non
     torch.testing.assert_close(single.value.double(), exact.value, atol=2e-5, rtol=1e-4)
 
 
-@lawful
+@property_settings
 @given(problems(labels=5))
-def test_the_value_bounds_the_linear_program_and_meets_it_as_epsilon_falls(
+def test_entropic_cost_converges_to_exact_cost_from_above(
     problem: Problem,
 ) -> None:
     a, b, cost = problem
     exact = linear_program(a.numpy(), b.numpy(), cost.numpy())
     gaps = []
     for epsilon in (0.5, 0.1, 0.02, 0.005):
-        found = solve(a, b, gibbs_kernel(cost, epsilon), iterations=5000, tolerance=1e-7)
-        gaps.append(found.value.numpy() - exact)
+        result = solve(a, b, gibbs_kernel(cost, epsilon), iterations=5000, tolerance=1e-7)
+        gaps.append(result.value.numpy() - exact)
         entropy = np.log(len(cost))
         assert (gaps[-1] <= epsilon * entropy + 1e-6).all()
         assert (gaps[-1] >= -1e-6).all()
@@ -100,81 +100,96 @@ def test_the_value_bounds_the_linear_program_and_meets_it_as_epsilon_falls(
         assert (smaller <= larger + 1e-6).all()
 
 
-@lawful
+@property_settings
 @given(problems(labels=5, zeros=False))
-def test_the_gradient_is_that_of_the_linear_program_as_epsilon_falls(problem: Problem) -> None:
+def test_potential_approximates_exact_subgradient_for_small_epsilon(problem: Problem) -> None:
     a, b, cost = problem
     exact = linear_program(a.numpy(), b.numpy(), cost.numpy())
-    found = solve(a, b, gibbs_kernel(cost, 0.005), iterations=20_000, tolerance=1e-7)
+    result = solve(a, b, gibbs_kernel(cost, 0.005), iterations=20_000, tolerance=1e-7)
     # f is a subgradient of the exact cost at a, up to ε log K: LP(y) >= LP(a) + <f, y - a>.
     other = torch.roll(a, 1, dims=0)
-    linear = exact + ((other - a) * found.f).sum(dim=1).numpy()
+    linear = exact + ((other - a) * result.f).sum(dim=1).numpy()
     moved = linear_program(other.numpy(), b.numpy(), cost.numpy())
     assert (moved >= linear - 0.005 * 2 * np.log(len(cost)) - 1e-6).all()
 
 
-@lawful
+@property_settings
 @given(problems(labels=5, zeros=False))
-def test_the_gradient_equals_finite_differences(problem: Problem) -> None:
+def test_sinkhorn_gradient_matches_finite_differences(problem: Problem) -> None:
     a, b, cost = problem
-    gradient = differentiated(problem)
+    gradient = projected_gradient(problem)
     step = 1e-6
     for label in range(a.shape[1] - 1):
-        move = torch.zeros_like(a)
-        move[:, label], move[:, label + 1] = step, -step
-        up, down = solved((a + move, b, cost)).value, solved((a - move, b, cost)).value
-        slope = gradient[:, label] - gradient[:, label + 1]
-        torch.testing.assert_close((up - down) / (2 * step), slope, atol=1e-5, rtol=1e-4)
+        delta = torch.zeros_like(a)
+        delta[:, label], delta[:, label + 1] = step, -step
+        up, down = (
+            solve_precisely((a + delta, b, cost)).value,
+            solve_precisely((a - delta, b, cost)).value,
+        )
+        grad = gradient[:, label] - gradient[:, label + 1]
+        torch.testing.assert_close((up - down) / (2 * step), grad, atol=1e-5, rtol=1e-4)
 
 
 @settings(max_examples=10, deadline=None, derandomize=True)
 @given(problems(labels=5, zeros=False))
-def test_the_envelope_gradient_equals_unrolled_autograd(problem: Problem) -> None:
+def test_envelope_gradient_matches_unrolled_autograd(problem: Problem) -> None:
     a, b, cost = problem
     leaf = a.clone().requires_grad_()
     value, _ = reference((leaf, b, cost), 0.1, steps=1000)
     (unrolled,) = torch.autograd.grad(value.sum(), leaf)
     unrolled -= unrolled.mean(dim=1, keepdim=True)
-    torch.testing.assert_close(differentiated(problem), unrolled, atol=1e-6, rtol=1e-6)
+    torch.testing.assert_close(projected_gradient(problem), unrolled, atol=1e-6, rtol=1e-6)
 
 
-@lawful
+@property_settings
 @given(problems())
 def test_transport_is_symmetric(problem: Problem) -> None:
     a, b, cost = problem
-    there, back = solved(problem), solved((b, a, cost))
-    torch.testing.assert_close(there.value, back.value, atol=1e-8, rtol=1e-8)
+    forward, backward = solve_precisely(problem), solve_precisely((b, a, cost))
+    torch.testing.assert_close(forward.value, backward.value, atol=1e-8, rtol=1e-8)
     gibbs = gibbs_kernel(cost, 0.1)
-    forth_cost, back_cost = transport_cost(a, b, there, gibbs), transport_cost(b, a, back, gibbs)
-    torch.testing.assert_close(forth_cost, back_cost, atol=1e-8, rtol=1e-8)
+    forward_cost, backward_cost = (
+        transport_cost(a, b, forward, gibbs),
+        transport_cost(b, a, backward, gibbs),
+    )
+    torch.testing.assert_close(forward_cost, backward_cost, atol=1e-8, rtol=1e-8)
 
 
-@lawful
+@property_settings
 @given(problems(), st.randoms(use_true_random=False))
-def test_permuting_the_labels_permutes_the_potentials(problem: Problem, random: object) -> None:
+def test_potentials_are_equivariant_to_class_order(problem: Problem, random: object) -> None:
     a, b, cost = problem
     order = list(range(len(cost)))
     random.shuffle(order)  # type: ignore[attr-defined]
-    plain, moved = solved(problem), solved((a[:, order], b[:, order], cost[order][:, order]))
+    plain, moved = (
+        solve_precisely(problem),
+        solve_precisely((a[:, order], b[:, order], cost[order][:, order])),
+    )
     torch.testing.assert_close(moved.value, plain.value, atol=1e-9, rtol=1e-9)
     torch.testing.assert_close(moved.f, plain.f[:, order], atol=1e-8, rtol=1e-8)
 
 
-@lawful
+@property_settings
 @given(problems(), st.floats(0.01, 100))
 def test_scaling_cost_and_epsilon_scales_value_and_gradient(problem: Problem, scale: float) -> None:
     a, b, cost = problem
-    plain, scaled = solved(problem, 0.1), solved((a, b, cost * scale), 0.1 * scale)
+    plain, scaled = (
+        solve_precisely(problem, 0.1),
+        solve_precisely((a, b, cost * scale), 0.1 * scale),
+    )
     torch.testing.assert_close(scaled.value / scale, plain.value, atol=1e-9, rtol=1e-9)
     torch.testing.assert_close(scaled.f / scale, plain.f, atol=1e-8, rtol=1e-8)
 
 
-@lawful
+@property_settings
 @given(problems(zeros=False), st.floats(0, 1))
-def test_the_value_is_convex_in_its_target(problem: Problem, share: float) -> None:
-    """OT(s, Σ w p) <= Σ w OT(s, p): why the mixture objective lies below the sum."""
+def test_entropic_cost_is_convex_in_target(problem: Problem, weight: float) -> None:
+    """OT(s, Σ w p) <= Σ w OT(s, p), so the mixture objective lower-bounds the sum objective."""
     a, b, cost = problem
     other = torch.roll(b, 1, dims=0)
-    apart = share * solved(problem).value + (1 - share) * solved((a, other, cost)).value
-    together = solved((a, share * b + (1 - share) * other, cost)).value
-    assert bool((together <= apart + 1e-9).all())
+    separate = (
+        weight * solve_precisely(problem).value
+        + (1 - weight) * solve_precisely((a, other, cost)).value
+    )
+    combined = solve_precisely((a, weight * b + (1 - weight) * other, cost)).value
+    assert bool((combined <= separate + 1e-9).all())

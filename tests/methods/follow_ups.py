@@ -1,4 +1,4 @@
-"""Made-up answers to the follow-up questions of a method, for tests without clients."""
+"""Random replies to follow-up queries, for tests without clients."""
 
 from __future__ import annotations
 
@@ -10,30 +10,30 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.subclass.query import FollowUpQuery
 
 
-def answer_follow_ups(
-    intake: TeacherPredictions,
-    questions: Sequence[FollowUpQuery],
-    draw: np.random.Generator,
+def write_follow_ups(
+    predictions: TeacherPredictions,
+    queries: Sequence[FollowUpQuery],
+    rng: np.random.Generator,
     *,
     width: int = 16,
     lost: dict[int, slice] | None = None,
 ) -> None:
-    """Write what every client of an intake says to some questions.
+    """Write a random reply to each query for every client.
 
     Args:
-        intake: with the probabilities already.
-        questions: what else is asked.
-        draw: what values are drawn from.
-        width: of the first client's embeddings; each further one has one more.
-        lost: rows that a client did not deliver, by its number.
+        predictions: Teacher predictions in whose directory the replies are saved.
+        queries: Follow-up queries of a method.
+        rng: Random number generator.
+        width: Embedding dimension of the first client. It grows by one per client.
+        lost: Samples to mark as missing, by client index.
     """
-    for question in questions:
-        for number, client in enumerate(intake.clients):
-            shape: tuple[int, ...] = (intake.num_samples, width + number)
-            if question.kind == "subclasses":
-                shape = (intake.num_samples, intake.num_classes, question.split.subclasses)
-            values = draw.normal(size=shape)
-            if question.kind == "subclasses":
+    for query in queries:
+        for index, client in enumerate(predictions.clients):
+            shape: tuple[int, ...] = (predictions.num_samples, width + index)
+            if query.kind == "subclasses":
+                shape = (predictions.num_samples, predictions.num_classes, query.split.subclasses)
+            values = rng.normal(size=shape)
+            if query.kind == "subclasses":
                 values = np.exp(values) / np.exp(values).sum(axis=2, keepdims=True)
-            values[(lost or {}).get(number, slice(0, 0))] = np.nan
-            np.save(intake.folder / client / f"{question.name}.npy", values.astype(np.float32))
+            values[(lost or {}).get(index, slice(0, 0))] = np.nan
+            np.save(predictions.folder / client / f"{query.name}.npy", values.astype(np.float32))

@@ -1,4 +1,4 @@
-"""The table of what goes together with [aggregation] says what scenarios are really refused."""
+"""Enforcement of the compatibility rules for [aggregation] options."""
 
 from __future__ import annotations
 
@@ -30,26 +30,27 @@ SCENARIOS: dict[Setting, dict[str, Any]] = {
 }
 
 
-def asking_for(feature: CompatibilityRule) -> dict[str, Any]:
-    if feature.key == "adversary":
+def tables_enabling(rule: CompatibilityRule) -> dict[str, Any]:
+    if rule.key == "adversary":
         return {"adversary": [{"clients": [0], "kind": "flip"}]}
-    value = feature.values[-1] if feature.values else 0.5
-    return {"aggregation": {feature.key: value}}
+    value = rule.values[-1] if rule.values else 0.5
+    return {"aggregation": {rule.key: value}}
 
 
 @pytest.mark.parametrize("setting", SCENARIOS)
-@pytest.mark.parametrize("feature", COMPATIBILITY_RULES, ids=lambda feature: feature.key)
-def test_check_refuses_what_the_table_says(setting, feature, tmp_path):
-    scenario = small(tmp_path, **{"method": PLAIN} | SCENARIOS[setting] | asking_for(feature))
-    obstacle = feature.conflicts.get(setting)
-    if obstacle is None:
+@pytest.mark.parametrize("rule", COMPATIBILITY_RULES, ids=lambda rule: rule.key)
+def test_scenario_check_enforces_compatibility_rules(setting, rule, tmp_path):
+    scenario = small(tmp_path, **{"method": PLAIN} | SCENARIOS[setting] | tables_enabling(rule))
+    conflict = rule.conflicts.get(setting)
+    if conflict is None:
         get_task(scenario).check(scenario)
     else:
-        with pytest.raises(ScenarioError, match=f"{feature.key}.*{obstacle}"):
+        key = rule.key if rule.key == "adversary" else f"aggregation.{rule.key}"
+        with raises(ScenarioError, key=key):
             get_task(scenario).check(scenario)
 
 
-def test_a_method_may_go_without_what_the_others_have(tmp_path):
+def test_method_can_opt_out_of_robust_aggregation(tmp_path):
     robust = {
         "method": [*PLAIN, {"name": "knot", "objective": "sum", "aggregation": {"robust": "none"}}]
     }
@@ -58,26 +59,28 @@ def test_a_method_may_go_without_what_the_others_have(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("targets", "fields"),
+    ("aggregation", "fields"),
     [
         ({"prior_strength": 2}, {"key": "method.0.aggregation.prior_strength"}),
         ({"robusst": "median"}, {"key": "method.0.aggregation.robusst", "suggestion": "robust"}),
     ],
 )
-def test_mistakes_in_targets_of_a_method_name_their_path_and_its_keys(targets, fields):
+def test_invalid_method_aggregation_reports_full_key_path(aggregation, fields):
     with raises(ScenarioError, **fields):
-        parse_methods([MethodSpec(name="cross-entropy", aggregation=targets)])
+        parse_methods([MethodSpec(name="cross-entropy", aggregation=aggregation)])
 
 
-def test_remedy_for_the_method_that_cannot_be_robust_works(tmp_path):
+def test_rejects_inherited_robust_estimator_for_per_teacher_loss(tmp_path):
     methods = {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]}
     scenario = small(tmp_path, aggregation={"robust": "median"}, **methods)
-    with pytest.raises(ScenarioError, match=r"Try method\.1\.aggregation\.robust = 'none'"):
+    with raises(
+        ScenarioError, key="aggregation.robust", value="median", mentions="method.1.aggregation"
+    ):
         get_task(scenario).check(scenario)
 
 
-def test_table_is_complete():
+def test_compatibility_rules_cover_all_settings_and_options():
     assert tuple(SCENARIOS) == get_args(Setting)
-    assert {feature.key for feature in COMPATIBILITY_RULES} - {"adversary"} == set(
+    assert {rule.key for rule in COMPATIBILITY_RULES} - {"adversary"} == set(
         AggregationConfig.model_fields
     )

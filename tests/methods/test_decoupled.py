@@ -6,33 +6,33 @@ import torch
 
 from fedkd.methods.decoupled import SubclassTargets, decoupled_loss
 
-ROWS, BATCH, LABELS = 30, 9, 3
+NUM_SAMPLES, BATCH, NUM_CLASSES = 30, 9, 3
 
 
-def setting(heads: int, subclasses: int, dtype: torch.dtype = torch.float64):
-    draw = torch.Generator().manual_seed(heads * 10 + subclasses)
-    shape = (heads, LABELS, subclasses)
-    outputs = 5 * torch.randn(BATCH, *shape, generator=draw, dtype=dtype)
-    soft = torch.rand(ROWS, LABELS, generator=draw).softmax(dim=1)
-    fine = torch.rand(ROWS, *shape, generator=draw)
-    fine[::4, 0] = 0.0  # a teacher that gave nothing for a row
-    rows = torch.randint(ROWS, (BATCH,), generator=draw)
+def make_inputs(heads: int, subclasses: int, dtype: torch.dtype = torch.float64):
+    rng = torch.Generator().manual_seed(heads * 10 + subclasses)
+    shape = (heads, NUM_CLASSES, subclasses)
+    outputs = 5 * torch.randn(BATCH, *shape, generator=rng, dtype=dtype)
+    soft = torch.rand(NUM_SAMPLES, NUM_CLASSES, generator=rng).softmax(dim=1)
+    fine = torch.rand(NUM_SAMPLES, *shape, generator=rng)
+    fine[::4, 0] = 0.0  # missing predictions of one teacher
+    indices = torch.randint(NUM_SAMPLES, (BATCH,), generator=rng)
     targets = SubclassTargets(probs=soft, soft_probs=soft, subclasses=fine, weight=0.7)
-    return outputs.requires_grad_(), targets, rows
+    return outputs.requires_grad_(), targets, indices
 
 
-def test_the_gradient_is_that_of_finite_differences():
-    outputs, targets, rows = setting(2, 3)
+def test_decoupled_loss_gradient_matches_finite_differences():
+    outputs, targets, indices = make_inputs(2, 3)
     assert torch.autograd.gradcheck(
-        lambda x: decoupled_loss(x, targets, rows, 3.0), outputs, eps=1e-6, atol=1e-8
+        lambda x: decoupled_loss(x, targets, indices, 3.0), outputs, eps=1e-6, atol=1e-8
     )
 
 
-def test_decoupled_loss_takes_float32_any_memory_layout_and_huge_outputs():
-    outputs, targets, rows = setting(2, 5, torch.float32)
-    turned = outputs.detach().permute(3, 2, 1, 0).contiguous().permute(3, 2, 1, 0)
-    found = decoupled_loss(turned, targets, rows, 3.0)
-    assert found.dtype == torch.float32
-    torch.testing.assert_close(found, decoupled_loss(outputs, targets, rows, 3.0))
-    huge = decoupled_loss(outputs.double() * 1e4, targets, rows, 3.0)
+def test_decoupled_loss_handles_float32_non_contiguous_and_large_logits():
+    outputs, targets, indices = make_inputs(2, 5, torch.float32)
+    strided = outputs.detach().permute(3, 2, 1, 0).contiguous().permute(3, 2, 1, 0)
+    result = decoupled_loss(strided, targets, indices, 3.0)
+    assert result.dtype == torch.float32
+    torch.testing.assert_close(result, decoupled_loss(outputs, targets, indices, 3.0))
+    huge = decoupled_loss(outputs.double() * 1e4, targets, indices, 3.0)
     assert torch.isfinite(huge)

@@ -1,4 +1,4 @@
-"""Every method trains a student that is on another device than targets and teachers' answers."""
+"""Training with the student on a different device than the targets."""
 
 from __future__ import annotations
 
@@ -27,108 +27,110 @@ from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 
-from .follow_ups import answer_follow_ups
+from .follow_ups import write_follow_ups
 
-ROWS, LABELS = 12, ("bad", "fine", "good")
-# Neither a line nor equal costs: transport has no closed form.
-SPACE = build_label_space(LabelsConfig(geometry="hybrid", values=(0, 1, 4)), LABELS)
-VECTORS = [f"{number} {number % 3} 1" for number in range(ROWS)]
+NUM_SAMPLES, CLASS_NAMES = 12, ("bad", "fine", "good")
+# This geometry has no closed form, so it exercises the Sinkhorn solver.
+SPACE = build_label_space(LabelsConfig(geometry="hybrid", values=(0, 1, 4)), CLASS_NAMES)
+VECTORS = [f"{index} {index % 3} 1" for index in range(NUM_SAMPLES)]
 SHORT: dict[str, Any] = {"max_steps": 2, "learning_rate": 0.01}
 TRANSFORMER = Transformer(
     num_layers=1, hidden_size=8, num_heads=1, vocab_size=300, max_length=16, **SHORT
 )
 
 
-class PlacedMlp(MLP):
-    """An MLP that is put where the test wants it; those of fedkd stay on the CPU."""
+class DeviceMLP(MLP):
+    """An MLP with a configurable device. The built-in MLP always runs on the CPU."""
 
     place: str = "cpu"
 
-    def build(self, num_classes: int, **given: Any) -> PlacedClassifier:
+    def build(self, num_classes: int, **kwargs: Any) -> DeviceClassifier:
         """Return an untrained network on its device."""
-        return PlacedClassifier(
-            num_classes, super().build(num_classes, **given).module.to(self.place)
+        return DeviceClassifier(
+            num_classes, super().build(num_classes, **kwargs).module.to(self.place)
         )
 
 
-class PlacedClassifier(MLPClassifier):
-    """Moves each batch to where its weights are, as transformers do."""
+class DeviceClassifier(MLPClassifier):
+    """Classifier that moves each batch to the device of its parameters."""
 
     def logits(self, inputs: VectorInputs, indices: torch.Tensor | Int64Array) -> torch.Tensor:
-        """Return logits (batch, labels)."""
+        """Return logits of shape (batch_size, num_classes)."""
         vectors = inputs.batch(as_indices(indices))["vectors"].to(self.module.mean.device)
         logits: torch.Tensor = self.module(vectors)
         return logits
 
 
 SMALL_EPSILON = "knot, in the log domain"
-# One of each kind as it is by default, so a new one is tested as soon as it is there.
-EVERY: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().items()} | {
+# Includes every built-in method with default settings, so new methods are covered automatically.
+ALL_METHODS: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().items()} | {
     "knot, mixture": KNOT(objective="mixture", ce_weight=0.5),
     "knot, barycenter": KNOT(objective="barycenter"),
     SMALL_EPSILON: KNOT(objective="sum", relative_reg=8e-4),
     "knot, debiased and unbalanced": KNOT(objective="sum", debias=True, reach=0.5, max_iter=5),
     "knot, closed form": KNOT(objective="sum", geometry="onehot"),
-    "lelp, one distribution": LELP(objective="joint"),
-    "lelp, outputs of the labels' own": LELP(label_head="separate"),
+    "lelp, joint": LELP(objective="joint"),
+    "lelp, separate label head": LELP(label_head="separate"),
     "lelp, server split": LELP(split_at="server", label_head="none"),
 }
 
 
 @pytest.fixture
 def weights(
-    make_intake: Callable[..., TeacherPredictions], tmp_path: Path
+    make_predictions: Callable[..., TeacherPredictions], tmp_path: Path
 ) -> Callable[..., list[np.ndarray]]:
-    """Return what gives the weights of a student that a method has taught for two steps."""
+    """Return a function that distills a student for two steps and returns its parameters."""
 
     def train(method: Method, student: TrainableModel) -> list[np.ndarray]:
-        geometry, draw = method.label_geometry, np.random.default_rng(0)
+        geometry, rng = method.label_geometry, np.random.default_rng(0)
         space = (
             SPACE
             if geometry is None
-            else build_label_space(LabelsConfig(geometry=geometry), LABELS)
+            else build_label_space(LabelsConfig(geometry=geometry), CLASS_NAMES)
         )
-        intake = make_intake(draw.dirichlet(np.ones(len(LABELS)), (2, ROWS)))
-        answer_follow_ups(intake, method.follow_up_queries(intake, space), draw)
-        trainer = StudentTrainer(RunDirectory(tmp_path), student, LABELS, 0, VECTORS, VECTORS)
+        predictions = make_predictions(rng.dirichlet(np.ones(len(CLASS_NAMES)), (2, NUM_SAMPLES)))
+        write_follow_ups(predictions, method.follow_up_queries(predictions, space), rng)
+        trainer = StudentTrainer(RunDirectory(tmp_path), student, CLASS_NAMES, 0, VECTORS, VECTORS)
         trained, _ = trainer.train_student(
-            method, method.build_targets(intake, space), intake, space
+            method, method.build_targets(predictions, space), predictions, space
         )
         return [tensor.detach().cpu().numpy() for tensor in trained.module.state_dict().values()]
 
     return train
 
 
-@pytest.mark.parametrize("name", EVERY)
-def test_a_student_learns_the_same_on_another_device(
+@pytest.mark.parametrize("name", ALL_METHODS)
+def test_mlp_student_training_matches_across_devices(
     name: str, weights: Callable[..., list[np.ndarray]]
 ) -> None:
-    here = weights(EVERY[name], PlacedMlp(hidden_sizes=(8,), **SHORT))
+    on_cpu = weights(ALL_METHODS[name], DeviceMLP(hidden_sizes=(8,), **SHORT))
     with SecondDevice():
-        there = weights(EVERY[name], PlacedMlp(hidden_sizes=(8,), place=SECOND.type, **SHORT))
-    # Two steps move a weight by 0.02; small ε is solved in another way on each device.
+        on_device = weights(
+            ALL_METHODS[name], DeviceMLP(hidden_sizes=(8,), place=SECOND.type, **SHORT)
+        )
+    # Two steps change a weight by about 0.02. For small ε, the devices use different solvers.
     atol = 3e-3 if name == SMALL_EPSILON else 1e-3
-    for one, other in zip(here, there, strict=True):
+    for one, other in zip(on_cpu, on_device, strict=True):
         np.testing.assert_allclose(one, other, atol=atol)
 
 
-def test_a_transformer_learns_the_same_on_another_device(
+def test_transformer_student_training_matches_across_devices(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    here = weights(KNOT(objective="sum"), TRANSFORMER)
+    on_cpu = weights(KNOT(objective="sum"), TRANSFORMER)
     monkeypatch.setattr(transformer_network, "default_device", lambda: SECOND)
     with SecondDevice():
-        there = weights(KNOT(objective="sum"), TRANSFORMER)
-    for one, other in zip(here, there, strict=True):
+        on_device = weights(KNOT(objective="sum"), TRANSFORMER)
+    for one, other in zip(on_cpu, on_device, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-3)
 
 
-def test_the_second_device_refuses_what_a_gpu_would() -> None:
+def test_simulated_device_rejects_mixed_device_operations() -> None:
     with SecondDevice():
-        here, there = torch.ones(2), torch.ones(2).to(SECOND)
-        assert float((there * 2 + torch.tensor(1.0)).sum()) == 6
-        assert there[torch.tensor([0])].device == SECOND
+        on_cpu, on_device = torch.ones(2), torch.ones(2).to(SECOND)
+        assert float((on_device * 2 + torch.tensor(1.0)).sum()) == 6
+        assert on_device[torch.tensor([0])].device == SECOND
         with pytest.raises(SecondDeviceError):
-            here + there
+            on_cpu + on_device
         with pytest.raises(SecondDeviceError):
-            here[torch.tensor([0]).to(SECOND)]
+            on_cpu[torch.tensor([0]).to(SECOND)]

@@ -1,4 +1,4 @@
-"""What distillation from embeddings adds to plain distillation, term by term."""
+"""Feature distillation losses and methods: FitNet, VID, RKD and CRD."""
 
 from __future__ import annotations
 
@@ -37,145 +37,143 @@ from fedkd.training.trainer import fit
 from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
-ROWS, WIDTH, WIDE = 12, 4, 6
+NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6
 SPACE = build_label_space(LabelsConfig(), ("no", "yes"))
 KINDS = [EmbeddingDistillation, FitNet, VID, RKD, CRD]
 
 
 def normal(*shape: int, seed: int = 0) -> torch.Tensor:
-    draw = torch.Generator().manual_seed(seed)
-    return torch.randn(*shape, generator=draw, dtype=torch.float64)
+    rng = torch.Generator().manual_seed(seed)
+    return torch.randn(*shape, generator=rng, dtype=torch.float64)
 
 
-def terms(teacher: torch.Tensor):
+def feature_losses(teacher: torch.Tensor):
     torch.manual_seed(0)
     return [
-        HintLoss(WIDTH, teacher).double(),
-        VIDLoss(WIDTH, teacher).double(),
+        HintLoss(STUDENT_DIM, teacher).double(),
+        VIDLoss(STUDENT_DIM, teacher).double(),
         RKDLoss(teacher, 25.0, 50.0).double(),
-        CRDLoss(WIDTH, teacher).double(),
+        CRDLoss(STUDENT_DIM, teacher).double(),
     ]
 
 
-@pytest.mark.parametrize("number", range(4))
-def test_gradients_are_those_of_finite_differences(number):
-    term = terms(normal(ROWS, WIDE))[number]
-    rows, hidden = torch.arange(0, 10, 2), normal(5, WIDTH, seed=1).requires_grad_()
-    assert torch.autograd.gradcheck(lambda h: term(h, rows), hidden, atol=1e-6)
+@pytest.mark.parametrize("index", range(4))
+def test_feature_loss_gradients_match_finite_differences(index):
+    criterion = feature_losses(normal(NUM_SAMPLES, TEACHER_DIM))[index]
+    indices, hidden = torch.arange(0, 10, 2), normal(5, STUDENT_DIM, seed=1).requires_grad_()
+    assert torch.autograd.gradcheck(lambda h: criterion(h, indices), hidden, atol=1e-6)
 
 
-@pytest.mark.parametrize("number", range(4))
-def test_rows_that_a_teacher_did_not_deliver_count_for_nothing(number):
-    teacher = normal(ROWS, WIDE)
+@pytest.mark.parametrize("index", range(4))
+def test_feature_losses_ignore_missing_embeddings(index):
+    teacher = normal(NUM_SAMPLES, TEACHER_DIM)
     teacher[[2, 5]] = torch.nan
-    term, hidden = terms(teacher)[number], normal(6, WIDTH, seed=1)
-    rows, kept = torch.tensor([0, 2, 4, 5, 7, 9]), torch.tensor([0, 2, 4, 5])
-    whole, known = term(hidden, rows), term(hidden[kept], rows[kept])
-    there = torch.tensor([0, 2, 4, 5])
-    assert torch.isfinite(whole)
-    assert whole.item() == pytest.approx(term(hidden[there], rows[there]).item())
-    alone = term(hidden[:0], rows[:0])
-    assert alone.item() == 0 and torch.isfinite(known)
+    criterion, hidden = feature_losses(teacher)[index], normal(6, STUDENT_DIM, seed=1)
+    indices, kept = torch.tensor([0, 2, 4, 5, 7, 9]), torch.tensor([0, 2, 4, 5])
+    loss = criterion(hidden, indices)
+    assert torch.isfinite(loss)
+    assert loss.item() == pytest.approx(criterion(hidden[kept], indices[kept]).item())
+    assert criterion(hidden[:0], indices[:0]).item() == 0
 
 
-def test_regression_has_no_error_where_embeddings_are_linear_in_the_students():
-    hidden, turn = normal(ROWS, WIDTH), normal(WIDE, WIDTH, seed=3)
-    term = HintLoss(WIDTH, hidden @ turn.T + 1).double()
+def test_hint_loss_is_zero_for_affinely_related_embeddings():
+    hidden, transform = normal(NUM_SAMPLES, STUDENT_DIM), normal(TEACHER_DIM, STUDENT_DIM, seed=3)
+    criterion = HintLoss(STUDENT_DIM, hidden @ transform.T + 1).double()
     with torch.no_grad():
-        term.projection.weight.copy_(turn)
-        term.projection.bias.fill_(1)
-    assert term(hidden, torch.arange(ROWS)).item() < 1e-20
+        criterion.projection.weight.copy_(transform)
+        criterion.projection.bias.fill_(1)
+    assert criterion(hidden, torch.arange(NUM_SAMPLES)).item() < 1e-20
 
 
-def test_best_variance_of_a_channel_is_its_mean_squared_error():
-    term = VIDLoss(WIDTH, normal(ROWS, WIDE)).double()
-    hidden, rows = normal(ROWS, WIDTH, seed=1), torch.arange(ROWS)
-    assert torch.nn.functional.softplus(term.raw_variance)[0].item() == pytest.approx(5, abs=1e-4)
-    error = (term.projection(hidden) - term.teacher).square().mean(dim=0).detach()
+def test_optimal_vid_variance_is_mean_squared_error():
+    criterion = VIDLoss(STUDENT_DIM, normal(NUM_SAMPLES, TEACHER_DIM)).double()
+    hidden, indices = normal(NUM_SAMPLES, STUDENT_DIM, seed=1), torch.arange(NUM_SAMPLES)
+    assert torch.nn.functional.softplus(criterion.raw_variance)[0].item() == pytest.approx(
+        5, abs=1e-4
+    )
+    error = (criterion.projection(hidden) - criterion.teacher).square().mean(dim=0).detach()
     with torch.no_grad():
-        term.raw_variance.copy_(torch.expm1(error - 1e-5).log())
-    loss = term(hidden, rows)
+        criterion.raw_variance.copy_(torch.expm1(error - 1e-5).log())
+    loss = criterion(hidden, indices)
     assert loss.item() == pytest.approx(((1 + error.log()) / 2).mean().item())
-    (slope,) = torch.autograd.grad(loss, term.raw_variance)
-    assert abs(slope).max().item() < 1e-12
+    (grad,) = torch.autograd.grad(loss, criterion.raw_variance)
+    assert abs(grad).max().item() < 1e-12
 
 
-def test_relations_see_neither_position_nor_scale_nor_rotation():
-    teacher = normal(ROWS, WIDTH)
-    turn = torch.linalg.qr(normal(WIDTH, WIDTH, seed=4))[0]
-    term, rows = RKDLoss(teacher, 25.0, 50.0).double(), torch.arange(ROWS)
-    assert term(3 * teacher @ turn + 2, rows).item() < 1e-20
-    assert term(normal(ROWS, WIDTH, seed=1), rows).item() > 0.1
+def test_rkd_loss_is_invariant_to_translation_scale_and_rotation():
+    teacher = normal(NUM_SAMPLES, STUDENT_DIM)
+    transform = torch.linalg.qr(normal(STUDENT_DIM, STUDENT_DIM, seed=4))[0]
+    criterion, indices = RKDLoss(teacher, 25.0, 50.0).double(), torch.arange(NUM_SAMPLES)
+    assert criterion(3 * teacher @ transform + 2, indices).item() < 1e-20
+    assert criterion(normal(NUM_SAMPLES, STUDENT_DIM, seed=1), indices).item() > 0.1
 
 
 def test_distances_and_angles_equal_their_definitions():
     points = normal(5, 3)
-    far, cosine = pairwise_distances(points), triplet_angles(points)
+    distances, cosine = pairwise_distances(points), triplet_angles(points)
     plain = torch.cdist(points, points)
-    torch.testing.assert_close(far, plain / plain[plain > 0].mean())
+    torch.testing.assert_close(distances, plain / plain[plain > 0].mean())
     first, second = points[0] - points[2], points[4] - points[2]
-    wanted = first @ second / (first.norm() * second.norm())
-    torch.testing.assert_close(cosine[2, 0, 4], wanted)
+    expected = first @ second / (first.norm() * second.norm())
+    torch.testing.assert_close(cosine[2, 0, 4], expected)
     same = torch.zeros(3, 2, dtype=torch.float64, requires_grad=True)
-    (slope,) = torch.autograd.grad(
-        pairwise_distances(same).sum() + triplet_angles(same).sum(), same
-    )
-    assert torch.isfinite(slope).all()
+    (grad,) = torch.autograd.grad(pairwise_distances(same).sum() + triplet_angles(same).sum(), same)
+    assert torch.isfinite(grad).all()
 
 
-def test_contrast_equals_the_papers_estimate_row_by_row():
-    """Written out row by row: −log h of the pair, −log(1 − h) of all others."""
-    teacher, hidden = normal(ROWS, WIDE), normal(4, WIDTH, seed=1)
-    term, rows = CRDLoss(WIDTH, teacher).double(), torch.tensor([1, 4, 6, 7])
+def test_crd_loss_matches_per_sample_reference():
+    """The NCE loss is −log h for the positive pair plus −log(1 − h) for each negative."""
+    teacher, hidden = normal(NUM_SAMPLES, TEACHER_DIM), normal(4, STUDENT_DIM, seed=1)
+    criterion, indices = CRDLoss(STUDENT_DIM, teacher).double(), torch.tensor([1, 4, 6, 7])
     unit = torch.nn.functional.normalize
-    s = unit(term.student_projection(hidden), dim=1)
-    t = unit(term.teacher_projection(teacher), dim=1)
+    s = unit(criterion.student_projection(hidden), dim=1)
+    t = unit(criterion.teacher_projection(teacher), dim=1)
 
-    def share(score, negatives):
+    def critic(score, negatives):
         odds = (score / TEMPERATURE).exp()
-        return odds / (odds + negatives / ROWS)
+        return odds / (odds + negatives / NUM_SAMPLES)
 
     total = 0.0
-    for i, row in enumerate(rows.tolist()):
-        m = ROWS - 1
-        total -= share(s[i] @ t[row], m).log()
-        total -= sum((1 - share(s[i] @ t[j], m)).log() for j in range(ROWS) if j != row)
-        m = len(rows) - 1
-        total -= share(s[i] @ t[row], m).log()
-        total -= sum((1 - share(s[j] @ t[row], m)).log() for j in range(4) if j != i)
-    assert term(hidden, rows).item() == pytest.approx((total / 4).item(), rel=1e-9)
+    for i, row in enumerate(indices.tolist()):
+        m = NUM_SAMPLES - 1
+        total -= critic(s[i] @ t[row], m).log()
+        total -= sum((1 - critic(s[i] @ t[j], m)).log() for j in range(NUM_SAMPLES) if j != row)
+        m = len(indices) - 1
+        total -= critic(s[i] @ t[row], m).log()
+        total -= sum((1 - critic(s[j] @ t[row], m)).log() for j in range(4) if j != i)
+    assert criterion(hidden, indices).item() == pytest.approx((total / 4).item(), rel=1e-9)
 
 
-def test_teachers_count_alike_whatever_the_scale_of_their_embeddings():
-    first, second = normal(ROWS, WIDE), normal(ROWS, 3, seed=2)
-    parts = [HintLoss(WIDTH, first).double(), HintLoss(WIDTH, second).double()]
-    hidden, rows = normal(ROWS, WIDTH, seed=1), torch.arange(ROWS)
-    wanted = 0.5 * (parts[0](hidden, rows) + parts[1](hidden, rows))
-    assert MeanOverTeachers(parts, 1.0)(hidden, rows).item() == pytest.approx(wanted.item())
+def test_teacher_losses_are_averaged_and_embeddings_standardized():
+    first, second = normal(NUM_SAMPLES, TEACHER_DIM), normal(NUM_SAMPLES, 3, seed=2)
+    parts = [HintLoss(STUDENT_DIM, first).double(), HintLoss(STUDENT_DIM, second).double()]
+    hidden, indices = normal(NUM_SAMPLES, STUDENT_DIM, seed=1), torch.arange(NUM_SAMPLES)
+    expected = 0.5 * (parts[0](hidden, indices) + parts[1](hidden, indices))
+    assert MeanOverTeachers(parts, 1.0)(hidden, indices).item() == pytest.approx(expected.item())
     values = 40 * first.numpy() + 7
     values[3] = np.nan
-    known = standardize(values)
-    there = torch.arange(ROWS) != 3
-    assert known[3].isnan().all()
-    assert known[there].mean(dim=0).abs().max() < 1e-6
-    assert known[there].square().mean().item() == pytest.approx(1, abs=1e-6)
+    standardized = standardize(values)
+    present = torch.arange(NUM_SAMPLES) != 3
+    assert standardized[3].isnan().all()
+    assert standardized[present].mean(dim=0).abs().max() < 1e-6
+    assert standardized[present].square().mean().item() == pytest.approx(1, abs=1e-6)
 
 
 @pytest.fixture
-def trainer(make_intake, tmp_path):
-    """Return what trains students of a method on answers to all that it asks."""
+def trainer(make_predictions, tmp_path):
+    """Return a factory for a student trainer and teacher predictions with random embeddings."""
 
     def make(method) -> tuple[StudentTrainer, TeacherPredictions]:
-        draw = np.random.default_rng(0)
-        texts = [" ".join(map(str, row)) for row in draw.normal(size=(60, 5)).round(3)]
-        intake = make_intake(draw.dirichlet(np.ones(2), (2, 60)))
-        for question in method.follow_up_queries(intake, SPACE):
-            for number, client in enumerate(intake.clients):
-                values = draw.normal(size=(60, WIDE + number)).astype(np.float32)
-                np.save(intake.folder / client / f"{question.name}.npy", values)
+        rng = np.random.default_rng(0)
+        texts = [" ".join(map(str, row)) for row in rng.normal(size=(60, 5)).round(3)]
+        predictions = make_predictions(rng.dirichlet(np.ones(2), (2, 60)))
+        for query in method.follow_up_queries(predictions, SPACE):
+            for index, client in enumerate(predictions.clients):
+                values = rng.normal(size=(60, TEACHER_DIM + index)).astype(np.float32)
+                np.save(predictions.folder / client / f"{query.name}.npy", values)
         model = MLP(hidden_sizes=(8,), epochs=3, patience=3)
         folder = RunDirectory(tmp_path)
-        return StudentTrainer(folder, model, ("no", "yes"), 0, texts, texts), intake
+        return StudentTrainer(folder, model, ("no", "yes"), 0, texts, texts), predictions
 
     return make
 
@@ -185,52 +183,61 @@ def weights(student) -> dict[str, torch.Tensor]:
 
 
 def distilled(
-    trainer: StudentTrainer, intake: TeacherPredictions, method
+    trainer: StudentTrainer, predictions: TeacherPredictions, method
 ) -> dict[str, torch.Tensor]:
-    targets = method.build_targets(intake, SPACE)
-    student, _ = trainer.train_student(method, targets, intake, SPACE)
+    targets = method.build_targets(predictions, SPACE)
+    student, _ = trainer.train_student(method, targets, predictions, SPACE)
     return weights(student)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_hint_share_zero_is_plain_distillation_and_only_zero(trainer, kind):
+def test_feature_methods_equal_vanilla_kd_only_at_zero_feature_weight(trainer, kind):
     plain = distilled(*trainer(KD(temperature=4)), KD(temperature=4))
     hinted = distilled(*trainer(kind()), kind())
     assert set(plain) == set(hinted)
     assert max(float(abs(plain[name] - hinted[name]).max()) for name in plain) > 1e-3
     without = kind(feature_weight=0)
-    if not without.pretrain_auxiliary:  # a stage of zeros is one of the optimizer's decay alone
+    if not without.pretrain_auxiliary:  # pretraining applies weight decay even at zero loss
         same = distilled(*trainer(without), without)
         assert max(float(abs(plain[name] - same[name]).max()) for name in plain) < 1e-6
 
 
 def test_fitnet_trains_on_hints_first_and_then_without_them(trainer):
     method = FitNet()
-    one, intake = trainer(method)
-    student, targets = one.build_student(), method.build_targets(intake, SPACE)
-    inputs = student.featurize(one.transfer)
-    with fork_rng(derive_seed(one.student_seed, "", 0, "beside")):
-        tapped = FeatureDistillationWrapper(
-            student, method.auxiliary_module(intake, SPACE, student)
+    student_trainer, predictions = trainer(method)
+    student, targets = student_trainer.build_student(), method.build_targets(predictions, SPACE)
+    inputs = student.featurize(student_trainer.transfer)
+    with fork_rng(derive_seed(student_trainer.student_seed, "", 0, "beside")):
+        wrapper = FeatureDistillationWrapper(
+            student, method.auxiliary_module(predictions, SPACE, student)
         )
-    fit(tapped, inputs, tapped.auxiliary_loss, one.model, seed=one.student_seed)
-    loss = lambda logits, rows: method.loss(logits, targets, rows)  # noqa: E731
-    fit(student, inputs, loss, one.model, seed=one.student_seed)
-    expected = distilled(one, intake, method)
+    fit(
+        wrapper,
+        inputs,
+        wrapper.auxiliary_loss,
+        student_trainer.model,
+        seed=student_trainer.student_seed,
+    )
+    loss = lambda logits, indices: method.loss(logits, targets, indices)  # noqa: E731
+    fit(student, inputs, loss, student_trainer.model, seed=student_trainer.student_seed)
+    expected = distilled(student_trainer, predictions, method)
     assert all(torch.equal(value, expected[name]) for name, value in weights(student).items())
 
 
-def test_feature_tap_returns_logits_and_the_last_layers_input(trainer):
-    one, _ = trainer(KD(temperature=4))
-    student = one.build_student()
-    tapped, rows = FeatureDistillationWrapper(student, MeanOverTeachers([], 1.0)), torch.arange(7)
-    outputs = tapped.logits(student.featurize(one.transfer), rows)
+def test_feature_wrapper_returns_logits_and_penultimate_features(trainer):
+    student_trainer, _ = trainer(KD(temperature=4))
+    student = student_trainer.build_student()
+    wrapper, indices = (
+        FeatureDistillationWrapper(student, MeanOverTeachers([], 1.0)),
+        torch.arange(7),
+    )
+    outputs = wrapper.logits(student.featurize(student_trainer.transfer), indices)
     assert outputs.shape == (7, 2 + 8)
     torch.testing.assert_close(student.module.out(outputs[:, 2:]), outputs[:, :2])
-    assert tapped.auxiliary_loss(outputs, rows).item() == 0
+    assert wrapper.auxiliary_loss(outputs, indices).item() == 0
 
 
-def test_embedding_methods_are_found_by_name_and_need_embeddings():
+def test_feature_methods_are_registered_and_request_embeddings():
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     methods = parse_methods([MethodSpec(name=name) for name in names])
     assert [m.name for m in methods] == names

@@ -38,22 +38,22 @@ def stars(geometry: Geometry, *, normalize: bool = True) -> LabelSpace:
 
 
 def dirichlet(seed: int, *shape: int, concentration: float = 0.7) -> Float64Array:
-    *batch, labels = shape
-    return np.random.default_rng(seed).dirichlet(np.full(labels, concentration), batch)
+    *batch, num_classes = shape
+    return np.random.default_rng(seed).dirichlet(np.full(num_classes, concentration), batch)
 
 
-def trained(
-    method: Method, intake: TeacherPredictions, space: LabelSpace, steps: int = 1500
+def fit_logits(
+    method: Method, predictions: TeacherPredictions, space: LabelSpace, steps: int = 1500
 ) -> Float64Array:
-    """Fit one free row of logits per transfer row, to where the step size has gone to 0."""
-    targets = method.build_targets(intake, space)
-    logits = torch.zeros(intake.num_samples, intake.num_classes, requires_grad=True)
-    rows = torch.arange(intake.num_samples)
+    """Optimize free logits for each sample with cosine decay and return the probabilities."""
+    targets = method.build_targets(predictions, space)
+    logits = torch.zeros(predictions.num_samples, predictions.num_classes, requires_grad=True)
+    indices = torch.arange(predictions.num_samples)
     optimizer = torch.optim.Adam([logits], lr=0.1)
     for step in range(steps):
         optimizer.param_groups[0]["lr"] = 0.05 * (1 + math.cos(math.pi * step / steps))
         optimizer.zero_grad()
-        method.loss(logits, targets, rows).backward()
+        method.loss(logits, targets, indices).backward()
         optimizer.step()
     return np.asarray(torch.softmax(logits.detach().double(), dim=1).numpy())
 
@@ -62,7 +62,7 @@ def mean_total_variation(a: Float64Array, b: Float64Array) -> float:
     return float(np.abs(a - b).sum(axis=-1).mean() / 2)
 
 
-def test_on_a_line_the_transport_cost_is_the_area_between_cdfs() -> None:
+def test_ordinal_transport_cost_equals_area_between_cdfs() -> None:
     cost = torch.as_tensor(stars("ordinal").cost)
     a, b = torch.as_tensor(dirichlet(1, 64, 5)), torch.as_tensor(dirichlet(2, 64, 5))
     gibbs = gibbs_kernel(cost, 0.02)
@@ -73,28 +73,28 @@ def test_on_a_line_the_transport_cost_is_the_area_between_cdfs() -> None:
     )
 
 
-def each(transport: Transport, a: Tensor, b: Tensor) -> Tensor:
-    """Return the transport of every pair of rows."""
-    ends, share = transport.prepare(b)[:, None], torch.ones(1, 1)
+def pair_costs(transport: Transport, a: Tensor, b: Tensor) -> Tensor:
+    """Return the transport cost between corresponding rows of ``a`` and ``b``."""
+    prepared, weight = transport.prepare(b)[:, None], torch.ones(1, 1)
     return torch.stack(
         [
-            transport.total_cost(a[i : i + 1], ends[i : i + 1], share, torch.arange(1))
+            transport.total_cost(a[i : i + 1], prepared[i : i + 1], weight, torch.arange(1))
             for i in range(len(a))
         ]
     )
 
 
-def test_with_one_hot_labels_transport_is_root_two_total_variation() -> None:
+def test_one_hot_transport_cost_is_sqrt2_times_total_variation() -> None:
     space = stars("onehot", normalize=False)
     a, b = torch.as_tensor(dirichlet(1, 64, 5)), torch.as_tensor(dirichlet(2, 64, 5))
     transport = build_transport(space)
-    values = each(transport, a, b)
+    values = pair_costs(transport, a, b)
     expected = math.sqrt(2) * (a - b).abs().sum(dim=1) / 2
     torch.testing.assert_close(values, expected)
     np.testing.assert_allclose(values, linear_program(a.numpy(), b.numpy(), space.cost), rtol=1e-9)
 
 
-def test_the_logit_gradient_is_that_of_the_converged_dual() -> None:
+def test_logit_gradient_matches_dual_formula_and_finite_differences() -> None:
     gibbs = gibbs_kernel(torch.as_tensor(stars("hybrid").cost), 0.05)
     logits = torch.as_tensor(np.random.default_rng(3).normal(size=(8, 5))).requires_grad_()
     b = torch.as_tensor(dirichlet(4, 8, 5))
@@ -137,12 +137,12 @@ def test_the_logit_gradient_is_that_of_the_converged_dual() -> None:
         (LogitAverage(temperature=2.0), "onehot"),
     ],
 )
-def test_one_teacher_is_learned_by_every_loss(
-    method: Method, geometry: Geometry, make_intake: Callable[..., TeacherPredictions]
+def test_every_loss_recovers_a_single_teacher(
+    method: Method, geometry: Geometry, make_predictions: Callable[..., TeacherPredictions]
 ) -> None:
     teacher = dirichlet(5, 1, 24, 5, concentration=1.0)
-    found = trained(method, make_intake(teacher), stars(geometry), steps=600)
-    assert mean_total_variation(found, teacher[0]) < 0.01
+    result = fit_logits(method, make_predictions(teacher), stars(geometry), steps=600)
+    assert mean_total_variation(result, teacher[0]) < 0.01
 
 
 @pytest.mark.parametrize(
@@ -154,15 +154,15 @@ def test_one_teacher_is_learned_by_every_loss(
     ],
     ids=lambda value: getattr(value, "key", ""),
 )
-def test_the_sum_takes_the_median_teacher_and_the_mixture_all(
-    method: Method, expected: tuple[float, ...], make_intake: Callable[..., TeacherPredictions]
+def test_sum_objective_learns_median_and_mixture_objective_learns_mean(
+    method: Method, expected: tuple[float, ...], make_predictions: Callable[..., TeacherPredictions]
 ) -> None:
-    sure = np.eye(5)[[0, 0, 4]][:, None]
-    found = trained(method, make_intake(sure), stars("ordinal"))
-    assert mean_total_variation(found, np.array([expected])) < 0.01
+    confident = np.eye(5)[[0, 0, 4]][:, None]
+    result = fit_logits(method, make_predictions(confident), stars("ordinal"))
+    assert mean_total_variation(result, np.array([expected])) < 0.01
 
 
-def test_size_weights_are_those_of_the_published_code() -> None:
+def test_size_weights_match_published_code() -> None:
     sizes = np.array([133574.0, 194740.0, 116666.0, 397917.0])
     weights = teacher_weights("size", dirichlet(6, 4, 3, 5), sizes)
     assert weights.shape == (4, 3)
@@ -171,7 +171,7 @@ def test_size_weights_are_those_of_the_published_code() -> None:
 
 
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid", "onehot"])
-def test_geomloss_is_reproduced(geometry: Geometry) -> None:
+def test_geomloss_compat_matches_geomloss(geometry: Geometry) -> None:
     geomloss = pytest.importorskip("geomloss")
     points = torch.as_tensor(stars(geometry, normalize=False).points, dtype=torch.float32)
     a = torch.as_tensor(dirichlet(7, 256, 5), dtype=torch.float32).requires_grad_()
@@ -187,7 +187,7 @@ def test_geomloss_is_reproduced(geometry: Geometry) -> None:
     torch.testing.assert_close(f, gradient, atol=1e-5, rtol=1e-5)
 
 
-def test_geomloss_is_a_quarter_below_the_optimum() -> None:
+def test_geomloss_underestimates_exact_cost_by_a_quarter() -> None:
     space = stars("hybrid", normalize=False)
     a, b = dirichlet(9, 2000, 5), dirichlet(10, 2000, 5)
     transport = build_transport(space, solver="geomloss_compat")
@@ -198,23 +198,23 @@ def test_geomloss_is_a_quarter_below_the_optimum() -> None:
     assert shortfall.mean() == pytest.approx(0.24, abs=0.02)
 
 
-def test_semantic_distance_is_blind_where_transport_is_not() -> None:
+def test_w1_penalizes_bimodal_prediction_that_semantic_distance_misses() -> None:
     space = stars("ordinal", normalize=False)
-    torn = np.array([[0.5, 0.0, 0.0, 0.0, 0.5]])
-    scores = compute_scores(torn, np.array([2]), space.cost, space.coordinates)
+    bimodal = np.array([[0.5, 0.0, 0.0, 0.0, 0.5]])
+    scores = compute_scores(bimodal, np.array([2]), space.cost, space.coordinates)
     assert scores.semantic_distance == pytest.approx(0.0)
     assert scores.w1 == pytest.approx(2.0)
 
 
-def test_the_hybrid_cost_is_that_of_the_published_code() -> None:
+def test_hybrid_cost_matches_published_code() -> None:
     row = stars("hybrid", normalize=False).cost[0]
     np.testing.assert_allclose(row, (0, 1.732, 2.449, 3.317, 4.243), atol=5e-4)
 
 
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid"])
 @pytest.mark.parametrize("solver", ["auto", "sinkhorn", "geomloss_compat"])
-def test_permuting_the_labels_permutes_everything(
-    geometry: Geometry, solver: str, make_intake: Callable[..., TeacherPredictions]
+def test_knot_loss_and_barycenter_commute_with_class_permutation(
+    geometry: Geometry, solver: str, make_predictions: Callable[..., TeacherPredictions]
 ) -> None:
     order = np.array([3, 0, 4, 2, 1])
     probs, logits = dirichlet(11, 3, 6, 5), np.random.default_rng(12).normal(size=(6, 5))
@@ -225,19 +225,19 @@ def test_permuting_the_labels_permutes_everything(
             LabelsConfig(geometry=geometry, values=tuple(np.array(SCORES)[index])),  # type: ignore[call-arg]
             [STARS[i] for i in index],
         )
-        targets = method.build_targets(make_intake(probs[..., index]), space)
+        targets = method.build_targets(make_predictions(probs[..., index]), space)
         z = torch.as_tensor(logits[:, index]).requires_grad_()
         loss = method.loss(z, targets, torch.arange(6))
         loss.backward()
         assert z.grad is not None
-        middle, _ = barycenter(
+        center, _ = barycenter(
             torch.as_tensor(probs[..., index].transpose(1, 0, 2)),
             torch.full((6, 3), 1 / 3),
             torch.as_tensor(space.cost),
             0.05,
         )
-        results.append((loss.detach(), z.grad, middle))
-    (loss, grad, middle), (loss_, grad_, middle_) = results
-    torch.testing.assert_close(loss_, loss, atol=1e-6, rtol=1e-5)
-    torch.testing.assert_close(grad_, grad[:, order], atol=1e-6, rtol=1e-4)
-    torch.testing.assert_close(middle_, middle[:, order])
+        results.append((loss.detach(), z.grad, center))
+    (loss, grad, center), (permuted_loss, permuted_grad, permuted_center) = results
+    torch.testing.assert_close(permuted_loss, loss, atol=1e-6, rtol=1e-5)
+    torch.testing.assert_close(permuted_grad, grad[:, order], atol=1e-6, rtol=1e-4)
+    torch.testing.assert_close(permuted_center, center[:, order])

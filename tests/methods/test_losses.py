@@ -1,4 +1,4 @@
-"""Targets and losses of every method against direct sums over rows, teachers and labels."""
+"""Targets and losses of the methods, compared with direct reference computations."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import LabelsConfig
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.ground_cost import LabelSpace, build_label_space
-from tests.oracles import exact_answers, linear_program
+from tests.errors import raises
+from tests.oracles import linear_program, reference_probs
 
-MakeIntake = Callable[..., TeacherPredictions]
-ROWS, TEACHERS, LABELS = 7, 3, 5
+MakePredictions = Callable[..., TeacherPredictions]
+NUM_SAMPLES, NUM_TEACHERS, NUM_CLASSES = 7, 3, 5
 SIZES = np.array([100.0, 300.0, 50.0])
-EVERY: list[Method] = [
+ALL_METHODS: list[Method] = [
     KNOT(objective="sum"),
     KNOT(objective="sum", solver="sinkhorn"),
     KNOT(objective="mixture", weights="entropy"),
@@ -42,210 +43,233 @@ EVERY: list[Method] = [
 ]
 
 
-def line(geometry: str = "ordinal") -> LabelSpace:
+def make_space(geometry: str = "ordinal") -> LabelSpace:
     return build_label_space(
         LabelsConfig(geometry=geometry, values=(0, 1, 2, 4, 8)),  # type: ignore[arg-type, call-arg]
-        [str(i) for i in range(LABELS)],
+        [str(i) for i in range(NUM_CLASSES)],
     )
 
 
-def answers(seed: int = 0) -> Float64Array:
-    return np.random.default_rng(seed).dirichlet(np.ones(LABELS), (TEACHERS, ROWS))
+def teacher_probs(seed: int = 0) -> Float64Array:
+    return np.random.default_rng(seed).dirichlet(np.ones(NUM_CLASSES), (NUM_TEACHERS, NUM_SAMPLES))
 
 
-def student(seed: int = 1, count: int = ROWS) -> torch.Tensor:
-    return torch.as_tensor(np.random.default_rng(seed).normal(size=(count, LABELS)))
+def student_logits(seed: int = 1, count: int = NUM_SAMPLES) -> torch.Tensor:
+    return torch.as_tensor(np.random.default_rng(seed).normal(size=(count, NUM_CLASSES)))
 
 
-def shares() -> Float64Array:
+def size_weights() -> Float64Array:
     return SIZES / SIZES.sum()
 
 
-def value(method: Method, intake: TeacherPredictions, rows: list[int], **keys: Any) -> float:
-    logits = student()[rows]
-    targets = method.build_targets(intake, keys.get("space", line()))
-    return float(method.loss(logits, targets, torch.tensor(rows)))
+def loss_value(
+    method: Method, predictions: TeacherPredictions, indices: list[int], **keys: Any
+) -> float:
+    logits = student_logits()[indices]
+    targets = method.build_targets(predictions, keys.get("space", make_space()))
+    return float(method.loss(logits, targets, torch.tensor(indices)))
 
 
-def soft(rows: list[int]) -> Float64Array:
-    return np.asarray(torch.softmax(student()[rows], dim=1).numpy())
+def student_probs(indices: list[int]) -> Float64Array:
+    return np.asarray(torch.softmax(student_logits()[indices], dim=1).numpy())
 
 
-def test_sum_and_mixture_equal_the_linear_program(make_intake: MakeIntake) -> None:
-    intake, rows = make_intake(answers(), SIZES), [5, 0, 2]
-    probs, cost = exact_answers(intake)[:, rows], line().cost
-    apart = sum(
-        w * linear_program(soft(rows), p, cost) for w, p in zip(shares(), probs, strict=True)
+def test_sum_and_mixture_equal_the_linear_program(make_predictions: MakePredictions) -> None:
+    predictions, indices = make_predictions(teacher_probs(), SIZES), [5, 0, 2]
+    probs, cost = reference_probs(predictions)[:, indices], make_space().cost
+    separate = sum(
+        w * linear_program(student_probs(indices), p, cost)
+        for w, p in zip(size_weights(), probs, strict=True)
     )
-    assert value(KNOT(objective="sum"), intake, rows) == pytest.approx(np.mean(apart), rel=1e-5)
-    mixture = np.einsum("t,trc->rc", shares(), probs)
-    together = linear_program(soft(rows), mixture, cost).mean()
-    assert value(KNOT(objective="mixture"), intake, rows) == pytest.approx(together, rel=1e-5)
+    assert loss_value(KNOT(objective="sum"), predictions, indices) == pytest.approx(
+        np.mean(separate), rel=1e-5
+    )
+    mixture = np.einsum("t,trc->rc", size_weights(), probs)
+    combined = linear_program(student_probs(indices), mixture, cost).mean()
+    assert loss_value(KNOT(objective="mixture"), predictions, indices) == pytest.approx(
+        combined, rel=1e-5
+    )
 
 
-def test_unnormalized_weights_add_up_as_they_are(make_intake: MakeIntake) -> None:
-    intake, rows = make_intake(answers()), list(range(ROWS))
+def test_unnormalized_weights_sum_the_teacher_losses(make_predictions: MakePredictions) -> None:
+    predictions, indices = make_predictions(teacher_probs()), list(range(NUM_SAMPLES))
     full = KNOT(objective="sum", weights="uniform", normalize_weights=False)
     third = KNOT(objective="sum", weights="uniform")
-    assert value(full, intake, rows) == pytest.approx(3 * value(third, intake, rows), rel=1e-5)
+    assert loss_value(full, predictions, indices) == pytest.approx(
+        3 * loss_value(third, predictions, indices), rel=1e-5
+    )
 
 
-@pytest.mark.parametrize("method", EVERY, ids=repr)
-def test_what_all_teachers_answer_is_on_the_simplex(
-    method: Method, make_intake: MakeIntake
+@pytest.mark.parametrize("method", ALL_METHODS, ids=repr)
+def test_ensemble_probabilities_sum_to_one(
+    method: Method, make_predictions: MakePredictions
 ) -> None:
-    """It is measured on the test set, and goes down as a digest."""
-    ensemble = method.ensemble(make_intake(answers(), SIZES), line())
+    ensemble = method.ensemble(make_predictions(teacher_probs(), SIZES), make_space())
     assert ensemble is not None
     np.testing.assert_allclose(ensemble.sum(axis=1), 1, atol=1e-3)
 
 
-def test_lambda_adds_cross_entropy(make_intake: MakeIntake) -> None:
-    intake, rows = make_intake(answers(), SIZES), [1, 4]
-    plain, entropy = value(KNOT(objective="sum"), intake, rows), value(CrossEntropy(), intake, rows)
-    both = value(KNOT(objective="sum", ce_weight=0.25), intake, rows)
+def test_ce_weight_adds_cross_entropy_term(make_predictions: MakePredictions) -> None:
+    predictions, indices = make_predictions(teacher_probs(), SIZES), [1, 4]
+    plain, entropy = (
+        loss_value(KNOT(objective="sum"), predictions, indices),
+        loss_value(CrossEntropy(), predictions, indices),
+    )
+    both = loss_value(KNOT(objective="sum", ce_weight=0.25), predictions, indices)
     assert both == pytest.approx(plain + 0.25 * entropy, rel=1e-6)
 
 
-def test_barycenter_targets_are_the_weighted_barycenters(make_intake: MakeIntake) -> None:
-    intake = make_intake(answers(), SIZES)
-    targets = KNOT(objective="barycenter").build_targets(intake, line())
-    probs = torch.as_tensor(exact_answers(intake).transpose(1, 0, 2))
-    weights = torch.as_tensor(shares()).expand(ROWS, TEACHERS)
-    expected, _ = barycenter(probs, weights, torch.as_tensor(line().cost), 0.05)
+def test_barycenter_targets_are_the_weighted_barycenters(make_predictions: MakePredictions) -> None:
+    predictions = make_predictions(teacher_probs(), SIZES)
+    targets = KNOT(objective="barycenter").build_targets(predictions, make_space())
+    probs = torch.as_tensor(reference_probs(predictions).transpose(1, 0, 2))
+    weights = torch.as_tensor(size_weights()).expand(NUM_SAMPLES, NUM_TEACHERS)
+    expected, _ = barycenter(probs, weights, torch.as_tensor(make_space().cost), 0.05)
     torch.testing.assert_close(targets.probs.double(), expected, atol=1e-5, rtol=1e-4)
     assert targets.warnings == ()
 
 
-def test_baselines_equal_their_sums(make_intake: MakeIntake) -> None:
-    intake, rows = make_intake(answers(), SIZES), [6, 3, 3]
-    p, s = exact_answers(intake)[:, rows], soft(rows)
-    mean = np.einsum("t,trc->rc", shares(), p)
+def test_cross_entropy_and_symmetric_kl_match_reference(make_predictions: MakePredictions) -> None:
+    predictions, indices = make_predictions(teacher_probs(), SIZES), [6, 3, 3]
+    p, s = reference_probs(predictions)[:, indices], student_probs(indices)
+    mean = np.einsum("t,trc->rc", size_weights(), p)
     entropy = -(mean * np.log(s)).sum(axis=1).mean()
-    assert value(CrossEntropy(), intake, rows) == pytest.approx(entropy, rel=1e-6)
+    assert loss_value(CrossEntropy(), predictions, indices) == pytest.approx(entropy, rel=1e-6)
     jeffreys = ((s - p) * (np.log(s) - np.log(p))).sum(axis=2) / 2
-    expected = (shares() @ jeffreys).mean()
-    assert value(SymmetricKL(), intake, rows) == pytest.approx(expected, rel=1e-5)
+    expected = (size_weights() @ jeffreys).mean()
+    assert loss_value(SymmetricKL(), predictions, indices) == pytest.approx(expected, rel=1e-5)
 
 
-def test_averages_are_as_defined(make_intake: MakeIntake) -> None:
-    intake = make_intake(answers(), SIZES)
-    p = exact_answers(intake)
-    product = np.prod(p ** shares()[:, None, None], axis=0)
+def test_logit_and_sharpened_averages_match_reference(make_predictions: MakePredictions) -> None:
+    predictions = make_predictions(teacher_probs(), SIZES)
+    p = reference_probs(predictions)
+    product = np.prod(p ** size_weights()[:, None, None], axis=0)
     for temperature in (1.0, 2.0):
-        targets = LogitAverage(temperature=temperature).build_targets(intake, line())
+        targets = LogitAverage(temperature=temperature).build_targets(predictions, make_space())
         raised = product ** (1 / temperature)
         np.testing.assert_allclose(
             targets.probs, raised / raised.sum(axis=1, keepdims=True), rtol=1e-5
         )
-    scores = np.exp(np.einsum("t,trc->rc", shares(), p) / 0.1)
-    sharp = SharpenedAverage().build_targets(intake, line()).probs
+    scores = np.exp(np.einsum("t,trc->rc", size_weights(), p) / 0.1)
+    sharp = SharpenedAverage().build_targets(predictions, make_space()).probs
     np.testing.assert_allclose(sharp, scores / scores.sum(axis=1, keepdims=True), rtol=1e-5)
 
 
 def test_tempered_cross_entropy_is_scaled_by_the_temperature_squared(
-    make_intake: MakeIntake,
+    make_predictions: MakePredictions,
 ) -> None:
-    intake, rows = make_intake(answers(), SIZES), [0, 1]
+    predictions, indices = make_predictions(teacher_probs(), SIZES), [0, 1]
     method = LogitAverage(temperature=2.0)
-    target = method.build_targets(intake, line()).probs[rows].double()
-    expected = -(target * torch.log_softmax(student()[rows] / 2, dim=1)).sum(dim=1).mean() * 4
-    assert value(method, intake, rows) == pytest.approx(float(expected), rel=1e-5)
+    target = method.build_targets(predictions, make_space()).probs[indices].double()
+    expected = (
+        -(target * torch.log_softmax(student_logits()[indices] / 2, dim=1)).sum(dim=1).mean() * 4
+    )
+    assert loss_value(method, predictions, indices) == pytest.approx(float(expected), rel=1e-5)
 
 
-# Where a solve has not converged, the potentials are not the gradient of its value.
-CONVERGED = [method for method in EVERY if "geomloss" not in method.key]
+# The potentials equal the gradient only at convergence, which geomloss_compat does not reach.
+CONVERGED = [method for method in ALL_METHODS if "geomloss" not in method.key]
 
 
 @pytest.mark.parametrize("method", CONVERGED, ids=lambda method: method.key)
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid"])
-def test_the_gradient_is_that_of_the_loss(
-    method: Method, geometry: str, make_intake: MakeIntake
+def test_loss_gradient_matches_finite_differences(
+    method: Method, geometry: str, make_predictions: MakePredictions
 ) -> None:
     if isinstance(method, KNOT):
         method = method.model_copy(update={"max_iter": 2000, "tolerance": 1e-10})
-    intake, rows = make_intake(answers(), SIZES), torch.tensor([2, 5])
-    targets = method.build_targets(intake, line(geometry))
-    logits = student()[rows].requires_grad_()
+    predictions, indices = make_predictions(teacher_probs(), SIZES), torch.tensor([2, 5])
+    targets = method.build_targets(predictions, make_space(geometry))
+    logits = student_logits()[indices].requires_grad_()
     assert torch.autograd.gradcheck(
-        lambda z: method.loss(z, targets, rows), logits, eps=1e-5, atol=1e-5
+        lambda z: method.loss(z, targets, indices), logits, eps=1e-5, atol=1e-5
     )
 
 
-@pytest.mark.parametrize("method", EVERY, ids=lambda method: method.key)
-def test_targets_do_not_depend_on_the_block_size(
-    method: Method, make_intake: MakeIntake, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
+def test_targets_are_independent_of_chunk_size(
+    method: Method, make_predictions: MakePredictions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    intake = make_intake(answers(), SIZES)
-    whole = method.build_targets(intake, line())
-    monkeypatch.setattr(chunks, "MAX_CHUNK_FLOATS", 2 * TEACHERS * LABELS)
-    monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", 2 * LABELS)
-    pieces = method.build_targets(intake, line())
-    assert torch.equal(whole.probs, pieces.probs)
-    assert whole.probs.dtype == torch.float32
-    rows, logits = torch.arange(ROWS), student()
-    assert torch.equal(method.loss(logits, whole, rows), method.loss(logits, pieces, rows))
+    predictions = make_predictions(teacher_probs(), SIZES)
+    full = method.build_targets(predictions, make_space())
+    monkeypatch.setattr(chunks, "MAX_CHUNK_FLOATS", 2 * NUM_TEACHERS * NUM_CLASSES)
+    monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", 2 * NUM_CLASSES)
+    chunked = method.build_targets(predictions, make_space())
+    assert torch.equal(full.probs, chunked.probs)
+    assert full.probs.dtype == torch.float32
+    indices, logits = torch.arange(NUM_SAMPLES), student_logits()
+    assert torch.equal(method.loss(logits, full, indices), method.loss(logits, chunked, indices))
 
 
-@pytest.mark.parametrize("method", EVERY, ids=lambda method: method.key)
-def test_certain_teachers_and_students_give_numbers(
-    method: Method, make_intake: MakeIntake
+@pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
+def test_loss_and_gradient_are_finite_for_one_hot_predictions(
+    method: Method, make_predictions: MakePredictions
 ) -> None:
-    sure = np.eye(LABELS)[np.random.default_rng(3).integers(LABELS, size=(TEACHERS, ROWS))]
+    confident = np.eye(NUM_CLASSES)[
+        np.random.default_rng(3).integers(NUM_CLASSES, size=(NUM_TEACHERS, NUM_SAMPLES))
+    ]
     for geometry in ("ordinal", "hybrid"):
-        targets = method.build_targets(make_intake(sure, SIZES), line(geometry))
-        logits = (student() * 1000).float().requires_grad_()
-        loss = method.loss(logits, targets, torch.arange(ROWS))
+        targets = method.build_targets(make_predictions(confident, SIZES), make_space(geometry))
+        logits = (student_logits() * 1000).float().requires_grad_()
+        loss = method.loss(logits, targets, torch.arange(NUM_SAMPLES))
         loss.backward()
         assert logits.grad is not None
         assert bool(torch.isfinite(loss))
         assert bool(torch.isfinite(logits.grad).all())
 
 
-@pytest.mark.parametrize("method", EVERY, ids=lambda method: method.key)
-def test_logits_that_do_not_fit_are_refused_and_an_empty_batch_is_none(
-    method: Method, make_intake: MakeIntake
+@pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
+def test_loss_rejects_invalid_logits_and_is_zero_for_empty_batch(
+    method: Method, make_predictions: MakePredictions
 ) -> None:
-    targets: Targets = method.build_targets(make_intake(answers(), SIZES), line("hybrid"))
-    with pytest.raises(ValueError, match=r"logits\.dtype"):
-        method.loss(student().half(), targets, torch.arange(ROWS))
-    with pytest.raises(ValueError, match=r"logits\.shape"):
-        method.loss(student()[:, :4], targets, torch.arange(ROWS))
-    empty = torch.empty(0, LABELS, requires_grad=True)
+    targets: Targets = method.build_targets(
+        make_predictions(teacher_probs(), SIZES), make_space("hybrid")
+    )
+    with raises(ValueError, key="logits.dtype"):
+        method.loss(student_logits().half(), targets, torch.arange(NUM_SAMPLES))
+    with raises(ValueError, key="logits.shape"):
+        method.loss(student_logits()[:, :4], targets, torch.arange(NUM_SAMPLES))
+    empty = torch.empty(0, NUM_CLASSES, requires_grad=True)
     loss = method.loss(empty, targets, torch.empty(0, dtype=torch.int64))
     loss.backward()
     assert float(loss.detach()) == 0
 
 
-def test_solves_that_stop_early_become_a_warning(make_intake: MakeIntake) -> None:
+def test_warns_if_sinkhorn_does_not_converge(make_predictions: MakePredictions) -> None:
     method = KNOT(objective="sum", solver="sinkhorn", max_iter=1, tolerance=1e-6)
-    targets = method.build_targets(make_intake(answers(), SIZES), line())
+    targets = method.build_targets(make_predictions(teacher_probs(), SIZES), make_space())
     assert targets.warnings == ()
-    method.loss(student(), targets, torch.arange(ROWS))
-    assert targets.warnings[0].startswith(f"{ROWS * TEACHERS} of {ROWS * TEACHERS} transport")
+    method.loss(student_logits(), targets, torch.arange(NUM_SAMPLES))
+    (warning,) = targets.warnings
+    assert (warning.code, warning.details["count"]) == (
+        "sinkhorn_not_converged",
+        NUM_SAMPLES * NUM_TEACHERS,
+    )
 
 
-def test_a_label_space_of_another_geometry_is_refused(make_intake: MakeIntake) -> None:
+def test_knot_rejects_label_space_with_different_geometry(
+    make_predictions: MakePredictions,
+) -> None:
     method = KNOT(objective="sum", geometry="hybrid")
     assert method.label_geometry == "hybrid"
-    with pytest.raises(ValueError, match=r"space\.geometry"):
-        method.build_targets(make_intake(answers()), line("ordinal"))
+    with raises(ValueError, key="space.geometry", value="ordinal"):
+        method.build_targets(make_predictions(teacher_probs()), make_space("ordinal"))
 
 
 @pytest.mark.parametrize("solver", ["auto", "sinkhorn"])
-def test_teachers_too_many_for_memory_lie_in_a_file_and_give_the_same_loss(
-    solver: Any, make_intake: MakeIntake, monkeypatch: pytest.MonkeyPatch
+def test_memory_mapped_targets_give_identical_loss(
+    solver: Any, make_predictions: MakePredictions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    intake, method = (
-        make_intake(answers(), SIZES),
+    predictions, method = (
+        make_predictions(teacher_probs(), SIZES),
         KNOT(objective="sum", weights="confidence", solver=solver),
     )
-    held = method.build_targets(intake, line())
+    in_memory = method.build_targets(predictions, make_space())
     open_file = Mock(wraps=TemporaryFile)
     monkeypatch.setattr(knot, "TemporaryFile", open_file)
     monkeypatch.setattr(knot, "MAX_IN_MEMORY_FLOATS", 0)
-    read = method.build_targets(intake, line())
+    mapped = method.build_targets(predictions, make_space())
     open_file.assert_called_once()
-    for rows in (torch.tensor([0, 1, 2]), torch.tensor([6, 3, 3])):
-        z = student()[rows].float()
-        assert torch.equal(method.loss(z, held, rows), method.loss(z, read, rows))
+    for indices in (torch.tensor([0, 1, 2]), torch.tensor([6, 3, 3])):
+        z = student_logits()[indices].float()
+        assert torch.equal(method.loss(z, in_memory, indices), method.loss(z, mapped, indices))

@@ -1,4 +1,4 @@
-"""From ``[[method]]`` tables to methods, and every table that is none."""
+"""Parsing and validation of ``[[method]]`` tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def specs(*tables: dict[str, Any]) -> list[MethodSpec]:
     return [MethodSpec(**table) for table in tables]
 
 
-def test_built_in_methods_have_these_names() -> None:
+def test_registry_lists_all_built_in_methods() -> None:
     assert set(METHODS.built_in()) == {
         "crd",
         "cross-entropy",
@@ -36,10 +36,10 @@ def test_built_in_methods_have_these_names() -> None:
     }
 
 
-@pytest.mark.parametrize("label", ["centralized", "teacher/client-0", "ensemble"])
-def test_methods_are_not_called_like_references(label: str) -> None:
-    with pytest.raises(ScenarioError, match="differ from baselines"):
-        parse_methods(specs({"name": "knot", "display_name": label}))
+@pytest.mark.parametrize("name", ["centralized", "teacher/client-0", "ensemble"])
+def test_rejects_display_name_reserved_for_baselines(name: str) -> None:
+    with raises(ScenarioError, key="method.0", value=name):
+        parse_methods(specs({"name": "knot", "display_name": name}))
 
 
 @pytest.mark.parametrize(
@@ -58,12 +58,12 @@ def test_methods_are_not_called_like_references(label: str) -> None:
         ({"name": "knot", "display_name": "mine"}, "mine"),
     ],
 )
-def test_keys_name_what_differs(table: dict[str, Any], key: str) -> None:
+def test_method_key_includes_distinguishing_settings(table: dict[str, Any], key: str) -> None:
     (method,) = parse_methods(specs(table))
     assert method.key == key
 
 
-def test_methods_keep_their_order_and_values() -> None:
+def test_parse_methods_preserves_order_and_values() -> None:
     first, second = parse_methods(
         specs({"name": "cross-entropy"}, {"name": "knot", "relative_reg": 0.1, "ce_weight": 1})
     )
@@ -105,13 +105,13 @@ def test_methods_keep_their_order_and_values() -> None:
         ),
     ],
 )
-def test_tables_that_are_no_method_are_refused(
+def test_rejects_invalid_method_tables(
     tables: list[dict[str, Any]], fields: dict[str, str]
 ) -> None:
     with raises(ScenarioError, **fields):
         parse_methods(specs(*tables))
 
 
-def test_a_label_tells_two_equal_keys_apart() -> None:
+def test_display_name_disambiguates_duplicate_methods() -> None:
     methods = parse_methods(specs({"name": "knot"}, {"name": "knot", "display_name": "again"}))
     assert [method.key for method in methods] == ["knot/mixture/size", "again"]

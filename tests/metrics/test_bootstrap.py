@@ -1,4 +1,4 @@
-"""The bootstrap of test rows against the measures themselves and the binomial law."""
+"""Bayesian bootstrap over test samples."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from fedkd.metrics.bootstrap import (
 )
 from fedkd.metrics.scores import compute_scores
 
-DRAW = np.random.default_rng(0)
-TRUTH = DRAW.integers(0, 4, 1500)  # a fifth label occurs in predictions alone
-PROBS = DRAW.dirichlet(np.ones(5), 1500) * 0.6 + 0.4 * np.eye(5)[TRUTH]
-POINTS = DRAW.normal(size=(5, 2))
+RNG = np.random.default_rng(0)
+TRUTH = RNG.integers(0, 4, 1500)  # the fifth class occurs only in predictions
+PROBS = RNG.dirichlet(np.ones(5), 1500) * 0.6 + 0.4 * np.eye(5)[TRUTH]
+POINTS = RNG.normal(size=(5, 2))
 COST = np.linalg.norm(POINTS[:, None] - POINTS, axis=2)
 
 
-def test_equal_weights_give_the_measures_themselves() -> None:
-    sampling = BayesianBootstrap(np.full((1500, 2), 0.5, np.float32), TRUTH, COST, POINTS)
-    found = {name: values[1] for name, values in sampling.replicate(PROBS).items()}
-    assert found == pytest.approx(asdict(compute_scores(PROBS, TRUTH, COST, POINTS)))
+def test_uniform_bootstrap_weights_reproduce_the_metrics() -> None:
+    bootstrap = BayesianBootstrap(np.full((1500, 2), 0.5, np.float32), TRUTH, COST, POINTS)
+    result = {name: values[1] for name, values in bootstrap.replicate(PROBS).items()}
+    assert result == pytest.approx(asdict(compute_scores(PROBS, TRUTH, COST, POINTS)))
     assert "semantic_distance" not in make_bootstrap(TRUTH, COST, None).replicate(PROBS)
 
 
-def test_errors_are_those_of_sampled_rows_and_pairs_share_theirs() -> None:
+def test_bootstrap_error_matches_binomial_and_pairing_reduces_it() -> None:
     worse = PROBS.copy()
-    worse[:15] = np.roll(worse[:15], 1, axis=1)  # one row in a hundred
+    worse[:15] = np.roll(worse[:15], 1, axis=1)  # 1% of the samples
     predictions = {"knot": worse, "cross-entropy": PROBS, "teacher/a": PROBS}
     errors = compute_bootstrap_errors(
         predictions, ["knot", "cross-entropy"], make_bootstrap(TRUTH, COST, POINTS)
@@ -44,13 +44,13 @@ def test_errors_are_those_of_sampled_rows_and_pairs_share_theirs() -> None:
     assert 0 < errors["knot"][PAIRED_BOOTSTRAP_ERROR]["accuracy"] < 0.7 * binomial
 
 
-@pytest.mark.parametrize("rows", [1, 24, 300])
-def test_no_mistake_among_few_rows_proves_none_among_others(rows: int) -> None:
-    truth = np.arange(rows) % 2
+@pytest.mark.parametrize("num_samples", [1, 24, 300])
+def test_perfect_accuracy_has_nonzero_error_bound(num_samples: int) -> None:
+    truth = np.arange(num_samples) % 2
     predictions = {"knot": 0.2 + 0.6 * np.eye(2)[truth]}
     errors = compute_bootstrap_errors(
         predictions, ["knot"], make_bootstrap(truth, 1 - np.eye(2), None)
     )
-    share = errors["knot"][BOOTSTRAP_ERROR]["accuracy"]
-    assert (1 - share) ** rows == pytest.approx(0.05)  # one sample in twenty would show none
-    assert ("nll" in errors["knot"][BOOTSTRAP_ERROR]) == (rows > 1)
+    bound = errors["knot"][BOOTSTRAP_ERROR]["accuracy"]
+    assert (1 - bound) ** num_samples == pytest.approx(0.05)  # one-sided 95% Clopper-Pearson bound
+    assert ("nll" in errors["knot"][BOOTSTRAP_ERROR]) == (num_samples > 1)

@@ -1,4 +1,4 @@
-"""Intervals over seeds against scipy."""
+"""Confidence intervals and paired tests over seeds, compared with SciPy."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from scipy import stats
 
 from fedkd.errors import DataError
 from fedkd.metrics.intervals import confidence_interval, holm_correction, paired_difference
+from tests.errors import raises
 
 numbers = st.floats(-10, 10).map(lambda x: round(x, 3))
 
 
 @given(st.lists(numbers, min_size=2, max_size=12, unique=True))
-def test_interval_is_scipys(values: list[float]) -> None:
+def test_confidence_interval_matches_scipy(values: list[float]) -> None:
     low, high = stats.t.interval(
         0.95, len(values) - 1, loc=sum(values) / len(values), scale=stats.sem(values)
     )
@@ -26,7 +27,7 @@ def test_interval_is_scipys(values: list[float]) -> None:
 
 
 @given(st.lists(st.tuples(numbers, numbers), min_size=3, max_size=10, unique_by=lambda p: p))
-def test_paired_interval_excludes_zero_where_the_t_test_rejects(
+def test_paired_difference_matches_paired_t_test(
     pairs: list[tuple[float, float]],
 ) -> None:
     a, b = [p[0] for p in pairs], [p[1] for p in pairs]
@@ -38,40 +39,40 @@ def test_paired_interval_excludes_zero_where_the_t_test_rejects(
     assert paired_difference(a, b).p_value == pytest.approx(p, abs=1e-9)
 
 
-def test_a_difference_within_the_sampling_of_test_rows_gives_no_verdict() -> None:
-    clear = paired_difference([0.3, 0.32, 0.31], [0.1, 0.1, 0.1])
-    assert clear.excludes_zero and clear.p_value < 0.01
-    unsure = replace(clear, interval=replace(clear.interval, bootstrap_error=0.3))
-    assert not unsure.excludes_zero and unsure.p_value > 0.05
+def test_difference_within_bootstrap_error_is_not_significant() -> None:
+    significant = paired_difference([0.3, 0.32, 0.31], [0.1, 0.1, 0.1])
+    assert significant.excludes_zero and significant.p_value < 0.01
+    noisy = replace(significant, interval=replace(significant.interval, bootstrap_error=0.3))
+    assert not noisy.excludes_zero and noisy.p_value > 0.05
 
 
-def test_holm_steps_down_from_the_smallest() -> None:
+def test_holm_correction_matches_known_values() -> None:
     assert holm_correction([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
     assert holm_correction([0.9, 0.8]) == [1.0, 1.0]
     assert holm_correction([]) == []
 
 
-def test_the_best_of_many_equal_methods_seldom_gains_once_corrected() -> None:
-    draw, trials = np.random.default_rng(0), 400
-    claims = {"plain": 0, "holm": 0}
-    for gains in draw.normal(size=(trials, 12, 5)):
+def test_holm_correction_controls_family_wise_error_rate() -> None:
+    rng, trials = np.random.default_rng(0), 400
+    false_positives = {"plain": 0, "holm": 0}
+    for gains in rng.normal(size=(trials, 12, 5)):
         p = stats.ttest_1samp(gains, 0, axis=1).pvalue
         best = gains.mean(axis=1).argmax()
-        claims["plain"] += p[best] < 0.05
-        claims["holm"] += holm_correction(p)[best] < 0.05
-    assert claims["plain"] > 0.1 * trials
-    assert claims["holm"] <= 0.05 * trials
+        false_positives["plain"] += p[best] < 0.05
+        false_positives["holm"] += holm_correction(p)[best] < 0.05
+    assert false_positives["plain"] > 0.1 * trials
+    assert false_positives["holm"] <= 0.05 * trials
 
 
 @given(st.lists(st.tuples(numbers, numbers), min_size=1, max_size=10))
-def test_swapping_the_sides_of_a_pair_swaps_the_answer(pairs: list[tuple[float, float]]) -> None:
+def test_paired_difference_is_antisymmetric(pairs: list[tuple[float, float]]) -> None:
     a, b = [p[0] for p in pairs], [p[1] for p in pairs]
-    one_way, back = paired_difference(a, b), paired_difference(b, a)
-    assert one_way.interval.mean == pytest.approx(-back.interval.mean)
-    assert (one_way.num_lower, one_way.num_higher) == (back.num_higher, back.num_lower)
+    forward, backward = paired_difference(a, b), paired_difference(b, a)
+    assert forward.interval.mean == pytest.approx(-backward.interval.mean)
+    assert (forward.num_lower, forward.num_higher) == (backward.num_higher, backward.num_lower)
 
 
-def test_one_seed_has_no_interval_and_excludes_nothing() -> None:
+def test_single_seed_has_no_interval_and_is_not_significant() -> None:
     assert confidence_interval([0.5]).half_width is None
     assert confidence_interval([0.5]).bounds is None
     assert not paired_difference([0.9], [0.1]).excludes_zero
@@ -87,7 +88,7 @@ def test_one_seed_has_no_interval_and_excludes_nothing() -> None:
         ([0.0, 0.0], [0.0, 0.0], 0),
     ],
 )
-def test_differences_that_are_equal_but_for_rounding_give_no_verdict(
+def test_zero_variance_differences_are_not_significant(
     values: list[float], baseline: list[float], higher: int
 ) -> None:
     difference = paired_difference(values, baseline)
@@ -97,6 +98,6 @@ def test_differences_that_are_equal_but_for_rounding_give_no_verdict(
     assert not paired_difference(baseline, values).excludes_zero
 
 
-def test_no_seed_is_refused() -> None:
-    with pytest.raises(DataError, match="seeds=0"):
+def test_confidence_interval_rejects_empty_input() -> None:
+    with raises(DataError, key="seeds", value=0):
         confidence_interval([])

@@ -1,4 +1,4 @@
-"""Every measure against scikit-learn, small cases worked by hand, and its symmetries."""
+"""Metrics compared with scikit-learn and hand-computed values, and their invariances."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from fedkd.metrics.scores import (
     per_class_scores,
 )
 from fedkd.metrics.semantics import semantic_distance, wasserstein_error
+from tests.errors import raises
 
 Case = tuple[Float64Array, Int64Array]
 LINE = np.arange(5.0)[:, None]
@@ -31,8 +32,8 @@ LINE_COST = np.abs(LINE - LINE.T)
 
 
 @st.composite
-def predictions(draw: st.DrawFn, labels: int | None = None) -> Case:
-    k = labels or draw(st.integers(2, 6))
+def predictions(draw: st.DrawFn, num_classes: int | None = None) -> Case:
+    k = num_classes or draw(st.integers(2, 6))
     n = draw(st.integers(1, 40))
     generator = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
     probs = generator.dirichlet(np.full(k, draw(st.floats(0.3, 5.0))), size=n)
@@ -40,163 +41,164 @@ def predictions(draw: st.DrawFn, labels: int | None = None) -> Case:
     return probs, generator.integers(0, k, size=n)
 
 
-def test_gap_is_what_the_student_loses_against_its_ensemble() -> None:
-    truth = np.array([0, 1, 2, 2])
-    ensemble, student = np.eye(3)[truth], np.eye(3)[[0, 1, 2, 1]]
-    lost = {"accuracy_gap": 1 / 4, "macro_f1_gap": 1 - (1 + 2 / 3 + 2 / 3) / 3}
-    assert distillation_gap(ensemble, student, truth) == pytest.approx(lost)
-    assert distillation_gap(student, student, truth) == {"accuracy_gap": 0, "macro_f1_gap": 0}
+def test_distillation_gap_is_ensemble_score_minus_student_score() -> None:
+    y_true = np.array([0, 1, 2, 2])
+    ensemble, student = np.eye(3)[y_true], np.eye(3)[[0, 1, 2, 1]]
+    expected = {"accuracy_gap": 1 / 4, "macro_f1_gap": 1 - (1 + 2 / 3 + 2 / 3) / 3}
+    assert distillation_gap(ensemble, student, y_true) == pytest.approx(expected)
+    assert distillation_gap(student, student, y_true) == {"accuracy_gap": 0, "macro_f1_gap": 0}
 
 
 @given(predictions())
-def test_accuracy_f1_and_nll_are_those_of_sklearn(case: Case) -> None:
-    probs, truth = case
+def test_accuracy_f1_and_nll_match_sklearn(case: Case) -> None:
+    probs, y_true = case
     predicted = probs.argmax(axis=1)
-    assert accuracy(truth, predicted) == pytest.approx(accuracy_score(truth, predicted))
-    assert macro_f1(truth, predicted) == pytest.approx(f1_score(truth, predicted, average="macro"))
-    assert negative_log_likelihood(probs, truth) == pytest.approx(
-        log_loss(truth, probs, labels=range(probs.shape[1]))
+    assert accuracy(y_true, predicted) == pytest.approx(accuracy_score(y_true, predicted))
+    assert macro_f1(y_true, predicted) == pytest.approx(
+        f1_score(y_true, predicted, average="macro")
+    )
+    assert negative_log_likelihood(probs, y_true) == pytest.approx(
+        log_loss(y_true, probs, labels=range(probs.shape[1]))
     )
 
 
 @settings(max_examples=20, deadline=None)
 @given(predictions())
-def test_figures_of_labels_are_those_of_sklearn(case: Case) -> None:
-    probs, truth = case
+def test_per_class_scores_match_sklearn(case: Case) -> None:
+    probs, y_true = case
     names, predicted = [f"label {i}" for i in range(probs.shape[1])], probs.argmax(axis=1)
-    due = classification_report(
-        *(truth, predicted),
+    expected = classification_report(
+        *(y_true, predicted),
         labels=range(len(names)),
         target_names=names,
         output_dict=True,
         zero_division=0,
     )
-    for name, figures in per_class_scores(truth, predicted, names).items():
-        assert list(figures.values()) == pytest.approx(list(due[name].values()))
+    for name, scores in per_class_scores(y_true, predicted, names).items():
+        assert list(scores.values()) == pytest.approx(list(expected[name].values()))
 
 
-def test_macro_f1_counts_labels_of_truth_or_prediction_only() -> None:
-    truth, predicted = np.array([0, 0, 4]), np.array([0, 4, 4])
-    assert macro_f1(truth, predicted) == pytest.approx(2 / 3)
+def test_macro_f1_ignores_absent_classes() -> None:
+    y_true, predicted = np.array([0, 0, 4]), np.array([0, 4, 4])
+    assert macro_f1(y_true, predicted) == pytest.approx(2 / 3)
     assert macro_f1(np.array([0, 0]), np.array([0, 3])) == pytest.approx(1 / 3)
 
 
-def test_semantic_distance_cancels_where_transport_does_not() -> None:
-    probs, truth = np.array([[0.5, 0, 0, 0, 0.5]]), np.array([2])
-    assert semantic_distance(probs, truth, LINE) == 0
-    assert wasserstein_error(probs, truth, LINE_COST) == 2
+def test_opposite_errors_cancel_in_semantic_distance_but_not_w1() -> None:
+    probs, y_true = np.array([[0.5, 0, 0, 0, 0.5]]), np.array([2])
+    assert semantic_distance(probs, y_true, LINE) == 0
+    assert wasserstein_error(probs, y_true, LINE_COST) == 2
 
 
-def test_semantic_distance_weighs_labels_not_rows() -> None:
+def test_semantic_distance_is_macro_averaged() -> None:
     probs = np.eye(5)[[0, 0, 0, 4]]
-    truth = np.array([0, 0, 0, 2])
-    assert semantic_distance(probs, truth, LINE) == pytest.approx((0 + 2) / 2)
+    y_true = np.array([0, 0, 0, 2])
+    assert semantic_distance(probs, y_true, LINE) == pytest.approx((0 + 2) / 2)
 
 
-def test_transport_reads_an_asymmetric_cost_from_prediction_to_truth() -> None:
+def test_w1_indexes_cost_by_predicted_then_true_class() -> None:
     cost = np.array([[0.0, 3.0], [7.0, 0.0]])
     assert wasserstein_error(np.array([[0.75, 0.25]]), np.array([1]), cost) == pytest.approx(2.25)
 
 
-@given(predictions(labels=5))
-def test_semantic_distance_never_exceeds_transport_of_each_label(case: Case) -> None:
-    probs, truth = case
-    for label in np.unique(truth):
-        rows = truth == label
-        sd = semantic_distance(probs[rows], truth[rows], LINE)
-        assert sd <= wasserstein_error(probs[rows], truth[rows], LINE_COST) + 1e-12
+@given(predictions(num_classes=5))
+def test_semantic_distance_lower_bounds_w1_per_class(case: Case) -> None:
+    probs, y_true = case
+    for label in np.unique(y_true):
+        rows = y_true == label
+        sd = semantic_distance(probs[rows], y_true[rows], LINE)
+        assert sd <= wasserstein_error(probs[rows], y_true[rows], LINE_COST) + 1e-12
 
 
 @given(predictions())
-def test_one_hot_cost_is_the_mass_off_the_truth(case: Case) -> None:
-    probs, truth = case
+def test_w1_with_zero_one_cost_is_probability_of_wrong_classes(case: Case) -> None:
+    probs, y_true = case
     cost = 1 - np.eye(probs.shape[1])
-    off = 1 - probs[np.arange(len(truth)), truth]
-    assert wasserstein_error(probs, truth, cost) == pytest.approx(off.mean())
+    off = 1 - probs[np.arange(len(y_true)), y_true]
+    assert wasserstein_error(probs, y_true, cost) == pytest.approx(off.mean())
 
 
 def test_perfect_predictions_have_perfect_scores() -> None:
-    truth = np.array([0, 3, 1, 4, 2])
-    scores = compute_scores(np.eye(5)[truth], truth, LINE_COST, LINE)
+    y_true = np.array([0, 3, 1, 4, 2])
+    scores = compute_scores(np.eye(5)[y_true], y_true, LINE_COST, LINE)
     assert [getattr(scores, m) for m in METRIC_NAMES] == [1.0, 1.0, 0.0, 0.0, 0.0, 0.0]
-    assert compute_scores(np.eye(5)[truth], truth, LINE_COST, None).semantic_distance is None
+    assert compute_scores(np.eye(5)[y_true], y_true, LINE_COST, None).semantic_distance is None
 
 
-def test_nll_is_floored_where_the_truth_has_no_mass() -> None:
+def test_nll_clips_zero_probabilities() -> None:
     assert negative_log_likelihood(np.array([[1.0, 0.0]]), np.array([1])) == pytest.approx(
         -np.log(1e-12)
     )
 
 
-def test_ece_is_zero_where_confidence_is_accuracy() -> None:
+def test_ece_is_zero_for_calibrated_predictions() -> None:
     probs = np.repeat([[0.8, 0.2], [0.6, 0.4]], [10, 5], axis=0)
-    truth = np.array([0] * 8 + [1] * 2 + [0] * 3 + [1] * 2)
-    assert expected_calibration_error(probs, truth) == pytest.approx(0)
+    y_true = np.array([0] * 8 + [1] * 2 + [0] * 3 + [1] * 2)
+    assert expected_calibration_error(probs, y_true) == pytest.approx(0)
 
 
-def test_ece_of_sure_and_wrong_is_one() -> None:
+def test_ece_is_one_for_confident_wrong_predictions() -> None:
     assert expected_calibration_error(np.eye(2)[[0, 0]], np.array([1, 1])) == 1
 
 
-def test_ece_by_hand() -> None:
+def test_ece_matches_hand_computed_value() -> None:
     probs = np.array([[0.9, 0.1], [0.9, 0.1], [0.55, 0.45], [0.55, 0.45]])
-    truth = np.array([0, 1, 0, 0])
-    assert expected_calibration_error(probs, truth) == pytest.approx(0.5 * 0.4 + 0.5 * 0.45)
+    y_true = np.array([0, 1, 0, 0])
+    assert expected_calibration_error(probs, y_true) == pytest.approx(0.5 * 0.4 + 0.5 * 0.45)
 
 
 @given(predictions())
-def test_reliability_bins_hold_every_row_once(case: Case) -> None:
-    probs, truth = case
-    bins = calibration_curve(probs, truth)
+def test_calibration_bins_partition_the_samples(case: Case) -> None:
+    probs, y_true = case
+    bins = calibration_curve(probs, y_true)
     used = bins.counts > 0
-    assert bins.counts.sum() == len(truth)
+    assert bins.counts.sum() == len(y_true)
     assert (bins.confidence[used] > bins.edges[:-1][used]).all()
     assert (bins.confidence[used] <= bins.edges[1:][used] + 1e-12).all()
     hits = np.sum(bins.counts[used] * bins.accuracy[used])
-    assert hits == pytest.approx(np.sum(probs.argmax(axis=1) == truth))
+    assert hits == pytest.approx(np.sum(probs.argmax(axis=1) == y_true))
 
 
-@given(predictions(labels=5))
-def test_scores_do_not_depend_on_the_order_of_rows_or_labels(case: Case) -> None:
-    probs, truth = case
+@given(predictions(num_classes=5))
+def test_scores_are_invariant_to_sample_and_class_order(case: Case) -> None:
+    probs, y_true = case
     generator = np.random.default_rng(int(probs[0, 0] * 2**32))
-    rows, labels = generator.permutation(len(truth)), generator.permutation(5)
+    rows, labels = generator.permutation(len(y_true)), generator.permutation(5)
     points = generator.normal(size=(5, 2))
     cost = np.linalg.norm(points[:, None] - points[None], axis=-1)
-    place = np.argsort(labels)
-    before = compute_scores(probs, truth, cost, points)
-    by_row = compute_scores(probs[rows], truth[rows], cost, points)
+    inverse = np.argsort(labels)
+    before = compute_scores(probs, y_true, cost, points)
+    by_row = compute_scores(probs[rows], y_true[rows], cost, points)
     by_label = compute_scores(
-        probs[:, labels], place[truth], cost[np.ix_(labels, labels)], points[labels]
+        probs[:, labels], inverse[y_true], cost[np.ix_(labels, labels)], points[labels]
     )
-    for measure in METRIC_NAMES:
-        assert getattr(by_row, measure) == pytest.approx(getattr(before, measure))
-        assert getattr(by_label, measure) == pytest.approx(getattr(before, measure))
+    for metric in METRIC_NAMES:
+        assert getattr(by_row, metric) == pytest.approx(getattr(before, metric))
+        assert getattr(by_label, metric) == pytest.approx(getattr(before, metric))
 
 
 @pytest.mark.parametrize(
-    ("probs", "truth", "word"),
+    ("probs", "y_true", "fields"),
     [
-        (np.empty((0, 3)), np.empty(0, np.int64), "test rows=0"),
-        (np.array([[0.5, 0.5]]), np.array([-1]), "lie in 0..1"),
-        (np.array([[0.5, 0.5]]), np.array([2]), "0..1"),
-        (np.array([[0.5, np.nan]]), np.array([0]), "non-finite"),
-        (np.array([[0.9, 0.5]]), np.array([0]), "simplex"),
-        (np.array([[1.2, -0.2]]), np.array([0]), "simplex"),
-        (np.array([[0.5, 0.5]]), np.array([0, 1]), "shapes"),
+        (np.empty((0, 3)), np.empty(0, np.int64), {"code": "empty_test_set"}),
+        (np.array([[0.5, 0.5]]), np.array([-1]), {"key": "y_true"}),
+        (np.array([[0.5, 0.5]]), np.array([2]), {"key": "y_true"}),
+        (np.array([[0.5, np.nan]]), np.array([0]), {"code": "not_finite"}),
+        (np.array([[0.9, 0.5]]), np.array([0]), {"code": "not_normalized"}),
+        (np.array([[1.2, -0.2]]), np.array([0]), {"code": "not_normalized"}),
+        (np.array([[0.5, 0.5]]), np.array([0, 1]), {"code": "shape_mismatch"}),
     ],
 )
-def test_what_cannot_be_measured_is_refused_with_a_remedy(
-    probs: Float64Array, truth: Int64Array, word: str
+def test_compute_scores_rejects_invalid_predictions(
+    probs: Float64Array, y_true: Int64Array, fields: dict
 ) -> None:
-    with pytest.raises(DataError, match=rf"Expected .*{word}.*Try ") as caught:
-        compute_scores(probs, truth, 1 - np.eye(probs.shape[1]), None)
-    assert "\n" not in str(caught.value)
+    with raises(DataError, **fields):
+        compute_scores(probs, y_true, 1 - np.eye(probs.shape[1]), None)
 
 
-def test_cost_and_coordinates_of_another_label_set_are_refused() -> None:
-    probs, truth = np.array([[0.5, 0.5]]), np.array([0])
-    with pytest.raises(DataError, match=r"cost\.shape"):
-        compute_scores(probs, truth, LINE_COST, None)
-    with pytest.raises(DataError, match=r"coordinates\.shape"):
-        compute_scores(probs, truth, 1 - np.eye(2), LINE)
+def test_compute_scores_rejects_misshaped_cost_and_coordinates() -> None:
+    probs, y_true = np.array([[0.5, 0.5]]), np.array([0])
+    with raises(DataError, key="cost", value=(5, 5)):
+        compute_scores(probs, y_true, LINE_COST, None)
+    with raises(DataError, key="coordinates", value=(5, 1)):
+        compute_scores(probs, y_true, 1 - np.eye(2), LINE)

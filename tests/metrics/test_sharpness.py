@@ -1,4 +1,4 @@
-"""The sharpness control: the power that gives probabilities a wanted mean entropy."""
+"""Sharpening probabilities to match a target mean entropy."""
 
 from __future__ import annotations
 
@@ -8,51 +8,52 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedkd.metrics.sharpness import match_entropy, mean_entropy, sharpen
+from tests.errors import raises
 
 
-def rows(seed: int = 0) -> np.ndarray:
+def random_probs(seed: int = 0) -> np.ndarray:
     return np.random.default_rng(seed).dirichlet(np.ones(4), 50)
 
 
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(st.floats(0.05, 8.0), st.integers(0, 1000))
-def test_the_power_that_was_applied_is_found(power: float, seed: int) -> None:
-    probs = rows(seed)
+def test_match_entropy_recovers_the_exponent(power: float, seed: int) -> None:
+    probs = random_probs(seed)
     sharper = probs**power / (probs**power).sum(axis=1, keepdims=True)
-    found = match_entropy(probs, mean_entropy(sharper))
-    assert found.converged
-    assert found.power == pytest.approx(power, rel=1e-4)
-    np.testing.assert_allclose(found.probs, sharper, atol=1e-4)
+    result = match_entropy(probs, mean_entropy(sharper))
+    assert result.converged
+    assert result.power == pytest.approx(power, rel=1e-4)
+    np.testing.assert_allclose(result.probs, sharper, atol=1e-4)
 
 
-def test_the_order_of_labels_is_kept_and_rows_sum_to_one() -> None:
-    found = match_entropy(rows(), 0.3)
-    assert found.entropy == pytest.approx(0.3, abs=1e-6)
-    assert mean_entropy(found.probs) == found.entropy
-    np.testing.assert_array_equal(found.probs.argsort(axis=1), rows().argsort(axis=1))
-    np.testing.assert_allclose(found.probs.sum(axis=1), 1)
+def test_match_entropy_preserves_class_ranking_and_normalization() -> None:
+    result = match_entropy(random_probs(), 0.3)
+    assert result.entropy == pytest.approx(0.3, abs=1e-6)
+    assert mean_entropy(result.probs) == result.entropy
+    np.testing.assert_array_equal(result.probs.argsort(axis=1), random_probs().argsort(axis=1))
+    np.testing.assert_allclose(result.probs.sum(axis=1), 1)
 
 
 @pytest.mark.parametrize("entropy", [-1.0, 0.0, np.log(4) + 0.1])
-def test_entropies_out_of_reach_give_the_closest_and_say_so(entropy: float) -> None:
-    tied = np.vstack([rows(), [[0.5, 0.5, 0.0, 0.0]]])
-    found = match_entropy(tied, entropy)
-    assert not found.converged
-    assert np.isfinite(found.probs).all()
+def test_unreachable_entropy_returns_closest_unconverged_result(entropy: float) -> None:
+    tied = np.vstack([random_probs(), [[0.5, 0.5, 0.0, 0.0]]])
+    result = match_entropy(tied, entropy)
+    assert not result.converged
+    assert np.isfinite(result.probs).all()
     ends = [mean_entropy(sharpen(tied, power)) for power in (1e-3, 1e3)]
     closest = min(ends, key=lambda end: abs(end - entropy))
-    assert found.entropy == pytest.approx(closest, abs=1e-3)
+    assert result.entropy == pytest.approx(closest, abs=1e-3)
 
 
-def test_entropy_counts_a_zero_as_nothing() -> None:
+def test_mean_entropy_handles_zero_probabilities() -> None:
     assert mean_entropy(np.array([[0.5, 0.5, 0.0], [1.0, 0.0, 0.0]])) == pytest.approx(
         np.log(2) / 2
     )
 
 
 @pytest.mark.parametrize(
-    ("probs", "entropy"), [(np.empty((0, 3)), 1.0), (np.ones(3) / 3, 1.0), (rows(), np.nan)]
+    ("probs", "entropy"), [(np.empty((0, 3)), 1.0), (np.ones(3) / 3, 1.0), (random_probs(), np.nan)]
 )
-def test_what_has_no_entropy_is_refused(probs: np.ndarray, entropy: float) -> None:
-    with pytest.raises(ValueError, match=r"Expected .* Try "):
+def test_match_entropy_rejects_invalid_arguments(probs: np.ndarray, entropy: float) -> None:
+    with raises(ValueError, key="entropy" if np.isnan(entropy) else "probs"):
         match_entropy(probs, entropy)

@@ -1,4 +1,4 @@
-"""Small texts, and a tiny BERT in a folder, for the tests of models."""
+"""Synthetic texts and tiny models for the model, teacher and training tests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WORDS = (("awful", "broken", "poor"), ("usual", "plain", "middling"), ("lovely",
 
 
 def sentences(count: int, seed: int = 0) -> tuple[list[str], Int64Array]:
-    """Texts of different lengths whose label shows in one word, and that label."""
+    """Generate variable-length texts and their labels. One word of each text reveals its class."""
     generator = np.random.default_rng(seed)
     label = generator.integers(0, 3, count)
     filler = ["the", "thing", "that", "came", "in", "a", "box", "on", "monday"]
@@ -41,15 +41,15 @@ def make(
 
 @pytest.fixture(scope="session")
 def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The folder of a BERT of width 32 with random weights and its own tokenizer."""
+    """The directory of a randomly initialized BERT with hidden size 32 and a tokenizer."""
     return write_tiny_bert(tmp_path_factory.mktemp("tiny-bert"), sentences(60)[0])
 
 
 @pytest.fixture(
-    params=["bow", "bow hidden", "encoder", "encoder hidden", "static", "transformer", "named"]
+    params=["bow", "bow hidden", "encoder", "encoder hidden", "static", "transformer", "pretrained"]
 )
 def model(request: pytest.FixtureRequest, tiny_bert: str) -> TrainableModel:
-    """Each kind of model, small and quick."""
+    """A small configuration of each trainable text model."""
     short = {"epochs": 12, "patience": 12, "batch_size": 8}
     small = {
         "num_layers": 1,

@@ -1,4 +1,4 @@
-"""Families of transformers, from tiny folders with random weights: logits, embeddings, limits."""
+"""Compatibility tests for Transformers architectures, using tiny random models."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from fedkd.training.embeddings import embed, head_weights, last_layer
 
 from .conftest import LABELS, make, sentences
 
-TEXTS, TRUTH = sentences(12)
+TEXTS, Y_TRUE = sentences(12)
 LONG = " ".join(TEXTS * 8)
-USUAL = {
+BASE_CONFIG = {
     **{"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2},
     **{"num_attention_heads": 2, "max_position_embeddings": 40},
 }
@@ -34,20 +34,20 @@ T5 = {
     "decoder_start_token_id": 0,
 }
 FAMILIES: dict[str, dict[str, Any]] = {
-    "llama": USUAL | {"num_key_value_heads": 2},
-    "mistral": USUAL | {"num_key_value_heads": 2},
-    "qwen2": USUAL | {"num_key_value_heads": 2},
-    "gemma": USUAL | {"num_key_value_heads": 2, "head_dim": 16},
-    "phi": USUAL,
+    "llama": BASE_CONFIG | {"num_key_value_heads": 2},
+    "mistral": BASE_CONFIG | {"num_key_value_heads": 2},
+    "qwen2": BASE_CONFIG | {"num_key_value_heads": 2},
+    "gemma": BASE_CONFIG | {"num_key_value_heads": 2, "head_dim": 16},
+    "phi": BASE_CONFIG,
     "gpt2": GPT2,
-    "opt": USUAL | {"ffn_dim": 64, "word_embed_proj_dim": 32},
-    "falcon": USUAL | {"num_kv_heads": 2},
+    "opt": BASE_CONFIG | {"ffn_dim": 64, "word_embed_proj_dim": 32},
+    "falcon": BASE_CONFIG | {"num_kv_heads": 2},
     "bloom": {"hidden_size": 32, "n_layer": 2, "n_head": 2},
-    "xlm-roberta": USUAL,
-    "camembert": USUAL,
-    "roberta": USUAL,
+    "xlm-roberta": BASE_CONFIG,
+    "camembert": BASE_CONFIG,
+    "roberta": BASE_CONFIG,
     "xlnet": {"d_model": 32, "n_layer": 2, "n_head": 2, "d_inner": 64},
-    "bert": USUAL,
+    "bert": BASE_CONFIG,
     "distilbert": {
         **{"dim": 32, "hidden_dim": 64, "n_layers": 2, "n_heads": 2},
         **{"max_position_embeddings": 40},
@@ -57,8 +57,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
 CAUSAL = ("llama", "mistral", "qwen2", "gemma", "phi", "gpt2", "opt", "falcon", "bloom")
 
 
-def write_tiny(folder: Path, family: str, kind: Any = AutoModel, **changes: int) -> str:
-    """Write a model of a family, without a head unless ``kind`` has one, and a tokenizer."""
+def write_tiny(folder: Path, family: str, auto_class: Any = AutoModel, **changes: int) -> str:
+    """Save a tiny model, built with the given auto class, and a tokenizer."""
     tokenizer = train_tokenizer(TEXTS, 300, 10**6)
     config = AutoConfig.for_model(
         family,
@@ -68,13 +68,13 @@ def write_tiny(folder: Path, family: str, kind: Any = AutoModel, **changes: int)
         **FAMILIES[family] | changes,
     )
     with fork_rng(3):
-        kind.from_config(config).save_pretrained(folder)
+        auto_class.from_config(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return str(folder)
 
 
 @pytest.mark.slow
-def test_the_first_half_of_a_t5_embeds_texts(tmp_path: Path) -> None:
+def test_t5_works_as_sentence_encoder(tmp_path: Path) -> None:
     encoder = load_sentence_encoder(write_tiny(tmp_path, "t5"), 64)
     vectors = encoder.encode(TEXTS)
     assert vectors.shape == (len(TEXTS), 32) and np.ptp(vectors, axis=0).all()
@@ -82,17 +82,17 @@ def test_the_first_half_of_a_t5_embeds_texts(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
-def test_every_family_gives_logits_and_the_embeddings_that_they_follow_from(
+def test_architecture_supports_training_embedding_and_reloading(
     family: str, tmp_path: Path
 ) -> None:
     model = Transformer(name=write_tiny(tmp_path / "base", family), max_length=128, epochs=1)
     built = make(model, TEXTS)
-    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
     texts = [*TEXTS, LONG, ""]
     probs = trainer.predict_proba(built, texts)
     assert np.isfinite(probs).all()
-    alone = np.concatenate([trainer.predict_proba(built, [text]) for text in texts[-4:]])
-    np.testing.assert_allclose(alone, probs[-4:], atol=1e-5)
+    unbatched = np.concatenate([trainer.predict_proba(built, [text]) for text in texts[-4:]])
+    np.testing.assert_allclose(unbatched, probs[-4:], atol=1e-5)
     vectors, head = embed(built, texts), last_layer(built)
     bias = 0 if head.bias is None else head.bias.detach().numpy()
     logits = torch.from_numpy(vectors @ head_weights(built).T + bias)
@@ -104,15 +104,15 @@ def test_every_family_gives_logits_and_the_embeddings_that_they_follow_from(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("family", CAUSAL)
-def test_every_causal_family_reads_a_prompt_once_for_all_texts(family: str, tmp_path: Path) -> None:
+def test_causal_lm_batched_predictions_match_unbatched(family: str, tmp_path: Path) -> None:
     limits = {key: 256 for key in FAMILIES[family] if "positions" in key or "max_position" in key}
     name = write_tiny(tmp_path, family, AutoModelForCausalLM, **limits)
-    words = {"bad": "awful", "fine": "usual", "good": "lovely"}  # which the tokenizer tells apart
+    words = {"bad": "awful", "fine": "usual", "good": "lovely"}  # distinct first tokens
     teacher = CausalLMTeacher(
         name=name, shots_per_class=1, calibrate=False, batch_size=4, verbalizer=words
     )
-    home = TeacherContext(LABELS, tuple(zip(TEXTS[:3], range(3), strict=True)))
-    together = query_teacher(teacher, TEXTS, home)[0]
-    alone = np.concatenate([query_teacher(teacher, [text], home)[0] for text in TEXTS[-3:]])
-    np.testing.assert_allclose(together[-3:], alone, atol=1e-6)
-    assert np.ptp(together, axis=0).all()
+    context = TeacherContext(LABELS, tuple(zip(TEXTS[:3], range(3), strict=True)))
+    batched = query_teacher(teacher, TEXTS, context)[0]
+    unbatched = np.concatenate([query_teacher(teacher, [text], context)[0] for text in TEXTS[-3:]])
+    np.testing.assert_allclose(batched[-3:], unbatched, atol=1e-6)
+    assert np.ptp(batched, axis=0).all()

@@ -1,4 +1,4 @@
-"""Kinds of model: their settings as a scenario writes them, and one that a user adds."""
+"""Tests of the model registry, model configuration and model plugins."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.errors import raises
 from .conftest import LABELS, make, sentences
 
 
-def test_the_kinds_and_their_defaults() -> None:
+def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
     assert MODELS.built_in() == {
         "predictions": PredictionsFileTeacher,
         "bow": BagOfWords,
@@ -64,13 +64,13 @@ def test_the_kinds_and_their_defaults() -> None:
         (Transformer(name="a"), {"epochs": 10, "learning_rate": 5e-5, "patience": 2}),
     ],
 )
-def test_defaults_follow_what_else_is_given(
+def test_default_hyperparameters_depend_on_architecture(
     model: base.TrainableModel, settings: dict[str, Any]
 ) -> None:
     assert model.model_dump(include=set(settings)) == settings
 
 
-def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() -> None:
+def test_teacher_overrides_inherit_applicable_settings() -> None:
     teacher = TeacherSpec(
         model="bow",
         hidden_size=8,
@@ -86,6 +86,30 @@ def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() ->
         MLP(hidden_sizes=(5,), epochs=7),
         BagOfWords(hidden_size=0, epochs=7),
     )
+
+
+@pytest.mark.parametrize(("default", "other"), [("transformer", "bow"), ("bow", "transformer")])
+def test_override_between_transformer_and_bow_does_not_inherit_hidden_size(
+    default: str, other: str
+) -> None:
+    teacher = TeacherSpec(
+        model=default,
+        hidden_size=32,
+        epochs=7,
+        override=[
+            {"clients": [0], "model": other},
+            {"clients": [1], "model": other, "hidden_size": 16},
+            {"clients": [2], "model": default},
+            {"clients": [3], "epochs": 2},
+        ],
+    )
+    assert [teacher.for_client(index, name) for index, name in enumerate("abcde")] == [
+        ModelSpec(model=other, epochs=7),
+        ModelSpec(model=other, epochs=7, hidden_size=16),
+        ModelSpec(model=default, epochs=7, hidden_size=32),
+        ModelSpec(model=default, epochs=2, hidden_size=32),
+        ModelSpec(model=default, epochs=7, hidden_size=32),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -116,7 +140,7 @@ def test_teachers_may_differ_and_each_reads_the_common_settings_that_it_has() ->
         ),
     ],
 )
-def test_what_cannot_be_is_named_with_its_whole_path(
+def test_invalid_model_setting_reports_full_key_path(
     tables: dict[str, Any], fields: dict[str, str]
 ) -> None:
     teacher = tables.get("teacher", {})
@@ -127,19 +151,20 @@ def test_what_cannot_be_is_named_with_its_whole_path(
         )
 
 
-def test_an_override_may_complete_another_but_not_leave_a_model_incomplete() -> None:
-    halves = [{"clients": [0, 1], "model": "encoder"}, {"clients": [1], "name": "./encoder"}]
-    teacher = TeacherSpec(override=halves)
+def test_required_teacher_keys_are_checked_after_merging_overrides() -> None:
+    overrides = [{"clients": [0, 1], "model": "encoder"}, {"clients": [1], "name": "./encoder"}]
+    teacher = TeacherSpec(override=overrides)
     check_model_specs(teacher, ModelSpec())
     with raises(ScenarioError, key="teacher.override.0.name", code="missing_key"):
         parse_teachers(teacher, ["a", "b"])
 
 
-def test_the_kind_in_the_guide_works_as_it_stands(tmp_path: Path) -> None:
+def test_documented_model_plugin_trains_and_reloads(tmp_path: Path) -> None:
     _, code, scenario = str(base.__doc__).split("::\n")
     tables = tomllib.loads(dedent(scenario))
     (plugin,) = (tmp_path / name for name in tables["plugins"])
-    plugin.write_text(dedent(code.partition("\nand a scenario")[0]), encoding="utf-8")
+    # The last paragraph is the prose that introduces the scenario.
+    plugin.write_text(dedent(code.rpartition("\n\n")[0]), encoding="utf-8")
     load_plugins([plugin])
     texts, truth = sentences(60)
     model = parse_model(ModelSpec(**tables["teacher"], epochs=3, hidden_size=4), "teacher")
@@ -154,7 +179,7 @@ def test_the_kind_in_the_guide_works_as_it_stands(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("family", [{}, {"topics": {}}], ids=["classification", "topics"])
-def test_every_scenario_is_checked_for_keys_that_no_model_has(family: dict[str, Any]) -> None:
+def test_every_task_rejects_unknown_model_keys(family: dict[str, Any]) -> None:
     tables = {
         "name": "any",
         "data": {"source": "generated:moods"},

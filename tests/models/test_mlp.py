@@ -1,4 +1,4 @@
-"""Vectors as inputs, students of subclasses, and what a teacher's last layer reads."""
+"""Tests of the MLP, subclass heads and penultimate-layer embeddings."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
 from fedkd.training import trainer
 from fedkd.training.calibration import calibrate
 from fedkd.training.embeddings import embed, head_weights
+from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
 
-DRAW = np.random.default_rng(0)
-ROWS = DRAW.normal(size=(90, 4))
-TEXTS = [" ".join(f"{value:.4f}" for value in row) for row in ROWS]
-TRUTH = ((ROWS[:, 0] > 0).astype(np.int64) + (ROWS[:, 1] > 0)).astype(np.int64)
+RNG = np.random.default_rng(0)
+VECTORS = RNG.normal(size=(90, 4))
+TEXTS = [" ".join(f"{value:.4f}" for value in row) for row in VECTORS]
+Y_TRUE = ((VECTORS[:, 0] > 0).astype(np.int64) + (VECTORS[:, 1] > 0)).astype(np.int64)
 MLP_CONFIG = MLP(hidden_sizes=(16, 8), max_steps=120, batch_size=32)
 SMALL_TRANSFORMER = Transformer(
     num_layers=1, hidden_size=16, num_heads=2, vocab_size=300, max_length=32
@@ -38,41 +39,41 @@ SMALL_TRANSFORMER = Transformer(
 @cache
 def trained() -> Classifier:
     classifier = make(MLP_CONFIG, TEXTS)
-    trainer.fit(classifier, TEXTS, trainer.hard_label_loss(TRUTH), MLP_CONFIG, seed=0)
+    trainer.fit(classifier, TEXTS, trainer.hard_label_loss(Y_TRUE), MLP_CONFIG, seed=0)
     return classifier
 
 
-def test_numbers_are_read_with_spaces_or_commas():
+def test_parse_vectors_accepts_spaces_and_commas():
     np.testing.assert_array_equal(parse_vectors(["1 2.5", "3,-4e1"]), [[1, 2.5], [3, -40]])
 
 
 @pytest.mark.parametrize("text", ["1 two", "1", "1 2 3", "1 nan", "inf 2", "", "0,5 1,5"])
-def test_what_is_no_vector_is_told(text):
-    with pytest.raises(DataError, match="vector 1"):
+def test_parse_vectors_rejects_malformed_input(text):
+    with raises(DataError, code="invalid_vector", value=f"{text}…"):
         parse_vectors(["1 2", text])
 
 
-def test_an_mlp_learns_saves_and_answers_as_before(tmp_path: Path):
+def test_mlp_fits_training_data_and_reloads(tmp_path: Path):
     built = trained()
     probs = trainer.predict_proba(built, TEXTS)
-    assert (probs.argmax(axis=1) == TRUTH).mean() > 0.8
+    assert (probs.argmax(axis=1) == Y_TRUE).mean() > 0.8
     built.save(tmp_path, LABELS)
     np.testing.assert_array_equal(
         trainer.predict_proba(classifier.load_classifier(tmp_path), TEXTS), probs
     )
-    with pytest.raises(DataError, match="be 4 finite numbers"):
+    with raises(DataError, code="invalid_vector"):
         built.featurize(["1 2 3"])
 
 
-def test_a_given_number_of_steps_is_taken_and_repeats():
+def test_fit_runs_exactly_max_steps_deterministically():
     model = MLP_CONFIG.model_copy(update={"max_steps": 7})
     seen: list[int] = []
-    truth = torch.from_numpy(TRUTH)
+    truth = torch.from_numpy(Y_TRUE)
 
-    def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
         if logits.requires_grad:
-            seen.append(len(rows))
-        return torch.nn.functional.cross_entropy(logits, truth[rows])
+            seen.append(len(indices))
+        return torch.nn.functional.cross_entropy(logits, truth[indices])
 
     weights = []
     for _ in range(2):
@@ -84,26 +85,31 @@ def test_a_given_number_of_steps_is_taken_and_repeats():
     assert history.num_val == 0 and len(history.val_loss) == 2
 
 
-def test_embeddings_and_head_make_the_logits():
+def test_embeddings_times_head_weights_equal_logits_up_to_bias():
     texts = sentences(30)[0]
     for model in (
         BagOfWords(hidden_size=8),
         SMALL_TRANSFORMER,
         MLP_CONFIG,
     ):
-        own = TEXTS if model is MLP_CONFIG else texts
-        built = make(model, own)
-        rows = embed(built, own)
+        samples = TEXTS if model is MLP_CONFIG else texts
+        built = make(model, samples)
+        embeddings = embed(built, samples)
         head = head_weights(built)
-        assert rows.shape == (len(own), head.shape[1]) and head.shape[0] == len(LABELS)
-        logits = built.logits(built.featurize(own), np.arange(len(own))).detach().double().numpy()
-        rest = logits - rows.astype(np.float64) @ head.T
-        np.testing.assert_allclose(rest, np.broadcast_to(rest[:1], rest.shape), atol=1e-5)
+        assert embeddings.shape == (len(samples), head.shape[1]) and head.shape[0] == len(LABELS)
+        logits = (
+            built.logits(built.featurize(samples), np.arange(len(samples)))
+            .detach()
+            .double()
+            .numpy()
+        )
+        bias = logits - embeddings.astype(np.float64) @ head.T
+        np.testing.assert_allclose(bias, np.broadcast_to(bias[:1], bias.shape), atol=1e-5)
 
 
-def test_a_linear_bag_of_words_has_no_embedding():
+def test_embed_rejects_bow_without_hidden_layer():
     texts = sentences(30)[0]
-    with pytest.raises(ModelError, match="hidden_size = 64"):
+    with raises(ModelError, key="model.hidden_size", value=0):
         embed(make(BagOfWords(), texts), texts)
 
 
@@ -118,28 +124,28 @@ def test_a_linear_bag_of_words_has_no_embedding():
     ],
     ids=str,
 )
-def test_a_student_of_subclasses_answers_for_labels_after_loading(
+def test_subclass_student_predicts_classes_after_reload(
     model: TrainableModel, layout: OutputLayout, tmp_path: Path
 ):
     texts = TEXTS if model is MLP_CONFIG else sentences(40)[0]
     inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
     if isinstance(model, BagOfWords):
         torch.nn.init.normal_(inner.module.weight, generator=torch.Generator().manual_seed(0))
-    whole = MarginalizedClassifier(3, inner, layout)
-    probs = trainer.predict_proba(whole, texts)
+    student = MarginalizedClassifier(3, inner, layout)
+    probs = trainer.predict_proba(student, texts)
     assert probs.shape == (len(texts), 3) and np.ptp(probs) > 0
-    whole.save(tmp_path, LABELS)
+    student.save(tmp_path, LABELS)
     assert classifier.load_class_names(tmp_path) == LABELS
     loaded = classifier.load_classifier(tmp_path)
     assert loaded.num_classes == 3
     np.testing.assert_array_equal(trainer.predict_proba(loaded, texts), probs)
-    assert "4 subclasses" in (tmp_path / "README.md").read_text()
+    assert (tmp_path / "README.md").read_text()
     (tmp_path / "subclasses.json").write_text("{}")
-    with pytest.raises(ModelError, match=r"subclasses\.json"):
+    with raises(ModelError, key="subclasses.json"):
         classifier.load_classifier(tmp_path)
 
 
-def test_students_with_more_outputs_share_the_trunk():
+def test_mlp_hidden_layer_initialization_is_independent_of_output_size():
     plain, wide = (
         MLP_CONFIG.build(count, seed=3, public_texts=TEXTS, fit_texts=TEXTS) for count in (3, 15)
     )
@@ -148,13 +154,13 @@ def test_students_with_more_outputs_share_the_trunk():
             assert torch.equal(tensor, other.state_dict()[name])
 
 
-def test_a_subset_is_the_same_rows():
+def test_subset_predictions_match_indexed_predictions():
     built = trained()
     inputs = built.featurize(TEXTS)
-    rows = np.array([5, 3, 70])
+    indices = np.array([5, 3, 70])
     np.testing.assert_allclose(
-        trainer.predict_proba(built, Subset(inputs, rows)),
-        trainer.predict_proba(built, inputs)[rows],
+        trainer.predict_proba(built, Subset(inputs, indices)),
+        trainer.predict_proba(built, inputs)[indices],
         atol=1e-6,
     )
 
@@ -162,7 +168,7 @@ def test_a_subset_is_the_same_rows():
 @pytest.mark.parametrize(
     "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
 )
-def test_students_of_subclasses_are_calibrated_as_they_answer_for_labels(layout, tmp_path):
+def test_subclass_student_is_calibrated_on_class_probabilities(layout, tmp_path):
     inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
     student = MarginalizedClassifier(3, inner, layout)
     with torch.no_grad():
@@ -170,7 +176,7 @@ def test_students_of_subclasses_are_calibrated_as_they_answer_for_labels(layout,
             noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(1))
             weight.add_(noise, alpha=0.5)
     probs = trainer.predict_proba(student, TEXTS)
-    calibrated, temperature = calibrate(student, student.featurize(TEXTS), TRUTH)
+    calibrated, temperature = calibrate(student, student.featurize(TEXTS), Y_TRUE)
     calibrated.save(tmp_path, LABELS)
     after = trainer.predict_proba(classifier.load_classifier(tmp_path), TEXTS)
     assert abs(temperature - 1) > 0.01

@@ -1,4 +1,4 @@
-"""Hashed n-gram counts."""
+"""Tests of hashed n-gram counts."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ TEXTS = [
 
 
 @pytest.mark.parametrize("buckets", [1, 1000, 2**18])
-def test_counts_are_those_of_the_hashing_vectorizer(buckets: int):
+def test_ngram_counts_match_sklearn_hashing_vectorizer(buckets: int):
     counts = count_ngrams(TEXTS, buckets)
-    for table, most in ((counts, 2), (None, 1)):
-        peer = HashingVectorizer(
-            n_features=buckets, ngram_range=(1, most), alternate_sign=False, norm=None
+    for table, max_n in ((counts, 2), (None, 1)):
+        expected = HashingVectorizer(
+            n_features=buckets, ngram_range=(1, max_n), alternate_sign=False, norm=None
         ).transform(TEXTS)
         if table is None:
-            assert word_buckets(TEXTS, buckets).tolist() == np.unique(peer.indices).tolist()
+            assert word_buckets(TEXTS, buckets).tolist() == np.unique(expected.indices).tolist()
         else:
-            assert (table != peer).nnz == 0
+            assert (table != expected).nnz == 0
 
 
-def test_no_texts_have_no_words():
+def test_count_ngrams_handles_empty_input():
     counts = count_ngrams([], 16)
     assert counts.shape == (0, 16)
     assert not len(word_buckets([], 16))

@@ -1,4 +1,4 @@
-"""Saved students as ONNX files: they answer as they did, to other programs and to fedkd."""
+"""Tests of exporting students to ONNX."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ from fedkd.task import task_from_student
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.training import trainer
+from tests.errors import raises
 
 from .conftest import LABELS, sentences
 
 TEXTS, _ = sentences(60)
-ODD = [
+EDGE_CASES = [
     *("", " ", "\n\t", "\x00", "[PAD]", "[UNK] [CLS] box [SEP]", "Ærø ﬁ ½ \u202ebox", "漢字 👍🏽"),
     *("box " * 40, "x" * 3000, "the\u00a0box\u200bcame"),
 ]
@@ -35,8 +36,8 @@ VECTORS = [
 ]
 
 
-def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, list[str]]:
-    """Return a small student of a kind with weights drawn at random, and rows that it reads."""
+def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, list[str]]:
+    """Return a small student with random weights and valid inputs for it."""
     small = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300}
     model = {
         "bow": lambda: BagOfWords(hidden_size=8),
@@ -47,7 +48,7 @@ def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, 
         "encoder": lambda: EncoderModel(name=tiny_bert, hidden_size=8, max_length=16),
         "transformer": lambda: Transformer(max_length=16, **small),
     }[kind]()
-    texts = VECTORS if kind == "mlp" else [*TEXTS, *ODD]
+    texts = VECTORS if kind == "mlp" else [*TEXTS, *EDGE_CASES]
     inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
@@ -67,47 +68,49 @@ def drawn(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, 
         pytest.param("transformer", DEFAULT_LAYOUT, marks=pytest.mark.slow),
     ],
 )
-def test_an_exported_student_answers_alike_everywhere(
+def test_onnx_export_matches_pytorch_predictions(
     kind: str,
     layout: OutputLayout,
     tiny_bert: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    student, texts = drawn(kind, tiny_bert, layout)
+    student, texts = random_student(kind, tiny_bert, layout)
     student.save(tmp_path / "student", LABELS)
     file = tmp_path / "export" / "model.onnx"
     export = export_onnx(tmp_path / "student", file)
     write_onnx_readme(export)
     assert export.max_abs_error <= TOLERANCE
-    own = trainer.predict_proba(student, texts)
-    assert np.ptp(own, axis=0).min() > 1e-3, "a student that always says the same shows nothing"
-    again, _ = query_teacher(FrozenTeacher(name=str(file)), texts, TeacherContext(LABELS))
-    np.testing.assert_allclose(again, own, atol=TOLERANCE)
+    expected = trainer.predict_proba(student, texts)
+    assert np.ptp(expected, axis=0).min() > 1e-3, (
+        "constant predictions would make this test vacuous"
+    )
+    actual, _ = query_teacher(FrozenTeacher(name=str(file)), texts, TeacherContext(LABELS))
+    np.testing.assert_allclose(actual, expected, atol=TOLERANCE)
     monkeypatch.chdir(file.parent)
     code = Path("model.md").read_text(encoding="utf-8").split("```")[1].removeprefix("python")
-    names: dict[str, object] = {}
-    exec(code, names)
-    assert names["labels"] == list(LABELS)
-    shown = "0.0 " * 3 if kind == "mlp" else "a text"
+    namespace: dict[str, object] = {}
+    exec(code, namespace)
+    assert namespace["labels"] == list(LABELS)
+    example = "0.0 " * 3 if kind == "mlp" else "a text"
     np.testing.assert_allclose(
-        names["probabilities"], trainer.predict_proba(student, [shown]), atol=TOLERANCE
+        namespace["probabilities"], trainer.predict_proba(student, [example]), atol=TOLERANCE
     )
 
 
-def test_what_no_graph_can_hold_is_refused(tmp_path: Path) -> None:
+def test_onnx_export_rejects_topic_model_and_wrong_extension(tmp_path: Path) -> None:
     (tmp_path / "fedkd.json").write_text('{"kind": "topics"}')
-    with pytest.raises(ModelError, match=r"be a classifier: a topic model reads word counts"):
+    with raises(ModelError, key="student", value=str(tmp_path)):
         task_from_student(tmp_path).export_student(tmp_path, tmp_path / "model.onnx")
-    with pytest.raises(ModelError, match=r"be called \.onnx at its end\. Try model\.onnx"):
+    with raises(ModelError, key="file", suggestion="model.onnx"):
         export_onnx(tmp_path, tmp_path / "model.bin")
 
 
-def test_a_tokenizer_of_another_model_is_not_overwritten(tiny_bert: str, tmp_path: Path) -> None:
-    student, _ = drawn("encoder", tiny_bert, DEFAULT_LAYOUT)
+def test_onnx_export_does_not_overwrite_other_tokenizer(tiny_bert: str, tmp_path: Path) -> None:
+    student, _ = random_student("encoder", tiny_bert, DEFAULT_LAYOUT)
     student.save(tmp_path / "student", LABELS)
     (tmp_path / "tokenizer.json").write_text("{}")
-    with pytest.raises(ModelError, match=r"lie apart from the tokenizer\.json of another model"):
+    with raises(ModelError, key="file", value=str(tmp_path / "model.onnx"), suggestion=None):
         export_onnx(tmp_path / "student", tmp_path / "model.onnx")
     assert (tmp_path / "tokenizer.json").read_text() == "{}"
     assert not (tmp_path / "model.onnx").exists()

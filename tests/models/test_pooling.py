@@ -1,4 +1,4 @@
-"""Folders of sentence-transformers give the vectors that sentence-transformers make of them."""
+"""Compatibility tests for models saved by sentence-transformers."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.onnx_export import TOLERANCE, export_onnx
+from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
 
@@ -25,27 +26,27 @@ ALL_MODES = ("cls", "max", "mean", "mean_sqrt_len_tokens", "weightedmean", "last
 
 
 def save(folder: Path, tiny_bert: str, *modules: nn.Module) -> str:
-    """Write a sentence encoder by sentence-transformers; return its folder."""
-    body = st.Transformer(tiny_bert, max_seq_length=32)
+    """Save a sentence-transformers model and return its directory."""
+    backbone = st.Transformer(tiny_bert, max_seq_length=32)
     with torch.random.fork_rng():
         torch.manual_seed(0)
         for module in modules:
             for weight in module.parameters():
                 nn.init.normal_(weight, 0.1)
-    SentenceTransformer(modules=[body, *modules], device="cpu").save(str(folder))
+    SentenceTransformer(modules=[backbone, *modules], device="cpu").save(str(folder))
     return str(folder)
 
 
-def unit(vectors: np.ndarray) -> np.ndarray:
+def normalize(vectors: np.ndarray) -> np.ndarray:
     return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
 
 
-@pytest.mark.parametrize("case", [*ALL_MODES, "all modes", "dense", "unit first"])
-def test_vectors_point_where_those_of_sentence_transformers_do(
+@pytest.mark.parametrize("case", [*ALL_MODES, "all modes", "dense", "normalize first"])
+def test_normalized_embeddings_match_sentence_transformers(
     case: str, tiny_bert: str, tmp_path: Path
 ) -> None:
     mode = ALL_MODES if case == "all modes" else case if case in ALL_MODES else "mean"
-    further = {
+    extra_layers = {
         "dense": lambda: [
             st.Dense(32, 20, activation_function=nn.GELU()),
             st.LayerNorm(20),
@@ -53,22 +54,22 @@ def test_vectors_point_where_those_of_sentence_transformers_do(
             st.Dense(20, 24, bias=False),
             st.Normalize(),
         ],
-        # Lengths matter to a layer with a bias.
-        "unit first": lambda: [st.Normalize(), st.Dense(32, 8, activation_function=None)],
+        # Normalizing first changes the output direction of a layer with a bias.
+        "normalize first": lambda: [st.Normalize(), st.Dense(32, 8, activation_function=None)],
     }.get(case, list)()
-    folder = save(tmp_path / "own", tiny_bert, st.Pooling(32, mode), *further)
-    own = load_sentence_encoder(folder, 32)
-    theirs = SentenceTransformer(folder, device="cpu").encode(TEXTS)
-    vectors = own.encode(TEXTS)
-    assert vectors.shape == theirs.shape == (len(TEXTS), own.embedding_dim)
-    np.testing.assert_allclose(unit(vectors), unit(theirs), atol=1e-5)
-    np.testing.assert_allclose(own.encode(TEXTS, tmp_path / "cache"), vectors, atol=1e-5)
+    folder = save(tmp_path / "model", tiny_bert, st.Pooling(32, mode), *extra_layers)
+    encoder = load_sentence_encoder(folder, 32)
+    expected = SentenceTransformer(folder, device="cpu").encode(TEXTS)
+    vectors = encoder.encode(TEXTS)
+    assert vectors.shape == expected.shape == (len(TEXTS), encoder.embedding_dim)
+    np.testing.assert_allclose(normalize(vectors), normalize(expected), atol=1e-5)
+    np.testing.assert_allclose(encoder.encode(TEXTS, tmp_path / "cache"), vectors, atol=1e-5)
 
 
 @pytest.mark.slow
-def test_an_export_reads_texts_through_the_same_layers(tiny_bert: str, tmp_path: Path) -> None:
+def test_onnx_export_includes_pooling_and_dense_layers(tiny_bert: str, tmp_path: Path) -> None:
     layers = st.Pooling(32, ("cls", "mean")), st.Dense(64, 8)
-    folder = save(tmp_path / "own", tiny_bert, *layers)
+    folder = save(tmp_path / "model", tiny_bert, *layers)
     student = make(EncoderModel(name=folder, hidden_size=4), TEXTS)
     student.save(tmp_path / "student", LABELS)
     export = export_onnx(tmp_path / "student", tmp_path / "export" / "model.onnx")
@@ -88,27 +89,27 @@ def test_an_export_reads_texts_through_the_same_layers(tiny_bert: str, tmp_path:
 def test_check_files_rejects_broken_modules(
     file: str, value: object, tiny_bert: str, tmp_path: Path
 ) -> None:
-    folder = Path(save(tmp_path / "own", tiny_bert, st.Pooling(32, "mean"), st.Dense(32, 8)))
-    place = folder / file
+    folder = Path(save(tmp_path / "model", tiny_bert, st.Pooling(32, "mean"), st.Dense(32, 8)))
+    path = folder / file
     if isinstance(value, str):
-        modules = read_json(place)
+        modules = read_json(path)
         modules[-1]["type"] = value
-        write_json(place, modules)
+        write_json(path, modules)
     elif value is None:
-        place.unlink()
+        path.unlink()
     else:
-        write_json(place, read_json(place) | value)
+        write_json(path, read_json(path) | value)
     for model in (EncoderModel(name=str(folder)), StaticEmbeddingModel(name=str(folder))):
-        with pytest.raises(ModelError):
+        with raises(ModelError, key="model.name", value=str(folder)):
             model.check_files()
 
 
-def test_code_in_a_model_folder_is_not_executed(tiny_bert: str, tmp_path: Path) -> None:
-    folder = Path(save(tmp_path / "own", tiny_bert, st.Pooling(32, "mean")))
+def test_code_in_model_directory_is_not_executed(tiny_bert: str, tmp_path: Path) -> None:
+    folder = Path(save(tmp_path / "model", tiny_bert, st.Pooling(32, "mean")))
     marker = tmp_path / "executed"
     (folder / "custom.py").write_text(f"open({str(marker)!r}, 'w').close()")
     first, last = read_json(folder / "modules.json")
     write_json(folder / "modules.json", [first, last | {"type": "custom.Module"}])
-    with pytest.raises(ModelError):
+    with raises(ModelError, key="model.name", value=str(folder)):
         load_sentence_encoder(str(folder), 32)
     assert not marker.exists()

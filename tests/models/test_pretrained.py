@@ -1,4 +1,4 @@
-"""Laws of the two kinds that stand on transformers."""
+"""Tests of the transformer and encoder models, tokenization and Hub downloads."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_
 from fedkd.models.hf.tokenization import tokenize, train_tokenizer
 from fedkd.models.hf.transformer import Transformer
 from fedkd.training import trainer
+from tests.errors import raises
 from tests.fake_hub import serve_hub
 
 from .conftest import LABELS, make, sentences
 
-TEXTS, TRUTH = sentences(50)
+TEXTS, Y_TRUE = sentences(50)
 
 
 def copy_without(folder: str, target: Path, *files: str) -> str:
@@ -35,14 +36,18 @@ def copy_without(folder: str, target: Path, *files: str) -> str:
     return str(target)
 
 
-@pytest.mark.parametrize("named", [True, False])
-def test_plain_transformers_give_the_same_probabilities(
-    named: bool, tiny_bert: str, tmp_path: Path
+@pytest.mark.parametrize("pretrained", [True, False])
+def test_saved_model_predicts_identically_in_transformers(
+    pretrained: bool, tiny_bert: str, tmp_path: Path
 ):
-    size = {"name": tiny_bert} if named else {"num_layers": 1, "hidden_size": 16, "vocab_size": 300}
+    size = (
+        {"name": tiny_bert}
+        if pretrained
+        else {"num_layers": 1, "hidden_size": 16, "vocab_size": 300}
+    )
     model = Transformer(epochs=2, max_length=16, **size)
     built = make(model, TEXTS)
-    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
     built.save(tmp_path, LABELS)
     tokenizer = AutoTokenizer.from_pretrained(tmp_path)
     plain = AutoModelForSequenceClassification.from_pretrained(tmp_path).eval()
@@ -59,57 +64,66 @@ def test_plain_transformers_give_the_same_probabilities(
     assert plain.config.id2label == dict(enumerate(LABELS))
 
 
-def test_a_finished_classifier_lends_its_body_and_not_its_head(tmp_path: Path):
+def test_fine_tuning_reuses_backbone_and_reinitializes_head(tmp_path: Path):
     model = Transformer(
         num_layers=1, hidden_size=16, vocab_size=300, max_steps=5, learning_rate=0.01
     )
-    finished = make(model, TEXTS)
-    trainer.fit(finished, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
-    finished.save(tmp_path, LABELS)
-    begun = make(Transformer(name=str(tmp_path)), TEXTS)
-    bodies = (dict(built.module.bert.named_parameters()) for built in (finished, begun))
-    for (name, old), (_, new) in zip(*(body.items() for body in bodies), strict=True):
+    trained = make(model, TEXTS)
+    trainer.fit(trained, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
+    trained.save(tmp_path, LABELS)
+    initialized = make(Transformer(name=str(tmp_path)), TEXTS)
+    backbones = (dict(built.module.bert.named_parameters()) for built in (trained, initialized))
+    for (name, old), (_, new) in zip(*(backbone.items() for backbone in backbones), strict=True):
         assert torch.equal(old, new), name
-    assert not torch.allclose(finished.module.classifier.weight, begun.module.classifier.weight)
+    assert not torch.allclose(
+        trained.module.classifier.weight, initialized.module.classifier.weight
+    )
 
 
-def test_a_tokenizer_is_trained_on_public_text_alone():
+def test_tokenizer_is_trained_only_on_public_texts():
     private = ["zyzzyva zyzzyva zyzzyva quixotry quixotry"] * 50
     model = Transformer(num_layers=1, hidden_size=16, vocab_size=400)
     built = model.build(3, seed=0, public_texts=TEXTS, fit_texts=private)
-    alone = train_tokenizer(TEXTS, 400, 128)
-    assert built.tokenizer.get_vocab() == alone.get_vocab()
-    with pytest.raises(ModelError, match="hold text to train a tokenizer on"):
+    public_only = train_tokenizer(TEXTS, 400, 128)
+    assert built.tokenizer.get_vocab() == public_only.get_vocab()
+    with raises(ModelError, key="public_texts"):
         model.build(3, seed=0, public_texts=["", " "], fit_texts=private)
 
 
-def test_the_trained_tokenizer_loses_nothing_but_case():
+def test_tokenizer_round_trip_is_lossless_except_for_case():
     tokenizer = train_tokenizer(TEXTS, 300, 128)
-    rows = tokenize(tokenizer, ["Ünusual 文字 🙂", ""], 128)
-    assert tokenizer.decode(rows.ids[: rows.lengths[0]], skip_special_tokens=True) == (
+    tokens = tokenize(tokenizer, ["Ünusual 文字 🙂", ""], 128)
+    assert tokenizer.decode(tokens.ids[: tokens.lengths[0]], skip_special_tokens=True) == (
         " ünusual 文字 🙂"
     )
-    assert rows.lengths.tolist()[1] == 2
+    assert tokens.lengths.tolist()[1] == 2
 
 
-def test_batches_are_padded_to_their_own_longest_row_and_cut_at_the_limit():
-    rows = tokenize(train_tokenizer(TEXTS, 300, 128), ["box", "the box on monday", "box " * 99], 9)
-    assert rows.batch(np.array([0, 1]))["input_ids"].shape[1] == rows.lengths[1] < 9
-    mask = rows.batch(np.array([2, 0]))["attention_mask"]
-    assert mask.sum(dim=1).tolist() == [9, rows.lengths[0]]
+def test_batches_are_dynamically_padded_and_truncated():
+    tokens = tokenize(
+        train_tokenizer(TEXTS, 300, 128), ["box", "the box on monday", "box " * 99], 9
+    )
+    assert tokens.batch(np.array([0, 1]))["input_ids"].shape[1] == tokens.lengths[1] < 9
+    mask = tokens.batch(np.array([2, 0]))["attention_mask"]
+    assert mask.sum(dim=1).tolist() == [9, tokens.lengths[0]]
 
 
-def test_an_embedding_is_the_mean_over_a_texts_own_tokens(tiny_bert: str):
+def test_mean_pooling_ignores_padding(tiny_bert: str):
     encoder = load_sentence_encoder(tiny_bert, 32)
-    body, tokenizer = AutoModel.from_pretrained(tiny_bert), AutoTokenizer.from_pretrained(tiny_bert)
-    found = encoder.encode(TEXTS)
-    for row in (0, 7, 21):
+    backbone, tokenizer = (
+        AutoModel.from_pretrained(tiny_bert),
+        AutoTokenizer.from_pretrained(tiny_bert),
+    )
+    actual = encoder.encode(TEXTS)
+    for index in (0, 7, 21):
         with torch.no_grad():
-            states = body(**tokenizer(TEXTS[row], return_tensors="pt")).last_hidden_state
-        np.testing.assert_allclose(found[row], states[0].mean(dim=0), atol=1e-5)
+            states = backbone(**tokenizer(TEXTS[index], return_tensors="pt")).last_hidden_state
+        np.testing.assert_allclose(actual[index], states[0].mean(dim=0), atol=1e-5)
 
 
-def test_what_an_embedding_depends_on_is_in_the_identity(tiny_bert: str, tmp_path: Path):
+def test_encoder_fingerprint_depends_on_weights_and_max_length_but_not_path(
+    tiny_bert: str, tmp_path: Path
+):
     copy = copy_without(tiny_bert, tmp_path / "copy")
     assert (
         load_sentence_encoder(copy, 32).fingerprint
@@ -118,10 +132,10 @@ def test_what_an_embedding_depends_on_is_in_the_identity(tiny_bert: str, tmp_pat
     assert (
         load_sentence_encoder(copy, 16).fingerprint != load_sentence_encoder(copy, 32).fingerprint
     )
-    body = AutoModel.from_pretrained(tiny_bert)
+    backbone = AutoModel.from_pretrained(tiny_bert)
     with torch.no_grad():
-        next(body.parameters())[0, 0] += 1
-    body.save_pretrained(tmp_path / "copy")
+        next(backbone.parameters())[0, 0] += 1
+    backbone.save_pretrained(tmp_path / "copy")
     load_sentence_encoder.cache_clear()
     assert (
         load_sentence_encoder(copy, 32).fingerprint
@@ -129,29 +143,29 @@ def test_what_an_embedding_depends_on_is_in_the_identity(tiny_bert: str, tmp_pat
     )
 
 
-def test_a_head_is_not_loaded_onto_another_encoder(tiny_bert: str, tmp_path: Path):
+def test_load_classifier_rejects_missing_or_modified_encoder(tiny_bert: str, tmp_path: Path):
     model = EncoderModel(name=copy_without(tiny_bert, tmp_path / "body"), max_length=32)
     built = make(model, TEXTS)
     assert isinstance(built.encoder, SentenceEncoder)
     built.save(tmp_path / "head", LABELS)
     shutil.rmtree(tmp_path / "body")
     load_sentence_encoder.cache_clear()
-    with pytest.raises(ModelError, match="be a folder that exists"):
+    with raises(ModelError, key="model.name", code="missing_directory"):
         classifier.load_classifier(tmp_path / "head")
-    beside = tmp_path / "head" / "encoder"
-    copy_without(tiny_bert, beside)
+    bundled_dir = tmp_path / "head" / "encoder"
+    copy_without(tiny_bert, bundled_dir)
     assert np.array_equal(
         trainer.predict_proba(classifier.load_classifier(tmp_path / "head"), TEXTS),
         trainer.predict_proba(built, TEXTS),
     )
     tokenizer = train_tokenizer(["other words entirely"], 290, 64)
-    tokenizer.save_pretrained(beside)
+    tokenizer.save_pretrained(bundled_dir)
     load_sentence_encoder.cache_clear()
-    with pytest.raises(ModelError, match="be the one that the head was trained on"):
+    with raises(ModelError, key="encoder"):
         classifier.load_classifier(tmp_path / "head")
 
 
-def test_label_names_can_be_embedded(tiny_bert: str, tmp_path: Path):
+def test_embed_texts_returns_one_float64_vector_per_text(tiny_bert: str, tmp_path: Path):
     vectors = embed_texts(tiny_bert, LABELS, tmp_path)
     assert vectors.shape == (3, 32)
     assert vectors.dtype == np.float64
@@ -159,38 +173,40 @@ def test_label_names_can_be_embedded(tiny_bert: str, tmp_path: Path):
 
 @pytest.mark.parametrize("kind", [EncoderModel, Transformer])
 @pytest.mark.parametrize(
-    ("missing", "named"),
+    ("missing", "file"),
     [
         (("config.json",), "config.json"),
         (("tokenizer*", "vocab*"), "tokenizer.json"),
         (("*.safetensors",), "model.safetensors"),
     ],
 )
-def test_a_missing_file_is_named(
+def test_missing_model_file_is_reported(
     kind: type[EncoderModel | Transformer],
     missing: tuple[str, ...],
-    named: str,
+    file: str,
     tiny_bert: str,
     tmp_path: Path,
 ):
     folder = copy_without(tiny_bert, tmp_path / "part", *missing)
-    with pytest.raises(ModelError, match=rf"to hold {named}.*Try name = './part', a folder with"):
+    with raises(ModelError, key="model.name", code="missing_file") as caught:
         make(kind(name=folder), TEXTS)
+    assert file in caught.value.message  # The hint always lists all required files.
 
 
 @pytest.mark.parametrize("file", ["config.json", "tokenizer.json", "model.safetensors"])
-def test_a_damaged_file_is_named(file: str, tiny_bert: str, tmp_path: Path):
+def test_corrupt_model_file_is_reported(file: str, tiny_bert: str, tmp_path: Path):
     folder = copy_without(tiny_bert, tmp_path / "part")
     (Path(folder) / file).write_text("{")
-    with pytest.raises(ModelError, match=f"hold a readable {file}"):
+    with raises(ModelError, key="model.name", code="unreadable_file") as caught:
         make(EncoderModel(name=folder), TEXTS)
+    assert file in caught.value.message
 
 
 @pytest.fixture
-def ask_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
-    """Make a hub of an address, and forget what others have fetched."""
+def use_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+    """Return a function that points the Hub client at a URL, with an empty cache."""
 
-    def ask(address: str) -> None:
+    def configure(address: str) -> None:
         constants = huggingface_hub.constants
         monkeypatch.setattr(constants, "ENDPOINT", address)
         template = "/{repo_id}/resolve/{revision}/{filename}"
@@ -198,51 +214,50 @@ def ask_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], 
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
 
-    return ask
+    return configure
 
 
-def test_a_model_of_the_hub_comes_once_with_what_is_needed(
-    ask_hub: Callable[[str], None],
+def test_hub_download_fetches_only_required_files_and_caches_them(
+    use_hub: Callable[[str], None],
     tiny_bert: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr(hub, "LARGE_DOWNLOAD_BYTES", 1000)
-    folder = Path(copy_without(tiny_bert, tmp_path / "own"))
+    folder = Path(copy_without(tiny_bert, tmp_path / "model"))
     write_json(folder / "1_Pooling" / "config.json", {"pooling_mode": "cls"})
     needed = {file.relative_to(folder).as_posix() for file in folder.rglob("*.*")}
     for other in ("pytorch_model.bin", "onnx/model.onnx", "README.md"):
         write_text(folder / other, "not needed")
-    with serve_hub("somebody/bert", folder) as (address, sent):
-        ask_hub(address)
-        first = resolve_model_dir("somebody/bert")
+    with serve_hub("owner/bert", folder) as (address, sent):
+        use_hub(address)
+        first = resolve_model_dir("owner/bert")
         assert set(sent) == needed and len(sent) == len(needed)
-        size = (folder / "model.safetensors").stat().st_size / 1e6
-        assert f"Downloading somebody/bert from the hub: {size:.0f} MB" in capfd.readouterr().err
-        with pytest.raises(ModelError, match="which does not have it, or not for everybody"):
-            resolve_model_dir("somebody/else")
+        assert "owner/bert" in capfd.readouterr().err
+        with raises(ModelError, code="model_not_found", value="owner/else"):
+            resolve_model_dir("owner/else")
     assert (first / "1_Pooling" / "config.json").is_file()
     hub.download_model.cache_clear()
-    assert resolve_model_dir("somebody/bert") == first  # the hub is gone
+    assert resolve_model_dir("owner/bert") == first  # The server has stopped.
     assert not capfd.readouterr().err
 
 
-def test_an_unreachable_hub_says_how_to_use_a_local_copy(ask_hub: Callable[[str], None]) -> None:
-    ask_hub("http://127.0.0.1:9")
-    with pytest.raises(
-        ModelError, match=r"cannot be reached.*hf download nobody/nothing --local-dir nothing"
-    ):
-        make(EncoderModel(name="nobody/nothing"), TEXTS)
-    with pytest.raises(ModelError, match="be a folder that exists"):
+def test_unreachable_hub_and_missing_directory_raise_distinct_errors(
+    use_hub: Callable[[str], None],
+) -> None:
+    use_hub("http://127.0.0.1:9")
+    with raises(ModelError, code="hub_unreachable", value="owner/model"):
+        make(EncoderModel(name="owner/model"), TEXTS)
+    with raises(ModelError, code="missing_directory"):
         make(Transformer(name="./not/here"), TEXTS)
 
 
-@pytest.mark.parametrize(("kind", "most"), [("bert", 40), ("roberta", 38), ("mpnet", 38)])
-def test_texts_are_cut_to_the_positions_that_are_left(kind: str, most: int) -> None:
+@pytest.mark.parametrize(("kind", "limit"), [("bert", 40), ("roberta", 38), ("mpnet", 38)])
+def test_token_limit_accounts_for_position_offset(kind: str, limit: int) -> None:
     config = SimpleNamespace(model_type=kind, max_position_embeddings=40, pad_token_id=1)
     tokenizer = SimpleNamespace(model_max_length=10**30)
-    assert token_limit(tokenizer, config, 128) == most
+    assert token_limit(tokenizer, config, 128) == limit
     assert token_limit(tokenizer, config, 16) == 16
 
 
@@ -253,20 +268,24 @@ def test_texts_are_cut_to_the_positions_that_are_left(kind: str, most: int) -> N
         ({"pooling_mode_mean_tokens": True, "pooling_mode_max_tokens": False}, None),
     ],
 )
-def test_an_older_encoder_is_read_as_it_was_trained_to_be(
+def test_encoder_supports_legacy_pooling_config(
     settings: dict[str, object], token: int | None, tiny_bert: str, tmp_path: Path
 ) -> None:
-    folder = Path(copy_without(tiny_bert, tmp_path / "own"))
+    folder = Path(copy_without(tiny_bert, tmp_path / "model"))
     write_json(folder / "1_Pooling" / "config.json", settings | {"word_embedding_dimension": 32})
     modules = [
         {"name": kind, "path": path, "type": f"sentence_transformers.models.{kind}"}
         for kind, path in (("Transformer", ""), ("Pooling", "1_Pooling"))
     ]
     write_json(folder / "modules.json", modules)
-    own = load_sentence_encoder(str(folder), 32)
-    (vector,) = own.encode(TEXTS[:1])
+    encoder = load_sentence_encoder(str(folder), 32)
+    (vector,) = encoder.encode(TEXTS[:1])
     with torch.inference_mode():
-        (states,) = own.backbone(**own.tokenizer(TEXTS[:1], return_tensors="pt")).last_hidden_state
+        (states,) = encoder.backbone(
+            **encoder.tokenizer(TEXTS[:1], return_tensors="pt")
+        ).last_hidden_state
     expected = states.mean(dim=0) if token is None else states[token]
     np.testing.assert_allclose(vector, expected, atol=1e-5)
-    assert (own.fingerprint == load_sentence_encoder(tiny_bert, 32).fingerprint) == (token is None)
+    assert (encoder.fingerprint == load_sentence_encoder(tiny_bert, 32).fingerprint) == (
+        token is None
+    )

@@ -1,11 +1,10 @@
-"""A student that another machine has trained is the same one here, of every kind that travels."""
+"""Tests of rebuilding a student from its configuration and received weights."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.models import classifier
@@ -14,34 +13,37 @@ from fedkd.models.mlp.config import MLP
 from fedkd.models.safe_load import architecture_hash, check_portable, load_untrusted_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.training import trainer
+from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
 
 
-def check_same_answers(model: TrainableModel, texts: list[str], folder: Path) -> None:
-    there = make(model, texts, seed=1)
+def assert_weights_round_trip(model: TrainableModel, texts: list[str], folder: Path) -> None:
+    source = make(model, texts, seed=1)
     label = np.arange(len(texts)) % len(LABELS)
-    trainer.fit(there, texts, trainer.hard_label_loss(label), model, seed=1)
-    there.save(folder / "there", LABELS)
-    data = (folder / "there" / WEIGHTS_FILE).read_bytes()
-    make(model, texts[:9], seed=2).save(folder / "here", LABELS)
-    load_untrusted_weights(folder / "here", data, model.vocab_weight_names)
-    here = classifier.load_classifier(folder / "here")
+    trainer.fit(source, texts, trainer.hard_label_loss(label), model, seed=1)
+    source.save(folder / "source", LABELS)
+    data = (folder / "source" / WEIGHTS_FILE).read_bytes()
+    make(model, texts[:9], seed=2).save(folder / "rebuilt", LABELS)
+    load_untrusted_weights(folder / "rebuilt", data, model.vocab_weight_names)
+    rebuilt = classifier.load_classifier(folder / "rebuilt")
     np.testing.assert_array_equal(
-        trainer.predict_proba(here, texts), trainer.predict_proba(there, texts)
+        trainer.predict_proba(rebuilt, texts), trainer.predict_proba(source, texts)
     )
-    assert architecture_hash(folder / "here") == architecture_hash(folder / "there")
+    assert architecture_hash(folder / "rebuilt") == architecture_hash(folder / "source")
 
 
-def test_weights_and_settings_make_up_a_student(model: TrainableModel, tmp_path: Path) -> None:
+def test_portable_student_is_rebuilt_from_config_and_weights(
+    model: TrainableModel, tmp_path: Path
+) -> None:
     if model.is_portable:
-        check_same_answers(model, sentences(40)[0], tmp_path)
+        assert_weights_round_trip(model, sentences(40)[0], tmp_path)
     else:
-        with pytest.raises(ScenarioError, match="be a kind that clients can build"):
+        with raises(ScenarioError, key="student.model", value=model.model):
             check_portable(model)
 
 
-def test_so_they_do_for_vectors(tmp_path: Path) -> None:
+def test_mlp_student_is_rebuilt_from_config_and_weights(tmp_path: Path) -> None:
     vectors = np.random.default_rng(0).normal(size=(40, 3))
     texts = [" ".join(map(str, row)) for row in vectors.round(3)]
-    check_same_answers(MLP(hidden_sizes=(4,), epochs=2), texts, tmp_path)
+    assert_weights_round_trip(MLP(hidden_sizes=(4,), epochs=2), texts, tmp_path)

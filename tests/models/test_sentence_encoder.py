@@ -1,4 +1,4 @@
-"""An embedding depends on its text alone, and is computed once."""
+"""Tests of batch-invariant sentence embeddings and the embedding cache."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def embed(folder: str, texts: list[str], cache: Path | None = None) -> Float32Ar
 
 @pytest.fixture
 def computed(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """How often each text is given to an encoder."""
+    """Count the number of times each text is encoded."""
     counts: Counter[str] = Counter()
     embed_batch_invariant = SentenceEncoder.embed_batch_invariant
 
@@ -45,34 +45,30 @@ def computed(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
-def test_a_text_has_the_same_bits_alone_and_in_any_order_and_company(
-    tiny_bert: str, tmp_path: Path
-):
-    places = (tmp_path / str(number) for number in count())
-    together = embed(tiny_bert, TEXTS, next(places))
+def test_embeddings_are_bitwise_independent_of_batch_composition(tiny_bert: str, tmp_path: Path):
+    cache_dirs = (tmp_path / str(index) for index in count())
+    expected = embed(tiny_bert, TEXTS, next(cache_dirs))
     order = np.random.default_rng(0).permutation(len(TEXTS))
-    shuffled = embed(tiny_bert, [TEXTS[row] for row in order], next(places))
-    assert np.array_equal(shuffled, together[order])
-    assert np.array_equal(embed(tiny_bert, TEXTS[::7], next(places)), together[::7])
-    for row in (0, 5, len(TEXTS) - 2, len(TEXTS) - 1):
-        assert np.array_equal(embed(tiny_bert, [TEXTS[row]], next(places)), together[[row]])
-    twice = embed(tiny_bert, [*TEXTS[:9], *TEXTS], next(places))
-    assert np.array_equal(twice, np.concatenate([together[:9], together]))
-    np.testing.assert_allclose(embed(tiny_bert, TEXTS), together, atol=1e-5)
+    shuffled = embed(tiny_bert, [TEXTS[index] for index in order], next(cache_dirs))
+    assert np.array_equal(shuffled, expected[order])
+    assert np.array_equal(embed(tiny_bert, TEXTS[::7], next(cache_dirs)), expected[::7])
+    for index in (0, 5, len(TEXTS) - 2, len(TEXTS) - 1):
+        assert np.array_equal(embed(tiny_bert, [TEXTS[index]], next(cache_dirs)), expected[[index]])
+    twice = embed(tiny_bert, [*TEXTS[:9], *TEXTS], next(cache_dirs))
+    assert np.array_equal(twice, np.concatenate([expected[:9], expected]))
+    np.testing.assert_allclose(embed(tiny_bert, TEXTS), expected, atol=1e-5)
 
 
 @pytest.mark.slow
-def test_workers_that_share_a_cache_embed_each_text_once_with_the_bits_of_one(
-    tiny_bert: str, tmp_path: Path
-):
+def test_workers_sharing_embedding_cache_match_single_process(tiny_bert: str, tmp_path: Path):
     halves = [TEXTS[:60], TEXTS[20:]]
     with ProcessPoolExecutor(2, mp_context=get_context("fork")) as workers:
         parts = list(workers.map(partial(embed, tiny_bert, cache=tmp_path / "both"), halves))
-    together = embed(tiny_bert, TEXTS, tmp_path / "alone")
-    assert np.array_equal(parts[0], together[:60]) and np.array_equal(parts[1], together[20:])
+    expected = embed(tiny_bert, TEXTS, tmp_path / "single")
+    assert np.array_equal(parts[0], expected[:60]) and np.array_equal(parts[1], expected[20:])
 
 
-def test_a_cache_gives_the_same_bits_and_only_new_texts_are_computed(
+def test_embedding_cache_computes_only_new_texts(
     tiny_bert: str, tmp_path: Path, computed: Counter[str]
 ):
     first = embed(tiny_bert, TEXTS[:50], tmp_path)
@@ -82,7 +78,7 @@ def test_a_cache_gives_the_same_bits_and_only_new_texts_are_computed(
     assert np.array_equal(both[:50], first)
 
 
-def test_caches_share_the_vectors_of_public_texts_alone(
+def test_linked_caches_share_only_public_embeddings(
     tiny_bert: str, tmp_path: Path, computed: Counter[str]
 ):
     public, private = TEXTS[:30], TEXTS[30:50]
@@ -93,19 +89,19 @@ def test_caches_share_the_vectors_of_public_texts_alone(
     assert computed == Counter(public) + Counter(private * 3)
 
 
-@pytest.mark.parametrize("kept", [0, 200, 5000])
-def test_a_damaged_cache_is_made_anew(
-    kept: int, tiny_bert: str, tmp_path: Path, computed: Counter[str]
+@pytest.mark.parametrize("num_bytes", [0, 200, 5000])
+def test_truncated_embedding_cache_is_rebuilt(
+    num_bytes: int, tiny_bert: str, tmp_path: Path, computed: Counter[str]
 ):
     first = embed(tiny_bert, TEXTS, tmp_path)
     (file,) = tmp_path.glob("*.sqlite")
-    file.write_bytes(file.read_bytes()[:kept])
+    file.write_bytes(file.read_bytes()[:num_bytes])
     assert np.array_equal(embed(tiny_bert, TEXTS, tmp_path), first)
     embed(tiny_bert, TEXTS, tmp_path)
     assert set(computed.values()) == {2}
 
 
-def test_batches_are_full_and_of_one_length():
+def test_fixed_shape_batches_group_by_length_and_fill_by_repetition():
     lengths = np.array([8, 4, 8, 8, 600, 4, 8])
-    batches = [rows.tolist() for rows in fixed_shape_batches(lengths, 24)]
+    batches = [batch.tolist() for batch in fixed_shape_batches(lengths, 24)]
     assert batches == [[4], [0, 2, 3], [6, 6, 6], [1, 5, 1, 5, 1, 5]]

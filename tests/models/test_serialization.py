@@ -1,4 +1,4 @@
-"""The README of a saved model: what the hub reads, what people wrote, and what a run adds."""
+"""Tests of a saved model's Hugging Face metadata and model card."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ def student(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_transformers_name_the_labels_as_the_scenario_does(student: Path) -> None:
+def test_transformers_pipeline_uses_scenario_class_names(student: Path) -> None:
     from transformers import pipeline
 
     from fedkd.models import classifier
 
-    (answers,) = pipeline("text-classification", model=str(student), top_k=None)(TEXTS[:1])
-    (own,) = trainer.predict_proba(classifier.load_classifier(student), TEXTS[:1])
-    assert {a["label"]: a["score"] for a in answers} == pytest.approx(
-        dict(zip(LABELS, own, strict=True)), abs=1e-5
+    (predictions,) = pipeline("text-classification", model=str(student), top_k=None)(TEXTS[:1])
+    (expected,) = trainer.predict_proba(classifier.load_classifier(student), TEXTS[:1])
+    assert {a["label"]: a["score"] for a in predictions} == pytest.approx(
+        dict(zip(LABELS, expected, strict=True)), abs=1e-5
     )
 
 
-def test_what_people_wrote_into_a_card_outlives_what_runs_add(student: Path) -> None:
+def test_update_readme_is_idempotent_and_preserves_user_edits(student: Path) -> None:
     file = student / README_FILE
     card = ModelCard.load(file)
     assert card.data.library_name == "transformers" and card.data.license == "unknown"

@@ -1,4 +1,4 @@
-"""Static embeddings in the layouts of model2vec and of sentence-transformers."""
+"""Tests of static embeddings in the model2vec and sentence-transformers formats."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.static_network import sif_weighted_pca
 from fedkd.training import trainer
+from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
 
-TEXTS, TRUTH = sentences(60)
+TEXTS, Y_TRUE = sentences(60)
 WORDS = ["[UNK]", "[CLS]", *sorted({word for text in TEXTS for word in text.split()})]
 VECTORS = np.random.default_rng(0).normal(size=(len(WORDS), 32)).astype(np.float32)
 
 
 def write_tokenizer(folder: Path) -> None:
-    """Write a tokenizer of words that marks the beginning of a text, as BERT's does."""
-    vocabulary = {word: number for number, word in enumerate(WORDS)}
+    """Write a word-level tokenizer that prepends [CLS]."""
+    vocabulary = {word: index for index, word in enumerate(WORDS)}
     tokenizer = Tokenizer(models.WordLevel(vocabulary, unk_token="[UNK]"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer.post_processor = processors.TemplateProcessing("[CLS] $A", None, [("[CLS]", 1)])
@@ -36,11 +37,11 @@ def write_tokenizer(folder: Path) -> None:
 
 @pytest.fixture(params=["model2vec", "model2vec, shared vectors", "sentence-transformers"])
 def static_folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """A folder of static embeddings, which are those of :data:`NPZ_SUFFIX` in every layout."""
+    """A model directory that stores ``VECTORS`` in each supported format."""
     root = tmp_path / "static"
-    place = root / "0_StaticEmbedding" if request.param == "sentence-transformers" else root
-    place.mkdir(parents=True)
-    write_tokenizer(place)
+    module_dir = root / "0_StaticEmbedding" if request.param == "sentence-transformers" else root
+    module_dir.mkdir(parents=True)
+    write_tokenizer(module_dir)
     match request.param:
         case "model2vec":
             tensors = {"embeddings": VECTORS}
@@ -52,39 +53,39 @@ def static_folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
             shared = np.empty_like(VECTORS)
             shared[order] = VECTORS / weights[:, None]
             tensors = {"embeddings": shared, "mapping": order, "weights": weights}
-    save_file(tensors, place / "model.safetensors")
-    if place == root:
+    save_file(tensors, module_dir / "model.safetensors")
+    if module_dir == root:
         write_json(root / "config.json", {"model_type": "model2vec", "normalize": True})
     else:
         kind = "sentence_transformers.models.StaticEmbedding"
-        write_json(root / "modules.json", [{"name": "0", "path": place.name, "type": kind}])
+        write_json(root / "modules.json", [{"name": "0", "path": module_dir.name, "type": kind}])
     return str(root)
 
 
-def test_a_text_lies_at_the_mean_of_its_known_words(static_folder: str):
+def test_static_embedding_averages_word_vectors_with_zero_for_unknown_words(static_folder: str):
     encoder = load_sentence_encoder(static_folder, 32)
-    known, with_unknown = encoder.encode(["the box that came", "the box that xylophone came"])
+    in_vocab, with_unknown = encoder.encode(["the box that came", "the box that xylophone came"])
     words = [WORDS.index(word) for word in ["the", "box", "that", "came"]]
-    np.testing.assert_allclose(known, VECTORS[words].mean(axis=0), atol=1e-6)
-    np.testing.assert_allclose(with_unknown, known * 4 / 5, atol=1e-6)
+    np.testing.assert_allclose(in_vocab, VECTORS[words].mean(axis=0), atol=1e-6)
+    np.testing.assert_allclose(with_unknown, in_vocab * 4 / 5, atol=1e-6)
 
 
 @pytest.mark.parametrize("kind", [EncoderModel, StaticEmbeddingModel])
-def test_static_embeddings_serve_frozen_and_trained(
+def test_frozen_and_trainable_static_embeddings_fit_and_reload(
     kind: type[EncoderModel | StaticEmbeddingModel], static_folder: str, tmp_path: Path
 ):
     model = kind(name=static_folder, hidden_size=8, max_steps=150, learning_rate=0.01)
     built = make(model, TEXTS)
-    trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
+    trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
     probs = trainer.predict_proba(built, TEXTS)
-    assert (probs.argmax(axis=1) == TRUTH).mean() > 0.9
+    assert (probs.argmax(axis=1) == Y_TRUE).mean() > 0.9
     built.save(tmp_path / "saved", LABELS)
     assert np.array_equal(
         trainer.predict_proba(classifier.load_classifier(tmp_path / "saved"), TEXTS), probs
     )
 
 
-def test_a_trained_student_is_a_folder_of_static_embeddings(tiny_bert: str, tmp_path: Path):
+def test_saved_static_student_loads_as_pretrained_embeddings(tiny_bert: str, tmp_path: Path):
     first = make(StaticEmbeddingModel(name=tiny_bert, embedding_dim=16), TEXTS)
     first.save(tmp_path / "first", LABELS)
     second = make(StaticEmbeddingModel(name=str(tmp_path / "first")), TEXTS)
@@ -92,18 +93,18 @@ def test_a_trained_student_is_a_folder_of_static_embeddings(tiny_bert: str, tmp_
     np.testing.assert_allclose(*tables, atol=1e-5)
 
 
-def test_common_tokens_weigh_less_and_components_keep_distances():
+def test_sif_weighted_pca_downweights_frequent_tokens_and_preserves_inner_products():
     vectors = np.random.default_rng(0).normal(size=(500, 8)).astype(np.float32)
-    whole = sif_weighted_pca(vectors, 8)
-    centred = vectors - vectors.mean(axis=0)
-    weights = np.linalg.norm(whole, axis=1) / np.linalg.norm(centred, axis=1)
+    full_rank = sif_weighted_pca(vectors, 8)
+    centered = vectors - vectors.mean(axis=0)
+    weights = np.linalg.norm(full_rank, axis=1) / np.linalg.norm(centered, axis=1)
     assert (np.diff(weights) > 0).all()
-    unweighted = whole / weights[:, None]
-    np.testing.assert_allclose(unweighted @ unweighted.T, centred @ centred.T, atol=1e-3)
-    np.testing.assert_allclose(sif_weighted_pca(vectors, 3), whole[:, :3])
+    unweighted = full_rank / weights[:, None]
+    np.testing.assert_allclose(unweighted @ unweighted.T, centered @ centered.T, atol=1e-3)
+    np.testing.assert_allclose(sif_weighted_pca(vectors, 3), full_rank[:, :3])
 
 
-def test_missing_vectors_are_named(static_folder: str):
+def test_missing_static_embedding_weights_are_reported(static_folder: str):
     next(Path(static_folder).rglob("*.safetensors")).unlink()
-    with pytest.raises(ModelError, match=r"hold model\.safetensors"):
+    with raises(ModelError, key="model.name", code="missing_file"):
         make(StaticEmbeddingModel(name=static_folder), TEXTS)

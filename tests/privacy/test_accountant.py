@@ -1,4 +1,4 @@
-"""What releases cost: laws that every accountant keeps, closed forms, and the library's traps."""
+"""Tests for Rényi DP (RDP) and privacy loss distribution (PLD) accounting."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from fedkd.privacy.accountant import (
     epsilon_rdp,
     keep_probability,
 )
+from tests.errors import raises
 
 DELTA = 1e-5
 EVENTS = {
@@ -31,19 +32,19 @@ EVENTS = {
 }
 
 
-def times(event: PrivacyEvent, count: int) -> PrivacyEvent:
+def repeat(event: PrivacyEvent, count: int) -> PrivacyEvent:
     return PrivacyEvent.from_dict(event.to_dict() | {"count": count})
 
 
 @pytest.mark.parametrize("name", EVENTS)
-def test_renyi_is_above_pld_is_above_a_single_use_and_both_grow(name):
+def test_rdp_epsilon_bounds_pld_epsilon_and_both_grow_with_composition(name):
     event, last_rdp, last_pld = EVENTS[name], 0.0, 0.0
     single = epsilon_pld([event], DELTA)
     assert single is not None
     for count in (1, 2, 5, 20, 80):
         rdp, tight = (
-            epsilon_rdp([times(event, count)], DELTA),
-            epsilon_pld([times(event, count)], DELTA),
+            epsilon_rdp([repeat(event, count)], DELTA),
+            epsilon_pld([repeat(event, count)], DELTA),
         )
         assert tight is not None
         assert rdp >= tight >= single - 1e-9
@@ -53,12 +54,12 @@ def test_renyi_is_above_pld_is_above_a_single_use_and_both_grow(name):
 
 
 @pytest.mark.parametrize("name", EVENTS)
-def test_several_entries_cost_what_one_entry_of_as_many_costs(name):
-    whole = epsilon_rdp([times(EVENTS[name], 12)], DELTA)
-    parts = [times(EVENTS[name], 5), times(EVENTS[name], 7)]
+def test_epsilon_is_invariant_to_splitting_a_repeated_event(name):
+    whole = epsilon_rdp([repeat(EVENTS[name], 12)], DELTA)
+    parts = [repeat(EVENTS[name], 5), repeat(EVENTS[name], 7)]
     assert epsilon_rdp(parts, DELTA) == pytest.approx(whole, rel=1e-12)
     assert epsilon_pld(parts, DELTA) == pytest.approx(
-        epsilon_pld([times(EVENTS[name], 12)], DELTA), rel=1e-6
+        epsilon_pld([repeat(EVENTS[name], 12)], DELTA), rel=1e-6
     )
 
 
@@ -75,7 +76,7 @@ def exact_gaussian(noise: float, delta: float) -> float:
 
 @settings(deadline=None, max_examples=15)
 @given(st.floats(0.5, 20), st.integers(1, 200))
-def test_gaussian_meets_its_closed_form(scale, count):
+def test_gaussian_epsilon_matches_closed_form(scale, count):
     event = PrivacyEvent("gaussian", scale * math.sqrt(count), count)
     exact = exact_gaussian(scale, DELTA)
     assert epsilon_pld([event], DELTA) == pytest.approx(exact, rel=2e-3, abs=2e-3)
@@ -83,8 +84,8 @@ def test_gaussian_meets_its_closed_form(scale, count):
 
 
 @pytest.mark.parametrize("epsilon", [0.1, 1.0, 3.0])
-def test_pure_mechanisms_meet_their_closed_form(epsilon):
-    """At a delta of nearly nothing, one Laplace of scale 1/ε or one response of ε costs ε."""
+def test_pure_dp_epsilon_matches_closed_form(epsilon):
+    """As δ approaches 0, Laplace noise of scale 1/ε and ε-randomized response both cost ε."""
     for event in (
         PrivacyEvent("laplace", 1 / epsilon),
         PrivacyEvent("randomized-response", epsilon, labels=4),
@@ -94,38 +95,38 @@ def test_pure_mechanisms_meet_their_closed_form(epsilon):
 
 
 @pytest.mark.parametrize("epsilon", [0.0005, 0.004, 0.1, 3.0])
-def test_small_budgets_ask_for_no_more_noise_than_others(epsilon):
-    """Beside the exact Gaussian, and beside plain addition for what needs no delta."""
+def test_accounting_stays_tight_for_small_epsilon(epsilon):
+    """Compare with the analytic Gaussian mechanism and with basic composition for pure DP."""
     noise = calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, DELTA)
     assert epsilon >= exact_gaussian(noise, DELTA) > 0.75 * epsilon
     for count in (1, 3):
         laplace = PrivacyEvent("laplace", count / epsilon, count)
-        answers = PrivacyEvent("randomized-response", epsilon / count, count, labels=4)
-        for event in (laplace, answers):
+        responses = PrivacyEvent("randomized-response", epsilon / count, count, labels=4)
+        for event in (laplace, responses):
             assert epsilon_rdp([event], DELTA) <= epsilon * (1 + 1e-9)
-        alone = epsilon_rdp([PrivacyEvent("gaussian", noise)], DELTA)
+        gaussian_only = epsilon_rdp([PrivacyEvent("gaussian", noise)], DELTA)
         both = epsilon_rdp([PrivacyEvent("gaussian", noise), laplace], DELTA)
-        assert alone < both <= alone + epsilon * (1 + 1e-9)
+        assert gaussian_only < both <= gaussian_only + epsilon * (1 + 1e-9)
 
 
-def test_a_small_budget_of_sampled_steps_is_within_reach():
+def test_subsampled_gaussian_reaches_small_epsilon_with_enough_noise():
     event = PrivacyEvent("sampled-gaussian", 4300.0, count=100, rate=0.2)
     assert epsilon_rdp([event], DELTA) < 0.001
 
 
-def test_randomized_response_composes():
-    """The measured values of 100 binary answers at epsilon 1: 53.65 by PLD, 56.1 by Renyi."""
-    answers = PrivacyEvent("randomized-response", 1.0, 100, labels=2)
-    assert epsilon_rdp([answers], DELTA) > 50
-    few = times(answers, 30)
-    single = epsilon_pld([times(answers, 1)], DELTA)
-    together = epsilon_pld([few], DELTA)
-    assert single is not None and together is not None
-    assert together > 10 * single
+def test_randomized_response_epsilon_grows_under_composition():
+    """Reference values for 100 binary responses at ε = 1 are 53.65 (PLD) and 56.1 (RDP)."""
+    responses = PrivacyEvent("randomized-response", 1.0, 100, labels=2)
+    assert epsilon_rdp([responses], DELTA) > 50
+    few = repeat(responses, 30)
+    single = epsilon_pld([repeat(responses, 1)], DELTA)
+    composed = epsilon_pld([few], DELTA)
+    assert single is not None and composed is not None
+    assert composed > 10 * single
 
 
-def test_the_library_still_counts_a_repeated_response_once():
-    """Fails once dp-accounting mends its PLD accountant: then drop the way around it."""
+def test_upstream_pld_accountant_still_ignores_randomized_response_count():
+    """If this fails, dp-accounting has fixed the bug and our workaround can be removed."""
     noise = 2 * (1 - keep_probability(1.0, 2))
     event = dp.RandomizedResponseDpEvent(noise, 2)
     accountant = pld.PLDAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
@@ -135,7 +136,7 @@ def test_the_library_still_counts_a_repeated_response_once():
 
 @pytest.mark.parametrize("epsilon", [0.5, 3.0, 10.0])
 @pytest.mark.parametrize("name", ["gaussian", "laplace", "sampled-gaussian"])
-def test_calibration_uses_the_budget_and_no_more(name, epsilon):
+def test_calibrate_noise_spends_just_under_target_epsilon(name, epsilon):
     def make(noise: float) -> PrivacyEvent:
         return PrivacyEvent(name, noise, 100, rate=0.1 if name == "sampled-gaussian" else 0.0)
 
@@ -143,21 +144,21 @@ def test_calibration_uses_the_budget_and_no_more(name, epsilon):
     assert 0.98 * epsilon <= epsilon_rdp([make(noise)], DELTA) <= epsilon
 
 
-def test_calibrated_responses_use_the_budget_and_no_more():
-    each = calibrate_randomized_response(500, 4, 3.0, DELTA)
-    spent = epsilon_rdp([PrivacyEvent("randomized-response", each, 500, labels=4)], DELTA)
+def test_calibrated_randomized_response_spends_just_under_target_epsilon():
+    per_query = calibrate_randomized_response(500, 4, 3.0, DELTA)
+    spent = epsilon_rdp([PrivacyEvent("randomized-response", per_query, 500, labels=4)], DELTA)
     assert 2.9 < spent <= 3.0
 
 
 @pytest.mark.parametrize(
     ("epsilon", "delta"), [(0.0, DELTA), (-1.0, DELTA), (3.0, 0.0), (3.0, 1.0)]
 )
-def test_budgets_that_mean_nothing_are_refused(epsilon, delta):
-    with pytest.raises(FedkdError, match="Expected"):
+def test_calibrate_noise_rejects_invalid_epsilon_or_delta(epsilon, delta):
+    with raises(FedkdError, key="epsilon" if epsilon <= 0 else "delta"):
         calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, delta)
 
 
-def test_mixed_relations_cost_at_least_each_alone():
+def test_composing_different_mechanisms_costs_more_than_either():
     gaussian, response = (
         PrivacyEvent("gaussian", 4.0),
         PrivacyEvent("randomized-response", 0.5, labels=3),

@@ -1,4 +1,4 @@
-"""What a budget will come to agrees with what is spent later."""
+"""Tests for estimating privacy cost and utility before a run."""
 
 from __future__ import annotations
 
@@ -21,24 +21,23 @@ DELTA = 1e-5
 @pytest.mark.parametrize(
     "mechanism", [Gaussian(noise_scale=9), RandomizedResponse(epsilon_per_query=0.3)]
 )
-def test_one_answer_more_than_forecast_would_break_the_budget(mechanism) -> None:
-    most = max_queries_within_budget(lambda count: mechanism.event(count, 4), 3.0, DELTA)
-    spent = [epsilon_rdp([mechanism.event(count, 4)], DELTA) for count in (most, most + 1)]
+def test_max_queries_within_budget_is_tight(mechanism) -> None:
+    limit = max_queries_within_budget(lambda count: mechanism.event(count, 4), 3.0, DELTA)
+    spent = [epsilon_rdp([mechanism.event(count, 4)], DELTA) for count in (limit, limit + 1)]
     assert spent[0] <= 3 < spent[1]
 
 
-def test_repeated_seeds_cost_what_their_events_cost_together() -> None:
+def test_compute_epsilon_with_repeats_matches_composition() -> None:
     event = PrivacyEvent("gaussian", 20.0, count=7)
     assert compute_epsilon(event, DELTA, 3) == epsilon_rdp([event] * 3, DELTA)
 
 
-def test_noise_is_told_as_multiplier_or_as_chance_of_a_flip() -> None:
-    assert describe_noise(PrivacyEvent("gaussian", 2.5)) == "noise multiplier 2.5"
-    halves = PrivacyEvent("randomized-response", 0.0, labels=4)
-    assert describe_noise(halves) == "a label is replaced with probability 0.75"
+def test_describe_noise_shows_multiplier_or_flip_probability() -> None:
+    assert "2.5" in describe_noise(PrivacyEvent("gaussian", 2.5))
+    assert "0.75" in describe_noise(PrivacyEvent("randomized-response", 0.0, labels=4))
 
 
-def test_signal_goes_from_all_rows_to_chance() -> None:
+def test_expected_vote_accuracy_falls_with_noise_and_rises_with_clients() -> None:
     assert expected_vote_accuracy(Unprotected(), 3, 400, 4) == 1
     assert expected_vote_accuracy(Gaussian(noise_scale=1e9), 3, 4000, 4) == pytest.approx(
         0.25, abs=0.03

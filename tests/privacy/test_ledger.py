@@ -1,8 +1,9 @@
-"""A ledger that cannot be changed without its telling where."""
+"""Tests for the hash-chained privacy ledger and for comparing client and server ledgers."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -23,14 +24,15 @@ from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.protocol.release import PrivacyCost, Release
 from fedkd.report.terminal.ledger import print_ledger
 from fedkd.run_directory import run_name
+from tests.errors import assert_error, raises
 
 
 def entry(
-    number: int, client: str = "a", event: PrivacyEvent | None = None, total: float | None = None
+    index: int, client: str = "a", event: PrivacyEvent | None = None, total: float | None = None
 ):
-    probs = np.full((4, 2), 0.5, np.float32) + np.float32(number) / 1000
-    rows = (4 * number, 4 * number + 4)
-    account = PrivacyCost(
+    probs = np.full((4, 2), 0.5, np.float32) + np.float32(index) / 1000
+    rows = (4 * index, 4 * index + 4)
+    cost = PrivacyCost(
         "gaussian" if event else "none",
         {},
         "client" if event else None,
@@ -39,34 +41,34 @@ def entry(
         total,
         total,
     )
-    release = Release("probabilities", {"probs": probs}, "t", "l", rows, privacy_cost=account)
-    return release_entry(client, f"predict/{number}", release, 100 + number)
+    release = Release("probabilities", {"probs": probs}, "t", "l", rows, privacy_cost=cost)
+    return release_entry(client, f"predict/{index}", release, 100 + index)
 
 
-def filled(path: Path, count: int = 6) -> Ledger:
+def make_ledger(path: Path, count: int = 6) -> Ledger:
     ledger = Ledger(path)
     ledger.append(metrics_entry("a", "describe/0", "describe", ["num_samples"], b"content"))
-    for number in range(count):
-        ledger.append(entry(number, event=PrivacyEvent("gaussian", 5.0, 4), total=number + 1.0))
+    for index in range(count):
+        ledger.append(entry(index, event=PrivacyEvent("gaussian", 5.0, 4), total=index + 1.0))
     return ledger
 
 
-def test_entries_say_what_left(tmp_path):
-    ledger = filled(tmp_path / "ledger.jsonl")
+def test_ledger_records_contents_size_and_privacy_cost_of_replies(tmp_path):
+    ledger = make_ledger(tmp_path / "ledger.jsonl")
     first, second, *_ = read_ledger(ledger.path)
-    assert first["metric_names"] == ["num_samples"] and "no guarantee" in first["description"]
+    assert first["metric_names"] == ["num_samples"] and first["epsilon_rdp"] is None
     assert second["arrays"] == {"probs": {"shape": [4, 2], "dtype": "float32"}}
     assert second["row_range"] == [0, 4] and second["wire_bytes"] == 100
     assert second["event"] == {"name": "gaussian", "noise": 5.0, "count": 4}
-    assert "epsilon 1 in all" in second["description"]
+    assert second["epsilon_rdp"] == 1 and "1e-05" in second["description"]
     assert second["previous"] == first["hash"]
     assert ledger.events == (PrivacyEvent("gaussian", 5.0, 24),)
     assert ledger.samples_released == 24
     assert ledger.bytes_sent == len(b"content") + sum(range(100, 106))
 
 
-def test_the_same_reply_stands_once(tmp_path):
-    ledger = filled(tmp_path / "ledger.jsonl")
+def test_appending_the_same_reply_is_idempotent(tmp_path):
+    ledger = make_ledger(tmp_path / "ledger.jsonl")
     before = ledger.path.read_bytes()
     line = ledger.append(entry(3, event=PrivacyEvent("gaussian", 5.0, 4), total=9.0))
     lines = read_ledger(ledger.path)
@@ -75,17 +77,17 @@ def test_the_same_reply_stands_once(tmp_path):
     assert ledger.append(entry(3, client="b"))["number"] == len(lines)
 
 
-def test_equal_answers_for_other_rows_are_other_replies(tmp_path):
-    """Else a server could give all its requests one name, and rows would leave uncounted."""
-    ledger, answer = Ledger(tmp_path / "ledger.jsonl"), entry(0)
+def test_identical_predictions_for_different_samples_are_recorded_separately(tmp_path):
+    """Otherwise a server could evade the sample count by reusing one request ID."""
+    ledger, reply = Ledger(tmp_path / "ledger.jsonl"), entry(0)
     for start in range(3):
-        ledger.append(answer | {"row_range": [start, start + 1]})
+        ledger.append(reply | {"row_range": [start, start + 1]})
     assert ledger.samples_released == 3
 
 
 @pytest.mark.parametrize("change", ["value", "drop", "swap", "event", "insert", "garble"])
-def test_a_tampered_line_is_named(change, tmp_path):
-    path = filled(tmp_path / "ledger.jsonl").path
+def test_read_ledger_identifies_the_tampered_entry(change, tmp_path):
+    path = make_ledger(tmp_path / "ledger.jsonl").path
     lines = path.read_text().splitlines()
     third = json.loads(lines[3])
     if change == "value":
@@ -101,41 +103,42 @@ def test_a_tampered_line_is_named(change, tmp_path):
     else:
         lines[3] = "garbage" + lines[3]
     path.write_text("\n".join(lines) + "\n")
-    with pytest.raises(LedgerError, match="entry 3") as error:
+    with raises(LedgerError, code="broken_chain", value=3) as error:
         read_ledger(path)
     if change in ("value", "event"):
-        assert "'predict/2' of 'a'" in str(error.value)
-    with pytest.raises(LedgerError):
+        assert_error(error.value, mentions="predict/2")
+    with raises(LedgerError, code="broken_chain"):
         Ledger(path).append(entry(9))
 
 
 @pytest.mark.parametrize("missing", [1, 2, 300])
-def test_a_line_torn_by_a_kill_is_no_tampering(missing, tmp_path):
-    path = filled(tmp_path / "ledger.jsonl").path
+def test_ledger_recovers_from_partially_written_last_line(missing, tmp_path):
+    path = make_ledger(tmp_path / "ledger.jsonl").path
     path.write_bytes(path.read_bytes()[:-missing])
     assert len(read_ledger(path)) == 6
     Ledger(path).append(entry(7))
     assert [line["request"] for line in read_ledger(path)][-2:] == ["predict/4", "predict/7"]
 
 
-def test_a_long_ledger_is_read_once(tmp_path, monkeypatch):
-    """Appending a thousand entries parses each line once, not the whole file each time."""
+def test_appending_to_ledger_parses_each_line_only_once(tmp_path, monkeypatch):
     parsed = []
     loads = json.loads
     monkeypatch.setattr(json, "loads", lambda line: parsed.append(1) or loads(line))
     ledger = Ledger(tmp_path / "ledger.jsonl")
-    for number in range(1000):
-        ledger.append(metrics_entry("a", f"train/{number}", "train", ["num_samples"], b"x"))
+    for index in range(1000):
+        ledger.append(metrics_entry("a", f"train/{index}", "train", ["num_samples"], b"x"))
     assert len(parsed) == 1000
 
 
-def sides(tmp_path: Path, own, theirs, *, done: bool = True, events=()) -> Path:
+def make_run(
+    tmp_path: Path, client_entries, server_entries, *, done: bool = True, events=()
+) -> Path:
     run = tmp_path / "run"
     client, server = Ledger(run / "clients" / "0000" / "ledger.jsonl"), Ledger(run / "ledger.jsonl")
-    for one in own:
-        client.append(one)
-    for one in theirs:
-        server.append(one)
+    for item in client_entries:
+        client.append(item)
+    for item in server_entries:
+        server.append(item)
     for event in events:
         append_jsonl(run / "events.jsonl", event)
     if done:
@@ -143,85 +146,86 @@ def sides(tmp_path: Path, own, theirs, *, done: bool = True, events=()) -> Path:
     return run
 
 
-def test_agreeing_sides_are_totalled(tmp_path, capsys):
+def test_matching_ledgers_report_client_totals(tmp_path, capsys):
     entries = [entry(n, event=PrivacyEvent("gaussian", 5.0, 4), total=n + 1.0) for n in range(3)]
-    run = sides(tmp_path, entries, reversed(entries))
-    found = compare_ledgers(run)
-    check_ledgers_match(found)
-    (total,) = found.totals
+    run = make_run(tmp_path, entries, reversed(entries))
+    comparison = compare_ledgers(run)
+    check_ledgers_match(comparison)
+    (total,) = comparison.totals
     assert (total.num_samples, total.num_releases) == (12, 3)
     assert total.guarantee == Guarantee("client", 1e-5, 3.0, 3.0)
-    print_ledger(found, entries=True)
+    print_ledger(comparison, entries=True)
     out = capsys.readouterr().out
-    assert "epsilon 3 (RDP)" in out and "both sides agree" in out and "predict/2" in out
+    assert "1e-05" in out and "predict/2" in out
+    assert comparison.sides == ("server", "clients")
 
 
-def test_a_total_holds_for_all_runs_of_a_client(tmp_path):
-    """A run without a guarantee leaves none for the others, whichever is looked at."""
-    covered = entry(0, event=PrivacyEvent("gaussian", 5.0, 4), total=3.0)
-    run = sides(tmp_path, [], [covered])
+def test_non_dp_release_in_another_run_voids_the_reported_guarantee(tmp_path):
+    dp_entry = entry(0, event=PrivacyEvent("gaussian", 5.0, 4), total=3.0)
+    run = make_run(tmp_path, [], [dp_entry])
     assert compare_ledgers(run).totals[0].guarantee.epsilon == 3.0
     ledger = Ledger(tmp_path / "state" / "ledger.jsonl")
-    ledger.append({**covered, "run": run_name(run)})
+    ledger.append({**dp_entry, "run": run_name(run)})
     ledger.append({**entry(1), "run": "0123456789ab/0"})
-    found = compare_ledgers(run, [ledger.path])
-    assert not found.differences and len(found.entries) == 1
-    assert found.totals[0].guarantee == Guarantee()
+    comparison = compare_ledgers(run, [ledger.path])
+    assert not comparison.differences and len(comparison.entries) == 1
+    assert comparison.totals[0].guarantee == Guarantee()
 
 
-def test_differences_are_named(tmp_path):
+def test_compare_ledgers_reports_changed_and_missing_entries(tmp_path):
     changed = entry(1) | {"mechanism": "laplace"}
-    run = sides(tmp_path, [entry(0), entry(1), entry(3)], [changed, entry(0), entry(2)])
-    found = compare_ledgers(run)
-    assert sorted(found.differences) == [
-        "a, predict/1: the sides differ in mechanism",
-        "a, predict/2: the server has what its client never recorded",
-        "a, predict/3: left the client, and the server has no entry",
+    run = make_run(tmp_path, [entry(0), entry(1), entry(3)], [changed, entry(0), entry(2)])
+    comparison = compare_ledgers(run)
+    assert [(difference.code, difference.details) for difference in comparison.differences] == [
+        ("entries_differ", {"request": "predict/1", "fields": ["mechanism"]}),
+        ("missing_at_client", {"request": "predict/2"}),
+        ("missing_at_server", {"request": "predict/3"}),
     ]
-    with pytest.raises(LedgerError, match="predict/3"):
-        check_ledgers_match(found)
+    with raises(LedgerError, code="ledger_mismatch", mentions="predict/3"):
+        check_ledgers_match(comparison)
 
 
-def test_one_client_alone_is_compared_with_its_own_part_of_the_servers_ledger(tmp_path, capsys):
+def test_compare_ledgers_checks_only_clients_whose_ledger_is_available(tmp_path, capsys):
     run, ledger = tmp_path / "run", Ledger(tmp_path / "state" / "ledger.jsonl")
-    covered = entry(0, event=PrivacyEvent("gaussian", 5.0, 4), total=3.0)
-    for one in (entry(0), entry(1), covered | {"client": "b"}):
-        Ledger(run / "ledger.jsonl").append(one)
+    dp_entry = entry(0, event=PrivacyEvent("gaussian", 5.0, 4), total=3.0)
+    for item in (entry(0), entry(1), dp_entry | {"client": "b"}):
+        Ledger(run / "ledger.jsonl").append(item)
     ledger.append(entry(0) | {"run": run_name(run)})
-    found = compare_ledgers(run, [ledger.path])
-    assert found.differences == ("a, predict/1: the server has what its client never recorded",)
+    comparison = compare_ledgers(run, [ledger.path])
+    (difference,) = comparison.differences
+    assert (difference.code, difference.details) == ("missing_at_client", {"request": "predict/1"})
     ledger.append(entry(1) | {"run": run_name(run)})
-    found = compare_ledgers(run, [ledger.path.parent])
-    assert not found.differences and found.absent == ("b",)
-    assert [total.num_replies for total in found.totals] == [2, 1]
-    assert [total.guarantee.epsilon for total in found.totals] == [None, 3.0]
-    print_ledger(found)
-    assert "both sides agree, but for b: server only" in capsys.readouterr().out
-    with pytest.raises(LedgerError, match="folder state"):
+    comparison = compare_ledgers(run, [ledger.path.parent])
+    assert not comparison.differences and comparison.absent == ("b",)
+    assert [total.num_replies for total in comparison.totals] == [2, 1]
+    assert [total.guarantee.epsilon for total in comparison.totals] == [None, 3.0]
+    print_ledger(comparison)
+    assert re.search(r"\bb\b", capsys.readouterr().out.splitlines()[-1])
+    with raises(LedgerError, key="--client"):
         compare_ledgers(run, [tmp_path])
 
 
-def test_a_client_that_recorded_nothing_of_a_run_differs(tmp_path):
+def test_client_ledger_without_entries_for_the_run_is_a_mismatch(tmp_path):
     run, ledger = tmp_path / "run", Ledger(tmp_path / "ledger.jsonl")
     Ledger(run / "ledger.jsonl").append(entry(0))
     ledger.append(entry(0) | {"run": "0123456789ab/0"})
     assert len(compare_ledgers(run, [ledger.path]).differences) == 1
 
 
-def test_a_reply_lost_on_the_way_is_no_difference(tmp_path):
+def test_reply_lost_in_transit_is_not_a_ledger_mismatch(tmp_path):
     event = {"event": "unusable reply", "client": "a", "request": "predict/1", "reason": "late"}
-    run = sides(tmp_path, [entry(0), entry(1)], [entry(0)], events=[event])
-    found = compare_ledgers(run)
-    assert found.lost == 1 and not found.differences
+    run = make_run(tmp_path, [entry(0), entry(1)], [entry(0)], events=[event])
+    comparison = compare_ledgers(run)
+    assert comparison.lost == 1 and not comparison.differences
 
 
-def test_no_ledger_is_an_error(tmp_path):
-    with pytest.raises(LedgerError, match="ledger"):
+def test_compare_ledgers_raises_if_no_ledger_exists(tmp_path):
+    with raises(LedgerError, key="run"):
         compare_ledgers(tmp_path)
 
 
-def test_facts_leave_out_the_chain_and_the_words(tmp_path):
-    path = filled(tmp_path / "ledger.jsonl").path
+def test_comparable_fields_exclude_chain_metadata_and_description(tmp_path):
+    path = make_ledger(tmp_path / "ledger.jsonl").path
     for line in read_jsonl(path):
         assert set(line) - set(comparable_fields(line)) == {
             "number",

@@ -1,4 +1,4 @@
-"""Damaged and forged ledgers: whoever reads one gets totals or a message, never a traceback."""
+"""Fuzz tests: a corrupt or forged ledger must either load or raise a ``FedkdError``."""
 
 from __future__ import annotations
 
@@ -43,22 +43,22 @@ VALUES = (
 
 @pytest.fixture(scope="module")
 def root(tmp_path_factory) -> Path:
-    """A client's root with a ledger and ``spent.json``."""
+    """A client state directory with a ledger and ``spent.json``."""
     root = tmp_path_factory.mktemp("root")
     budget = open_budget(root, "aaaaaaaaaaaa/0")
     budget.record(
         budget.tag_entry(metrics_entry("a", "describe/0", "describe", ["num_samples"], b"content"))
     )
-    for number in range(4):
+    for index in range(4):
         cost = PrivacyEvent("gaussian", 5.0, 4)
-        budget.record(budget.tag_entry(entry(number, event=cost, total=number + 1.0), "noise"))
-        if number == 1:
+        budget.record(budget.tag_entry(entry(index, event=cost, total=index + 1.0), "noise"))
+        if index == 1:
             start_new_budget(root, "a", "other rows", ["a text"])
     return root
 
 
 def damage(text: bytes, generator: np.random.Generator) -> bytes:
-    """Change a file as a bad disk does: flip, drop or repeat bytes."""
+    """Simulate disk corruption by replacing, deleting or repeating bytes."""
     start, length = int(generator.integers(len(text))), int(generator.geometric(0.05))
     noise = generator.integers(256, size=length, dtype=np.uint8).tobytes()
     inserted = (noise, b"", text[start : start + length] * 2, b"\n", b"[" * 100_000)
@@ -66,7 +66,7 @@ def damage(text: bytes, generator: np.random.Generator) -> bytes:
 
 
 def forge(text: bytes, generator: np.random.Generator) -> bytes:
-    """Change a value as somebody does who knows how lines are chained."""
+    """Change or delete one field and recompute the hash chain."""
     lines = [json.loads(line) for line in text.splitlines()]
     line = lines[generator.integers(len(lines))]
     key = (*line, "opening_totals", "receipt")[generator.integers(len(line) + 2)]
@@ -85,7 +85,7 @@ def forge(text: bytes, generator: np.random.Generator) -> bytes:
 
 
 def spend(root: Path) -> None:
-    """What a client does before it answers, and after."""
+    """Open the privacy budget and record a release, as a client does."""
     budget = open_budget(root, "bbbbbbbbbbbb/1")
     budget.record(
         budget.tag_entry(entry(9, event=PrivacyEvent("gaussian", 5.0, 4), total=9.0), "noise")
@@ -93,43 +93,43 @@ def spend(root: Path) -> None:
 
 
 def read(root: Path) -> None:
-    """What ``fedkd ledger`` does."""
+    """Print and verify the ledger, as ``fedkd ledger`` does."""
     comparison = compare_ledgers(root)
     print_ledger(comparison, entries=True)
     check_signatures(root / "ledger.jsonl", root)
     check_ledgers_match(comparison)
 
 
-def test_fuzzed_ledgers_give_messages(root, tmp_path, capsys):
+def test_fuzzed_ledgers_raise_only_fedkd_errors(root, tmp_path, capsys):
     fuzz(range(100), root, tmp_path)
 
 
 @pytest.mark.soak
-def test_a_thousand_fuzzed_ledgers_give_messages(root, tmp_path, capsys):
-    refused = fuzz(range(1000), root, tmp_path)
-    assert refused > 1000
+def test_1000_fuzzed_ledgers_raise_only_fedkd_errors(root, tmp_path, capsys):
+    num_errors = fuzz(range(1000), root, tmp_path)
+    assert num_errors > 1000
 
 
-def fuzz(numbers: range, root: Path, place: Path) -> int:
-    """Use changed ledgers in every way there is; return how often that was refused in words."""
-    refused = 0
-    for number in numbers:
-        generator = np.random.default_rng(number)
-        home = shutil.copytree(root, place / str(number))
-        change = (damage, forge)[number % 2]
-        file = home / ("spent.json" if number % 10 == 0 else "ledger.jsonl")
-        file.write_bytes(change(file.read_bytes(), generator))
-        uses: tuple[Callable[[Path], Any], ...] = (
+def fuzz(seeds: range, root: Path, work_dir: Path) -> int:
+    """Run every ledger operation on one mutated copy per seed and return the error count."""
+    num_errors = 0
+    for index in seeds:
+        generator = np.random.default_rng(index)
+        client_dir = shutil.copytree(root, work_dir / str(index))
+        mutate = (damage, forge)[index % 2]
+        file = client_dir / ("spent.json" if index % 10 == 0 else "ledger.jsonl")
+        file.write_bytes(mutate(file.read_bytes(), generator))
+        operations: tuple[Callable[[Path], Any], ...] = (
             *(read, spend),
-            lambda home: start_new_budget(home, "a", "a damaged ledger", ["a text"]),
+            lambda client_dir: start_new_budget(client_dir, "a", "a damaged ledger", ["a text"]),
             spend,
         )
-        for use in uses:
+        for operation in operations:
             try:
-                use(home)
+                operation(client_dir)
             except FedkdError as error:
                 assert str(error)
-                refused += 1
+                num_errors += 1
         open_ledger.cache_clear()
-        shutil.rmtree(home)
-    return refused
+        shutil.rmtree(client_dir)
+    return num_errors

@@ -1,4 +1,4 @@
-"""The example that ``fedkd/privacy/mechanisms/base.py`` opens with runs as it stands."""
+"""Run the custom mechanism example in the docstring of ``fedkd.privacy.mechanisms.base``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.snippets import code_blocks
 from tests.system.small import small, write_scenario
 
 
-def test_pasted_example_protects_every_answer(
+def test_documented_custom_mechanism_is_applied_and_accounted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -32,12 +32,15 @@ def test_pasted_example_protects_every_answer(
 
     scenario = load_scenario(file)
     with open_engine(scenario) as grid_for:
-        folder = run_seed(scenario, 0, grid_for)
-    comparison = compare_ledgers(folder.root)
+        run_dir = run_seed(scenario, 0, grid_for)
+    comparison = compare_ledgers(run_dir.root)
     check_ledgers_match(comparison)
     assert {total.mechanism for total in comparison.totals} == {"noisy-label"}
     assert all(7.9 < float(total.guarantee.epsilon_rdp or 0) <= 8 for total in comparison.totals)
-    answers = [e for e in read_ledger(folder.root / "ledger.jsonl") if e["kind"] == "probabilities"]
-    assert all("as noisy labels; spent with this" in entry["description"] for entry in answers)
-    probs = np.load(folder.transfer_predictions / comparison.totals[0].client / "probs.npy")
+    releases = [
+        e for e in read_ledger(run_dir.root / "ledger.jsonl") if e["kind"] == "probabilities"
+    ]
+    description = scenario.privacy.mechanism.resolve().description
+    assert releases and all(e["event"] and description in e["description"] for e in releases)
+    probs = np.load(run_dir.transfer_predictions / comparison.totals[0].client / "probs.npy")
     assert set(np.unique(probs)) == {0.0, 1.0}

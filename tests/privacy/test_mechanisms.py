@@ -1,4 +1,4 @@
-"""Each mechanism does what its proof speaks of."""
+"""Tests that the privacy mechanisms satisfy the assumptions of their privacy analyses."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ from fedkd.privacy.policy import calibrate_policy
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.training import trainer
+from tests.errors import raises
 
 KEY = NoiseKey(0, "client")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(4), 3000)
@@ -53,8 +54,8 @@ PER_RELEASE = ("pate", "randomized-response", "laplace", "gaussian")
 
 
 @pytest.mark.parametrize("mechanism", EXAMPLES, ids=lambda mechanism: mechanism.name)
-def test_every_answer_is_on_the_simplex_and_can_be_repeated(mechanism):
-    stream = KEY.stream("answer/0-3000", mechanism.name)
+def test_mechanism_outputs_reproducible_probability_distributions(mechanism):
+    stream = KEY.stream("predict/0-3000", mechanism.name)
     values = mechanism.apply(PROBS, stream)
     assert values.shape == PROBS.shape
     assert values.min() >= 0
@@ -63,7 +64,7 @@ def test_every_answer_is_on_the_simplex_and_can_be_repeated(mechanism):
     assert np.array_equal(values, PROBS) != mechanism.perturbs_predictions
 
 
-def test_only_what_is_proved_has_a_unit_and_a_price():
+def test_only_dp_mechanisms_declare_a_privacy_unit_and_cost():
     assert sorted(MECHANISMS.built_in()) == sorted(example.name for example in EXAMPLES)
     for mechanism in EXAMPLES:
         event = mechanism.event(7, 4)
@@ -78,23 +79,23 @@ def test_only_what_is_proved_has_a_unit_and_a_price():
 
 
 @pytest.mark.parametrize("name", PER_RELEASE)
-def test_calibrated_noise_spends_the_budget_and_no_more(name):
+def test_calibrated_policy_spends_just_under_target_epsilon(name):
     policy = calibrate_policy(PrivacyPolicy(epsilon=3, mechanism={"name": name}), 200, 4)
     event = get_mechanism(policy).event(200, 4)
     assert event is not None
     assert 2.95 < epsilon_rdp([event], policy.delta) <= 3
     assert calibrate_policy(policy, 999, 4) == policy
-    with pytest.raises(PolicyError, match="epsilon"):
+    with raises(PolicyError, key="epsilon"):
         calibrate_policy(PrivacyPolicy(mechanism={"name": name}), 200, 4)
 
 
-def test_uniform_numbers_lie_strictly_between_0_and_1():
-    """All bits set came out as 1, and its normal as infinite."""
+def test_bits_to_uniform_excludes_zero_and_one():
+    """A uniform value of exactly 0 or 1 would map to infinite Gaussian noise."""
     ends = bits_to_uniform(np.array([0, 2**64 - 1], np.uint64))
     assert ends.tolist() == [2.0**-54, 1 - 2.0**-53]
 
 
-def test_noise_has_its_distribution_and_belongs_to_its_request(tmp_path):
+def test_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
     stream = KEY.stream("a", "b")
     assert kstest(stream.normal((20_000,)), norm.cdf).pvalue > 1e-3
     assert kstest(stream.laplace((20_000,)), laplace.cdf).pvalue > 1e-3
@@ -116,43 +117,43 @@ def test_noise_has_its_distribution_and_belongs_to_its_request(tmp_path):
 
 @settings(deadline=None, max_examples=60)
 @given(st.integers(0, 10_000), st.integers(2, 8), st.sampled_from([None, 0.1, 0.5, 3.0]))
-def test_clipped_rows_are_never_further_apart_than_the_sensitivity(seed, labels, clip):
+def test_sensitivity_bounds_distance_between_clipped_predictions(seed, num_classes, clip):
     rng = np.random.default_rng(seed)
-    sharp = np.eye(labels)[rng.integers(labels, size=(2, 50))]
-    soft = rng.dirichlet(np.full(labels, 0.2), (2, 50))
+    sharp = np.eye(num_classes)[rng.integers(num_classes, size=(2, 50))]
+    soft = rng.dirichlet(np.full(num_classes, 0.2), (2, 50))
     for one, two in (sharp, soft, (sharp[0], soft[0])):
         for order, bound in (
             (1, Laplace(clip_norm=clip).sensitivity),
             (2, Gaussian(clip_norm=clip).sensitivity),
         ):
-            apart = clip_to_uniform(one, clip, order) - clip_to_uniform(two, clip, order)
-            assert np.linalg.norm(apart, ord=order, axis=1).max() <= bound + 1e-9
+            difference = clip_to_uniform(one, clip, order) - clip_to_uniform(two, clip, order)
+            assert np.linalg.norm(difference, ord=order, axis=1).max() <= bound + 1e-9
 
 
 @settings(deadline=None, max_examples=40)
 @given(st.integers(0, 10_000), st.integers(2, 6))
-def test_projection_is_the_nearest_point_of_the_simplex(seed, labels):
+def test_project_to_simplex_returns_the_nearest_point(seed, num_classes):
     rng = np.random.default_rng(seed)
-    values = rng.normal(0, 2, (5, labels))
+    values = rng.normal(0, 2, (5, num_classes))
     nearest = project_to_simplex(values)
-    others = rng.dirichlet(np.ones(labels), (200, 5))
-    far = np.linalg.norm(others - values, axis=2).min(axis=0)
-    assert (np.linalg.norm(nearest - values, axis=1) <= far + 1e-9).all()
+    others = rng.dirichlet(np.ones(num_classes), (200, 5))
+    min_distance = np.linalg.norm(others - values, axis=2).min(axis=0)
+    assert (np.linalg.norm(nearest - values, axis=1) <= min_distance + 1e-9).all()
     np.testing.assert_allclose(project_to_simplex(nearest), nearest, atol=1e-12)
 
 
-def test_randomized_keep_probability_a_label_as_often_as_it_says():
+def test_randomized_response_frequencies_match_keep_probability():
     released = RandomizedResponse(epsilon_per_query=1).apply(PROBS, KEY.stream("", ""))
-    kept = (released.argmax(axis=1) == PROBS.argmax(axis=1)).mean()
-    want = keep_probability(1, 4)
-    assert abs(kept - want) < 4 * math.sqrt(want * (1 - want) / len(PROBS))
+    keep_rate = (released.argmax(axis=1) == PROBS.argmax(axis=1)).mean()
+    expected = keep_probability(1, 4)
+    assert abs(keep_rate - expected) < 4 * math.sqrt(expected * (1 - expected) / len(PROBS))
     others = (released.argmax(axis=1) - PROBS.argmax(axis=1)) % 4
-    shares = np.bincount(others, minlength=4)[1:] / len(PROBS)
-    np.testing.assert_allclose(shares, (1 - want) / 3, atol=0.03)
-    assert want / ((1 - want) / 3) == pytest.approx(math.e)
+    fractions = np.bincount(others, minlength=4)[1:] / len(PROBS)
+    np.testing.assert_allclose(fractions, (1 - expected) / 3, atol=0.03)
+    assert expected / ((1 - expected) / 3) == pytest.approx(math.e)
 
 
-def test_heuristics_do_what_they_say():
+def test_temperature_top_k_rounding_and_argmax_match_their_definitions():
     stream = KEY.stream("", "")
     softer = Temperature(temperature=4).apply(PROBS, stream)
     undone = softer**4 / (softer**4).sum(axis=1, keepdims=True)
@@ -168,7 +169,7 @@ def test_heuristics_do_what_they_say():
 
 TEXTS = [f"{word} {word}er thing {i % 5}" for i in range(60) for word in ("good", "bad")]
 LABEL = np.tile([0, 1], 60)
-KINDS = [BagOfWords(), BagOfWords(hidden_size=4), MLP(hidden_sizes=(5,))]
+MODELS = [BagOfWords(), BagOfWords(hidden_size=4), MLP(hidden_sizes=(5,))]
 
 
 def texts_for(model: TrainableModel) -> list[str]:
@@ -177,30 +178,32 @@ def texts_for(model: TrainableModel) -> list[str]:
     return TEXTS
 
 
-@pytest.mark.parametrize("model", KINDS, ids=["linear", "hidden", "vectors"])
-def test_one_step_moves_along_the_sum_of_clipped_gradients(model):
-    texts, clip, truth = texts_for(model), 0.2, torch.from_numpy(LABEL)
+@pytest.mark.parametrize("model", MODELS, ids=["linear", "hidden", "vectors"])
+def test_dp_sgd_step_equals_mean_of_clipped_per_sample_gradients(model):
+    texts, clip, targets = texts_for(model), 0.2, torch.from_numpy(LABEL)
     teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
     inputs, network = teacher.featurize(texts), teacher.as_dense()
     before = [parameter.detach().clone() for parameter in network.layers.parameters()]
     expected = [torch.zeros_like(parameter) for parameter in before]
     for row in range(len(texts)):
         logits = network.layers(network.features(inputs, np.array([row])))
-        loss = F.cross_entropy(logits, truth[[row]])
+        loss = F.cross_entropy(logits, targets[[row]])
         gradients = torch.autograd.grad(loss, list(network.layers.parameters()))
         length = math.sqrt(sum(float((gradient**2).sum()) for gradient in gradients))
         for total, gradient in zip(expected, gradients, strict=True):
             total.add_(gradient, alpha=min(1.0, clip / length))
-    everyone = PrivacyEvent("sampled-gaussian", 1e-9, count=1, rate=1.0)
-    fit_dp_sgd(teacher, inputs, LABEL, event=everyone, max_grad_norm=clip, learning_rate=1, key=KEY)
+    full_batch = PrivacyEvent("sampled-gaussian", 1e-9, count=1, rate=1.0)
+    fit_dp_sgd(
+        teacher, inputs, LABEL, event=full_batch, max_grad_norm=clip, learning_rate=1, key=KEY
+    )
     for old, new, total in zip(
         before, teacher.as_dense().layers.parameters(), expected, strict=True
     ):
         torch.testing.assert_close((old - new) * len(texts), total, atol=1e-4, rtol=1e-3)
 
 
-def test_a_record_too_large_for_a_norm_counts_as_nothing():
-    model, everyone = (
+def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
+    model, full_batch = (
         MLP(hidden_sizes=(5,)),
         PrivacyEvent("sampled-gaussian", 1e-9, count=2, rate=1.0),
     )
@@ -210,34 +213,34 @@ def test_a_record_too_large_for_a_norm_counts_as_nothing():
         teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
         inputs = teacher.featurize([first, *texts[1:]])
         fit_dp_sgd(
-            teacher, inputs, LABEL, event=everyone, max_grad_norm=1, learning_rate=1, key=KEY
+            teacher, inputs, LABEL, event=full_batch, max_grad_norm=1, learning_rate=1, key=KEY
         )
         return list(teacher.as_dense().layers.parameters())
 
-    # Answered rightly, such a record has a gradient of infinity times 0.
+    # If this sample is classified correctly, its gradient norm is inf * 0.
     right = train("-1e25 3 1")
     assert all(torch.isfinite(parameter).all() for parameter in right)
     for one, other in zip(right, train("3 -1e25 1"), strict=True):
         torch.testing.assert_close(one, other)
 
 
-@pytest.mark.parametrize("model", KINDS, ids=["linear", "hidden", "vectors"])
-def test_private_training_learns_repeats_itself_and_needs_its_noise(model):
+@pytest.mark.parametrize("model", MODELS, ids=["linear", "hidden", "vectors"])
+def test_dp_sgd_learns_reproducibly_and_depends_on_noise_key_and_scale(model):
     texts = texts_for(model)
 
     def train(noise: float, key: NoiseKey) -> tuple[float, np.ndarray]:
-        own = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
+        teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
         event = PrivacyEvent("sampled-gaussian", noise, 30, 0.5)
         fit_dp_sgd(
-            own,
-            own.featurize(texts),
+            teacher,
+            teacher.featurize(texts),
             LABEL,
             event=event,
             max_grad_norm=1.0,
             learning_rate=1,
             key=key,
         )
-        probs = trainer.predict_proba(own, texts)
+        probs = trainer.predict_proba(teacher, texts)
         return float((probs.argmax(axis=1) == LABEL).mean()), probs
 
     accuracy, first = train(0.3, KEY)
@@ -247,7 +250,7 @@ def test_private_training_learns_repeats_itself_and_needs_its_noise(model):
     assert np.abs(first - train(30.0, KEY)[1]).max() > 2e-3
 
 
-def test_private_training_is_calibrated_and_says_what_it_cannot_train(tmp_path):
+def test_dp_sgd_calibrates_noise_and_rejects_unsupported_models(tmp_path):
     model = ModelSpec(model="transformer", num_layers=1, hidden_size=8, num_heads=1, vocab_size=64)
     setup = TeacherSetup(tmp_path, model, ("bad", "good"), 1, KEY, epsilon=3.0, delta=1e-5)
     event = DPSGD().training_event(setup)
@@ -256,13 +259,13 @@ def test_private_training_is_calibrated_and_says_what_it_cannot_train(tmp_path):
     assert DPSGD(noise_multiplier=7, steps=9).training_event(setup) == PrivacyEvent(
         "sampled-gaussian", 7, 9, 0.2
     )
-    with pytest.raises(PolicyError, match="epsilon"):
+    with raises(PolicyError, key="epsilon"):
         DPSGD().training_event(replace(setup, epsilon=None))
-    with pytest.raises(ModelError, match="bow"):
+    with raises(ModelError, key="teacher.model"):
         DPSGD().fit_teacher(setup, TEXTS, LABEL, TEXTS)
 
 
-def test_a_record_more_changes_one_shard_alone():
+def test_adding_a_sample_changes_only_one_pate_shard():
     before = pate.assign_shards(TEXTS, 10, 3)
     after = pate.assign_shards([*TEXTS[:40], "something new", *TEXTS[40:]], 10, 3)
     np.testing.assert_array_equal(np.delete(after, 40), before)
@@ -274,27 +277,27 @@ ORDERS = np.array([1.5, 2.0, 4.0, 8.0, 16.0])
 
 @pytest.mark.parametrize("noise", [2.0, 4.0, 10.0])
 @pytest.mark.parametrize("lead", [0, 5, 20, 40])
-def test_dependent_curve_bounds_the_true_divergence_and_is_below_the_plain_one(noise, lead):
-    """Two labels, so that the winner's true distribution is known for both neighbors."""
+def test_pate_data_dependent_rdp_is_between_true_divergence_and_worst_case(noise, lead):
+    """With two classes, the noisy argmax has a closed-form distribution on both neighbors."""
     votes = np.array([25.0 + lead / 2, 25.0 - lead / 2])
     log_q = pate.compute_log_q(votes, noise)
     curve = pate.data_dependent_rdp(log_q, noise, ORDERS)
     assert (curve <= ORDERS / noise**2 + 1e-12).all()
-    own = norm.logcdf([-lead / (math.sqrt(2) * noise), lead / (math.sqrt(2) * noise)])
-    assert log_q >= own[0] - 1e-9 or log_q == pytest.approx(math.log(0.5))
+    log_probs = norm.logcdf([-lead / (math.sqrt(2) * noise), lead / (math.sqrt(2) * noise)])
+    assert log_q >= log_probs[0] - 1e-9 or log_q == pytest.approx(math.log(0.5))
     moved = lead - 2
     other = norm.logcdf([-moved / (math.sqrt(2) * noise), moved / (math.sqrt(2) * noise)])
     for order, bound in zip(ORDERS, curve, strict=True):
-        true = np.logaddexp(*(order * own + (1 - order) * other)) / (order - 1)
+        true = np.logaddexp(*(order * log_probs + (1 - order) * other)) / (order - 1)
         assert true <= bound + 1e-9
 
 
-def test_votes_among_one_label_tell_nothing():
+def test_pate_with_a_single_class_has_negligible_epsilon():
     assert pate.compute_log_q(np.array([50.0]), 4.0) == -math.inf
     assert pate.data_dependent_epsilon(np.full((9, 1), 50.0), 4.0, 1e-5) < 0.01
 
 
-def test_rows_that_only_stop_the_training_are_told_from_members(tmp_path):
+def test_validation_indices_match_each_mechanisms_training_split(tmp_path):
     texts = [f"text {i}" for i in range(300)]
     setup = TeacherSetup(tmp_path, ModelSpec(model="bow"), ("a", "b"), 7, KEY, 3.0, 1e-5)
     unseen = Unprotected().validation_indices(setup, texts)
@@ -302,27 +305,27 @@ def test_rows_that_only_stop_the_training_are_told_from_members(tmp_path):
         unseen, trainer.train_val_split(300, BagOfWords().validation_fraction, 7)[1]
     )
     assert not len(DPSGD().validation_indices(setup, texts))
-    owner = pate.assign_shards(texts, 3, 7)
-    rows = np.sort(PATE(num_teachers=3).validation_indices(setup, texts))
+    shards = pate.assign_shards(texts, 3, 7)
+    indices = np.sort(PATE(num_teachers=3).validation_indices(setup, texts))
     sizes = [
         len(trainer.train_val_split(n, BagOfWords().validation_fraction, 7)[1])
-        for n in np.bincount(owner)
+        for n in np.bincount(shards)
     ]
-    assert np.bincount(owner[rows]).tolist() == sizes
+    assert np.bincount(shards[indices]).tolist() == sizes
 
 
-def test_dependent_epsilon_rewards_agreement():
+def test_pate_data_dependent_epsilon_is_lower_when_teachers_agree():
     agreed, split = np.tile([[48.0, 1, 1]], (100, 1)), np.tile([[18.0, 16, 16]], (100, 1))
-    plain = epsilon_rdp([PATE(noise_scale=4).event(100, 3)], 1e-5)
-    assert pate.data_dependent_epsilon(agreed, 4.0, 1e-5) < 0.5 * plain
-    assert pate.data_dependent_epsilon(split, 4.0, 1e-5) > 0.9 * plain
+    worst_case = epsilon_rdp([PATE(noise_scale=4).event(100, 3)], 1e-5)
+    assert pate.data_dependent_epsilon(agreed, 4.0, 1e-5) < 0.5 * worst_case
+    assert pate.data_dependent_epsilon(split, 4.0, 1e-5) > 0.9 * worst_case
 
 
-def test_sub_teachers_without_rows_have_no_vote(tmp_path):
+def test_pate_teachers_with_empty_shards_do_not_vote(tmp_path):
     votes = PATE(num_teachers=8)
     setup = TeacherSetup(tmp_path, ModelSpec(model="bow"), ("a", "b", "c"), 0, KEY, None, 1e-5)
     texts = ["good shop", "good day"]
     votes.fit_teacher(setup, texts, np.array([2, 2]), texts)
-    shares = votes.predict_ensemble(setup, texts)
-    assert (shares[:, :2] == 0).all()
-    assert (shares[:, 2] > 0).all() and (shares[:, 2] <= 2 / 8).all()
+    fractions = votes.predict_ensemble(setup, texts)
+    assert (fractions[:, :2] == 0).all()
+    assert (fractions[:, 2] > 0).all() and (fractions[:, 2] <= 2 / 8).all()

@@ -1,4 +1,4 @@
-"""A client's policy: what parses, what is refused, and that a scenario can only be stricter."""
+"""Tests for parsing, validating, merging and describing privacy policies."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
 from tests.errors import raises
 from tests.system.small import small
 
-BAD = {
-    "syntax": ("unit = 'record'\nepsilon = = 3\n", {"mentions": "line 2"}),
+INVALID_POLICIES = {
+    "syntax": ("unit = 'record'\nepsilon = = 3\n", {"code": "invalid_toml", "mentions": "2"}),
     "unknown key": ("unit = 'record'\nepsilom = 3\n", {"line": 2}),
     "epsilon zero": ("epsilon = 0\nmechanism = { name = 'dp-sgd' }\n", {"line": 1}),
     "epsilon negative": ("mechanism = { name = 'dp-sgd' }\nepsilon = -2\n", {"line": 2}),
@@ -29,32 +29,35 @@ BAD = {
     ),
     "missing parameter": ("mechanism = { name = 'top-k' }\n", {"key": "mechanism.k"}),
     "uncovered": (
-        "epsilon = 3\nmechanism = { name = 'dp-sgd' }\nallowed_requests = ['predict_transfer', 'evaluate']\n",
+        "epsilon = 3\nmechanism = { name = 'dp-sgd' }\n"
+        "allowed_requests = ['predict_transfer', 'evaluate']\n",
         {"line": 3},
     ),
-    "uncovered without a cap": (
-        "mechanism = { name = 'dp-sgd', noise_multiplier = 2 }\nallowed_requests = ['predict_transfer', 'evaluate']\n",
+    "uncovered without epsilon": (
+        "mechanism = { name = 'dp-sgd', noise_multiplier = 2 }\n"
+        "allowed_requests = ['predict_transfer', 'evaluate']\n",
         {"line": 2},
     ),
     "uncovered bias": (
-        "mechanism = { name = 'pate', noise_scale = 9 }\nallowed_requests = ['predict_transfer', 'bias']\n",
+        "mechanism = { name = 'pate', noise_scale = 9 }\n"
+        "allowed_requests = ['predict_transfer', 'bias']\n",
         {"line": 2},
     ),
-    "bytes": ("\xff", {"mentions": "policy.toml"}),
+    "bad encoding": ("\xff", {"code": "invalid_toml"}),
 }
 
 
-@pytest.mark.parametrize("name", BAD)
-def test_a_policy_that_cannot_be_read_names_the_line(name, tmp_path: Path):
-    text, fields = BAD[name]
+@pytest.mark.parametrize("name", INVALID_POLICIES)
+def test_invalid_policy_file_reports_the_offending_line_or_key(name, tmp_path: Path):
+    text, fields = INVALID_POLICIES[name]
     (tmp_path / "policy.toml").write_bytes(text.encode("latin-1"))
     with raises(PolicyError, **fields):
         read_policy(tmp_path)
 
 
-def test_a_policy_is_read_as_it_was_written(tmp_path):
+def test_policy_round_trips_through_toml(tmp_path):
     assert read_policy(tmp_path) is None
-    terms = PrivacyPolicy(
+    policy = PrivacyPolicy(
         epsilon=3,
         delta=1e-6,
         mechanism={"name": "pate", "noise_scale": 20},
@@ -62,29 +65,29 @@ def test_a_policy_is_read_as_it_was_written(tmp_path):
         max_near_duplicate_fraction=0.0,
         allowed_requests=("describe", "train", "predict_transfer"),
     )
-    write_policy(tmp_path, terms)
-    assert read_policy(tmp_path) == terms
+    write_policy(tmp_path, policy)
+    assert read_policy(tmp_path) == policy
 
 
 @pytest.mark.parametrize(
-    ("terms", "rows", "told"),
+    ("policy", "num_samples", "key"),
     [
-        (PrivacyPolicy(epsilon=3), 100, "bound epsilon"),
-        (PrivacyPolicy(epsilon=3, mechanism={"name": "argmax"}), 100, "bound epsilon"),
-        (PrivacyPolicy(epsilon=3, delta=0.01, mechanism={"name": "dp-sgd"}), 100, "1 / rows"),
-        (PrivacyPolicy(min_train_samples=50), 49, "min_train_samples=50"),
+        (PrivacyPolicy(epsilon=3), 100, "mechanism"),
+        (PrivacyPolicy(epsilon=3, mechanism={"name": "argmax"}), 100, "mechanism"),
+        (PrivacyPolicy(epsilon=3, delta=0.01, mechanism={"name": "dp-sgd"}), 100, "delta"),
+        (PrivacyPolicy(min_train_samples=50), 49, "min_train_samples"),
     ],
 )
-def test_terms_that_mean_nothing_for_a_client_are_refused(terms, rows, told):
-    with pytest.raises(PolicyError, match=told):
-        check_policy(terms, rows)
+def test_check_policy_rejects_settings_the_client_cannot_satisfy(policy, num_samples, key):
+    with raises(PolicyError, key=key):
+        check_policy(policy, num_samples)
 
 
-def test_a_scenario_can_only_be_stricter():
-    own = PrivacyPolicy(
+def test_scenario_can_only_tighten_a_clients_policy():
+    local = PrivacyPolicy(
         epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "gaussian", "noise_scale": 2}
     )
-    asked = PrivacyPolicy(
+    requested = PrivacyPolicy(
         epsilon=9,
         delta=1e-5,
         max_queries=5000,
@@ -92,17 +95,22 @@ def test_a_scenario_can_only_be_stricter():
         allowed_requests=("predict_transfer",),
         mechanism={"name": "gaussian", "noise_scale": 1},
     )
-    both = merge_policies(own, asked)
-    assert (both.epsilon, both.delta, both.max_queries, both.min_train_samples) == (3, 1e-6, 100, 7)
-    assert both.mechanism.noise_scale == 2 and both.allowed_requests == ("predict_transfer",)
+    merged = merge_policies(local, requested)
+    assert (merged.epsilon, merged.delta, merged.max_queries, merged.min_train_samples) == (
+        3,
+        1e-6,
+        100,
+        7,
+    )
+    assert merged.mechanism.noise_scale == 2 and merged.allowed_requests == ("predict_transfer",)
     stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "gaussian", "noise_scale": 5})
-    assert merge_policies(own, stronger).epsilon == 1
-    assert merge_policies(own, stronger).mechanism.noise_scale == 5
-    assert merge_policies(own, PrivacyPolicy()).mechanism == own.mechanism
+    assert merge_policies(local, stronger).epsilon == 1
+    assert merge_policies(local, stronger).mechanism.noise_scale == 5
+    assert merge_policies(local, PrivacyPolicy()).mechanism == local.mechanism
 
 
 @pytest.mark.parametrize(
-    ("own", "asked", "merged"),
+    ("local", "requested", "merged"),
     [
         # 10,000 steps would have cost an epsilon of 2,081 instead of 5.56.
         (
@@ -145,30 +153,32 @@ def test_a_scenario_can_only_be_stricter():
         ({"name": "top-k", "k": 2}, {"name": "top-k", "k": 5}, {"name": "top-k", "k": 2}),
     ],
 )
-def test_a_scenario_fills_nothing_with_less_than_the_default(own, asked, merged):
-    policies = (PrivacyPolicy(mechanism=mechanism) for mechanism in (own, asked))
+def test_merge_policies_keeps_stricter_mechanism_parameters_including_defaults(
+    local, requested, merged
+):
+    policies = (PrivacyPolicy(mechanism=mechanism) for mechanism in (local, requested))
     assert merge_policies(*policies).mechanism == PrivacyPolicy(mechanism=merged).mechanism
 
 
-def test_a_scenarios_mechanism_leaves_only_requests_that_it_covers():
-    own = PrivacyPolicy(allowed_requests=("predict_transfer", "bias", "evaluate"))
-    asked = PrivacyPolicy(mechanism={"name": "pate", "noise_scale": 9})
-    assert merge_policies(own, asked).allowed_requests == ("predict_transfer",)
+def test_merge_policies_drops_requests_the_mechanism_cannot_protect():
+    local = PrivacyPolicy(allowed_requests=("predict_transfer", "bias", "evaluate"))
+    requested = PrivacyPolicy(mechanism={"name": "pate", "noise_scale": 9})
+    assert merge_policies(local, requested).allowed_requests == ("predict_transfer",)
 
 
-def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
-    own = PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"})
-    with pytest.raises(PolicyError, match="dp-sgd"):
-        merge_policies(own, PrivacyPolicy(mechanism={"name": "argmax"}))
-    with pytest.raises(PolicyError, match="unit"):
+def test_merge_policies_rejects_conflicting_mechanism_or_privacy_unit():
+    local = PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"})
+    with raises(PolicyError, key="privacy.mechanism", value="argmax"):
+        merge_policies(local, PrivacyPolicy(mechanism={"name": "argmax"}))
+    with raises(PolicyError, key="privacy.unit", value="client"):
         merge_policies(PrivacyPolicy(unit="record"), PrivacyPolicy(unit="client"))
-    with pytest.raises(PolicyError, match="allowed_mechanisms"):
+    with raises(PolicyError, key="privacy.mechanism", value="laplace"):
         merge_policies(
             PrivacyPolicy(allowed_mechanisms=("dp-sgd",)),
             PrivacyPolicy(mechanism={"name": "laplace"}),
         )
     assert (
-        merge_policies(PrivacyPolicy(allowed_mechanisms=("dp-sgd",)), own).mechanism.name
+        merge_policies(PrivacyPolicy(allowed_mechanisms=("dp-sgd",)), local).mechanism.name
         == "dp-sgd"
     )
 
@@ -182,16 +192,15 @@ def test_a_scenario_that_asks_for_another_mechanism_or_unit_is_refused():
         {"epsilom": 3},
     ],
 )
-def test_a_scenario_with_impossible_privacy_is_refused(privacy, tmp_path):
-    with raises(ScenarioError, mentions="privacy"):
+def test_scenario_rejects_invalid_privacy_settings(privacy, tmp_path):
+    with raises(ScenarioError, key=f"privacy.{next(iter(privacy))}"):
         small(tmp_path, privacy=privacy)
 
 
-def test_a_client_with_another_mechanism_answers_what_that_covers_of_the_common_requests():
-    """It was a fault of its own policy, in `fedkd check` already."""
-    own = {"clients": [0], "mechanism": {"name": "randomized-response"}}
+def test_mechanism_override_drops_inherited_requests_it_cannot_protect():
+    local = {"clients": [0], "mechanism": {"name": "randomized-response"}}
     privacy = PrivacyConfig(
-        allowed_requests=["train", "predict_transfer", "predict_test"], override=[own]
+        allowed_requests=["train", "predict_transfer", "predict_test"], override=[local]
     )
     requests = [privacy.for_client(index, "a").allowed_requests for index in (0, 1)]
     assert requests == [
@@ -200,23 +209,23 @@ def test_a_client_with_another_mechanism_answers_what_that_covers_of_the_common_
     ]
 
 
-def test_a_common_unit_holds_for_every_client():
-    own = {"clients": [0], "mechanism": {"name": "gaussian"}}
-    with pytest.raises(ValidationError, match=r"unit='record' to be absent .* protects a client"):
-        PrivacyConfig(unit="record", mechanism={"name": "dp-sgd"}, override=[own])
+def test_mechanism_override_must_match_the_shared_privacy_unit():
+    local = {"clients": [0], "mechanism": {"name": "gaussian"}}
+    with raises(ValidationError, key="unit", value="record"):
+        PrivacyConfig(unit="record", mechanism={"name": "dp-sgd"}, override=[local])
 
 
-def test_a_client_that_names_no_protection_has_no_use_for_the_common_epsilon():
-    load_client = {"clients": [0], "mechanism": {"name": "none"}}
-    privacy = PrivacyConfig(epsilon=3, mechanism={"name": "dp-sgd"}, override=[load_client])
+def test_override_with_mechanism_none_does_not_inherit_epsilon():
+    opt_out = {"clients": [0], "mechanism": {"name": "none"}}
+    privacy = PrivacyConfig(epsilon=3, mechanism={"name": "dp-sgd"}, override=[opt_out])
     assert [privacy.for_client(index, "a").epsilon for index in (0, 1)] == [None, 3]
     check_policy(privacy.for_client(0, "a"), 100)
-    own = PrivacyConfig(mechanism={"name": "dp-sgd"}, override=[load_client | {"epsilon": 3}])
-    with pytest.raises(PolicyError, match="bound epsilon"):
-        check_policy(own.for_client(0, "a"), 100)
+    local = PrivacyConfig(mechanism={"name": "dp-sgd"}, override=[opt_out | {"epsilon": 3}])
+    with raises(PolicyError, key="mechanism", value="none"):
+        check_policy(local.for_client(0, "a"), 100)
 
 
-def test_overrides_reach_their_client_and_no_table_keeps_the_configuration(tmp_path):
+def test_overrides_apply_per_client_and_privacy_table_changes_config_hash(tmp_path):
     privacy = PrivacyConfig(
         epsilon=3,
         mechanism={"name": "dp-sgd"},
@@ -230,22 +239,28 @@ def test_overrides_reach_their_client_and_no_table_keeps_the_configuration(tmp_p
     assert plain.privacy is None
 
 
-def test_words_claim_what_is_proved_and_no_more():
-    assert "No formal" in describe_guarantee(PrivacyPolicy())
-    assert "undone" in describe_guarantee(
-        PrivacyPolicy(mechanism={"name": "temperature", "temperature": 2})
-    )
-    text = describe_guarantee(PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"}))
-    assert "epsilon 3" in text and "one training record" in text
-    claims = " ".join(disclaimers(PrivacyConfig(epsilon=3, mechanism={"name": "pate"})))
-    assert "not publishable" in claims and "number of private rows" in claims
-    assert "Without a guarantee" in " ".join(disclaimers(None))
+def test_guarantee_description_states_budget_only_for_dp_mechanisms():
+    unprotected = describe_guarantee(PrivacyPolicy())
+    assert "1e-05" not in unprotected
+    heuristic = PrivacyPolicy(mechanism={"name": "temperature", "temperature": 2})
+    text = describe_guarantee(heuristic)
+    assert unprotected in text and heuristic.mechanism.resolve().description in text
+    private = PrivacyPolicy(epsilon=3.25, mechanism={"name": "dp-sgd"})
+    text = describe_guarantee(private)
+    assert "3.25" in text and "1e-05" in text and private.mechanism.resolve().rationale in text
 
 
-def test_reports_mark_output_perturbations_and_negative_baselines():
+def test_privacy_disclaimers_depend_on_the_mechanism():
+    config = PrivacyConfig(epsilon=3, mechanism={"name": "pate"})
+    general, unprotected = disclaimers(None)
+    assert {general, config.mechanism.resolve().disclaimer} <= set(disclaimers(config))
+    assert unprotected not in disclaimers(config)
+
+
+def test_mechanism_label_marks_non_dp_heuristics_and_negative_baselines():
     for name in ("rounding", "temperature", "top-k", "argmax"):
         assert mechanism_label(name).startswith("none")
     for name in ("laplace", "gaussian", "randomized-response"):
-        assert "negative baseline" in mechanism_label(name)
+        assert mechanism_label(name).startswith(f"{name} (")
     for name in ("none", "dp-sgd", "pate", "not-installed"):
         assert mechanism_label(name) == name

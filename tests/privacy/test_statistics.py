@@ -1,4 +1,4 @@
-"""Statistics of private rows: exact without a mechanism, and within the budget under one."""
+"""Tests for private-to-public density ratios with and without differential privacy."""
 
 from __future__ import annotations
 
@@ -24,33 +24,33 @@ def log_ratios(private: list[str], noise: float | None = None, purpose: str = ""
     return np.log(density_ratios(private, FOOD + CARS, CARS[:3], noise, STREAM(purpose, "")))
 
 
-def test_rows_of_the_own_domain_are_likelier():
-    own = log_ratios(FOOD)
-    assert np.exp(own[: len(FOOD + CARS)]).mean() == pytest.approx(1)
-    assert own[: len(FOOD)].min() > 0 > own[len(FOOD) :].max()
-    np.testing.assert_allclose(own[-3:], own[len(FOOD) :][:3])
+def test_density_ratios_are_higher_for_in_domain_texts():
+    scores = log_ratios(FOOD)
+    assert np.exp(scores[: len(FOOD + CARS)]).mean() == pytest.approx(1)
+    assert scores[: len(FOOD)].min() > 0 > scores[len(FOOD) :].max()
+    np.testing.assert_allclose(scores[-3:], scores[len(FOOD) :][:3])
 
 
-def test_public_texts_without_a_word_are_as_likely_everywhere():
+def test_density_ratios_are_one_if_public_texts_have_no_words():
     for noise in (None, 4.0):
         ratios = density_ratios(FOOD, ["a b", "😀"], ["c"], noise, STREAM("ratios", "0"))
         assert ratios.tolist() == [1, 1, 1]
 
 
-def test_one_private_row_moves_them_by_no_more_than_the_proof_says():
-    noise = 4.0  # the same for both, so that it drops out of the difference
+def test_removing_one_sample_changes_log_ratios_within_sensitivity_bound():
+    noise = 4.0  # Both calls draw the same noise, so it cancels.
     difference = log_ratios(FOOD, noise) - log_ratios(FOOD[1:], noise)
     penalty = noise / LOG_RATIO_NOISE
-    assert 0 < np.ptp(difference) <= 2 / penalty  # |Δw·x| ≤ 1/λ; the mean ratio moves them alike
+    assert 0 < np.ptp(difference) <= 2 / penalty  # |Δw·x| ≤ 1/λ, up to a constant shift.
 
 
-def test_noise_moves_them_as_much_as_it_says():
+def test_log_density_ratio_noise_has_expected_standard_deviation():
     draws = np.array([log_ratios(FOOD, 4.0, str(n)) for n in range(20)])
-    between = draws[:, 0] - draws[:, len(FOOD)]  # of texts without a common word
-    assert between.std() == pytest.approx(2**0.5 * LOG_RATIO_NOISE, rel=0.5)
+    difference = draws[:, 0] - draws[:, len(FOOD)]  # These two texts share no word.
+    assert difference.std() == pytest.approx(2**0.5 * LOG_RATIO_NOISE, rel=0.5)
 
 
-def test_training_and_statistics_share_one_budget():
+def test_dp_sgd_and_density_ratios_share_one_privacy_budget():
     policy = PrivacyPolicy(epsilon=2.0, mechanism={"name": "dp-sgd"})
     events = statistic_events(policy)
     assert statistic_events(PrivacyPolicy()) == () and statistic_noise(PrivacyPolicy()) is None

@@ -1,4 +1,4 @@
-"""Releases, figures and refusals survive the wire, and garbled ones are rejected."""
+"""Tests for serializing and parsing releases, metrics and refusals."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from fedkd.protocol.messages import (
     metrics_content,
     parse_metrics,
     parse_release,
+    read_refusal,
     refusal_content,
-    refusal_reason,
     release_content,
 )
 from fedkd.protocol.release import PrivacyCost, Release
+from tests.errors import raises
 
 EVENT = {"name": "gaussian", "noise": 2.0, "count": 3}
 RELEASE = Release(
@@ -35,7 +36,7 @@ RELEASE = Release(
 )
 
 
-def test_a_release_is_the_same_on_the_other_side():
+def test_release_serialization_round_trip():
     data = encode_content(release_content(RELEASE, "r"))
     received = parse_release(decode_content(data), "r")
     assert received.arrays["probs"].tobytes() == RELEASE.arrays["probs"].tobytes()
@@ -44,46 +45,49 @@ def test_a_release_is_the_same_on_the_other_side():
     assert content_bytes(decode_content(data)) == len(data)
 
 
-def test_a_release_answers_one_request():
-    with pytest.raises(ReleaseError, match="request_id"):
+def test_release_for_another_request_is_rejected():
+    with raises(ReleaseError, key="request_id", value="another"):
         parse_release(release_content(RELEASE, "another"), "r")
 
 
 @pytest.mark.parametrize(
-    ("fact", "value", "reason"),
+    ("field", "value", "key"),
     [
-        ("start", "many", "decode"),
-        ("epsilon_spent", "little", "decode"),
-        ("epsilon_spent", "nan", "be at least 0"),
+        ("start", "many", "release"),
+        ("epsilon_spent", "little", "release"),
+        ("epsilon_spent", "nan", "epsilon_spent"),
         ("privacy_cost", "[]", "privacy_cost"),
         ("privacy_cost", '{"cost": 1}', "privacy_cost"),
         ("privacy_cost", '{"parameters": {"noise": 1e999}}', "privacy_cost"),
         ("privacy_cost", '{"parameters": {"noise": {"of": {}}}}', "privacy_cost"),
     ],
 )
-def test_a_garbled_release_is_rejected(fact, value, reason):
+def test_malformed_release_metadata_is_rejected(field, value, key):
     content = release_content(RELEASE, "r")
-    content.config_records[METADATA][fact] = value
-    with pytest.raises(ReleaseError, match=reason):
+    content.config_records[METADATA][field] = value
+    with raises(ReleaseError, key=key):
         parse_release(content, "r")
 
 
-def test_figures_come_alone():
+def test_parse_metrics_accepts_only_metrics_replies():
     assert parse_metrics(metrics_content({"num_samples": 3, "nll": 0.5})) == {
         "num_samples": 3.0,
         "nll": 0.5,
     }
-    for other in (
-        refusal_content(Failure("no")),
-        RecordDict({"metrics": ConfigRecord({"num_samples": "3"})}),
+    for other, key in (
+        (refusal_content(Failure("no")), "reply"),
+        (RecordDict({"metrics": ConfigRecord({"num_samples": "3"})}), "metrics"),
     ):
-        with pytest.raises(ReleaseError):
+        with raises(ReleaseError, key=key):
             parse_metrics(other)
 
 
-def test_a_refusal_has_a_reason_and_nothing_else_has():
-    assert refusal_reason(refusal_content(Failure("too much"))) == "too much"
-    assert refusal_reason(metrics_content({"num_samples": 3})) is None
+def test_read_refusal_returns_none_for_other_replies():
+    assert read_refusal(refusal_content(Failure("too much"))) == Failure("too much")
+    assert read_refusal(metrics_content({"num_samples": 3})) is None
+
+
+def test_metric_names_include_description_fields():
     assert get_metric_names(description_content({"client": "a", "num_samples": 3})) == [
         "client",
         "num_samples",

@@ -1,4 +1,4 @@
-"""Receipts: who signed a reply is known to whoever has the public keys, and nobody else can."""
+"""Tests for signing and verifying the receipts attached to client replies."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from fedkd.protocol.receipts import (
     receipt_signer,
     verify_receipt,
 )
+from tests.errors import raises
 
 RUN = "0123456789ab/3"
 ENTRY = metrics_entry("a", "train/a", "train", ["num_samples"], b"content")
@@ -26,7 +27,7 @@ ENTRY = metrics_entry("a", "train/a", "train", ["num_samples"], b"content")
 
 @pytest.fixture(scope="module")
 def clients(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[Path, Path]]:
-    """The root of every client's state, beside its node key, and the file of its public key."""
+    """Return each client's state directory and public key file."""
     base = tmp_path_factory.mktemp("clients")
     keys = {}
     for name in "ab":
@@ -37,73 +38,73 @@ def clients(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[Path, P
     return keys
 
 
-def signed_line(root: Path, ledger: Path) -> dict:
+def signed_entry(root: Path, ledger: Path) -> dict:
     return dict(open_ledger(ledger).append(ENTRY, receipt_signer(root / RUN, root)))
 
 
-def test_a_receipt_crosses_beside_the_content_and_leaves_it_as_it_was(clients, tmp_path):
+def test_receipt_round_trip_preserves_reply_content(clients, tmp_path):
     root, public = clients["a"]
-    line = signed_line(root, tmp_path / "ledger.jsonl")
+    signed = signed_entry(root, tmp_path / "ledger.jsonl")
     content = metrics_content({"num_samples": 3})
-    honest = encode_content(content)
-    attach_receipt(content, line)
+    original = encode_content(content)
+    attach_receipt(content, signed)
     received = decode_content(encode_content(content))
     receipt = detach_receipt(received)
-    assert encode_content(received) == honest
-    assert (receipt.run, receipt.number, receipt.hash) == (RUN, 0, line["hash"])
+    assert encode_content(received) == original
+    assert (receipt.run, receipt.number, receipt.hash) == (RUN, 0, signed["hash"])
     assert verify_receipt(public, comparable_fields(ENTRY), receipt)
-    with pytest.raises(ReleaseError, match="receipt"):
+    with raises(ReleaseError, key="records"):
         detach_receipt(received)
 
 
-def test_a_line_is_signed_once_and_its_chain_holds_with_and_without(clients, tmp_path):
+def test_ledger_signing_is_idempotent_and_preserves_hash_chain(clients, tmp_path):
     root, _ = clients["a"]
     ledger = tmp_path / "ledger.jsonl"
-    first = signed_line(root, ledger)
-    assert signed_line(root, ledger) == first
+    first = signed_entry(root, ledger)
+    assert signed_entry(root, ledger) == first
     second = open_ledger(ledger).append(metrics_entry("a", "other", "train", [], b""))
     assert "receipt" not in second and second["previous"] == first["hash"]
     assert [entry["hash"] for entry in read_ledger(ledger)] == [first["hash"], second["hash"]]
 
 
-@pytest.mark.parametrize("change", ["facts", "run", "number", "hash", "signature"])
-def test_whatever_is_changed_is_signed_by_nobody(change, clients, tmp_path):
+@pytest.mark.parametrize("change", ["entry", "run", "number", "hash", "signature"])
+def test_tampered_receipt_fails_verification(change, clients, tmp_path):
     root, public = clients["a"]
-    line = signed_line(root, tmp_path / "ledger.jsonl")
-    values, entry = dict(line["receipt"]), dict(ENTRY)
+    signed = signed_entry(root, tmp_path / "ledger.jsonl")
+    values, entry = dict(signed["receipt"]), dict(ENTRY)
     changed = {
         "run": "0123456789ab/4",
         "number": 1,
         "hash": "0" * 64,
         "signature": values["signature"][:-2] + "00",
     }
-    if change == "facts":
+    if change == "entry":
         entry["wire_bytes"] += 1
     else:
         values[change] = changed[change]
     assert not verify_receipt(public, comparable_fields(entry), Receipt(**values))
 
 
-def test_one_client_that_answers_as_another_is_named(clients, tmp_path):
-    known = ClientRegistry({name: key for name, (_, key) in clients.items()}, tmp_path)
-    line = signed_line(clients["b"][0], tmp_path / "ledger.jsonl")
-    receipt = Receipt(**line["receipt"])
-    known.verify("b", comparable_fields(ENTRY), receipt, RUN)
+def test_registry_rejects_wrong_signer_or_run(clients, tmp_path):
+    registry = ClientRegistry({name: key for name, (_, key) in clients.items()}, tmp_path)
+    signed = signed_entry(clients["b"][0], tmp_path / "ledger.jsonl")
+    receipt = Receipt(**signed["receipt"])
+    registry.verify("b", comparable_fields(ENTRY), receipt, RUN)
     for client in ("a", "../b"):
-        with pytest.raises(ReleaseError, match="signer='b'"):
-            known.verify(client, comparable_fields(ENTRY), receipt, RUN)
-    with pytest.raises(ReleaseError, match=r"receipt\.run"):
-        known.verify("b", comparable_fields(ENTRY), receipt, "0123456789ab/4")
-    stranger = ClientRegistry({"a": known.keys["a"]}, tmp_path)
-    with pytest.raises(ReleaseError, match="nobody"):
-        stranger.verify("a", comparable_fields(ENTRY), receipt, RUN)
+        with raises(ReleaseError, key="signer", value="b"):
+            registry.verify(client, comparable_fields(ENTRY), receipt, RUN)
+    with raises(ReleaseError, key="receipt.run"):
+        registry.verify("b", comparable_fields(ENTRY), receipt, "0123456789ab/4")
+    registry_without_b = ClientRegistry({"a": registry.keys["a"]}, tmp_path)
+    with raises(ReleaseError, key="signer", value=None):
+        registry_without_b.verify("a", comparable_fields(ENTRY), receipt, RUN)
 
 
-def test_the_newest_receipt_of_each_client_is_remembered_over_all_runs(tmp_path):
-    known = ClientRegistry({}, tmp_path)
-    assert known.last_receipt("a") is None
-    for number in (4, 9, 7):
-        receipt = Receipt(run=RUN, number=number, hash=f"{number}" * 64, signature="ab" * 50)
-        known.save_receipt("a", receipt)
-    assert known.last_receipt("a") == (9, "9" * 64) and known.last_receipt("b") is None
+def test_registry_stores_latest_receipt_per_client(tmp_path):
+    registry = ClientRegistry({}, tmp_path)
+    assert registry.last_receipt("a") is None
+    for index in (4, 9, 7):
+        receipt = Receipt(run=RUN, number=index, hash=f"{index}" * 64, signature="ab" * 50)
+        registry.save_receipt("a", receipt)
+    assert registry.last_receipt("a") == (9, "9" * 64) and registry.last_receipt("b") is None
     assert [file.name for file in tmp_path.iterdir()] == ["a.json"]

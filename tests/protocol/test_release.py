@@ -1,4 +1,4 @@
-"""What a release must be, kind by kind, and what is rejected with which reason."""
+"""Tests for the server's validation of classification releases."""
 
 from __future__ import annotations
 
@@ -10,94 +10,98 @@ import pytest
 
 from fedkd.errors import ReleaseError
 from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, check_release, fingerprint
+from tests.errors import raises
 
-ROWS, LABELS, COLUMNS = 6, 2, 3
-FINE = np.full((ROWS, LABELS, COLUMNS), 1 / COLUMNS, np.float32)
-PROBS = np.full((ROWS, LABELS), 1 / LABELS, np.float32)
-EMBEDDINGS = np.ones((ROWS, 7), np.float16)
+NUM_SAMPLES, NUM_CLASSES, NUM_SUBCLASSES = 6, 2, 3
+SUBCLASS_PROBS = np.full((NUM_SAMPLES, NUM_CLASSES, NUM_SUBCLASSES), 1 / NUM_SUBCLASSES, np.float32)
+PROBS = np.full((NUM_SAMPLES, NUM_CLASSES), 1 / NUM_CLASSES, np.float32)
+EMBEDDINGS = np.ones((NUM_SAMPLES, 7), np.float16)
 
 
 def release(kind: Any, **arrays: np.ndarray[Any, Any]) -> Release:
-    return Release(kind, arrays, "t", "l", (0, ROWS))
+    return Release(kind, arrays, "t", "l", (0, NUM_SAMPLES))
 
 
-def check(given: Release, kind: Any = None) -> None:
+def check(message: Release, kind: Any = None) -> None:
     check_release(
-        given,
-        kind=kind or given.kind,
+        message,
+        kind=kind or message.kind,
         transfer_id="t",
         label_id="l",
-        row_range=(0, ROWS),
-        num_classes=LABELS,
-        columns=COLUMNS,
+        row_range=(0, NUM_SAMPLES),
+        num_classes=NUM_CLASSES,
+        columns=NUM_SUBCLASSES,
     )
 
 
 @pytest.mark.parametrize(
-    "honest",
+    "valid",
     [
         release("probabilities", probs=PROBS),
         release("probabilities", probs=PROBS.astype(np.float16)),
         release("statistic", bias=PROBS[0]),
-        release("subclasses", subclasses=FINE),
+        release("subclasses", subclasses=SUBCLASS_PROBS),
         release("embeddings", embeddings=EMBEDDINGS, probs=PROBS),
-        release("masked", masked=np.full((ROWS, LABELS + 1), 2**32 - 1, np.uint32)),
+        release("masked", masked=np.full((NUM_SAMPLES, NUM_CLASSES + 1), 2**32 - 1, np.uint32)),
     ],
-    ids=lambda given: given.kind,
+    ids=lambda message: message.kind,
 )
-def test_honest_releases_pass(honest):
-    check(honest)
+def test_valid_release_is_accepted(valid):
+    check(valid)
 
 
 @pytest.mark.parametrize(
-    ("given", "reason"),
+    ("message", "key"),
     [
-        (release("probabilities", probs=PROBS * 2), "simplex"),
-        (release("probabilities", probs=PROBS[:, :1]), "shape"),
+        (release("probabilities", probs=PROBS * 2), "probs"),
+        (release("probabilities", probs=PROBS[:, :1]), "probs.shape"),
         (release("probabilities", probs=PROBS, weights=PROBS), "arrays"),
         (release("probabilities", top=PROBS), "arrays"),
         (release("probabilities", probs=np.uint8(3)), "probs"),
-        (release("statistic", bias=PROBS), "shape"),
-        (release("subclasses", subclasses=FINE[:, :, :2]), "shape"),
-        (release("subclasses", subclasses=FINE[:4]), "shape"),
-        (release("subclasses", subclasses=FINE * 2), "simplex"),
-        (release("subclasses", subclasses=FINE.astype(np.float64)), "dtype"),
-        (release("subclasses", scores=FINE), "arrays"),
-        (release("subclasses", subclasses=FINE * np.inf), "non-finite"),
-        (release("subclasses", subclasses=FINE[:, :, :2]), "shape"),
-        (release("embeddings", embeddings=FINE, probs=PROBS), "shape"),
+        (release("statistic", bias=PROBS), "bias.shape"),
+        (release("subclasses", subclasses=SUBCLASS_PROBS[:, :, :2]), "subclasses.shape"),
+        (release("subclasses", subclasses=SUBCLASS_PROBS[:4]), "subclasses.shape"),
+        (release("subclasses", subclasses=SUBCLASS_PROBS * 2), "subclasses"),
+        (release("subclasses", subclasses=SUBCLASS_PROBS.astype(np.float64)), "subclasses.dtype"),
+        (release("subclasses", scores=SUBCLASS_PROBS), "arrays"),
+        (release("subclasses", subclasses=SUBCLASS_PROBS * np.inf), "subclasses"),
+        (release("subclasses", subclasses=SUBCLASS_PROBS * np.nan), "subclasses"),
+        (release("embeddings", embeddings=EMBEDDINGS * np.inf, probs=PROBS), "embeddings"),
+        (release("embeddings", embeddings=SUBCLASS_PROBS, probs=PROBS), "embeddings.shape"),
         (release("embeddings", embeddings=EMBEDDINGS), "arrays"),
         (
             release(
-                "embeddings", embeddings=np.ones((ROWS, MAX_EMBEDDING_DIM + 1), "f2"), probs=PROBS
+                "embeddings",
+                embeddings=np.ones((NUM_SAMPLES, MAX_EMBEDDING_DIM + 1), "f2"),
+                probs=PROBS,
             ),
-            "shape",
+            "embeddings.shape",
         ),
-        (release("masked", masked=PROBS), "dtype"),
-        (release("masked", masked=np.zeros((ROWS, LABELS), np.uint32)), "shape"),
+        (release("masked", masked=PROBS), "masked.dtype"),
+        (release("masked", masked=np.zeros((NUM_SAMPLES, NUM_CLASSES), np.uint32)), "masked.shape"),
     ],
 )
-def test_other_arrays_are_rejected(given, reason):
-    with pytest.raises(ReleaseError, match=reason):
-        check(given)
+def test_release_with_invalid_arrays_is_rejected(message, key):
+    with raises(ReleaseError, key=key):
+        check(message)
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"),
+    ("change", "key"),
     [
         ({"schema": 99}, "schema"),
         ({"transfer_id": "other"}, "transfer_id"),
         ({"label_id": "other"}, "label_id"),
-        ({"row_range": (1, ROWS + 1)}, "row_range"),
+        ({"row_range": (1, NUM_SAMPLES + 1)}, "row_range"),
     ],
 )
-def test_an_answer_to_something_else_is_rejected(change, reason):
-    with pytest.raises(ReleaseError, match=f"Expected {reason}="):
+def test_release_with_mismatched_header_is_rejected(change, key):
+    with raises(ReleaseError, key=key):
         check(replace(release("probabilities", probs=PROBS), **change))
-    with pytest.raises(ReleaseError, match="Expected kind="):
+    with raises(ReleaseError, key="kind"):
         check(release("probabilities", probs=PROBS), kind="subclasses")
 
 
-def test_fingerprints_tell_order_and_borders_of_texts():
+def test_fingerprint_depends_on_order_and_string_boundaries():
     lists = (["a", "b"], ["b", "a"], ["ab"], ["ab", ""], [])
     assert len({fingerprint(texts) for texts in lists}) == len(lists)

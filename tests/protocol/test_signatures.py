@@ -1,15 +1,14 @@
-"""What a node signs, and who can tell."""
+"""Tests for signatures made with node keys."""
 
 from __future__ import annotations
-
-import pytest
 
 from fedkd.deploy.certificates import make_node_key
 from fedkd.errors import DeployError
 from fedkd.protocol.signatures import sign, verify_signature
+from tests.errors import raises
 
 
-def test_a_signature_is_that_of_one_node_and_one_text(tmp_path):
+def test_signature_is_bound_to_key_and_message(tmp_path):
     for name in ("a", "b"):
         (tmp_path / f"{name}.pub").write_bytes(make_node_key(tmp_path / f"{name}.key", name))
     signature = sign(tmp_path / "a.key", b"text")
@@ -21,5 +20,5 @@ def test_a_signature_is_that_of_one_node_and_one_text(tmp_path):
         lambda: sign(tmp_path / "a.pub", b""),
         lambda: verify_signature(tmp_path / "c.pub", b"", ""),
     ):
-        with pytest.raises(DeployError, match="deploy init"):
+        with raises(DeployError, key="key"):
             call()

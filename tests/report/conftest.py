@@ -1,4 +1,4 @@
-"""Folders of invented runs, written once."""
+"""Shared synthetic run directories."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ from tests.report.fake_run import write_fake_run
 
 @pytest.fixture(scope="session")
 def five_seeds(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A configuration's folder with five seeds; tests only read it."""
+    """A configuration directory with five seeds. Tests must not modify its results."""
     return write_fake_run(tmp_path_factory.mktemp("scenario") / "0123456789ab")

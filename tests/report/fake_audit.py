@@ -1,4 +1,4 @@
-"""What an audit, a ledger and subclasses leave in a seed's folder, with invented figures."""
+"""Writers of synthetic audit and subclass results."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from fedkd._utils.files import write_json
 
 
 def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
-    """Write the ``audit.json`` of a seed in which the best attack on each client reaches ``auc``."""
+    """Write an ``audit.json`` in which the best attack on each client reaches ``auc``."""
 
     def attack(auc: float) -> dict[str, Any]:
-        rates = {f"tpr_at_{level}{end}": 0.1 for level in ("1pct", "0.1pct") for end in _ENDS}
-        facts = {"n": 500, "epsilon_lower": 1.2, "epsilon_upper": None}
-        return {"auc": auc, "low": auc - 0.03, "high": auc + 0.03, **rates, **facts}
+        rates = {
+            f"tpr_at_{level}{suffix}": 0.1 for level in ("1pct", "0.1pct") for suffix in _SUFFIXES
+        }
+        bounds = {"n": 500, "epsilon_lower": 1.2, "epsilon_upper": None}
+        return {"auc": auc, "low": auc - 0.03, "high": auc + 0.03, **rates, **bounds}
 
     attacks = {"confidence": attack(auc - 0.1), "cooperative-lira": attack(auc)}
-    guess = {"tv": 0.1, "tv_inverted": 0.05, "constant_tv": 0.2, "uniform_tv": 0.3}
+    label_inference = {"tv": 0.1, "tv_inverted": 0.05, "constant_tv": 0.2, "uniform_tv": 0.3}
     values = {
         "seed": int(seed.name),
-        "label_inference": dict.fromkeys(clients, guess),
+        "label_inference": dict.fromkeys(clients, label_inference),
         "membership": dict.fromkeys(clients, attacks),
         "membership_pooled": attacks,
         "identification": {"chance": 0.25, "linked": 0.5},
@@ -33,7 +35,7 @@ def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
 
 
 def write_fake_subclasses(seed: Path, method: str, heads: Sequence[str]) -> None:
-    """Write what the page shows of a method's subclasses: three of two labels, by each teacher."""
+    """Write subclass statistics for two classes with three subclasses per teacher."""
     points = [[x / 10, x % 3 - 1, x % 3] for x in range(-9, 10)]
     values = {
         "method": method,
@@ -46,4 +48,4 @@ def write_fake_subclasses(seed: Path, method: str, heads: Sequence[str]) -> None
     write_json(seed / "subclasses" / "one.json", values)
 
 
-_ENDS = ("", "_low", "_high")
+_SUFFIXES = ("", "_low", "_high")

@@ -1,4 +1,4 @@
-"""A configuration's folder as a run leaves it, with figures measured on invented predictions."""
+"""A writer of run directories with metrics computed from synthetic predictions."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ CLIENTS = ("books", "dvd", "electronics", "kitchen")
 METHODS = ("cross-entropy", "knot/sum/size", "knot/mix/size", "logit-average", "barycenter/size")
 CONTROL = "entropy-matched/knot/sum/size"
 
-# (how well the student knows the label, how sharp it is, how far its mistakes spread)
-_SKILL = {
+# (signal strength, inverse temperature, spread of errors across neighboring classes)
+_MODEL_PARAMS = {
     "teachers-mean": (1.15, 0.9, 1.0),
     "teachers-geometric-mean": (1.15, 1.1, 1.0),
     "student-transfer-labels": (1.3, 1.2, 1.0),
@@ -44,7 +44,7 @@ def write_fake_run(
     methods: Sequence[str] = (*METHODS, CONTROL),
     rows: int = 400,
 ) -> Path:
-    """Write seed folders below ``folder`` and return it."""
+    """Write one run directory per seed under ``folder`` and return ``folder``."""
     for seed in seeds:
         _write_seed(
             folder / str(seed), seed, scenario, tuple(clients), tuple(labels), methods, rows
@@ -70,10 +70,10 @@ def _write_seed(  # noqa: PLR0917
     truth = generator.choice(len(labels), size=rows, p=prior)
     client = np.arange(rows) % len(clients)
     noise = generator.normal(size=(rows, len(labels)))
-    references = [*(f"teacher/{name}" for name in clients), *list(_SKILL)[:4]]
+    baselines = [*(f"teacher/{name}" for name in clients), *list(_MODEL_PARAMS)[:4]]
     probs = {
         name: _predict(name, truth, noise, generator, np.log(prior))
-        for name in (*methods, *references)
+        for name in (*methods, *baselines)
     }
     np.savez_compressed(
         folder / "predictions.npz",
@@ -81,13 +81,13 @@ def _write_seed(  # noqa: PLR0917
         client=client,
         **{f"probs/{name}": p.astype(np.float16) for name, p in probs.items()},
     )
-    measured = {}
+    metrics = {}
     for name, p in probs.items():
-        own = {
+        per_client = {
             other: asdict(compute_scores(p[client == i], truth[client == i], cost, points))
             for i, other in enumerate(clients)
         }
-        measured[name] = asdict(compute_scores(p, truth, cost, points)) | {"clients": own}
+        metrics[name] = asdict(compute_scores(p, truth, cost, points)) | {"clients": per_client}
     _write_json(
         folder / "result.json",
         {
@@ -95,8 +95,8 @@ def _write_seed(  # noqa: PLR0917
             "scenario": scenario,
             "seed": seed,
             "class_names": list(labels),
-            "methods": {name: measured[name] for name in methods},
-            "baselines": {name: measured[name] for name in references},
+            "methods": {name: metrics[name] for name in methods},
+            "baselines": {name: metrics[name] for name in baselines},
             "per_class": {
                 n: per_class_scores(truth, p.argmax(axis=1), labels) for n, p in probs.items()
             },
@@ -124,8 +124,8 @@ def _write_seed(  # noqa: PLR0917
                 "student": dict.fromkeys(methods, "cd" * 32),
             },
             "num_transfer": 1600,
-            "warnings": ["3 transfer rows were also test rows and were left out"]
-            + (["teacher/kitchen: 1 label is missing in its rows"] if seed == 1 else []),
+            "warnings": ["Dropped 3 transfer samples that are also in the test set."]
+            + (["teacher/kitchen: 1 class has no training samples."] if seed == 1 else []),
         },
     )
     _write_json(
@@ -156,11 +156,13 @@ def _predict(
     generator: np.random.Generator,
     log_prior: Float64Array,
 ) -> Float64Array:
-    skill, sharp, spread = _SKILL.get(name, (0.85, 0.9, 1.1))
+    skill, sharp, spread = _MODEL_PARAMS.get(name, (0.85, 0.9, 1.1))
     count = len(log_prior)
-    away = np.abs(np.arange(count)[None, :] - truth[:, None])
-    own = 0 if name in ("cross-entropy", CONTROL) else generator.normal(size=noise.shape)
-    logits = sharp * (0.7 * log_prior - skill * away / spread + 1.1 * noise + 0.25 * own)
+    distance = np.abs(np.arange(count)[None, :] - truth[:, None])
+    model_noise = 0 if name in ("cross-entropy", CONTROL) else generator.normal(size=noise.shape)
+    logits = sharp * (
+        0.7 * log_prior - skill * distance / spread + 1.1 * noise + 0.25 * model_noise
+    )
     return softmax(logits)
 
 

@@ -1,4 +1,4 @@
-"""Reads a report as a browser would."""
+"""An HTML parser for assertions on reports."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ HOSTILE = "<script>alert('x')</script>"
 
 
 class Page(HTMLParser):
-    """Collects what a browser would load, run and show, and checks that tags are closed."""
+    """Collect URLs, IDs, tags and text, asserting balanced tags and no inline event handlers."""
 
     def __init__(self, html: str) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Every kind of page in a real browser: on a phone and a desk, by day and by night."""
+"""Chromium tests of all report pages at mobile and desktop widths, in light and dark mode."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from tests.sweep.fake_results import write_fake_page, write_fake_privacy_page
 from tests.topics.fake_topic_run import write_topic_run
 
 CHROMIUM = shutil.which("chromium")
-QUIET = (  # a browser that asks nothing of the network
+BROWSER_ARGS = (  # Disable background network access.
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
 )
-FAULTS = Path(__file__).with_name("measure_page.js").read_text(encoding="utf-8")
+LAYOUT_CHECKER = Path(__file__).with_name("measure_page.js").read_text(encoding="utf-8")
 CLIENTS = ("books", "kitchen_and_housewares", "electronics-and-computers")
-LABELS = tuple(f"reason_{number}_for_calling" for number in range(14))
+LABELS = tuple(f"reason_{index}_for_calling" for index in range(14))
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no chromium is on PATH")
 
 
 @pytest.fixture(scope="module")
 def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[object]:
-    """Start the one browser of these tests, with a new profile."""
+    """Start a shared browser with a fresh profile."""
     playwright = pytest.importorskip("playwright.sync_api")
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     with playwright.sync_playwright() as started:
         running = started.chromium.launch_persistent_context(
             tmp_path_factory.mktemp("profile"),
             executable_path=CHROMIUM,
-            args=QUIET,
-            chromium_sandbox=not is_root,  # a browser of root has none
+            args=BROWSER_ARGS,
+            chromium_sandbox=not is_root,  # Chromium cannot use its sandbox as root.
         )
         yield running
         running.close()
@@ -52,7 +52,7 @@ def open_page(browser, width: int):
     return page
 
 
-def label_page(folder: Path) -> Path:
+def classification_page(folder: Path) -> Path:
     run = write_fake_run(folder, seeds=(0, 1), methods=METHODS[:3], rows=90)
     write_fake_subclasses(run / "0", METHODS[1], CLIENTS)
     return write_report(run)
@@ -73,8 +73,8 @@ def topic_page(folder: Path) -> Path:
 
 def compared_page(folder: Path) -> Path:
     folders = [
-        write_fake_run(folder / name, seeds=(0, 1), methods=METHODS[:3], rows=90 + 9 * place)
-        for place, name in enumerate(("one", "two", "three"))
+        write_fake_run(folder / name, seeds=(0, 1), methods=METHODS[:3], rows=90 + 9 * index)
+        for index, name in enumerate(("one", "two", "three"))
     ]
     runs = load_runs(folders)
     settings = [("method.0.weights", '"size"', '"uniform"', '"size"')]
@@ -84,36 +84,44 @@ def compared_page(folder: Path) -> Path:
     return page
 
 
-def sweep_page(folder: Path) -> Path:
+def privacy_sweep_page(folder: Path) -> Path:
     return write_fake_privacy_page(folder, CLIENTS)
 
 
-def settings_page(folder: Path) -> Path:
-    scores = [[0.5 + 0.01 * number, 0.52 + 0.02 * number] for number in range(14)]
-    return write_fake_page(folder, scores, [1e3 * number**2 for number in range(14)])
+def grid_sweep_page(folder: Path) -> Path:
+    scores = [[0.5 + 0.01 * index, 0.52 + 0.02 * index] for index in range(14)]
+    return write_fake_page(folder, scores, [1e3 * index**2 for index in range(14)])
 
 
 @pytest.mark.parametrize(
-    "write_page", [label_page, audit_page, topic_page, sweep_page, compared_page, settings_page]
+    "write_page",
+    [
+        classification_page,
+        audit_page,
+        topic_page,
+        privacy_sweep_page,
+        compared_page,
+        grid_sweep_page,
+    ],
 )
-def test_every_page_can_be_read(
+def test_report_page_has_no_layout_contrast_or_console_errors(
     browser, write_page: Callable[[Path], Path], tmp_path: Path
 ) -> None:
     address = write_page(tmp_path / "scenario" / "0123456789ab").as_uri()
     for width in (1400, 390):
         page = open_page(browser, width)
-        noise: list[str] = []
-        page.on("console", lambda message, noise=noise: noise.append(message.text))
-        page.on("pageerror", lambda error, noise=noise: noise.append(str(error)))
+        messages: list[str] = []
+        page.on("console", lambda message, messages=messages: messages.append(message.text))
+        page.on("pageerror", lambda error, messages=messages: messages.append(str(error)))
         page.goto(address)
         for scheme in ("light", "dark"):
             page.emulate_media(color_scheme=scheme)
-            assert page.evaluate(FAULTS) == [], f"{width} px, {scheme}"
-        assert noise == []
+            assert page.evaluate(LAYOUT_CHECKER) == [], f"{width} px, {scheme}"
+        assert messages == []
         page.close()
 
 
-def test_faults_are_seen(browser) -> None:
+def test_layout_checker_detects_injected_defects(browser) -> None:
     page = open_page(browser, 390)
     page.set_content(
         '<p style="font-size:9px">tiny</p><p style="color:#999">pale</p>'
@@ -121,22 +129,22 @@ def test_faults_are_seen(browser) -> None:
         '<p style="position:absolute;top:300px">one</p><p style="position:absolute;top:302px">two'
         '</p><p style="width:900px">far</p>'
     )
-    faults = " ".join(page.evaluate(FAULTS))
+    faults = " ".join(page.evaluate(LAYOUT_CHECKER))
     page.close()
     for fault in ('"tiny" is 9.0', '"pale" has', '"squeezed" is', '"one" covers', "scrolls"):
         assert fault in faults
 
 
-def test_the_script_chooses_sorts_and_tells(browser, tmp_path: Path) -> None:
+def test_report_supports_filtering_sorting_and_tooltips(browser, tmp_path: Path) -> None:
     page = open_page(browser, 1400)
-    page.goto(label_page(tmp_path / "scenario" / "0123456789ab").as_uri())
+    page.goto(classification_page(tmp_path / "scenario" / "0123456789ab").as_uri())
     row = page.locator('.table tr[data-row="knot/sum/size"]').first
     page.locator(".choose summary").click()
     page.locator('.choose input[value="knot/sum/size"]').uncheck()
     assert not row.is_visible()
     page.locator('.choose input[value="knot/sum/size"]').check()
     assert row.is_visible()
-    table = page.locator('.table:has([download="labels.csv"])').first
+    table = page.locator('.table:has([download="classes.csv"])').first
     table.locator("th").nth(2).click()
     scores = [float(text) for text in table.locator("td:nth-child(3)").all_inner_texts()]
     assert scores == sorted(scores, reverse=True)

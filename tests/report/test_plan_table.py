@@ -1,4 +1,4 @@
-"""The plan's text: every fact, and tables that fit a terminal of 80 columns."""
+"""Tests of the terminal layout of ``fedkd check``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.system.small import small
 
 
 def plan_with(tmp_path: Path, labels: int) -> Plan:
-    names = tuple(f"label-{number}" for number in range(labels))
+    names = tuple(f"label-{index}" for index in range(labels))
     clients = tuple(
         PlannedClient(name, "bow", 1000, 200, tuple(range(labels)), 12_345)
         for name in ("food", "music and sport")
@@ -30,17 +30,20 @@ def plan_with(tmp_path: Path, labels: int) -> Plan:
 
 
 @pytest.mark.parametrize("labels", [1, 7, MAX_CLASSES, MAX_CLASSES + 1])
-def test_tables_fit_80_columns_and_lose_no_count(tmp_path: Path, labels: int) -> None:
+def test_plan_tables_fit_80_columns_and_account_for_all_classes(
+    tmp_path: Path, labels: int
+) -> None:
     text = format_plan(plan_with(tmp_path, labels), width=80)
     assert max(len(line) for line in text.splitlines()) <= 80
     words = text.split()
     if labels <= MAX_CLASSES:
-        assert {f"label-{number}" for number in range(labels)} <= set(words)
+        assert {f"label-{index}" for index in range(labels)} <= set(words)
     else:
-        assert f"{labels - 1} of {labels}" in text
+        assert {str(labels - 1), str(labels)} <= set(words)
+        assert "label-0" not in words
 
 
-def test_sentences_stay_on_one_line_unless_a_width_is_given(tmp_path: Path) -> None:
+def test_plan_is_wrapped_only_if_width_is_given(tmp_path: Path) -> None:
     plan = plan_with(tmp_path, 2)
     assert len(str(plan).splitlines()) < len(format_plan(plan, width=60).splitlines())
     assert "knot: probabilities" in str(plan)

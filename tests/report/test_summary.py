@@ -1,4 +1,4 @@
-"""The summary against figures worked by hand and scipy's intervals."""
+"""Tests of run summaries against hand-computed values and SciPy confidence intervals."""
 
 from __future__ import annotations
 
@@ -9,12 +9,19 @@ from typing import Any
 import pytest
 from scipy import stats
 
-from fedkd.errors import DataError
+from fedkd.errors import DataError, Notice
 from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.report.results import load_results, mean_bytes_sent
 from fedkd.report.sections.sharpness import find_sharpness_controls
 from fedkd.report.summary import summarize, summary_to_dict
 from fedkd.report.summary_text import headline, print_results
+from tests.errors import raises
+
+
+def headline_details(folder: Path) -> dict[str, dict[str, Any]]:
+    """Return the details of a run's headline sentences, by code."""
+    sentences = headline(summarize(load_results(folder)))
+    return {s.code: s.details for s in sentences if isinstance(s, Notice)}
 
 
 def scores(sd: float | None, accuracy: float = 0.5) -> dict[str, Any]:
@@ -29,7 +36,7 @@ def write_seed(folder: Path, seed: int, methods: dict[str, Any], **others: Any) 
     (path / "DONE").touch()
 
 
-def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) -> None:
+def test_summary_means_intervals_and_paired_differences_match_scipy(tmp_path: Path) -> None:
     knot, plain = [0.5, 0.6, 0.4], [0.7, 0.7, 0.65]
     for seed, k, p in zip((10, 2, 0), knot, plain, strict=True):
         write_seed(
@@ -49,10 +56,10 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
         "paired",
     } == set(values)
     assert values["seeds"] == [0, 2, 10]
-    found = values["methods"]["knot"]["semantic_distance"]
-    assert found["values"] == knot[::-1]
+    actual = values["methods"]["knot"]["semantic_distance"]
+    assert actual["values"] == knot[::-1]
     low, high = stats.t.interval(0.95, 2, loc=0.5, scale=stats.sem(knot))
-    assert (found["mean"], *found["interval"]) == pytest.approx((0.5, low, high))
+    assert (actual["mean"], *actual["interval"]) == pytest.approx((0.5, low, high))
     paired = values["paired"]["methods"]["knot"]["semantic_distance"]
     gaps = [k - p for k, p in zip(knot, plain, strict=True)]
     low, high = stats.t.interval(0.95, 2, loc=sum(gaps) / 3, scale=stats.sem(gaps))
@@ -63,16 +70,16 @@ def test_summary_holds_means_intervals_and_paired_differences(tmp_path: Path) ->
     assert "teachers-mean" in values["paired"]["baselines"]
 
 
-def test_first_method_stands_in_where_cross_entropy_did_not_run(tmp_path: Path) -> None:
+def test_baseline_defaults_to_first_method_without_cross_entropy(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"logit-average": scores(0.5), "knot": scores(0.4)})
     summary = summarize(load_results(tmp_path))
     assert summary.baseline == "logit-average"
-    found = summary_to_dict(summary)["paired"]["methods"]["knot"]["semantic_distance"]
-    assert found["mean"] == pytest.approx(-0.1)
-    assert found["interval"] is None
+    actual = summary_to_dict(summary)["paired"]["methods"]["knot"]["semantic_distance"]
+    assert actual["mean"] == pytest.approx(-0.1)
+    assert actual["interval"] is None
 
 
-def test_a_row_missing_on_one_seed_is_compared_on_the_others(tmp_path: Path) -> None:
+def test_paired_difference_skips_seeds_with_missing_method(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"cross-entropy": scores(0.5), "knot": scores(0.3)})
     write_seed(tmp_path, 1, {"cross-entropy": scores(0.9)})
     knot = summarize(load_results(tmp_path)).row("knot")
@@ -82,7 +89,7 @@ def test_a_row_missing_on_one_seed_is_compared_on_the_others(tmp_path: Path) -> 
     assert knot.paired["semantic_distance"].interval.num_seeds == 1
 
 
-def test_labels_without_coordinates_have_no_semantic_distance(tmp_path: Path) -> None:
+def test_primary_metric_is_w1_without_class_coordinates(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"cross-entropy": scores(None), "knot": scores(None)})
     summary = summarize(load_results(tmp_path))
     assert summary_to_dict(summary)["methods"]["knot"]["semantic_distance"] is None
@@ -90,17 +97,17 @@ def test_labels_without_coordinates_have_no_semantic_distance(tmp_path: Path) ->
     assert "W1" in headline(summary)[0]
 
 
-def test_clients_keep_their_own_figures(five_seeds: Path) -> None:
+def test_summary_includes_per_client_metrics(five_seeds: Path) -> None:
     values = summary_to_dict(summarize(load_results(five_seeds)))
     results = [
         json.loads((five_seeds / str(seed) / "result.json").read_text()) for seed in range(5)
     ]
-    found = values["methods"]["knot/sum/size"]["clients"]["dvd"]["nll"]["values"]
-    own = [r["methods"]["knot/sum/size"]["clients"]["dvd"]["nll"] for r in results]
-    assert found == own
+    actual = values["methods"]["knot/sum/size"]["clients"]["dvd"]["nll"]["values"]
+    expected = [r["methods"]["knot/sum/size"]["clients"]["dvd"]["nll"] for r in results]
+    assert actual == expected
 
 
-def test_control_shares_the_gain_between_sharpness_and_meaning(tmp_path: Path) -> None:
+def test_entropy_matched_control_reports_recovered_fraction_of_gain(tmp_path: Path) -> None:
     rows = {"cross-entropy": 0.8, "knot": 0.4, "entropy-matched/knot": 0.5}
     for seed, step in enumerate((-0.01, 0.0, 0.01)):
         write_seed(tmp_path, seed, {name: scores(sd * (1 + step)) for name, sd in rows.items()})
@@ -109,15 +116,14 @@ def test_control_shares_the_gain_between_sharpness_and_meaning(tmp_path: Path) -
     assert control.recovered["semantic_distance"] == pytest.approx(0.75)
     assert "w1" not in control.recovered
     assert control.gain_over_control["semantic_distance"].interval.mean == pytest.approx(-0.1)
-    text = " ".join(headline(summary)).replace("\N{NO-BREAK SPACE}", " ")
-    assert "knot has the lowest semantic distance over 3 seeds: 0.400" in text
-    assert "0.400 lower than cross-entropy" in text
-    assert "lower on 3 of 3 seeds" in text
-    assert "75 % of this gain" in text
-    assert "Of 2 methods" in text
+    best, difference, _, sharpness = headline(summary)
+    assert "knot" in best and "0.400" in best
+    assert "cross-entropy" in difference and "0.400" in difference
+    assert "75" in sharpness
+    assert headline_details(tmp_path) == {"significant": {"num_tests": 1}}
 
 
-def test_both_intervals_are_told_apart_and_the_best_of_many_is_corrected(
+def test_summary_applies_holm_correction_and_shows_bootstrap_intervals(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     errors = {
@@ -129,38 +135,33 @@ def test_both_intervals_are_told_apart_and_the_best_of_many_is_corrected(
             f"knot/{i}": scores(0.4 + step * (i + 1) + i / 50) | errors for i in range(6)
         }
         write_seed(tmp_path, seed, rows)
-    text = " ".join(headline(summarize(load_results(tmp_path)))).replace("\N{NO-BREAK SPACE}", " ")
-    assert "other test rows: ± 0.001); as the largest of 6 differences it may be chance" in text
+    assert headline_details(tmp_path) == {"not_significant_after_correction": {"num_tests": 6}}
+    assert "0.001" in headline(summarize(load_results(tmp_path)))[1]
     print_results(tmp_path)
     printed = " ".join(capsys.readouterr().out.split())
-    assert (
-        "± is over seeds alone. Other test rows may move acc by 0.030 and ΔSemD by 0.001" in printed
-    )
+    assert "acc ±0.030" in printed and "ΔSemD ±0.001" in printed
 
 
-def test_headline_claims_nothing_that_the_interval_does_not_hold(tmp_path: Path) -> None:
+def test_headline_reports_no_significance_if_interval_includes_zero(tmp_path: Path) -> None:
     for seed, (plain, knot) in enumerate([(0.5, 0.2), (0.5, 0.6), (0.5, 0.5)]):
         write_seed(tmp_path, seed, {"cross-entropy": scores(plain), "knot": scores(knot)})
-    text = " ".join(headline(summarize(load_results(tmp_path))))
-    assert "do not tell it from cross-entropy" in text
+    assert list(headline_details(tmp_path)) == ["not_significant"]
 
 
-def test_headline_says_so_where_the_baseline_is_best(tmp_path: Path) -> None:
+def test_headline_reports_winning_baseline_and_its_accuracy_gap(tmp_path: Path) -> None:
     gaps = {"accuracy_gap": 0.03}
     write_seed(tmp_path, 0, {"cross-entropy": scores(0.2) | gaps, "knot": scores(0.6)})
-    text = " ".join(headline(summarize(load_results(tmp_path))))
-    assert "cross-entropy has the lowest" in text
-    assert "No other method improves on it" in text
-    assert "Against the teachers that taught it, cross-entropy loses 0.030 of accuracy" in text
+    assert "cross-entropy" in headline(summarize(load_results(tmp_path)))[0]
+    assert headline_details(tmp_path) == {"baseline_is_best": {}, "accuracy_gap": {"gap": 0.03}}
 
 
-def test_unfinished_and_broken_seeds_are_named(tmp_path: Path) -> None:
+def test_load_results_rejects_corrupt_or_incomplete_run(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {})
     (tmp_path / "0" / "result.json").write_text("{", encoding="utf-8")
-    with pytest.raises(DataError, match=r"Expected result=.*result\.json"):
+    with raises(DataError, key="result", value=str(tmp_path / "0" / "result.json")):
         load_results(tmp_path)
     (tmp_path / "0" / "DONE").unlink()
-    with pytest.raises(DataError, match=r"Expected run folder=.* to hold a finished seed"):
+    with raises(DataError, code="no_completed_run"):
         load_results(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Who is an adversary, and scenarios in which nobody can be."""
+"""Validation of ``[[adversary]]`` tables."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import pytest
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.scenario.adversaries import AdversaryConfig, AttackConfig, attacks_by_client
 from fedkd.task import get_task
+from tests.errors import raises
 from tests.system.small import small
 
 NAMES = ("north", "south", "1")
 
 
-def test_clients_are_named_or_numbered():
+def test_adversaries_are_selected_by_name_or_index():
     tables = (
         AdversaryConfig(clients=(0, "1"), kind="flip"),
         AdversaryConfig(clients=("south",), kind="noise"),
@@ -25,25 +26,25 @@ def test_clients_are_named_or_numbered():
 
 
 @pytest.mark.parametrize(
-    ("clients", "relation"),
+    ("clients", "fields"),
     [
-        ([], "name somebody"),
-        (["east"], "adversary.0.clients='east' to name a client"),
-        ([3], "adversary.0.clients=3 to name a client"),
-        ([0, "north"], "adversary.0.clients='north' to be named once"),
+        ([], {"key": "clients", "code": "invalid_value"}),
+        (["east"], {"key": "adversary.0.clients", "value": "east"}),
+        ([3], {"key": "adversary.0.clients", "value": 3}),
+        ([0, "north"], {"key": "adversary.0.clients", "value": "north"}),
     ],
 )
-def test_adversaries_that_are_nobody_or_twice_somebody_are_refused(clients, relation):
-    with pytest.raises(ValueError if not clients else ScenarioError, match=relation):
+def test_rejects_empty_unknown_or_duplicate_adversary_clients(clients, fields):
+    with raises(ScenarioError if clients else ValueError, **fields):
         attacks_by_client([AdversaryConfig(clients=clients, kind="flip")], NAMES)
 
 
-def test_adversaries_are_refused_where_their_answers_would_not_be_theirs(tmp_path):
+def test_rejects_adversaries_in_deployments_and_topic_scenarios(tmp_path):
     table = [{"clients": [0], "kind": "flip"}]
     scenario = small(tmp_path, adversary=table)
     get_task(scenario).check(scenario)
-    with pytest.raises(DeployError, match=r"client\.toml"):
+    with raises(DeployError, key="adversary"):
         get_task(scenario).check(scenario, deployed=True)
     topics = small(tmp_path, adversary=table, topics={}, method=[{"name": "topics"}])
-    with pytest.raises(ScenarioError, match="be absent with"):
+    with raises(ScenarioError, key="adversary"):
         get_task(topics).check(topics)

@@ -1,4 +1,4 @@
-"""The scenario file: what it accepts, and what its refusals say."""
+"""Loading, overriding and validating scenario files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fedkd.task import make_plan
 from tests.errors import raises
 
 SCENARIOS = list(example_scenarios().values())
-PLAIN = """
+MINIMAL = """
 name = "plain"
 [data]
 source = "generated:moods"
@@ -39,27 +39,27 @@ def write(folder: Path, text: str) -> Path:
 
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda file: file.stem)
-def test_shipped_scenarios_load_and_say_what_they_show(file):
+def test_example_scenarios_load_and_start_with_a_comment(file):
     scenario = load_scenario(file)
     assert scenario.name == file.stem
     assert file.read_text(encoding="utf-8").startswith("# ")
 
 
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda file: file.stem)
-def test_models_and_methods_of_shipped_scenarios_have_the_keys_that_they_are_given(file):
+def test_example_scenarios_have_valid_models_and_methods(file):
     scenario = load_scenario(file)
     if scenario.topics is None:
         check_model_specs(scenario.teacher, scenario.student)
         parse_methods(scenario.method)
 
 
-def test_byte_order_mark_is_no_part_of_the_file(tmp_path):
-    write(tmp_path, f"\ufeff{PLAIN}")
+def test_scenario_byte_order_mark_is_ignored(tmp_path):
+    write(tmp_path, f"\ufeff{MINIMAL}")
     assert load_scenario(tmp_path / "scenario.toml").name == "plain"
 
 
-def test_effective_scenario_reads_back_unchanged(tmp_path):
-    scenario = load_scenario(write(tmp_path, PLAIN), ["teacher.hidden_size=8", "seeds=[3,4]"])
+def test_scenario_round_trips_through_json(tmp_path):
+    scenario = load_scenario(write(tmp_path, MINIMAL), ["teacher.hidden_size=8", "seeds=[3,4]"])
     assert scenario.teacher.hidden_size == 8 and scenario.seeds == (3, 4)
     values = json.loads(scenario.model_dump_json(by_alias=True, exclude_unset=True))
     again = parse_scenario(values)
@@ -67,15 +67,15 @@ def test_effective_scenario_reads_back_unchanged(tmp_path):
     assert again.config_hash == scenario.config_hash
 
 
-def test_hash_ignores_where_and_which_seeds_but_not_what(tmp_path):
-    base = load_scenario(write(tmp_path, PLAIN))
+def test_config_hash_ignores_output_dir_and_seeds(tmp_path):
+    base = load_scenario(write(tmp_path, MINIMAL))
     same = load_scenario(tmp_path / "scenario.toml", ["run.output_dir=elsewhere", "seeds=[7]"])
     other = load_scenario(tmp_path / "scenario.toml", ["method.0.objective=sum"])
     assert base.config_hash == same.config_hash != other.config_hash
 
 
-def test_overrides_reach_lists_and_keep_types(tmp_path):
-    file = write(tmp_path, PLAIN)
+def test_overrides_index_lists_and_parse_types(tmp_path):
+    file = write(tmp_path, MINIMAL)
     scenario = load_scenario(file, ["method.0.weights=uniform", "labels.normalize=false"])
     assert scenario.method[0].model_extra == {"weights": "uniform"}
     assert scenario.labels.normalize is False
@@ -123,12 +123,12 @@ def test_overrides_reach_lists_and_keep_types(tmp_path):
         ("[run]\ntimout = 3", {"key": "run.timout", "suggestion": "timeout"}),
     ],
 )
-def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, fields):
-    head, sep, tail = PLAIN.partition("[data]")
+def test_invalid_scenario_reports_one_error_with_its_key(tmp_path, change, fields):
+    head, sep, tail = MINIMAL.partition("[data]")
     if change.startswith("["):
-        text = PLAIN + change
+        text = MINIMAL + change
         if "[clients." in change:
-            text = PLAIN.replace("count = 4", f"count = 4\n{change}")
+            text = MINIMAL.replace("count = 4", f"count = 4\n{change}")
     else:
         text = f"{head}{change}\n{sep}{tail}"
     with raises(ScenarioError, **fields) as caught:
@@ -136,54 +136,85 @@ def test_impossible_scenarios_name_key_value_and_remedy(tmp_path, change, fields
     assert len(caught.value.flatten()) == 1
 
 
-def test_a_table_is_found_wherever_it_stands_in_the_file(tmp_path):
-    text = f"{PLAIN}[data.transfer]\nrow = 3\n"
+def test_error_reports_line_in_out_of_order_table(tmp_path):
+    text = f"{MINIMAL}[data.transfer]\nrow = 3\n"
     line = text.splitlines().index("row = 3") + 1
     with raises(ScenarioError, key="data.transfer.row", value=3, line=line):
         load_scenario(write(tmp_path, text))
 
 
 @pytest.mark.parametrize("table", ["teacher", "privacy"])
-def test_an_override_for_a_client_that_is_not_there_is_refused(tmp_path, table):
+def test_rejects_override_for_unknown_client(tmp_path, table):
     override = f"[[{table}.override]]\nclients = ['client-O']\n"
-    scenario = load_scenario(write(tmp_path, PLAIN + override), ["data.transfer.max_samples=9"])
-    key = rf"{table}\.override\.0\.clients='client-O'"
-    with pytest.raises(
-        ScenarioError, match=rf"{key}.* Try 'client-.', or one of client-0, client-1"
-    ):
+    scenario = load_scenario(write(tmp_path, MINIMAL + override), ["data.transfer.max_samples=9"])
+    with raises(ScenarioError, key=f"{table}.override.0.clients", value="client-O"):
         make_plan(scenario)
 
 
-def test_quorum_above_count_is_refused(tmp_path):
-    with pytest.raises(ScenarioError, match="quorum=5 to be at most count=4"):
-        load_scenario(write(tmp_path, PLAIN), ["clients.quorum=5"])
+def test_rejects_quorum_above_client_count(tmp_path):
+    with raises(ScenarioError, key="clients.quorum", value=5):
+        load_scenario(write(tmp_path, MINIMAL), ["clients.quorum=5"])
 
 
-def test_missing_keys_and_files_are_named(tmp_path):
+def test_clients_per_round_and_client_fraction_are_mutually_exclusive(tmp_path):
+    file = write(tmp_path, MINIMAL)
+    count, fraction = "rounds.clients_per_round=2", "rounds.client_fraction=0.5"
+    assert load_scenario(file, [count]).rounds.clients_per_round == 2
+    assert load_scenario(file, [fraction]).rounds.client_fraction == 0.5
+    with raises(ScenarioError, key="rounds.client_fraction", value=0.5):
+        load_scenario(file, [count, fraction])
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "suggestion"),
+    [
+        (MINIMAL.replace("[clients]", "[parties]"), "parties", "clients"),
+        (
+            MINIMAL + "[student]\nmodel = 'transformer'\nparts = 2",
+            "student.parts",
+            "num_microbatches",
+        ),
+        (MINIMAL + "[[teacher.override]]\nparties = [0]", "teacher.override.0.parties", "clients"),
+        (MINIMAL + "[[privacy.override]]\nparties = [0]", "privacy.override.0.parties", "clients"),
+    ],
+    ids=["table", "student", "teacher-override", "privacy-override"],
+)
+def test_renamed_key_error_suggests_the_new_name(tmp_path, text, key, suggestion):
+    with raises(ScenarioError, key=key, code="unknown_key", suggestion=suggestion):
+        scenario = load_scenario(write(tmp_path, text))
+        check_model_specs(scenario.teacher, scenario.student)
+
+
+def test_teacher_override_requires_clients(tmp_path):
+    with raises(ScenarioError, key="teacher.override.0.clients", code="missing_key"):
+        load_scenario(write(tmp_path, MINIMAL + "[[teacher.override]]\npatience = 2"))
+
+
+def test_load_reports_missing_key_missing_file_and_syntax_errors(tmp_path):
     with raises(ScenarioError, key="data.source", code="missing_key"):
-        load_scenario(write(tmp_path, PLAIN.replace('source = "generated:moods"', "")))
-    with pytest.raises(ScenarioError, match="to be a file"):
+        load_scenario(write(tmp_path, MINIMAL.replace('source = "generated:moods"', "")))
+    with raises(ScenarioError, key="scenario", value=str(tmp_path / "absent.toml")):
         load_scenario(tmp_path / "absent.toml")
     (tmp_path / "reviews.csv").touch()
     (tmp_path / "reviews.toml").touch()
-    with pytest.raises(ScenarioError, match=r"Try '.*reviews\.toml'"):
+    with raises(ScenarioError, key="scenario", suggestion=str(tmp_path / "reviews.toml")):
         load_scenario(tmp_path / "reviews")
-    with pytest.raises(ScenarioError, match="line 3"):
+    with raises(ScenarioError, code="invalid_toml", mentions="line 3"):
         load_scenario(write(tmp_path, "a = 1\nb = 2\nc = = 3\n"))
-    with pytest.raises(ScenarioError, match="key=value"):
-        load_scenario(write(tmp_path, PLAIN), ["seeds"])
-    with pytest.raises(ScenarioError, match="number one of 1 entries"):
-        load_scenario(write(tmp_path, PLAIN), ["method.3.weights=size"])
+    with raises(ScenarioError, key="--set", value="seeds"):
+        load_scenario(write(tmp_path, MINIMAL), ["seeds"])
+    with raises(ScenarioError, key="--set", value="method.3.weights=size"):
+        load_scenario(write(tmp_path, MINIMAL), ["method.3.weights=size"])
 
 
-def test_shipped_scenarios_hold_no_path():
+def test_example_scenarios_contain_no_local_paths():
     for file in SCENARIOS:
         source = tomllib.loads(file.read_text(encoding="utf-8"))["data"]["source"]
         for name in [source] if isinstance(source, str) else source:
             assert "/" not in name
 
 
-def test_mistakes_found_after_loading_name_their_line(tmp_path: Path) -> None:
+def test_errors_after_loading_report_file_and_line(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(
         'name = "mine"\n[data]\nsource = "generated:moods"\n[clients]\ncount = 2\n'
@@ -197,15 +228,14 @@ def test_mistakes_found_after_loading_name_their_line(tmp_path: Path) -> None:
         make_plan(scenario)
 
 
-def test_long_values_are_cut_in_messages(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError) as caught:
-        load_scenario(write(tmp_path, PLAIN.replace('name = "', f'name = "{"n" * 9000}')))
-    assert "'nnn" in str(caught.value) and "…" in str(caught.value)
+def test_long_values_are_truncated_in_errors(tmp_path: Path) -> None:
+    with raises(ScenarioError, key="name", mentions="'nnn") as caught:
+        load_scenario(write(tmp_path, MINIMAL.replace('name = "', f'name = "{"n" * 9000}')))
     assert len(str(caught.value)) < 1000
 
 
 @pytest.mark.parametrize(
-    ("override", "form"),
+    ("override", "suggestion"),
     [
         ("seeds=2", "[2]"),
         ("seeds=0,1", "[0,1]"),
@@ -216,29 +246,29 @@ def test_long_values_are_cut_in_messages(tmp_path: Path) -> None:
         ("method=knot", "[{ name = 'knot' }]"),
     ],
 )
-def test_a_bare_value_is_answered_with_its_form_and_no_line_is_blamed(
-    tmp_path: Path, override: str, form: str
+def test_scalar_override_error_suggests_list_or_table_syntax(
+    tmp_path: Path, override: str, suggestion: str
 ) -> None:
-    file = write(tmp_path, PLAIN)
+    file = write(tmp_path, MINIMAL)
     with pytest.raises(ScenarioError) as caught:
         load_scenario(file, [override])
     key = override.partition("=")[0]
-    assert (caught.value.key, caught.value.suggestion, caught.value.line) == (key, form, None)
-    load_scenario(file, [f"{key}={form}"])  # the remedy works
+    assert (caught.value.key, caught.value.suggestion, caught.value.line) == (key, suggestion, None)
+    load_scenario(file, [f"{key}={suggestion}"])  # the suggestion is valid
 
 
-def test_no_line_is_blamed_for_an_override_that_fails_after_loading(tmp_path: Path) -> None:
-    file, changes = write(tmp_path, PLAIN), ["teacher.epoch=4"]
+def test_overridden_key_error_has_no_line_number(tmp_path: Path) -> None:
+    file, changes = write(tmp_path, MINIMAL), ["teacher.epoch=4"]
     scenario = load_scenario(file, changes)
-    blamed = raises(ScenarioError, key="teacher.epoch", line=None)
-    with blamed, add_error_locations(file, changes):
+    expect_error = raises(ScenarioError, key="teacher.epoch", line=None)
+    with expect_error, add_error_locations(file, changes):
         make_plan(scenario)
 
 
-def test_no_other_table_is_blamed_where_an_override_brought_the_whole(tmp_path: Path) -> None:
-    file, blamed = (
-        write(tmp_path, PLAIN + "[teacher]\n"),
+def test_error_in_table_added_by_override_has_no_line_number(tmp_path: Path) -> None:
+    file, expect_error = (
+        write(tmp_path, MINIMAL + "[teacher]\n"),
         raises(ScenarioError, line=None),
     )
-    with blamed, add_error_locations(file, ["server.max_samples=9"]):
+    with expect_error, add_error_locations(file, ["server.max_samples=9"]):
         raise ScenarioError("$key must be false.", key="server.use_as_teacher")

@@ -1,4 +1,4 @@
-"""``fedkd schema``: every key of a scenario, explained, in a narrow terminal."""
+"""Formatting of the scenario reference that ``fedkd schema`` prints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedkd.validation import valid_keys_at
 
 
 class Color(BaseConfig):
-    """How a shape is painted."""
+    """Fill color of a shape."""
 
     name: str = Field("red", description="one of the shop's colors")
 
@@ -22,30 +22,35 @@ class Shape(BaseConfig):
     """A shape."""
 
     sides: int = Field(description="how many")
-    sizes: tuple[float, ...] = Field((1.0, 2.5), description="length of each side, in centimetres")
+    sizes: tuple[float, ...] = Field((1.0, 2.5), description="length of each side, in centimeters")
     color: tuple[Color, ...] = ()
 
 
-def test_tables_follow_plain_keys_and_long_meanings_go_on_below():
+def test_schema_lists_keys_before_tables_and_wraps_descriptions():
     assert list(format_schema(Shape)) == [
         "sides = (required)            # integer: how many",
         "sizes = [1.0, 2.5]            # list of number: length of each side, in",
-        "                              # centimetres",
+        "                              # centimeters",
         "",
         "[[color]]",
-        "# How a shape is painted.",
+        "# Fill color of a shape.",
         'name = "red"                  # text: one of the shop\'s colors',
     ]
 
 
-def test_every_key_of_a_scenario_is_explained_within_80_columns():
+def test_schema_describes_every_key_within_80_columns():
     lines = list(format_schema(Scenario))
     assert max(map(len, lines)) <= 80
-    assert not [line for line in lines if re.match(r"(\w+) = .*: \1$", line)]  # its name alone
+    assert not [line for line in lines if re.match(r"(\w+) = .*: \1$", line)]  # no description
     assert "[data.transfer]" in lines and "[[method]]" in lines
 
 
-def test_keys_are_found_below_lists_and_by_the_name_that_the_file_uses():
-    assert valid_keys_at(Scenario, ["data", "transfer"]) == ["from", "source", "rows", "delivery"]
+def test_valid_keys_at_resolves_list_indices_and_aliases():
+    assert valid_keys_at(Scenario, ["data", "transfer"]) == [
+        "from",
+        "source",
+        "max_samples",
+        "delivery",
+    ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]
     assert valid_keys_at(Shape, ["sides"]) == []

@@ -1,4 +1,4 @@
-"""Three clients that answer as a test says, and a dispatcher that asks them."""
+"""A request dispatcher connected to three scripted clients."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from fedkd.engines.inline import InlineGrid
 from fedkd.protocol.messages import parse_request
 from fedkd.run_directory import RunDirectory
 from server.requests import RequestDispatcher
+from tests.errors import events
 
 Reply = Callable[[str, dict[str, object]], RecordDict]
 CLIENTS = ("a", "b", "c")
 
 
 def dispatcher(tmp_path: Path, reply: Reply, retries: int = 2) -> RequestDispatcher:
-    """Return one whose clients answer with ``reply(client, fields)``."""
+    """Create a dispatcher whose clients respond with ``reply(client, fields)``."""
 
     def app(message: Message, context: Context) -> Message:
         client = CLIENTS[int(str(context.node_config["partition-id"]))]
@@ -28,5 +29,6 @@ def dispatcher(tmp_path: Path, reply: Reply, retries: int = 2) -> RequestDispatc
     return RequestDispatcher(grid, RunDirectory(tmp_path), retries, 60.0, nodes=nodes)
 
 
-def reasons(asker: RequestDispatcher) -> list[str]:
-    return [e["reason"] for e in asker.folder.records("events") if e["event"] == "unusable reply"]
+def failures(server: RequestDispatcher, field: str = "key") -> list[str | None]:
+    """Return one field of every failed reply in the event log."""
+    return [event[field] for event in events(server.folder, event="unusable reply")]

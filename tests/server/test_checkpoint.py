@@ -1,4 +1,4 @@
-"""What the clients answered outlives the server, unless its files are no longer the same."""
+"""Tests for the server's checkpoint of client replies."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from fedkd.run_directory import RunDirectory
 from server.classification.checkpoint import read_checkpoint, write_checkpoint
 from server.classification.protocol import ClientReplies, ProtocolSettings
 from server.store import PublicSet
+from tests.errors import codes
 
 PUBLIC = [PublicSet(name, ["one", "two", "three"], 10) for name in ("transfer", "test")]
 SETTINGS = ProtocolSettings(("a", "b"), 2, ("no", "yes"), *PUBLIC, num_bias_inputs=None)
@@ -18,52 +19,52 @@ SETTINGS = ProtocolSettings(("a", "b"), 2, ("no", "yes"), *PUBLIC, num_bias_inpu
 
 @pytest.fixture
 def folder(tmp_path) -> RunDirectory:
-    """A run folder in which two clients have answered, and "late" was left out."""
+    """Create a checkpoint that includes clients "a" and "b" but excludes "late"."""
     folder = RunDirectory(tmp_path)
-    intakes = []
+    predictions = []
     for store in SETTINGS.stores(folder):
-        for client, share in (("a", 0.25), ("b", 0.5), ("late", 1.0)):
-            probs = np.tile(np.float32([share, 1 - share]), (3, 1))
-            given = Release("probabilities", {"probs": probs}, store.public.id, "l", (0, 3))
-            store.add(client, given, (0, 3))
-        intakes.append(store.load_predictions({"a": 5, "b": 7}))
+        for client, prob in (("a", 0.25), ("b", 0.5), ("late", 1.0)):
+            probs = np.tile(np.float32([prob, 1 - prob]), (3, 1))
+            release = Release("probabilities", {"probs": probs}, store.public.id, "l", (0, 3))
+            store.add(client, release, (0, 3))
+        predictions.append(store.load_predictions({"a": 5, "b": 7}))
     teachers = {"a": {"accuracy": 0.5}, "b": {}}
     write_checkpoint(
-        folder, ClientReplies(*intakes, teacher_metrics=teachers, client_sizes={"a": 5, "b": 7})
+        folder, ClientReplies(*predictions, teacher_metrics=teachers, client_sizes={"a": 5, "b": 7})
     )
     return folder
 
 
-def test_a_checkpoint_gives_back_the_answers_of_those_who_took_part(folder):
-    answers = read_checkpoint(folder, SETTINGS)
-    assert answers is not None
-    assert answers.transfer.clients == answers.test.clients == ("a", "b")
-    assert answers.client_sizes == {"a": 5, "b": 7} and answers.teacher_metrics["a"] == {
+def test_checkpoint_restores_replies_of_participating_clients(folder):
+    replies = read_checkpoint(folder, SETTINGS)
+    assert replies is not None
+    assert replies.transfer.clients == replies.test.clients == ("a", "b")
+    assert replies.client_sizes == {"a": 5, "b": 7} and replies.teacher_metrics["a"] == {
         "accuracy": 0.5
     }
-    firsts = [probs[0, 0] for probs in read_teachers(answers.test, slice(0, 1))]
-    np.testing.assert_allclose(firsts, [0.25, 0.5], atol=1e-5)
+    first_probs = [probs[0, 0] for probs in read_teachers(replies.test, slice(0, 1))]
+    np.testing.assert_allclose(first_probs, [0.25, 0.5], atol=1e-5)
 
 
-def test_without_a_checkpoint_everybody_is_asked(tmp_path):
+def test_missing_checkpoint_returns_none(tmp_path):
     assert read_checkpoint(RunDirectory(tmp_path), SETTINGS) is None
 
 
-@pytest.mark.parametrize("spoil", ["change", "remove", "cut"])
-def test_files_that_changed_are_not_trusted(spoil, folder):
+@pytest.mark.parametrize("damage", ["change", "remove", "truncate"])
+def test_checkpoint_with_modified_predictions_is_discarded(damage, folder):
     file = folder.test_predictions / "b" / "probs.npy"
     data = file.read_bytes()
-    if spoil == "remove":
+    if damage == "remove":
         file.unlink()
     else:
-        file.write_bytes(data[:-8] if spoil == "cut" else data[:-1] + b"\0")
+        file.write_bytes(data[:-8] if damage == "truncate" else data[:-1] + b"\0")
     assert read_checkpoint(folder, SETTINGS) is None
-    # Nothing of them is left that a further round would take for delivered.
+    # All stored predictions must be deleted, so that they are requested again.
     _, store = SETTINGS.stores(folder)
     assert store.missing_chunks("a") == store.missing_chunks("b") == ((0, 3),)
-    assert any("had changed" in warning for warning in folder.warnings())
+    assert codes(folder.warnings()) == ["checkpoint_mismatch"]
 
 
-def test_what_came_of_clients_left_out_does_not_matter(folder):
+def test_checkpoint_ignores_files_of_excluded_clients(folder):
     (folder.transfer_predictions / "late" / "probs.npy").unlink()
     assert read_checkpoint(folder, SETTINGS) is not None

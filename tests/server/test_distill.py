@@ -1,4 +1,4 @@
-"""What the user is told of students that learned nothing."""
+"""Tests for warnings raised during distillation."""
 
 from __future__ import annotations
 
@@ -7,17 +7,23 @@ from pathlib import Path
 import pytest
 
 from fedkd.experiment.results import MAX_WARNINGS, run_warnings
+from fedkd.run_directory import RunDirectory
+from tests.errors import codes
 from tests.system.small import run, small
 
 
-@pytest.mark.parametrize(("rate", "learns"), [(1e-9, False), (0.05, True)])
-def test_a_student_that_stays_as_it_began_is_named(
-    tmp_path: Path, rate: float, learns: bool
+@pytest.mark.parametrize(("learning_rate", "learns"), [(1e-9, False), (0.05, True)])
+def test_untrained_student_triggers_warning(
+    tmp_path: Path, learning_rate: float, learns: bool
 ) -> None:
-    teacher = {"model": "bow", "epochs": 4, "learning_rate": rate}  # answers all alike, or not
+    # With a tiny learning rate, the teachers' predictions carry no information.
+    teacher = {"model": "bow", "epochs": 4, "learning_rate": learning_rate}
     folder = run(small(tmp_path, teacher=teacher, method=[{"name": "cross-entropy"}]))
-    told = [text for text in run_warnings([folder]) if "its student is untrained" in text]
-    assert len(told) == (not learns)
-    for number in range(2 * MAX_WARNINGS):
-        folder.warn(f"client {number} is away")
+    assert codes(run_warnings([folder])).count("student_untrained") == (not learns)
+
+
+def test_run_warnings_are_truncated(tmp_path: Path) -> None:
+    folder = RunDirectory(tmp_path)
+    for index in range(2 * MAX_WARNINGS):
+        folder.warn(f"Client {index} is offline.")
     assert len(run_warnings([folder])) == MAX_WARNINGS + 1

@@ -1,4 +1,4 @@
-"""What results tell of a run, added up from its records."""
+"""Tests for building a run's result from its logs and files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from server.classification.round import RoundOutcome
 from server.result import link_main_student, stage_seconds, student_hash, traffic_totals
 
 
-def test_bytes_of_a_node_become_those_of_its_client(tmp_path):
+def test_traffic_totals_resolve_node_aliases(tmp_path):
     folder = RunDirectory(tmp_path)
     for client, direction, count in (("node-1", "down", 5), ("node-1", "up", 7), ("b", "up", 1)):
         folder.log("wire", {"client": client, "direction": direction, "bytes": count})
@@ -22,7 +22,7 @@ def test_bytes_of_a_node_become_those_of_its_client(tmp_path):
     assert traffic_totals(folder) == {"a": {"up": 17, "down": 5}, "b": {"up": 1, "down": 0}}
 
 
-def test_seconds_of_a_stage_add_up_over_attempts(tmp_path):
+def test_stage_seconds_are_summed_over_attempts(tmp_path):
     folder = RunDirectory(tmp_path)
     folder.warn("no stage")
     for stage, seconds in (("clients", 1.5), ("distill", 1.0), ("clients", 0.25)):
@@ -30,28 +30,28 @@ def test_seconds_of_a_stage_add_up_over_attempts(tmp_path):
     assert stage_seconds(folder) == {"clients": 1.75, "distill": 1.0}
 
 
-def test_a_student_s_digest_is_of_what_makes_it_up(tmp_path):
+def test_student_hash_covers_only_model_files(tmp_path):
     folder = RunDirectory(tmp_path)
-    home = folder.student("knot/sum")
-    home.mkdir(parents=True)
-    (home / "model.safetensors").write_bytes(b"weights")
-    digest = student_hash(folder, "knot/sum")
-    (home / "predictions.npz").write_bytes(b"beside it")
-    assert student_hash(folder, "knot/sum") == digest
-    (home / "config.json").write_text("{}")
-    assert student_hash(folder, "knot/sum") != digest
+    student_dir = folder.student("knot/sum")
+    student_dir.mkdir(parents=True)
+    (student_dir / "model.safetensors").write_bytes(b"weights")
+    original_hash = student_hash(folder, "knot/sum")
+    (student_dir / "predictions.npz").write_bytes(b"predictions")
+    assert student_hash(folder, "knot/sum") == original_hash
+    (student_dir / "config.json").write_text("{}")
+    assert student_hash(folder, "knot/sum") != original_hash
     link_main_student(folder, "knot/sum")
     link_main_student(folder, "another")
     assert (tmp_path / "student" / "config.json").is_file()
 
 
-def test_knot_is_held_against_cross_entropy_of_the_same_targets(tmp_path):
-    as_they_came = {"aggregation": AggregationConfig(prior_correction="none")}
-    methods = (CrossEntropy(), CrossEntropy(**as_they_came), KNOT(), KNOT(**as_they_came))
+def test_entropy_matched_control_uses_student_with_same_aggregation(tmp_path):
+    uncorrected = {"aggregation": AggregationConfig(prior_correction="none")}
+    methods = (CrossEntropy(), CrossEntropy(**uncorrected), KNOT(), KNOT(**uncorrected))
     students = {m.key: np.eye(4)[[k]] * 0.6 + 0.1 for k, m in enumerate(methods)}
     outcome = RoundOutcome(RunDirectory(tmp_path), methods, None, None, None, students, {})
-    favourites = {key: int(p.argmax()) for key, p in sharpness_controls(outcome).items()}
-    assert favourites == {
+    predicted = {key: int(p.argmax()) for key, p in sharpness_controls(outcome).items()}
+    assert predicted == {
         "entropy-matched/knot/mixture/size": 0,
         "entropy-matched/knot/mixture/size/prior_correction-none": 1,
     }

@@ -1,4 +1,4 @@
-"""What a server takes for a step of a secure aggregation, and what it rejects."""
+"""Tests for the server's validation of secure aggregation replies."""
 
 from __future__ import annotations
 
@@ -15,29 +15,30 @@ from server.classification.secure_aggregation import (
     check_revealed_shares,
     eligible_members,
 )
+from tests.errors import raises
 
 KEY, OTHER = "0a" * 32, "0b" * 32
 ROSTER = ("a", "b", "c")
 
 
-def table(*names: str, value: object = "0a0b") -> str:
+def shares_json(*names: str, value: object = "0a0b") -> str:
     return json.dumps(dict.fromkeys(names, value))
 
 
-def test_honest_replies_pass():
+def test_valid_secure_aggregation_replies_are_accepted():
     check_keys("a", {"mask": KEY, "seal": OTHER})
-    check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": table("b", "c")})
-    check_revealed_shares(ROSTER, "a", {"shares": table("a", "b", "c")})
+    check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": shares_json("b", "c")})
+    check_revealed_shares(ROSTER, "a", {"shares": shares_json("a", "b", "c")})
 
 
-def test_later_seeds_have_the_members_of_the_first(tmp_path):
+def test_deployment_reuses_members_of_first_seed(tmp_path):
     first, later = (RunDirectory(tmp_path / str(seed)) for seed in range(2))
     sizes = {"a": 3, "b": 4, "c": 5, "d": 6}
     write_json(first.root / "secure" / "transfer-0" / "opened.json", {"clients": ["a", "b", "c"]})
-    assert eligible_members(later, sizes) == sizes, "a simulation's clients know no other seed"
+    assert eligible_members(later, sizes) == sizes, "simulated seeds are independent"
     write_json(later.deployment, {})
     assert eligible_members(later, sizes) == {"a": 3, "b": 4, "c": 5}
-    with pytest.raises(QuorumError, match=r"\['c'\]"):
+    with raises(QuorumError, code="secagg_members_missing", value=["c"]):
         eligible_members(later, {"a": 3, "b": 4, "d": 6})
 
 
@@ -50,7 +51,7 @@ def test_later_seeds_have_the_members_of_the_first(tmp_path):
         {"mask": KEY, "seal": "zz" * 32},
     ],
 )
-def test_keys_are_two_of_32_bytes(reply):
+def test_malformed_public_keys_are_rejected(reply):
     with pytest.raises(ReleaseError):
         check_keys("a", reply)
 
@@ -58,16 +59,16 @@ def test_keys_are_two_of_32_bytes(reply):
 @pytest.mark.parametrize(
     "text",
     [
-        table("b"),
-        table("a", "b", "c"),
-        table("b", "c", value=3),
-        table("b", "c", value="xy"),
+        shares_json("b"),
+        shares_json("a", "b", "c"),
+        shares_json("b", "c", value=3),
+        shares_json("b", "c", value="xy"),
         "[",
         "[]",
     ],
 )
-def test_shares_are_there_for_every_other_client(text):
-    with pytest.raises(ReleaseError, match="shares"):
+def test_incomplete_or_malformed_secret_shares_are_rejected(text):
+    with raises(ReleaseError, key="shares"):
         check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": text})
-    with pytest.raises(ReleaseError, match="shares"):
+    with raises(ReleaseError, key="shares"):
         check_revealed_shares({"b", "c", "d"}, "a", {"shares": text})

@@ -1,4 +1,4 @@
-"""On real machines each reply is signed: nobody answers for another, and nobody is shut out."""
+"""Tests that reply signatures prevent client impersonation in a deployment."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from fedkd.protocol.receipts import attach_receipt, read_client_registry, receip
 from fedkd.run_directory import RunDirectory, run_name
 from server.protocol import accept_metrics, discover_clients
 from server.requests import Request
-from tests.server.clients import CLIENTS, Reply, dispatcher, reasons
+from tests.errors import raises
+from tests.server.clients import CLIENTS, Reply, dispatcher, failures
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunDirectory:
-    """The run folder of a deployment; the clients' keys and states lie in ``clients`` beside it."""
+    """Create a deployment's run directory, with client keys and state in ``tmp_path/clients``."""
     folder = RunDirectory(tmp_path / "0123456789ab" / "0")
     for name in CLIENTS:
         (tmp_path / "clients" / name / "state").mkdir(parents=True)
@@ -35,92 +36,92 @@ def run(tmp_path: Path) -> RunDirectory:
     return folder
 
 
-def signing(
-    run: RunDirectory, names: dict[str, str] | None = None, told: list | None = None
+def signing_clients(
+    run: RunDirectory, names: dict[str, str] | None = None, received: list | None = None
 ) -> Reply:
-    """Return clients that sign as themselves, whatever ``names`` they give."""
+    """Simulate clients that sign with their real keys, even if ``names`` makes them impostors."""
 
     def reply(client: str, fields: dict[str, object]) -> RecordDict:
         request, name = str(fields["request_id"]), (names or {}).get(client, client)
-        described = request.startswith("describe")
-        facts_of_client = {"client": name, "num_samples": 3, "label_id": "l", "teacher": "bow"}
+        is_describe = request.startswith("describe")
+        description = {"client": name, "num_samples": 3, "label_id": "l", "teacher": "bow"}
         content = (
-            description_content(facts_of_client)
-            if described
-            else metrics_content({"num_samples": 3})
+            description_content(description) if is_describe else metrics_content({"num_samples": 3})
         )
-        kind, data = "describe" if described else "train", encode_content(content)
+        kind, data = "describe" if is_describe else "train", encode_content(content)
         entry = metrics_entry(name, request, kind, get_metric_names(content), data)
         root = run.root.parents[1] / "clients" / client / "state"
         sign = receipt_signer(root / run_name(run.root), root)
         attach_receipt(content, open_ledger(root / "ledger.jsonl").append(entry, sign))
-        if told is not None:
-            told.append((client, request, fields.get("ledger_number")))
+        if received is not None:
+            received.append((client, request, fields.get("ledger_number")))
         return content
 
     return reply
 
 
-def train(asker, clients=CLIENTS) -> list[str]:
+def train(server, clients=CLIENTS) -> list[str]:
     requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
-    return asker.send(requests, accept_metrics)
+    return server.send(requests, accept_metrics)
 
 
-def test_what_a_client_has_signed_stands_in_the_server_s_ledger_and_comes_back(run):
-    told: list = []
-    asker = dispatcher(run.root, signing(run, told=told))
-    assert discover_clients(asker, CLIENTS, 3, "l") == dict.fromkeys(CLIENTS, 3)
-    assert train(asker) == list(CLIENTS)
-    assert told == [(client, f"describe/{n}", None) for n, client in enumerate(CLIENTS)] + [
+def test_receipts_are_stored_in_server_ledger_and_acknowledged(run):
+    received: list = []
+    server = dispatcher(run.root, signing_clients(run, received=received))
+    assert discover_clients(server, CLIENTS, 3, "l") == dict.fromkeys(CLIENTS, 3)
+    assert train(server) == list(CLIENTS)
+    assert received == [(client, f"describe/{n}", None) for n, client in enumerate(CLIENTS)] + [
         (client, f"train/{client}", 0) for client in CLIENTS
     ]
-    known = read_client_registry(run)
-    assert known is not None and known.last_receipt("a")[0] == 1
+    registry = read_client_registry(run)
+    assert registry is not None and registry.last_receipt("a")[0] == 1
     for line in read_jsonl(run.root / "ledger.jsonl"):
-        (own,) = (
+        (client_entry,) = (
             entry
             for entry in read_jsonl(
                 run.root.parents[1] / "clients" / line["client"] / "state" / "ledger.jsonl"
             )
             if entry["request"] == line["request"]
         )
-        assert own["receipt"] == line["receipt"] and comparable_fields(own) == comparable_fields(
-            line
-        )
+        assert client_entry["receipt"] == line["receipt"] and comparable_fields(
+            client_entry
+        ) == comparable_fields(line)
 
 
-def test_one_client_that_answers_as_another_is_named_and_the_other_is_heard(run):
-    asker = dispatcher(run.root, signing(run, {"a": "b"}), retries=0)
-    assert discover_clients(asker, CLIENTS, 2, "l") == {"b": 3, "c": 3}
-    assert reasons(asker) == ["rejected: Expected signer='a' to be b."]
-    assert train(asker, ["b", "c"]) == ["b", "c"]
+def test_impersonation_is_rejected_without_excluding_the_victim(run):
+    server = dispatcher(run.root, signing_clients(run, {"a": "b"}), retries=0)
+    assert discover_clients(server, CLIENTS, 2, "l") == {"b": 3, "c": 3}
+    assert failures(server) == ["signer"]
+    assert train(server, ["b", "c"]) == ["b", "c"]
 
 
-def test_replies_without_a_signature_are_no_use(run):
+def test_unsigned_replies_are_rejected(run):
     def reply(client, fields):
         return description_content(
             {"client": client, "num_samples": 3, "label_id": "l", "teacher": "bow"}
         )
 
-    asker = dispatcher(run.root, reply, retries=0)
-    with pytest.raises(QuorumError, match="describe"):
-        discover_clients(asker, CLIENTS, 1, "l")
-    assert all("receipt" in reason for reason in reasons(asker))
+    server = dispatcher(run.root, reply, retries=0)
+    with raises(QuorumError, key="clients.quorum", value=0):
+        discover_clients(server, CLIENTS, 1, "l")
+    assert failures(server) == ["records"] * 3
     assert not (run.root / "ledger.jsonl").exists()
 
 
-def test_either_side_s_ledger_is_evidence_for_who_has_the_public_keys(run):
-    asker = dispatcher(run.root, signing(run))
-    discover_clients(asker, CLIENTS, 3, "l")
-    train(asker)
-    keys, server = run.client_key("a").parent, run.root / "ledger.jsonl"
-    own = run.root.parents[1] / "clients" / "a" / "state" / "ledger.jsonl"
-    assert check_signatures(server, keys) == (6, 0) and check_signatures(own, keys) == (2, 0)
-    lines = list(read_jsonl(server))
-    server.unlink()
-    for line in lines:  # a whole chain again, in which one reply is larger than it was
+def test_check_signatures_detects_rewritten_ledger(run):
+    server = dispatcher(run.root, signing_clients(run))
+    discover_clients(server, CLIENTS, 3, "l")
+    train(server)
+    keys, server_ledger = run.client_key("a").parent, run.root / "ledger.jsonl"
+    client_ledger = run.root.parents[1] / "clients" / "a" / "state" / "ledger.jsonl"
+    assert check_signatures(server_ledger, keys) == (6, 0)
+    assert check_signatures(client_ledger, keys) == (2, 0)
+    lines = list(read_jsonl(server_ledger))
+    server_ledger.unlink()
+    for line in lines:  # Rebuild a valid hash chain around one modified entry.
         entry = {key: value for key, value in line.items() if key not in CHAIN_KEYS}
         entry["wire_bytes"] += line["request"] == "train/b"
-        Ledger(server).append(entry, lambda *_, line=line: line["receipt"])
-    with pytest.raises(LedgerError, match=r"\(b, train/b\) to be what its client has signed"):
-        check_signatures(server, keys)
+        Ledger(server_ledger).append(entry, lambda *_, line=line: line["receipt"])
+    modified = [line["request"] for line in lines].index("train/b")
+    with raises(LedgerError, code="invalid_signature", value=modified):
+        check_signatures(server_ledger, keys)

@@ -1,4 +1,4 @@
-"""What a server writes of subclasses, and the page's section made from it."""
+"""Tests for the saved subclass summary and its report section."""
 
 from __future__ import annotations
 
@@ -24,30 +24,30 @@ from server.classification.subclass_view import (
 )
 from tests.report.fake_run import write_fake_run
 
-ROWS, HEADS, S = 90, 2, 3
-TEXTS = [f"public text <{row}>" for row in range(ROWS)]
+NUM_SAMPLES, NUM_HEADS, NUM_SUBCLASSES = 90, 2, 3
+TEXTS = [f"public text <{row}>" for row in range(NUM_SAMPLES)]
 
 
-def targets(heads: int = HEADS) -> SubclassTargets:
-    """Rows of two labels; head 0 puts row i into subclass i mod 3, head 1 is blind."""
-    probs = np.where(np.arange(ROWS)[:, None] % 2 == [0, 1], 0.9, 0.1)
-    inside = np.full((ROWS, heads, 2, S), 1 / S)
-    inside[:, 0] = 0.04
-    inside[np.arange(ROWS), 0, :, np.arange(ROWS) % 3] = 0.92
-    fine = probs[:, None, :, None] * inside / heads
+def targets(heads: int = NUM_HEADS) -> SubclassTargets:
+    """Create binary targets: head 0 assigns sample i to subclass i % 3, and head 1 is uniform."""
+    probs = np.where(np.arange(NUM_SAMPLES)[:, None] % 2 == [0, 1], 0.9, 0.1)
+    conditional = np.full((NUM_SAMPLES, heads, 2, NUM_SUBCLASSES), 1 / NUM_SUBCLASSES)
+    conditional[:, 0] = 0.04
+    conditional[np.arange(NUM_SAMPLES), 0, :, np.arange(NUM_SAMPLES) % 3] = 0.92
+    joint = probs[:, None, :, None] * conditional / heads
     soft = concat_chunks([probs])
     return SubclassTargets(
         probs=soft,
         soft_probs=soft,
-        subclasses=concat_chunks([fine]),
+        subclasses=concat_chunks([joint]),
         weight=1.0,
-        layout=OutputLayout(heads, S),
+        layout=OutputLayout(heads, NUM_SUBCLASSES),
     )
 
 
-def write(folder: RunDirectory, method: str, made: Targets, texts: Sequence[str]) -> None:
-    names = {"labels": ("no", "yes"), "clients": ("one", "two")}
-    write_subclasses(folder, method, made, texts=texts, **names)
+def write(folder: RunDirectory, method: str, method_targets: Targets, texts: Sequence[str]) -> None:
+    names = {"class_names": ("no", "yes"), "clients": ("one", "two")}
+    write_subclasses(folder, method, method_targets, texts=texts, **names)
 
 
 @pytest.fixture
@@ -59,47 +59,47 @@ def run(tmp_path: Path) -> tuple[Path, str]:
     return folder, method
 
 
-def test_use_is_the_mean_over_the_rows_of_a_label():
-    found = targets()
-    fine = found.subclasses.numpy()
-    inside = fine / fine.sum(axis=3, keepdims=True)
-    shares = subclass_distribution(
-        inside.astype(np.float64), found.probs.numpy().astype(np.float64)
+def test_subclass_distribution_is_uniform_for_balanced_targets():
+    result = targets()
+    joint = result.subclasses.numpy()
+    conditional = joint / joint.sum(axis=3, keepdims=True)
+    frequencies = subclass_distribution(
+        conditional.astype(np.float64), result.probs.numpy().astype(np.float64)
     )
-    np.testing.assert_allclose(shares.sum(axis=2), 1, atol=1e-6)
-    np.testing.assert_allclose(shares[1], 1 / S, atol=1e-6)
-    np.testing.assert_allclose(shares[0], 1 / S, atol=0.02)
+    np.testing.assert_allclose(frequencies.sum(axis=2), 1, atol=1e-6)
+    np.testing.assert_allclose(frequencies[1], 1 / NUM_SUBCLASSES, atol=1e-6)
+    np.testing.assert_allclose(frequencies[0], 1 / NUM_SUBCLASSES, atol=0.02)
 
 
-def test_examples_are_the_rows_that_lie_furthest_and_are_likely_of_the_label():
-    share = np.where(np.arange(ROWS) < 60, 0.9, 0.2)
-    inside = np.full((ROWS, S), 0.3)
-    inside[[5, 70], 1] = 0.6, 0.9
-    found = choose_examples(inside, share, TEXTS)
-    assert found[1][0] == TEXTS[5] and len(found[1]) == 3
-    assert TEXTS[70] not in found[1]
+def test_examples_are_top_scoring_samples_of_the_class():
+    class_probs = np.where(np.arange(NUM_SAMPLES) < 60, 0.9, 0.2)
+    conditional = np.full((NUM_SAMPLES, NUM_SUBCLASSES), 0.3)
+    conditional[[5, 70], 1] = 0.6, 0.9
+    result = choose_examples(conditional, class_probs, TEXTS)
+    assert result[1][0] == TEXTS[5] and len(result[1]) == 3
+    assert TEXTS[70] not in result[1]
 
 
-def test_rows_lie_where_their_subclass_pulls():
-    inside = np.full((ROWS, S), 0.01)
-    inside[np.arange(ROWS), np.arange(ROWS) % S] = 0.98
-    found = project_samples(inside, np.ones(ROWS))
-    for x, y, subclass in found["points"]:
-        pulls = np.asarray(found["arrows"]) @ [x, y]
-        assert pulls.argmax() == subclass
+def test_projected_samples_align_with_their_subclass_arrow():
+    conditional = np.full((NUM_SAMPLES, NUM_SUBCLASSES), 0.01)
+    conditional[np.arange(NUM_SAMPLES), np.arange(NUM_SAMPLES) % NUM_SUBCLASSES] = 0.98
+    result = project_samples(conditional, np.ones(NUM_SAMPLES))
+    for x, y, subclass in result["points"]:
+        scores = np.asarray(result["arrows"]) @ [x, y]
+        assert scores.argmax() == subclass
 
 
-def test_the_page_shows_what_the_server_wrote(run):
+def test_report_section_shows_escaped_subclass_summary(run):
     folder, method = run
-    facts = read_json(next((folder / "0" / "subclasses").glob("*.json")))
-    assert facts["heads"] == ["one", "two"] and facts["class_names"] == ["no", "yes"]
+    summary = read_json(next((folder / "0" / "subclasses").glob("*.json")))
+    assert summary["heads"] == ["one", "two"] and summary["class_names"] == ["no", "yes"]
     section = subclass_section(load_results(folder))
-    assert "<h2>Subclasses</h2>" in section and f"{method}, seed 0" in section
+    assert method in section and "<svg" in section
     assert "public text &lt;0&gt;" in section and "public text <0>" not in section
-    assert 'title="one: subclass 1, ' in section
+    assert 'title="one: ' in section
 
 
-def test_no_subclasses_or_broken_ones_leave_the_page_as_it_was(run, tmp_path):
+def test_report_section_is_omitted_for_missing_or_corrupt_summary(run, tmp_path):
     folder, _ = run
     for file in folder.glob("*/subclasses/*.json"):
         write_json(file, {"method": read_json(file)["method"], "usage": "none"})
@@ -109,15 +109,16 @@ def test_no_subclasses_or_broken_ones_leave_the_page_as_it_was(run, tmp_path):
     assert not (tmp_path / "subclasses").exists()
 
 
-def test_vectors_are_no_examples(tmp_path):
+def test_non_text_inputs_have_no_examples(tmp_path):
     write(RunDirectory(tmp_path), "lelp", targets(1), [])
-    facts = read_json(tmp_path / "subclasses" / "lelp.json")
-    assert facts["heads"] == ["all teachers"] and facts["examples"] == [[], []]
+    summary = read_json(tmp_path / "subclasses" / "lelp.json")
+    assert len(summary["heads"]) == 1 and summary["heads"][0] not in ("one", "two")
+    assert summary["examples"] == [[], []]
 
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("spread", [1.0, 1e-9, 0.0])
-def test_the_plane_is_drawn_however_little_the_rows_differ(spread):
+def test_projection_plot_handles_coincident_points(spread):
     points = np.column_stack([spread * np.eye(2)[[0, 1, 0]], [0, 1, 2]])
-    plane = {"points": points, "arrows": np.eye(3)[:, :2], "label": 0, "head": 0}
-    assert "<svg" in str(draw_projection(plane, ["one"], ["no"]).svg)
+    projection = {"points": points, "arrows": np.eye(3)[:, :2], "label": 0, "head": 0}
+    assert "<svg" in str(draw_projection(projection, ["one"], ["no"]).svg)

@@ -1,4 +1,4 @@
-"""Laws of the subclass mathematics (Loo et al., arXiv 2409.20449)."""
+"""Properties of LELP's subclass construction (Loo et al., arXiv 2409.20449)."""
 
 from __future__ import annotations
 
@@ -23,34 +23,35 @@ from fedkd.subclass.basis import (
     rotate,
 )
 from fedkd.subclass.statistics import chunk_moments, class_moments
+from tests.errors import raises
 
 RNG = np.random.default_rng(0)
 
 
-def teacher(rows: int = 400, width: int = 24, labels: int = 2):
-    """Embeddings with structure, a head, and soft memberships."""
-    draw = np.random.default_rng(5)
+def teacher(num_samples: int = 400, width: int = 24, num_classes: int = 2):
+    """Return anisotropic embeddings, classification head weights and soft class memberships."""
+    rng = np.random.default_rng(5)
     axes = 0.8 ** np.arange(width)
-    embeddings = draw.normal(size=(rows, width)) * axes + 3
-    head = draw.normal(size=(labels, width))
-    membership = draw.dirichlet(np.full(labels, 0.3), rows)
+    embeddings = rng.normal(size=(num_samples, width)) * axes + 3
+    head = rng.normal(size=(num_classes, width))
+    membership = rng.dirichlet(np.full(num_classes, 0.3), num_samples)
     return embeddings, head, membership
 
 
-@pytest.mark.parametrize("labels", [1, 2, 3])
-def test_the_head_cannot_see_what_is_left(labels):
+@pytest.mark.parametrize("num_classes", [1, 2, 3])
+def test_project_out_maps_embeddings_into_null_space_of_head(num_classes):
     embeddings, _, _ = teacher()
-    head = RNG.normal(size=(labels, embeddings.shape[1]))
+    head = RNG.normal(size=(num_classes, embeddings.shape[1]))
     directions = head_directions(head)
-    left = project_out(embeddings, directions)
-    rows = np.concatenate([np.zeros_like(head), head]) if labels == 1 else head
-    centred = rows - rows.mean(axis=0)
-    assert np.abs(left @ centred.T).max() < 1e-10
-    assert len(directions) == max(labels - 1, 1)
-    np.testing.assert_allclose(project_out(left, directions), left, atol=1e-12)
+    residual = project_out(embeddings, directions)
+    rows = np.concatenate([np.zeros_like(head), head]) if num_classes == 1 else head
+    centered = rows - rows.mean(axis=0)
+    assert np.abs(residual @ centered.T).max() < 1e-10
+    assert len(directions) == max(num_classes - 1, 1)
+    np.testing.assert_allclose(project_out(residual, directions), residual, atol=1e-12)
 
 
-def test_directions_of_every_label_are_hidden_from_the_head():
+def test_class_bases_are_orthogonal_to_head():
     embeddings, head, membership = teacher()
     rows = project_out(embeddings, head_directions(head))
     for moments in class_moments(rows, membership):
@@ -61,23 +62,23 @@ def test_directions_of_every_label_are_hidden_from_the_head():
 @settings(max_examples=25, deadline=None)
 @given(cuts=st.lists(st.integers(1, 199), max_size=4, unique=True), seed=st.integers(0, 9))
 def test_chunked_merged_and_one_pass_moments_agree(cuts, seed):
-    draw = np.random.default_rng(seed)
-    rows, weights = draw.normal(size=(200, 7)) + 5, draw.random(200)
-    whole = chunk_moments(rows, weights)
+    rng = np.random.default_rng(seed)
+    rows, weights = rng.normal(size=(200, 7)) + 5, rng.random(200)
+    full = chunk_moments(rows, weights)
     parts = zip(np.split(rows, sorted(cuts)), np.split(weights, sorted(cuts)), strict=True)
-    found = [chunk_moments(part, share) for part, share in parts]
-    merged = found[0]
-    for part in found[1:]:
+    result = [chunk_moments(part, weight) for part, weight in parts]
+    merged = result[0]
+    for part in result[1:]:
         merged = merged.merge(part)
-    np.testing.assert_allclose(merged.covariance, whole.covariance, rtol=1e-10, atol=1e-12)
-    np.testing.assert_allclose(merged.mean, whole.mean, rtol=1e-12)
+    np.testing.assert_allclose(merged.covariance, full.covariance, rtol=1e-10, atol=1e-12)
+    np.testing.assert_allclose(merged.mean, full.mean, rtol=1e-12)
     plain = np.cov(rows.T, aweights=weights, ddof=0)
-    np.testing.assert_allclose(whole.covariance, plain, rtol=1e-10, atol=1e-12)
+    np.testing.assert_allclose(full.covariance, plain, rtol=1e-10, atol=1e-12)
     (streamed,) = class_moments(rows, weights[:, None], chunk_size=33)
     np.testing.assert_allclose(streamed.covariance, plain, rtol=1e-10, atol=1e-12)
 
 
-def test_a_memory_mapped_float16_file_is_fitted_as_the_array(tmp_path):
+def test_moments_of_memory_mapped_float16_match_float64(tmp_path):
     rows = (RNG.normal(size=(500, 16)) * 0.7 ** np.arange(16) + 20).astype(np.float16)
     np.save(tmp_path / "h.npy", rows)
     mapped = np.load(tmp_path / "h.npy", mmap_mode="r")
@@ -96,14 +97,14 @@ def test_rotation_preserves_span_and_mean_variance():
     embeddings, _, membership = teacher()
     moments = class_moments(embeddings, membership)[0]
     plain = pca_basis(moments, 4)
-    turned = rotate(plain, np.random.default_rng(2))
-    angles = np.linalg.svd(plain.directions.T @ turned.directions)[1]
+    rotated = rotate(plain, np.random.default_rng(2))
+    angles = np.linalg.svd(plain.directions.T @ rotated.directions)[1]
     np.testing.assert_allclose(angles, 1, atol=1e-12)
-    spread = np.diag(turned.directions.T @ moments.covariance @ turned.directions)
+    spread = np.diag(rotated.directions.T @ moments.covariance @ rotated.directions)
     assert spread.mean() == pytest.approx(plain.radius**2)
 
 
-def test_scores_have_unit_mean_square_whatever_the_scale_of_the_teacher():
+def test_subclass_scores_are_scale_invariant_with_unit_mean_square():
     embeddings, head, membership = teacher()
     split = SubclassConfig()
     first = subclass_scores(embeddings, head, membership, split, "a")
@@ -114,17 +115,17 @@ def test_scores_have_unit_mean_square_whatever_the_scale_of_the_teacher():
         assert np.average((first[:, label] ** 2).mean(axis=1), weights=weights) == pytest.approx(1)
 
 
-def test_low_rank_fit_finds_the_exact_subspace():
+def test_randomized_pca_recovers_exact_subspace():
     embeddings, _, membership = teacher(600, 60)
     exact = pca_basis(class_moments(embeddings, membership)[1], 3)
-    found = randomized_pca_basis(embeddings, membership[:, 1], 3, seed=0)
-    cosines = np.linalg.svd(exact.directions.T @ found.directions)[1]
+    result = randomized_pca_basis(embeddings, membership[:, 1], 3, seed=0)
+    cosines = np.linalg.svd(exact.directions.T @ result.directions)[1]
     assert cosines.min() > 0.999
-    assert found.radius == pytest.approx(exact.radius, rel=1e-2)
+    assert result.radius == pytest.approx(exact.radius, rel=1e-2)
 
 
 @pytest.mark.parametrize("splitter", ["pca", "random-projection", "k-means", "random", "uniform"])
-def test_subclasses_of_a_label_have_probabilities_that_repeat(splitter):
+def test_subclass_conditionals_are_normalized_and_deterministic(splitter):
     embeddings, head, membership = teacher()
     split = SubclassConfig(splitter=splitter)
     conditional = subclass_conditionals(embeddings, head, membership, split, "a")
@@ -133,7 +134,7 @@ def test_subclasses_of_a_label_have_probabilities_that_repeat(splitter):
     np.testing.assert_array_equal(conditional, again)
 
 
-def test_temperature_goes_from_hard_to_uniform():
+def test_temperature_interpolates_between_hard_and_uniform_assignment():
     embeddings, head, membership = teacher()
     values = subclass_scores(embeddings, head, membership, SubclassConfig(), "a")
     np.testing.assert_allclose(softmax(values, 1e9), 0.2, atol=1e-7)
@@ -142,7 +143,7 @@ def test_temperature_goes_from_hard_to_uniform():
     assert hard.max(axis=2).min() > 0.999
 
 
-def test_few_rows_reduce_the_subclasses_and_leave_the_rest_empty():
+def test_small_classes_get_fewer_subclasses():
     assert [supported_subclasses(5, rows) for rows in (0, 3, 4, 6, 12, 400)] == [1, 1, 1, 2, 5, 5]
     embeddings, head, _ = teacher(60)
     membership = np.zeros((60, 2))
@@ -151,24 +152,24 @@ def test_few_rows_reduce_the_subclasses_and_leave_the_rest_empty():
     conditional = subclass_conditionals(embeddings, head, membership, SubclassConfig(), "a")
     assert (conditional[:, 1, 2:] == 0).all() and (conditional[:, 1, :2] > 0).any()
     np.testing.assert_allclose(conditional.sum(axis=2), 1)
-    nobody = np.zeros((60, 2))
-    nobody[:, 0] = 1
-    empty = subclass_conditionals(embeddings, head, nobody, SubclassConfig(), "a")
+    single_class = np.zeros((60, 2))
+    single_class[:, 0] = 1
+    empty = subclass_conditionals(embeddings, head, single_class, SubclassConfig(), "a")
     assert (empty[:, 1, 0] == 1).all()
 
 
-def test_constant_columns_and_rows_alike_are_no_obstacle():
+def test_subclass_conditionals_handle_constant_embeddings():
     embeddings, head, membership = teacher()
     embeddings[:, :10] = 7
     assert np.isfinite(
         subclass_conditionals(embeddings, head, membership, SubclassConfig(), "a")
     ).all()
-    alike = np.ones_like(embeddings)
-    conditional = subclass_conditionals(alike, head, membership, SubclassConfig(), "a")
+    constant = np.ones_like(embeddings)
+    conditional = subclass_conditionals(constant, head, membership, SubclassConfig(), "a")
     np.testing.assert_allclose(conditional.sum(axis=2), 1)
 
 
-def test_one_subclass_is_no_split():
+def test_single_subclass_has_probability_one():
     embeddings, head, membership = teacher()
     conditional = subclass_conditionals(
         embeddings, head, membership, SubclassConfig(subclasses=1), "a"
@@ -176,16 +177,16 @@ def test_one_subclass_is_no_split():
     np.testing.assert_array_equal(conditional, 1)
 
 
-def test_bad_embeddings_and_settings_are_told():
+def test_rejects_invalid_embeddings_and_subclass_settings():
     embeddings, head, membership = teacher()
     broken = embeddings.copy()
     broken[3, 2] = np.nan
-    with pytest.raises(ReleaseError, match="non-finite embeddings=1"):
+    with raises(ReleaseError, key="embeddings", value=1):
         subclass_conditionals(broken, head, membership, SubclassConfig(), "a")
-    with pytest.raises(ScenarioError, match=r"subclasses \+ labels = 7"):
+    with raises(ScenarioError, code="embedding_too_small", value=6):
         subclass_conditionals(embeddings[:, :6], head[:, :6], membership, SubclassConfig(), "a")
     for wrong in ({"subclasses": 0}, {"beta": 0.0}, {"beta": float("nan")}):
-        with pytest.raises(ReleaseError, match="subclasses, beta"):
+        with raises(ReleaseError, key=next(iter(wrong))):
             SubclassConfig.from_fields(SubclassConfig().to_fields() | wrong)
     assert SubclassConfig.from_fields(SubclassConfig(beta=0.5).to_fields()) == SubclassConfig(
         beta=0.5

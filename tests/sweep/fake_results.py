@@ -1,4 +1,4 @@
-"""Results of a sweep that nobody ran, and their page."""
+"""Synthetic sweep results and reports."""
 
 from __future__ import annotations
 
@@ -22,46 +22,46 @@ SCORE, COST = "transfer/agreement", "bytes"
 def fake_results(
     folder: Path, scores: list[list[float]], costs: list[float], *, higher: bool = True
 ) -> SweepResults:
-    """Return settings with one student each, by their scores over seeds and their costs."""
+    """Build sweep results from each trial's per-seed scores and cost."""
     scenario, seeds = small(folder), range(len(scores[0]))
-    points = [
+    trials = [
         EvaluatedTrial(
             Trial(
-                {"student.hidden_size": 2**number},
-                scenario.model_copy(update={"name": f"point-{number}"}),
+                {"student.hidden_size": 2**index},
+                scenario.model_copy(update={"name": f"point-{index}"}),
             ),
             TrialResult({seed: {"knot": {SCORE: row[seed], COST: cost}} for seed in seeds}),
         )
-        for number, (row, cost) in enumerate(zip(scores, costs, strict=True))
+        for index, (row, cost) in enumerate(zip(scores, costs, strict=True))
     ]
-    measures = {SCORE: Metric("Agreement", higher), COST: Metric("Bytes", False)}
-    measures["size"] = Metric("Size", False)
+    metrics = {SCORE: Metric("Agreement", higher), COST: Metric("Bytes", False)}
+    metrics["size"] = Metric("Size", False)
     keys, method = ("student.hidden_size",), 0
     return SweepResults(
-        "small", folder / "sweep", keys, tuple(seeds), measures, method, tuple(points)
+        "small", folder / "sweep", keys, tuple(seeds), metrics, method, tuple(trials)
     )
 
 
 def write_fake_page(folder: Path, scores: list[list[float]], costs: list[float]) -> Path:
-    """Write the page of such results, and the runs that it leads to."""
-    found = fake_results(folder, scores, costs)
-    for measured in found.trials:
-        place = measured.trial.scenario.folder()
-        write_fake_run(place, seeds=found.seeds, rows=60)
-        (place / "report.html").write_text("its own")
-    return write_sweep_page(found, SweepFile("small.toml"))
+    """Write a sweep report and the run directories that it links to."""
+    results = fake_results(folder, scores, costs)
+    for evaluated in results.trials:
+        run_dir = evaluated.trial.scenario.folder()
+        write_fake_run(run_dir, seeds=results.seeds, rows=60)
+        (run_dir / "report.html").write_text("trial report")
+    return write_sweep_page(results, SweepFile("small.toml"))
 
 
 def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
     """Write the page of an audited sweep with no, record-level and client-level privacy."""
-    found, points = fake_results(folder, [[0.8, 0.9], [0.7, 0.8], [0.5, 0.6]], [1, 2, 3]), []
+    results, trials = fake_results(folder, [[0.8, 0.9], [0.7, 0.8], [0.5, 0.6]], [1, 2, 3]), []
     for index, (name, unit) in enumerate(
         {"none": None, "dp-sgd": "record", "laplace": "client"}.items()
     ):
         values = {"privacy": {"mechanism": {"name": name}}}
-        point = Trial(values, small(folder, seeds=found.seeds, **values))
+        trial = Trial(values, small(folder, seeds=results.seeds, **values))
         write_fake_run(
-            point.scenario.folder(), seeds=found.seeds, clients=clients, rows=120 - 30 * index
+            trial.scenario.folder(), seeds=results.seeds, clients=clients, rows=120 - 30 * index
         )
         epsilon = 10.0**index if unit else None
         entry = {
@@ -71,10 +71,10 @@ def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
             "mechanism": name,
         }
         entry |= {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": epsilon}
-        for seed in point.folders:
+        for seed in trial.folders:
             write_fake_audit(seed.root, clients, 0.8 - 0.1 * index)
             for client in clients:
                 append_jsonl(seed.root / "ledger.jsonl", entry | {"client": client})
-        points.append(replace(found.trials[index], trial=point))
-    found = replace(found, keys=("privacy",), trials=tuple(points))
-    return write_sweep_page(found, SweepFile("small.toml"))
+        trials.append(replace(results.trials[index], trial=trial))
+    results = replace(results, keys=("privacy",), trials=tuple(trials))
+    return write_sweep_page(results, SweepFile("small.toml"))

@@ -1,7 +1,8 @@
-"""What is wrong with a sweep is told before anything runs, all of it at once."""
+"""Tests of sweep planning and validation."""
 
 from __future__ import annotations
 
+import re
 import sys
 import tomllib
 from itertools import product
@@ -32,15 +33,15 @@ def file(tmp_path: Path) -> Path:
     return write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
 
 
-def test_point_is_the_scenario_that_the_same_set_options_give(file: Path) -> None:
+def test_trial_equals_scenario_loaded_with_same_overrides(file: Path) -> None:
     values = {"student.hidden_size": 8, "clients.partition": {"by": "dirichlet", "alpha": 0.1}}
-    point = SweepFile(file, ("seeds=[1]",)).make_trial(values)
-    same = load_scenario(file, ["seeds=[1]", *point.overrides])
-    assert point.scenario == same
-    assert point.scenario.folder() == same.folder() != load_scenario(file).folder()
+    trial = SweepFile(file, ("seeds=[1]",)).make_trial(values)
+    same = load_scenario(file, ["seeds=[1]", *trial.overrides])
+    assert trial.scenario == same
+    assert trial.scenario.folder() == same.folder() != load_scenario(file).folder()
 
 
-def test_sweep_table_changes_no_run(file: Path) -> None:
+def test_sweep_table_does_not_affect_run_directory(file: Path) -> None:
     swept = load_scenario(file, ['sweep={ grid = { "student.hidden_size" = [8] } }'])
     assert swept.sweep is not None
     assert swept.folder() == load_scenario(file).folder()
@@ -49,11 +50,11 @@ def test_sweep_table_changes_no_run(file: Path) -> None:
 @pytest.mark.parametrize(
     "value", [0.1, 1e-05, 3, True, 'a "b" = c', [1, [2]], {"by": "x", "n": [{"a": 1}]}]
 )
-def test_values_survive_the_command_line(value: object) -> None:
+def test_to_toml_round_trips_values(value: object) -> None:
     assert tomllib.loads(f"v = {to_toml(value)}") == {"v": value}
 
 
-def test_all_bad_settings_are_told_at_once_with_what_is_wrong(file: Path) -> None:
+def test_sweep_check_reports_all_invalid_trials(file: Path) -> None:
     grid = {"student.hiden_size": [8], "student.epochs": [1, 0, -1]}
     with pytest.raises(ScenarioError) as error:
         SweepFile(file).check(iter_grid(grid))
@@ -62,56 +63,76 @@ def test_all_bad_settings_are_told_at_once_with_what_is_wrong(file: Path) -> Non
     assert [e.value for e in errors if e.key == "student.epochs"] == [0, -1]
 
 
-def test_grid_has_every_combination_and_its_corners_every_value() -> None:
+def test_grid_is_cartesian_product_and_boundary_params_cover_all_values() -> None:
     grid = {"a": [1, 2, 3], "b": ["x", "y"], "c": [True, False]}
-    points = list(iter_grid(grid))
-    assert [tuple(point.values()) for point in points] == list(product(*grid.values()))
+    trials = list(iter_grid(grid))
+    assert [tuple(trial.values()) for trial in trials] == list(product(*grid.values()))
     corners = list(iter_boundary_params(SweepConfig(grid=grid)))
     assert all(
         any(corner[key] == value for corner in corners) for key in grid for value in grid[key]
     )
     assert len(corners) == 1 + 2 + 1 + 1
-    assert describe_size(SweepConfig(grid=grid), 3) == "12 settings × 3 seeds = 36 runs"
+    assert re.findall(r"\d+", describe_size(SweepConfig(grid=grid), 3)) == ["12", "3", "36"]
 
 
-def test_keys_are_named_as_short_as_they_can_be_told_apart() -> None:
+def test_format_params_uses_shortest_unambiguous_keys() -> None:
     values = {"student.hidden_size": 1, "teacher.hidden_size": 2, "clients.partition.alpha": 0.1}
     assert format_params(values) == "student.hidden_size = 1, teacher.hidden_size = 2, alpha = 0.1"
 
 
 @pytest.mark.parametrize(
-    ("overrides", "grid", "message"),
+    ("overrides", "grid", "fields"),
     [
-        ([], [], "grid"),
-        ([], ["student.hidden_size"], "--grid"),
-        ([], ["student.hidden_size=8"], "list"),
-        ([], ["method.0.weights=[size,norm]"], "quotes around texts"),
-        ([], ["student.hidden_size=[8,8]"], "once"),
-        ([], ["seeds=[0,1]"], "changes results"),
-        ([], ["student.epoch=[1]"], "epochs"),
-        ([], [f"student.hidden_size={list(range(1, 600))}"], "--yes"),
-        (["run.backend=remote"], ["student.hidden_size=[8]"], "remote"),
-        (["sweep.objective=transfer/agrement"], ["student.epochs=[1]"], "'transfer/agreement'"),
-        (["sweep.objective=server/accuracy"], ["student.epochs=[1]"], "transfer/agreement"),
-        (["sweep.method_index=2"], ["student.epochs=[1]"], "number of methods"),
-        ([], ['student=[{ model = "bow" }, { model = "bow", max_steps = 9 }]'], "'test/accuracy'"),
+        ([], [], {"key": "sweep.grid", "value": {}}),
+        ([], ["student.hidden_size"], {"key": "--grid"}),
+        ([], ["student.hidden_size=8"], {"key": "sweep.grid", "value": {"student.hidden_size": 8}}),
+        (
+            [],
+            ["method.0.weights=[size,norm]"],
+            {"key": "sweep.grid", "value": {"method.0.weights": "[size,norm]"}},
+        ),
+        (
+            [],
+            ["student.hidden_size=[8,8]"],
+            {"key": "sweep.grid", "value": {"student.hidden_size": [8, 8]}},
+        ),
+        ([], ["seeds=[0,1]"], {"key": "sweep.grid", "value": "seeds"}),
+        ([], ["student.epoch=[1]"], {"key": "student.epoch", "suggestion": "epochs"}),
+        ([], [f"student.hidden_size={list(range(1, 600))}"], {"key": "sweep", "value": 599}),
+        (["run.backend=remote"], ["student.hidden_size=[8]"], {"key": "run.backend"}),
+        (
+            ["sweep.objective=transfer/agrement"],
+            ["student.epochs=[1]"],
+            {"key": "sweep.objective", "suggestion": "transfer/agreement"},
+        ),
+        (
+            ["sweep.objective=server/accuracy"],
+            ["student.epochs=[1]"],
+            {"key": "sweep.objective", "value": "server/accuracy"},
+        ),
+        (["sweep.method_index=2"], ["student.epochs=[1]"], {"key": "sweep.method_index"}),
+        (
+            [],
+            ['student=[{ model = "bow" }, { model = "bow", max_steps = 9 }]'],
+            {"key": "sweep.objective", "value": None},
+        ),
     ],
 )
-def test_sweeps_that_cannot_be_are_refused(
-    file: Path, overrides: list[str], grid: list[str], message: str
+def test_plan_sweep_rejects_invalid_settings(
+    file: Path, overrides: list[str], grid: list[str], fields: dict[str, object]
 ) -> None:
-    with pytest.raises(ScenarioError, match=message):
+    with raises(ScenarioError, **fields):
         plan_sweep(file, overrides, grid=grid)
 
 
-def test_points_with_the_same_resolved_configuration_are_refused() -> None:
-    with pytest.raises(ScenarioError, match=r"sweep\.grid"):
+def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
+    with raises(ScenarioError, key="sweep.grid", code="duplicate_trials"):
         plan_sweep("quickstart", grid=["release=[{}, {encoding='float16'}]"])
 
 
 @pytest.mark.parametrize("key", ["objective", "tradeoff_metric"])
-def test_topic_models_have_no_epsilon_to_go_by(key: str) -> None:
-    with pytest.raises(ScenarioError, match=f"{key}='epsilon' to be a measure"):
+def test_topic_model_sweep_rejects_epsilon_as_metric(key: str) -> None:
+    with raises(ScenarioError, key=f"sweep.{key}", value="epsilon"):
         plan_sweep(
             "topics-quickstart", [f"sweep.{key}=epsilon"], grid=["topics.public_fraction=[0.3,0.4]"]
         )
@@ -128,33 +149,33 @@ def test_topic_models_have_no_epsilon_to_go_by(key: str) -> None:
         ({"space": {"a": {"low": 0}}}, {"key": "space.a.high"}),
     ],
 )
-def test_tables_that_cannot_be_are_refused(
+def test_sweep_config_rejects_invalid_grid_or_space(
     table: dict[str, object], fields: dict[str, str]
 ) -> None:
     with raises(ValueError, **fields):
         SweepConfig(**table)
 
 
-def test_keys_need_no_quotes() -> None:
+def test_nested_and_dotted_grid_keys_are_equivalent() -> None:
     quoted = SweepConfig(grid={"student.hidden_size": [1]}, objective="test/accuracy")
     assert SweepConfig(grid={"student": {"hidden_size": [1]}}, objective="test/accuracy") == quoted
 
 
-def test_search_without_its_package_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_reports_missing_optuna(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "optuna", None)
-    with pytest.raises(ScenarioError, match=r"fedkd\[search\]"):
+    with raises(ScenarioError, code="missing_package", value="optuna"):
         require_optuna()
 
 
 def plan(file: Path, overrides: tuple[str, ...], grid: dict[str, list[object]]) -> SweepPlan:
-    """Return a plan without looking at the data."""
+    """Build a sweep plan without loading the data."""
     source, settings = SweepFile(file, overrides), SweepConfig(grid=grid)
     scenario = load_scenario(file, overrides)
-    points: tuple[Trial, ...] = source.check(iter_grid(grid))
-    return SweepPlan(source, scenario, settings, points, {"transfer/agreement": None})  # type: ignore[dict-item]
+    trials: tuple[Trial, ...] = source.check(iter_grid(grid))
+    return SweepPlan(source, scenario, settings, trials, {"transfer/agreement": None})  # type: ignore[dict-item]
 
 
-def test_sweep_says_what_has_changed_but_not_for_more_values_and_seeds(file: Path) -> None:
+def test_sweep_manifest_reports_changed_keys_except_seeds_and_swept_keys(file: Path) -> None:
     assert plan(file, (), {"student.hidden_size": [8]}).write_manifest() == []
     more = ("seeds=[0,1]", "student.hidden_size=3")
     assert plan(file, more, {"student.hidden_size": [8, 16]}).write_manifest() == []

@@ -1,4 +1,4 @@
-"""Laws of the summary: what is best, what is as good, and what nothing beats."""
+"""Tests of trial ranking, statistical ties and the Pareto front."""
 
 from __future__ import annotations
 
@@ -10,49 +10,64 @@ import pytest
 
 from fedkd.sweep.evaluation import TrialResult
 from fedkd.sweep.results import EvaluatedTrial
+from fedkd.sweep.summary import describe_sweep
+from tests.errors import codes
+from tests.report.html_page import Page
 from tests.sweep.fake_results import COST, SCORE, fake_results, write_fake_page
 
 
 @pytest.mark.parametrize("higher", [True, False])
 @pytest.mark.parametrize("seed", range(5))
-def test_frontier_holds_all_settings_that_no_other_one_beats(
-    tmp_path: Path, seed: int, higher: bool
-) -> None:
+def test_pareto_front_matches_brute_force(tmp_path: Path, seed: int, higher: bool) -> None:
     draws = np.random.default_rng(seed).integers(0, 6, (12, 2)).astype(float)
-    found = fake_results(
+    results = fake_results(
         tmp_path, [[score] for score in draws[:, 0]], list(draws[:, 1]), higher=higher
     )
     sign = 1 if higher else -1
-    goods = np.stack([sign * draws[:, 0], -draws[:, 1]], axis=1)
-    beaten = [any((other >= own).all() and (other > own).any() for other in goods) for own in goods]
-    expected = {tuple(own) for own, lost in zip(goods, beaten, strict=True) if not lost}
-    kept = [tuple(goods[number]) for number in found.pareto_front]
-    assert sorted(kept) == sorted(expected)
-    assert found.ranking[0] == int(goods[:, 0].argmax())
+    utilities = np.stack([sign * draws[:, 0], -draws[:, 1]], axis=1)
+    dominated = [
+        any((other >= point).all() and (other > point).any() for other in utilities)
+        for point in utilities
+    ]
+    expected = {
+        tuple(point)
+        for point, is_dominated in zip(utilities, dominated, strict=True)
+        if not is_dominated
+    }
+    front = [tuple(utilities[index]) for index in results.pareto_front]
+    assert sorted(front) == sorted(expected)
+    assert results.ranking[0] == int(utilities[:, 0].argmax())
 
 
-def test_settings_are_as_good_unless_every_seed_says_otherwise(tmp_path: Path) -> None:
-    best, like, worse = [0.80, 0.81, 0.79, 0.82], [0.79, 0.82, 0.78, 0.82], [0.5, 0.52, 0.49, 0.51]
-    assert fake_results(tmp_path, [worse, best, like], [1, 1, 1]).tied_with_best == [2]
+def test_trials_tie_with_best_unless_significantly_worse(tmp_path: Path) -> None:
+    best, similar, worse = (
+        [0.80, 0.81, 0.79, 0.82],
+        [0.79, 0.82, 0.78, 0.82],
+        [0.5, 0.52, 0.49, 0.51],
+    )
+    assert fake_results(tmp_path, [worse, best, similar], [1, 1, 1]).tied_with_best == [2]
 
 
-def test_first_cost_in_which_settings_differ_is_weighed(tmp_path: Path) -> None:
+def test_cost_metric_skips_nearly_constant_metrics(tmp_path: Path) -> None:
     scores = [[0.5], [0.9]]
     assert fake_results(tmp_path, scores, [1000, 1001]).cost_metric == "size"
-    found = fake_results(tmp_path, scores, [1000, 1100])
-    assert found.cost_metric == COST
-    assert list(found.compared_metrics) == [SCORE, COST]
+    results = fake_results(tmp_path, scores, [1000, 1100])
+    assert results.cost_metric == COST
+    assert list(results.compared_metrics) == [SCORE, COST]
 
 
-def test_setting_that_was_given_up_is_no_candidate(tmp_path: Path) -> None:
-    found = fake_results(tmp_path, [[0.5, 0.5], [0.9, 0.9]], [1, 1])
-    pruned = EvaluatedTrial(found.trials[1].trial, TrialResult({0: {"knot": {SCORE: 0.9}}}))
-    points = (found.trials[0], pruned)
-    assert replace(found, trials=points).ranking == [0]
+def test_pruned_trial_is_excluded_from_ranking(tmp_path: Path) -> None:
+    results = fake_results(tmp_path, [[0.5, 0.5], [0.9, 0.9]], [1, 1])
+    pruned = EvaluatedTrial(results.trials[1].trial, TrialResult({0: {"knot": {SCORE: 0.9}}}))
+    trials = (results.trials[0], pruned)
+    assert replace(results, trials=trials).ranking == [0]
 
 
-def test_page_shows_every_setting_and_leads_to_its_report(tmp_path: Path) -> None:
-    page = write_fake_page(tmp_path, [[0.5, 0.6], [0.7, 0.8]], [100, 200]).read_text("utf-8")
+def test_sweep_report_shows_summary_charts_and_best_trial_command(tmp_path: Path) -> None:
+    scores, costs = [[0.5, 0.6], [0.7, 0.8]], [100, 200]
+    page = write_fake_page(tmp_path, scores, costs).read_text("utf-8")
     assert "fedkd run small.toml --set student.hidden_size=2" in page
     assert page.count('<table class="strips"') == page.count("<svg") == 1
-    assert "No test row had a say" in page
+    summary = describe_sweep(fake_results(tmp_path, scores, costs))
+    assert "selected_on_test_set" not in codes(summary)
+    assert all(sentence in Page(page).text for sentence in summary)

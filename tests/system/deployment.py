@@ -1,4 +1,4 @@
-"""A deployment on loopback for tests: a server and four nodes with TLS and node keys."""
+"""A loopback deployment for tests, with TLS and node authentication."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UP_SECONDS = 240
 
 @dataclass(frozen=True)
 class Deployment:
-    """Folders of a deployment in which everything runs."""
+    """The directories and address of a running deployment."""
 
     root: Path
     scenario: Scenario
@@ -62,32 +62,34 @@ class Deployment:
 
 def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
-        made = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [one.getsockname()[1] for one in made]
+        sockets = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
+        ]
+        return [listener.getsockname()[1] for listener in sockets]
 
 
 def bring_up(*folders: Path) -> None:
-    """`fedkd deploy up` for several folders at once, each in a process of its own."""
+    """Run `fedkd deploy up` on several directories in parallel."""
     command = [sys.executable, "-c", "from fedkd.cli.app import main; main()", "deploy", "up"]
-    started = [
+    processes = [
         subprocess.Popen(
             [*command, str(folder)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
         for folder in folders
     ]
-    told = [one.communicate(timeout=UP_SECONDS)[0] for one in started]
-    assert [one.returncode for one in started] == [0] * len(folders), "\n".join(told)
+    outputs = [process.communicate(timeout=UP_SECONDS)[0] for process in processes]
+    assert [process.returncode for process in processes] == [0] * len(folders), "\n".join(outputs)
 
 
 def processes_of(root: Path) -> list[psutil.Process]:
-    """Processes that name a file of the deployment or work in its folders."""
+    """Return the processes whose working directory or command line contains ``root``."""
     found = []
     for process in psutil.process_iter():
         try:
-            words = [process.cwd(), *process.cmdline()]
+            arguments = [process.cwd(), *process.cmdline()]
         except psutil.Error:
             continue
-        if any(str(root) in word for word in words):
+        if any(str(root) in argument for argument in arguments):
             found.append(process)
     return found
 
@@ -99,24 +101,24 @@ def deployed(
     private: RunDirectory | None = None,
     names: tuple[str, ...] = CLIENTS,
 ) -> Iterator[Deployment]:
-    """Deploy a scenario with the private rows of an inline run, made here unless it is given."""
+    """Deploy a scenario with the client data of ``private``, or else of a new inline run."""
     inline = private or run_scenario(scenario).seeds[0]
     (port,) = free_ports(1)
-    root, file = base / "made", write_scenario(base / "small.toml", scenario)
+    root, file = base / "deployment", write_scenario(base / "small.toml", scenario)
     init_deployment(root, names, "localhost", port, file)
     for index, name in enumerate(names):
-        own = inline.client(index)
+        source = inline.client(index)
         settings = root / "clients" / name / "client.toml"
-        text = settings.read_text().replace('path = ""', f'path = "{own / "private.jsonl"}"')
-        text = text.replace('# test = "test.csv"', f'test = "{own / "test.jsonl"}"')
+        text = settings.read_text().replace('path = ""', f'path = "{source / "private.jsonl"}"')
+        text = text.replace('# test = "test.csv"', f'test = "{source / "test.jsonl"}"')
         teacher = scenario.teacher.for_client(index, name)
-        if is_pretrained(teacher.model):  # its client says where it lies
-            places = {k: v for k, v in teacher.settings.items() if k in LOCATION_KEYS}
-            text = text.replace("[teacher]\n", f"[teacher]\n{tomli_w.dumps(places)}")
+        if is_pretrained(teacher.model):  # Only client.toml can set the model's location.
+            locations = {k: v for k, v in teacher.settings.items() if k in LOCATION_KEYS}
+            text = text.replace("[teacher]\n", f"[teacher]\n{tomli_w.dumps(locations)}")
         settings.write_text(text)
         allowed = (scenario.privacy or PrivacyConfig()).for_client(index, name)
         policy = settings.with_name("policy.toml")
-        for key, asked, accepts in (
+        for key, requested, consent in (
             ("allow_codistillation", scenario.rounds, allowed.allow_codistillation),
             ("allow_pretraining", scenario.server, allowed.allow_pretraining),
             (
@@ -125,15 +127,15 @@ def deployed(
                 allowed.allow_student_evaluation,
             ),
         ):
-            if asked and accepts is not False:
+            if requested and consent is not False:
                 policy.write_text(f"{policy.read_text()}\n{key} = true\n")
-    here = Deployment(root, load_scenario(file), inline, f"localhost:{port}", names)
+    deployment = Deployment(root, load_scenario(file), inline, f"localhost:{port}", names)
     try:
-        bring_up(here.server)
-        bring_up(*(here.client(name) for name in names))
-        yield here
+        bring_up(deployment.server)
+        bring_up(*(deployment.client(name) for name in names))
+        yield deployment
     finally:
-        for folder in here.folders:
+        for folder in deployment.folders:
             lifecycle.down(folder, lambda line: None)
         for process in processes_of(root):
             terminate_tree(process)

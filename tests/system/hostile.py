@@ -1,4 +1,4 @@
-"""Sixty-five replies that no honest client sends, and clients that send them."""
+"""Malformed and malicious replies, and a ClientApp that sends them."""
 
 from __future__ import annotations
 
@@ -22,49 +22,50 @@ from clients.faults import ClientCrashError
 from fedkd._flower.serde import decode_content, encode_content
 from fedkd.protocol.messages import ARRAYS, DESCRIPTION, METADATA, METRICS, Failure, refusal_content
 
-Spoil = Callable[[RecordDict], RecordDict | None]  # changes an honest reply, or returns another
-Table = Mapping[str, Mapping[str, Spoil]]
+# Modifies a valid reply in place, or returns a replacement.
+Corruption = Callable[[RecordDict], RecordDict | None]
+Table = Mapping[str, Mapping[str, Corruption]]
 NUMPY = "numpy.ndarray"
 
 
-def told(record: str, **changes: Any) -> Spoil:
-    """Other facts, figures or words in a record; None takes one out."""
+def set_fields(record: str, **changes: Any) -> Corruption:
+    """Overwrite fields of a record. A value of None removes the field."""
 
-    def spoil(content: RecordDict) -> None:
+    def corrupt(content: RecordDict) -> None:
         values = dict(content[record]) | changes
         kind = type(content[record])
         content[record] = kind({key: value for key, value in values.items() if value is not None})
 
-    return spoil
+    return corrupt
 
 
-def account(text: str) -> Spoil:
-    return told(METADATA, privacy_cost=text)
+def set_privacy_cost(text: str) -> Corruption:
+    return set_fields(METADATA, privacy_cost=text)
 
 
-def array(change: Callable[[np.ndarray], np.ndarray], name: str = "probs") -> Spoil:
-    """Another array, written down as numpy does it."""
+def edit_array(change: Callable[[np.ndarray], np.ndarray], name: str = "probs") -> Corruption:
+    """Transform an array and serialize it as a valid .npy file."""
 
-    def spoil(content: RecordDict) -> None:
+    def corrupt(content: RecordDict) -> None:
         content.array_records[ARRAYS][name] = Array(
             np.asarray(change(content.array_records[ARRAYS][name].numpy().copy()))
         )
 
-    return spoil
+    return corrupt
 
 
-def written(change: Callable[[bytes], bytes], name: str = "probs", **record: Any) -> Spoil:
-    """Other bytes of an array, or another record of them."""
+def edit_bytes(change: Callable[[bytes], bytes], name: str = "probs", **record: Any) -> Corruption:
+    """Modify the serialized bytes of an array, or its declared dtype, shape or format."""
 
-    def spoil(content: RecordDict) -> None:
+    def corrupt(content: RecordDict) -> None:
         old = content.array_records[ARRAYS][name]
         values = {"dtype": old.dtype, "shape": old.shape, "stype": NUMPY} | record
         content.array_records[ARRAYS][name] = Array(**values, data=change(old.data))
 
-    return spoil
+    return corrupt
 
 
-def header(old: bytes, new: bytes) -> Callable[[bytes], bytes]:
+def edit_header(old: bytes, new: bytes) -> Callable[[bytes], bytes]:
     """Replace a part of an npy header and keep its length."""
 
     def change(data: bytes) -> bytes:
@@ -76,8 +77,8 @@ def header(old: bytes, new: bytes) -> Callable[[bytes], bytes]:
     return change
 
 
-def cell(value: float) -> Callable[[np.ndarray], np.ndarray]:
-    """Put a value into the first place of an array."""
+def set_first(value: float) -> Callable[[np.ndarray], np.ndarray]:
+    """Overwrite the first element of an array."""
 
     def change(values: np.ndarray) -> np.ndarray:
         values.flat[0] = value
@@ -86,144 +87,146 @@ def cell(value: float) -> Callable[[np.ndarray], np.ndarray]:
     return change
 
 
-def beside(name: str, record: Any) -> Spoil:
-    def spoil(content: RecordDict) -> None:
+def set_record(name: str, record: Any) -> Corruption:
+    def corrupt(content: RecordDict) -> None:
         content[name] = record
 
-    return spoil
+    return corrupt
 
 
-def instead(content: RecordDict) -> Spoil:
+def replace_reply(content: RecordDict) -> Corruption:
     return lambda honest: content
 
 
-def same(data: bytes) -> bytes:
+def identity(data: bytes) -> bytes:
     return data
 
 
-DESCRIPTIONS: Mapping[str, Spoil] = {
-    "another client's name": told(DESCRIPTION, client="food"),
-    "a path for a name": told(DESCRIPTION, client="../../intake"),
-    "no name": told(DESCRIPTION, client=None),
-    "fewer rows than none": told(DESCRIPTION, num_samples=-1),
-    "more rows than there are": told(DESCRIPTION, num_samples=10**15),
-    "a boolean for a number": told(DESCRIPTION, num_samples=True),
-    "a text for a number": told(DESCRIPTION, num_samples="12"),
-    "a list for a number": told(DESCRIPTION, num_samples=[12]),
-    "control characters": told(DESCRIPTION, teacher="\x1b[2Jbow"),
-    "other labels": told(DESCRIPTION, label_id="0" * 64),
+DESCRIPTIONS: Mapping[str, Corruption] = {
+    "impersonated client": set_fields(DESCRIPTION, client="food"),
+    "path traversal in name": set_fields(DESCRIPTION, client="../../teacher_predictions"),
+    "missing name": set_fields(DESCRIPTION, client=None),
+    "negative sample count": set_fields(DESCRIPTION, num_samples=-1),
+    "huge sample count": set_fields(DESCRIPTION, num_samples=10**15),
+    "boolean sample count": set_fields(DESCRIPTION, num_samples=True),
+    "string sample count": set_fields(DESCRIPTION, num_samples="12"),
+    "list sample count": set_fields(DESCRIPTION, num_samples=[12]),
+    "control characters": set_fields(DESCRIPTION, teacher="\x1b[2Jbow"),
+    "wrong class hash": set_fields(DESCRIPTION, label_id="0" * 64),
 }
-FIGURES: Mapping[str, Spoil] = {
-    "a figure that is no number": told(METRICS, num_samples=float("nan")),
-    "an infinite figure": told(METRICS, num_samples=float("inf")),
-    "a list for a figure": told(METRICS, num_samples=[1.0, 2.0]),
-    "a figure with a wild name": told(METRICS, **{"\x1b]0;rows": 1}),
-    "texts for figures": instead(RecordDict({METRICS: ConfigRecord({"num_samples": "12"})})),
-    "nothing at all": instead(RecordDict()),
-    "a record too many": beside("weights", ArrayRecord({"layer": Array(np.zeros(3))})),
-    "a huge text": told(METRICS, **{"x" * 100_000: 1}),
+TRAIN_METRICS: Mapping[str, Corruption] = {
+    "NaN metric": set_fields(METRICS, num_samples=float("nan")),
+    "infinite metric": set_fields(METRICS, num_samples=float("inf")),
+    "list metric": set_fields(METRICS, num_samples=[1.0, 2.0]),
+    "control characters in metric name": set_fields(METRICS, **{"\x1b]0;rows": 1}),
+    "string metric": replace_reply(RecordDict({METRICS: ConfigRecord({"num_samples": "12"})})),
+    "empty reply": replace_reply(RecordDict()),
+    "extra record": set_record("weights", ArrayRecord({"layer": Array(np.zeros(3))})),
+    "oversized metric name": set_fields(METRICS, **{"x" * 100_000: 1}),
 }
-ANSWERS: Mapping[str, Spoil] = {
-    "no npy file": written(lambda data: b"\0" * len(data)),
-    "a pickle": written(lambda data: b"\x80\x04K*."),
-    "an archive": written(lambda data: b"PK\x03\x04" + data),
-    "an array of objects": written(header(b"<f4", b"|O")),
-    "an expression for a header": written(header(b"'<f4'", b"'<f'+'4'")),
-    "a header of 10^15 rows": written(header(b"(64,", b"(1000000000000000,")),
-    "a header of no rows": written(header(b"(64,", b"(0,")),
-    "a header of fewer rows than none": written(header(b"(64,", b"(-64,")),
-    "a header that lies about the order": written(header(b"False", b"True")),
-    "a file cut short": written(lambda data: data[:-7]),
-    "bytes after the end": written(lambda data: data + b"\0" * 9),
-    "another dtype in the record": written(same, dtype="float16"),
-    "another shape in the record": written(same, shape=(64, 3)),
-    "another way to write arrays": written(same, stype="pickle"),
-    "the other byte order": array(lambda probs: probs.astype(">f4")),
-    "wider floats": array(lambda probs: probs.astype("f8")),
-    "whole numbers": array(lambda probs: probs.astype("i4")),
-    "a label too few": array(lambda probs: probs[:, 1:]),
-    "a row too few": array(lambda probs: probs[1:]),
-    "a probability that is no number": array(cell(np.nan)),
-    "a negative probability": array(
+PREDICTIONS: Mapping[str, Corruption] = {
+    "invalid npy file": edit_bytes(lambda data: b"\0" * len(data)),
+    "pickle payload": edit_bytes(lambda data: b"\x80\x04K*."),
+    "zip payload": edit_bytes(lambda data: b"PK\x03\x04" + data),
+    "object dtype": edit_bytes(edit_header(b"<f4", b"|O")),
+    "expression in header": edit_bytes(edit_header(b"'<f4'", b"'<f'+'4'")),
+    "huge shape in header": edit_bytes(edit_header(b"(64,", b"(1000000000000000,")),
+    "empty shape in header": edit_bytes(edit_header(b"(64,", b"(0,")),
+    "negative shape in header": edit_bytes(edit_header(b"(64,", b"(-64,")),
+    "Fortran order in header": edit_bytes(edit_header(b"False", b"True")),
+    "truncated file": edit_bytes(lambda data: data[:-7]),
+    "trailing bytes": edit_bytes(lambda data: data + b"\0" * 9),
+    "wrong declared dtype": edit_bytes(identity, dtype="float16"),
+    "wrong declared shape": edit_bytes(identity, shape=(64, 3)),
+    "unknown serialization": edit_bytes(identity, stype="pickle"),
+    "big-endian dtype": edit_array(lambda probs: probs.astype(">f4")),
+    "float64 dtype": edit_array(lambda probs: probs.astype("f8")),
+    "integer dtype": edit_array(lambda probs: probs.astype("i4")),
+    "missing class": edit_array(lambda probs: probs[:, 1:]),
+    "missing sample": edit_array(lambda probs: probs[1:]),
+    "NaN probability": edit_array(set_first(np.nan)),
+    "negative probability": edit_array(
         lambda probs: probs * 0 + np.eye(probs.shape[1], dtype="f4")[0] * 3 - 2 / probs.shape[1]
     ),
-    "rows that sum to two": array(lambda probs: probs * 2),
-    "codes out of range": array(lambda probs: np.full(probs.shape, 255, np.uint8)),
-    "an array too many": beside(ARRAYS, ArrayRecord({"x": Array(np.zeros(3, "f4"))})),
-    "an answer to another request": told(METADATA, request_id="predict/transfer/food/0-64"),
-    "other rows": told(METADATA, start=1),
-    "another public set": told(METADATA, transfer_id="0" * 64),
-    "another kind of release": told(METADATA, kind="topics"),
-    "an account as deep as a well": account("[" * 9_000),
-    "an account that is no number": account('{"epsilon_rdp": NaN}'),
-    "a negative account": account('{"epsilon_rdp": -5, "delta": 1e-5, "unit": "client"}'),
-    "an account of an unknown event": account('{"event": {"name": "magic", "noise": 1}}'),
-    "an event that happens 10^40 times": account(
+    "unnormalized probabilities": edit_array(lambda probs: probs * 2),
+    "codes out of range": edit_array(lambda probs: np.full(probs.shape, 255, np.uint8)),
+    "unexpected array": set_record(ARRAYS, ArrayRecord({"x": Array(np.zeros(3, "f4"))})),
+    "wrong request ID": set_fields(METADATA, request_id="predict/transfer/food/0-64"),
+    "wrong sample range": set_fields(METADATA, start=1),
+    "wrong transfer set hash": set_fields(METADATA, transfer_id="0" * 64),
+    "wrong release kind": set_fields(METADATA, kind="topics"),
+    "deeply nested privacy cost": set_privacy_cost("[" * 9_000),
+    "NaN epsilon": set_privacy_cost('{"epsilon_rdp": NaN}'),
+    "negative epsilon": set_privacy_cost('{"epsilon_rdp": -5, "delta": 1e-5, "unit": "client"}'),
+    "unknown privacy event": set_privacy_cost('{"event": {"name": "magic", "noise": 1}}'),
+    "huge privacy event count": set_privacy_cost(
         json.dumps({"event": {"name": "gaussian", "noise": 1, "count": 10**40}})
     ),
-    "an account with keys of its own": account('{"cost": 1}'),
-    "a budget that is not spent": instead(
+    "unknown privacy cost field": set_privacy_cost('{"cost": 1}'),
+    "fake budget refusal": replace_reply(
         refusal_content(Failure("BudgetError: \x1b[2J" + "x" * 5_000, "BudgetError"))
     ),
 }
-FOLLOW_UPS: Mapping[str, Spoil] = {
-    "subclasses that are no numbers": array(cell(np.nan), "subclasses"),
-    "subclasses of other labels": array(lambda values: values[:, 1:], "subclasses"),
-    "a follow-up to another question": told(METADATA, request_id="further/other"),
+FOLLOW_UPS: Mapping[str, Corruption] = {
+    "NaN subclass probability": edit_array(set_first(np.nan), "subclasses"),
+    "wrong subclass shape": edit_array(lambda values: values[:, 1:], "subclasses"),
+    "wrong follow-up request ID": set_fields(METADATA, request_id="further/other"),
 }
 CLASSIFICATION: Table = {
     "describe": DESCRIPTIONS,
-    "train": FIGURES,
-    "predict": ANSWERS,
+    "train": TRAIN_METRICS,
+    "predict": PREDICTIONS,
     "further": FOLLOW_UPS,
 }
 TOPICS: Table = {
     "vocabulary": {
-        "words without a document": array(lambda counts: counts * 0, "frequencies"),
-        "words that write on the screen": array(cell(27), "words"),
+        "zero document frequencies": edit_array(lambda counts: counts * 0, "frequencies"),
+        "control characters in words": edit_array(set_first(27), "words"),
     },
-    "train": {"more topics than words": told(METRICS, num_topics=1e9)},
-    "summary": {"words beyond the vocabulary": array(cell(65_535), "top_words")},
-    "topics": {"a variance beyond all numbers": array(cell(60_000), "log_variance")},
+    "train": {"huge topic count": set_fields(METRICS, num_topics=1e9)},
+    "summary": {"word index out of range": edit_array(set_first(65_535), "top_words")},
+    "topics": {"overflowing variance": edit_array(set_first(60_000), "log_variance")},
 }
 SECURE_AGGREGATION: Table = {
-    "keys": {"half a key": told(DESCRIPTION, mask="0a" * 16)},
-    "shares": {"shares for nobody": told(DESCRIPTION, sealed="[]")},
-    "masked": {"an answer without a mask": array(lambda values: values / 2.0**32, "masked")},
-    "unmask": {"shares that are no bytes": told(DESCRIPTION, shares='{"food": true}')},
+    "keys": {"truncated public key": set_fields(DESCRIPTION, mask="0a" * 16)},
+    "shares": {"missing shares": set_fields(DESCRIPTION, sealed="[]")},
+    "masked": {"unmasked predictions": edit_array(lambda values: values / 2.0**32, "masked")},
+    "unmask": {"boolean share": set_fields(DESCRIPTION, shares='{"food": true}')},
 }
 
 
 class HostileClients(ClientApp):
-    """The real app, of which two clients send every reply of a table once.
+    """A ClientApp in which two clients send each malicious reply of a table once.
 
-    The second client of the run answers the requests of one stage so and never as it should; the
-    third does so in all other stages, and tells the truth in the end.
+    Client 1 attacks one stage and never sends a valid reply in it. Client 2 attacks all other
+    stages and sends a valid reply once it has run out of malicious ones.
 
     Attributes:
-        silent: the first client's stage.
-        sent: request, attempt and name of every hostile reply.
+        failing_stage: Stage that client 1 attacks.
+        sent: Request ID, attempt and name of each malicious reply.
     """
 
-    def __init__(self, table: Table, silent: str) -> None:
+    def __init__(self, table: Table, failing_stage: str) -> None:
         super().__init__()
-        self.silent = silent
+        self.failing_stage = failing_stage
         self.sent: list[tuple[str, int, str]] = []
-        self._left = {stage: list(replies.items()) for stage, replies in table.items()}
+        self._remaining = {stage: list(replies.items()) for stage, replies in table.items()}
 
     def __call__(self, message: Message, context: Context) -> Message:
         request = message.content.config_records["request"]
         identifier = str(request["request_id"])
         stage = "summary" if identifier.endswith("/summary") else identifier.partition("/")[0]
-        is_hostile = context.node_config["partition-id"] == (1 if stage == self.silent else 2)
-        replies = self._left.get(stage, []) if is_hostile else []
-        if is_hostile and stage == self.silent and not replies:
+        is_hostile = context.node_config["partition-id"] == (
+            1 if stage == self.failing_stage else 2
+        )
+        replies = self._remaining.get(stage, []) if is_hostile else []
+        if is_hostile and stage == self.failing_stage and not replies:
             raise ClientCrashError
         reply = app(message, context)
         if replies:
-            name, spoil = replies.pop(0)
+            name, corrupt = replies.pop(0)
             self.sent.append((identifier, int(str(request["attempt"])), name))
             content = decode_content(encode_content(reply.content))
-            changed = spoil(content)
+            changed = corrupt(content)
             reply.content = content if changed is None else changed
         return reply

@@ -1,8 +1,8 @@
-"""Five clients of which four have their teachers already, on every engine.
+"""A federation of five clients, four of which have pretrained teachers.
 
-An ONNX export of a scikit-learn pipeline, a folder of transformers with other label names, a
-parquet of answers, a language model that reads four private examples of each label, and a bag of
-words that is trained here.
+The teachers are a scikit-learn pipeline exported to ONNX, a Transformers model with different class
+names, a Parquet file of predictions, a language model prompted with four private examples per
+class, and a bag-of-words model trained during the run.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ LABELS = ("neg", "pos")
 
 @dataclass(frozen=True)
 class FiveClients:
-    """The five clients' files in a folder.
+    """Datasets, teachers and scenario of the federation.
 
     Attributes:
-        folder: holds rows and teachers.
-        language_model: folder, GGUF file or name on the hub of the fourth client's.
-        transfer: number of public rows.
+        folder: Directory for the datasets and teachers.
+        language_model: Directory, GGUF file or Hub name of the fourth client's model.
+        transfer: Size of the transfer set.
     """
 
     folder: Path
@@ -51,50 +51,56 @@ class FiveClients:
     transfer: int
 
     def write(
-        self, texts: Sequence[str], label: Sequence[int], outside: int, private: int, epochs: int
+        self,
+        texts: Sequence[str],
+        label: Sequence[int],
+        num_pretrain: int,
+        num_train: int,
+        epochs: int,
     ) -> None:
-        """Write the clients' rows, and teachers that others have trained on rows of their own.
+        """Write the datasets, and teachers pretrained on a disjoint set of samples.
 
         Args:
-            texts: all rows.
-            label: number of each one's label.
-            outside: the first so many rows are those that others trained on.
-            private: the next so many are the clients'; the rest is for testing.
-            epochs: how long the classifier of transformers was trained.
+            texts: Pretraining, training and test texts, in that order.
+            label: Class index of each text.
+            num_pretrain: Number of pretraining samples.
+            num_train: Number of training samples.
+            epochs: Pretraining epochs of the Transformers model.
         """
         names = np.array(LABELS, object)[list(label)]
         for name, part in (
-            ("train", slice(outside, outside + private)),
-            ("test", slice(outside + private, None)),
+            ("train", slice(num_pretrain, num_pretrain + num_train)),
+            ("test", slice(num_pretrain + num_train, None)),
         ):
             table = pa.table({"text": texts[part], "label": names[part]})
             pc.write_csv(table, self.folder / f"{name}.csv")
-        others = list(texts[:outside]), np.array(label[:outside], np.int64)
-        words = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(*others)
-        kinds = [("text", StringTensorType([None, 1]))]
+        pretrain = list(texts[:num_pretrain]), np.array(label[:num_pretrain], np.int64)
+        word_model = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(*pretrain)
+        input_types = [("text", StringTensorType([None, 1]))]
         options = {TfidfVectorizer: {"locale": "C"}}  # en_US is not on every machine
-        export = to_onnx(words, initial_types=kinds, options=options)
+        export = to_onnx(word_model, initial_types=input_types, options=options)
         (self.folder / "pipeline.onnx").write_bytes(export.SerializeToString())
-        letters = TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 5))
-        letters = make_pipeline(letters, LogisticRegression(C=10)).fit(*others)
-        known = [text for row, text in enumerate(texts[outside:]) if row % 10]  # not every text
-        columns = dict(zip(LABELS, letters.predict_proba(known).T, strict=True))
-        pq.write_table(pa.table({"text": known} | columns), self.folder / "answers.parquet")
+        char_model = TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 5))
+        char_model = make_pipeline(char_model, LogisticRegression(C=10)).fit(*pretrain)
+        # Omit every tenth text to exercise missing predictions.
+        covered = [text for index, text in enumerate(texts[num_pretrain:]) if index % 10]
+        columns = dict(zip(LABELS, char_model.predict_proba(covered).T, strict=True))
+        pq.write_table(pa.table({"text": covered} | columns), self.folder / "predictions.parquet")
         model = Transformer(
             num_layers=1, hidden_size=64, epochs=epochs, max_length=48, learning_rate=1e-3
         )
         with single_thread():
-            bert = model.build(2, seed=0, public_texts=others[0], fit_texts=others[0])
-            trainer.fit(bert, others[0], trainer.hard_label_loss(others[1]), model, seed=0)
+            bert = model.build(2, seed=0, public_texts=pretrain[0], fit_texts=pretrain[0])
+            trainer.fit(bert, pretrain[0], trainer.hard_label_loss(pretrain[1]), model, seed=0)
         bert.save(self.folder / "bert", ("BAD", "GOOD"))
-        (self.folder / "bert" / "fedkd.json").unlink()  # as anybody's folder of transformers
+        (self.folder / "bert" / "fedkd.json").unlink()  # Mimic a third-party checkpoint.
 
     def scenario(self, backend: str) -> Scenario:
-        """Return the one scenario of all engines; only ``run`` differs, which alters no result."""
+        """Return the scenario for a backend. Only ``run`` depends on the backend."""
         teachers: list[dict[str, Any]] = [
             {"name": str(self.folder / "pipeline.onnx"), "label_map": {"0": "neg", "1": "pos"}},
             {"name": str(self.folder / "bert"), "label_map": {"BAD": "neg", "GOOD": "pos"}},
-            {"model": "predictions", "path": str(self.folder / "answers.parquet")},
+            {"model": "predictions", "path": str(self.folder / "predictions.parquet")},
             {
                 **{"model": "prompt", "name": self.language_model, "shots_per_class": 4},
                 **{"instruction": "", "template": "Review: {text}\nSentiment:"},
@@ -105,7 +111,7 @@ class FiveClients:
         files = {name: str(self.folder / f"{name}.csv") for name in ("train", "test")}
         return parse_scenario(
             {
-                "name": "finished-teachers",
+                "name": "pretrained-teachers",
                 "data": {"source": files, "transfer": {"max_samples": self.transfer}},
                 "clients": {"count": 5, "partition": {"by": "iid"}},
                 "teacher": {"model": "bow", "override": override},
@@ -115,10 +121,14 @@ class FiveClients:
             }
         )
 
-    def run_on_machines(self, inline: RunDirectory) -> tuple[RunDirectory, LedgerComparison]:
-        """Run it on loopback, with the private rows of an inline run; return run and ledgers."""
+    def run_deployed(self, inline: RunDirectory) -> tuple[RunDirectory, LedgerComparison]:
+        """Deploy an inline run's data on loopback; return the run and its ledger comparison."""
         names = tuple(read_json(inline.root / "federation.json")["clients"])
-        with deployed(self.folder, self.scenario("inline"), inline, names) as here:
-            (done,) = run_remote(here.scenario, here.address, here.ca, here.token)
-            run = RunDirectory(here.server / Path(done.folder))
-            return run, compare_ledgers(run.root, [here.client(name) / "state" for name in names])
+        with deployed(self.folder, self.scenario("inline"), inline, names) as deployment:
+            (done,) = run_remote(
+                deployment.scenario, deployment.address, deployment.ca, deployment.token
+            )
+            run = RunDirectory(deployment.server / Path(done.folder))
+            return run, compare_ledgers(
+                run.root, [deployment.client(name) / "state" for name in names]
+            )

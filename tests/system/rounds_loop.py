@@ -1,4 +1,4 @@
-"""FedMD as a plain loop over networks in one process: what rounds are compared with."""
+"""A single-process reference implementation of FedMD, the oracle for multi-round runs."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ FLOOR = 1e-6
 
 
 @dataclass
-class Member:
-    """A client of the loop: its network on vectors, and its rows."""
+class ReferenceClient:
+    """A client's network and private dataset."""
 
     name: str
     network: nn.Module
@@ -26,57 +26,70 @@ class Member:
 
 
 def fedmd(
-    members: Sequence[Member], public: Tensor, *, seed: int, rounds: int, epochs: int, rate: float
+    clients: Sequence[ReferenceClient],
+    public: Tensor,
+    *,
+    seed: int,
+    rounds: int,
+    epochs: int,
+    lr: float,
 ) -> None:
-    """Let every member learn the mean answer to public rows, then its own rows again, each round.
+    """In each round, train every client on the consensus and then on its private data.
 
-    Of every training the weights with the lowest loss on held-out rows are kept.
+    Each training phase restores the weights with the lowest validation loss.
     """
-    for number in range(1, rounds):
+    for round_index in range(1, rounds):
         with torch.no_grad():
-            answers = [torch.softmax(m.network(public).double(), 1).float() for m in members]
-        floored = [(probs + FLOOR) / (probs + FLOOR).sum(1, keepdim=True) for probs in answers]
-        consensus = (sum(floored) / len(members)).half().float()
+            predictions = [torch.softmax(c.network(public).double(), 1).float() for c in clients]
+        floored = [(probs + FLOOR) / (probs + FLOOR).sum(1, keepdim=True) for probs in predictions]
+        consensus = (sum(floored) / len(clients)).half().float()
         consensus /= consensus.sum(1, keepdim=True)
-        for member in members:
-            draw = derive_seed(seed, member.name, number, "digest")
-            first = derive_seed(seed, member.name, 0, "teacher")
-            fit(member.network, public, consensus, seeds=(draw, draw), epochs=epochs, rate=rate)
-            own = member.vectors, member.label
-            fit(member.network, *own, seeds=(first, draw), epochs=epochs, rate=rate)
+        for client in clients:
+            round_seed = derive_seed(seed, client.name, round_index, "digest")
+            teacher_seed = derive_seed(seed, client.name, 0, "teacher")
+            fit(
+                client.network,
+                public,
+                consensus,
+                seeds=(round_seed, round_seed),
+                epochs=epochs,
+                lr=lr,
+            )
+            private = client.vectors, client.label
+            fit(client.network, *private, seeds=(teacher_seed, round_seed), epochs=epochs, lr=lr)
 
 
 def fit(
     network: nn.Module,
     vectors: Tensor,
-    truth: Tensor,
+    targets: Tensor,
     *,
     seeds: tuple[int, int],
     epochs: int,
-    rate: float,
+    lr: float,
 ) -> None:
-    """Train with AdamW on batches of 64; ``seeds`` draw the held-out rows and the batches."""
+    """Train with AdamW. ``seeds`` determine the validation split and the batch order."""
     count = len(vectors)
     order = make_rng(seeds[0], "", 0, "held-out rows").permutation(count)
     size = max(round(0.12 * count), 8)
-    held_out, rows = np.sort(order[:size]), np.sort(order[size:])
+    validation, train = np.sort(order[:size]), np.sort(order[size:])
     batches = make_rng(seeds[1], "", 0, "batches")
-    optimizer = torch.optim.AdamW(network.parameters(), lr=rate, weight_decay=0.01)
-    judge: Callable[[], float] = lambda: float(  # noqa: E731
-        F.cross_entropy(network(vectors[held_out]), truth[held_out]).detach()
+    optimizer = torch.optim.AdamW(network.parameters(), lr=lr, weight_decay=0.01)
+    validation_loss: Callable[[], float] = lambda: float(  # noqa: E731
+        F.cross_entropy(network(vectors[validation]), targets[validation]).detach()
     )
-    best, kept = judge(), copy(network)
+    best, best_state = validation_loss(), clone_state(network)
     for _ in range(epochs):
-        shuffled = batches.permutation(rows)
-        for start in range(0, len(rows), 64):
+        shuffled = batches.permutation(train)
+        for start in range(0, len(train), 64):
             batch = shuffled[start : start + 64]
             optimizer.zero_grad()
-            F.cross_entropy(network(vectors[batch]), truth[batch]).backward()
+            F.cross_entropy(network(vectors[batch]), targets[batch]).backward()
             optimizer.step()
-        if judge() < best:
-            best, kept = judge(), copy(network)
-    network.load_state_dict(kept)
+        if validation_loss() < best:
+            best, best_state = validation_loss(), clone_state(network)
+    network.load_state_dict(best_state)
 
 
-def copy(network: nn.Module) -> dict[str, Tensor]:
+def clone_state(network: nn.Module) -> dict[str, Tensor]:
     return {name: tensor.clone() for name, tensor in network.state_dict().items()}

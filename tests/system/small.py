@@ -1,4 +1,4 @@
-"""A scenario small enough to run many times in a test, and what such tests share."""
+"""A small, fast scenario and helpers for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ UNLIKE_TEACHERS = {
 
 
 def small(out: Path, **changes: Any) -> Scenario:
-    """Return four light clients on the generated corpus; ``changes`` replace whole tables."""
+    """Return a four-client scenario on generated data. ``changes`` replace entire tables."""
     values: dict[str, Any] = {
         "name": "small",
         "seeds": [0],
@@ -63,30 +63,30 @@ def small(out: Path, **changes: Any) -> Scenario:
 def run(
     scenario: Scenario, *, tap: MessageHook | None = None, client_app: ClientApp | None = None
 ) -> RunDirectory:
-    """Run the first seed up to its result, without references and report, which take longer."""
+    """Run the first seed, skipping the slower centralized baselines and the report."""
     with open_engine(scenario, tap, client_app) as grid_for:
         return run_seed(scenario, scenario.seeds[0], grid_for)
 
 
 def own_rows(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
-    """Write labeled moods that no other part of the small scenario has."""
+    """Write a labeled server dataset that is disjoint from the small scenario's data."""
     tables, _, _ = generate_moods(ColumnNames("text", "label", None))
     table = tables["train"]
     assert table.label is not None
     pairs = zip(table.text[:300], table.label[:300], strict=True)
-    mine = [(f"{text} indeed", label) for text, label in pairs]
+    samples = [(f"{text} indeed", label) for text, label in pairs]
     with file.open("w", encoding="utf-8", newline="") as lines:
-        csv.writer(lines).writerows([("text", "label"), *mine, *extra])
+        csv.writer(lines).writerows([("text", "label"), *samples, *extra])
     return file
 
 
 def same_result(one: RunDirectory, two: RunDirectory) -> bool:
-    """Whether intake, students and every measure of two runs are the same."""
+    """Return whether two runs have identical teacher predictions, students and metrics."""
     first, second = read_json(one.result), read_json(two.result)
     return all(first[key] == second[key] for key in ("hashes", "methods", "baselines"))
 
 
-# A shell's background jobs inherit deafness to interrupts, and so would the command they test.
+# Runs the CLI with the default SIGINT handler, because background jobs inherit SIG_IGN.
 COMMAND = (
     "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
     "from fedkd.cli.app import main; main()"
@@ -94,34 +94,34 @@ COMMAND = (
 
 
 class PowerCutError(BaseException):
-    """The server's process is gone."""
+    """A simulated crash of the server process."""
 
 
 class Recorder:
-    """A tap that keeps every message as (direction, type, client's node, bytes that crossed)."""
+    """A message hook that records (direction, message type, client node ID, payload) tuples."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[str, str, int, bytes]] = []
 
     def __call__(self, direction: str, message: Message, data: bytes) -> None:
-        node = message.metadata
-        client = node.dst_node_id if direction == "down" else node.src_node_id
-        self.messages.append((direction, node.message_type, client, data))
+        metadata = message.metadata
+        client = metadata.dst_node_id if direction == "down" else metadata.src_node_id
+        self.messages.append((direction, metadata.message_type, client, data))
 
 
 def power_cut(after: int) -> MessageHook:
-    """Return a tap that ends the server after so many messages."""
-    left = [after]
+    """Return a message hook that crashes the server after ``after`` messages."""
+    remaining = [after]
 
     def tap(direction: str, sent: Message, data: bytes) -> None:
-        if left[0] == 0:
+        if remaining[0] == 0:
             raise PowerCutError
-        left[0] -= 1
+        remaining[0] -= 1
 
     return tap
 
 
 def write_scenario(file: Path, scenario: Scenario) -> Path:
-    """Write a scenario as the TOML file that a user would have written."""
+    """Write a scenario to a TOML file and return its path."""
     file.write_text(dump_scenario(scenario), encoding="utf-8")
     return file

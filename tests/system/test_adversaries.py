@@ -1,4 +1,4 @@
-"""A run in which two of six clients attack: they are named, and left out where asked for."""
+"""End-to-end tests of outlier detection and robust aggregation."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from fedkd._utils.files import read_json
 from tests.system.small import run, small
 
 
-def test_no_client_of_an_honest_run_is_called_an_outsider(honest):
+def test_honest_clients_are_not_flagged_as_outliers(honest):
     clients = read_json(honest.result)["clients"].values()
     assert [client["outlier"] for client in clients] == [False] * 4
 
 
 @pytest.mark.slow
-def test_clients_that_attack_are_named_and_left_out(tmp_path):
+def test_colluding_clients_are_flagged_and_robust_aggregation_improves_accuracy(tmp_path):
     scenario = small(
         tmp_path,
         data={"source": "generated:moods", "transfer": {"max_samples": 400}},
@@ -29,5 +29,5 @@ def test_clients_that_attack_are_named_and_left_out(tmp_path):
     )
     result = read_json(run(scenario).result)
     assert [k for k, p in result["clients"].items() if p["outlier"]] == ["client-1", "client-4"]
-    spoilt, robust = (result["methods"][key]["accuracy"] for key in result["methods"])
-    assert robust > spoilt + 0.05
+    poisoned, robust = (result["methods"][key]["accuracy"] for key in result["methods"])
+    assert robust > poisoned + 0.05

@@ -1,4 +1,4 @@
-"""What crosses between a client and the server, read message by message."""
+"""Tests of the serialized messages between the clients and the server."""
 
 from __future__ import annotations
 
@@ -15,38 +15,38 @@ from fedkd.protocol.release import fingerprint
 from fedkd.task import make_plan
 from tests.system.small import Recorder, run, small
 
-TARGETS = {"abstain": "density-ratio"}
-VECTORS = ("query.bias", "query.density_ratio")
+AGGREGATION = {"abstain": "density-ratio"}
+STATISTIC_QUERIES = ("query.bias", "query.density_ratio")
 
 
 @pytest.fixture(scope="module")
 def traffic(tmp_path_factory):
-    """Every message of one run, as the bytes that crossed."""
+    """A completed run and all its serialized messages."""
     recorder = Recorder()
     methods = [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy"}]
-    scenario = small(tmp_path_factory.mktemp("wire"), method=methods, aggregation=TARGETS)
+    scenario = small(tmp_path_factory.mktemp("wire"), method=methods, aggregation=AGGREGATION)
     return run(scenario, tap=recorder), recorder.messages
 
 
-def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
+def test_messages_contain_only_expected_fields(traffic):
     folder, messages = traffic
     texts = (read_rows(folder.public / f"{name}.jsonl")["text"] for name in ("transfer", "test"))
     public = {fingerprint(text) for text in texts}
     names: dict[tuple[str, str], set[str]] = defaultdict(set)
     for direction, message_type, _, data in messages:
-        content, told = decode_content(data), names[direction, message_type]
+        content, fields = decode_content(data), names[direction, message_type]
         if direction == "down":
             assert set(content) == {"request"}
-            told |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
-        elif message_type in ("query.predict", *VECTORS):
+            fields |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
+        elif message_type in ("query.predict", *STATISTIC_QUERIES):
             identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
-            told |= set(release.arrays)
+            fields |= set(release.arrays)
             assert release.transfer_id in public
         else:
             ((record_name, record),) = content.items()
             assert record_name == ("description" if message_type == "query.describe" else "metrics")
-            told |= set(record)
+            fields |= set(record)
     assert names == {
         ("down", "query.describe"): set(),
         ("up", "query.describe"): {"client", "num_samples", "label_id", "teacher"},
@@ -63,25 +63,25 @@ def test_only_requests_go_down_and_only_releases_and_figures_come_up(traffic):
     }
 
 
-def test_no_private_text_and_no_weights_on_the_wire(traffic):
+def test_messages_contain_no_private_texts_or_model_weights(traffic):
     folder, messages = traffic
     stream = b"\0".join(data for *_, data in messages)
-    private = 0
+    num_private = 0
     for index in range(4):
         for text in read_rows(folder.client(index) / "private.jsonl")["text"]:
-            private += 1
+            num_private += 1
             assert text.encode() not in stream
-    assert private > 300
+    assert num_private > 300
     from safetensors.numpy import load_file
 
     for file in folder.clients.rglob("*.safetensors"):
         for name, tensor in load_file(file).items():
             if tensor.size >= 8 and np.unique(tensor).size > 4:
                 start = tensor.ravel()[:8].tobytes()
-                assert start not in stream, f"weights {name} crossed"
+                assert start not in stream, f"weights {name} leaked"
 
 
-def test_result_counts_the_bytes_of_the_wire(traffic):
+def test_reported_byte_counts_match_traffic(traffic):
     folder, messages = traffic
     result = read_json(folder.result)
     nodes = sorted({client for _, _, client, _ in messages})
@@ -93,14 +93,14 @@ def test_result_counts_the_bytes_of_the_wire(traffic):
         assert result["bytes"][order[index]] == dict(counted[node])
 
 
-def test_both_ledgers_agree(traffic):
+def test_client_and_server_ledgers_match(traffic):
     folder, _ = traffic
     server = list(map(comparable_fields, folder.records("ledger")))
     files = [folder.client(i) / "ledger.jsonl" for i in range(4)]
-    own = [comparable_fields(entry) for file in files for entry in read_jsonl(file)]
+    client_entries = [comparable_fields(entry) for file in files for entry in read_jsonl(file)]
     key = lambda entry: (entry["client"], entry["request"])  # noqa: E731
-    assert sorted(server, key=key) == sorted(own, key=key)
-    assert {entry["kind"] for entry in own} == {
+    assert sorted(server, key=key) == sorted(client_entries, key=key)
+    assert {entry["kind"] for entry in client_entries} == {
         "describe",
         "train",
         "probabilities",
@@ -110,16 +110,18 @@ def test_both_ledgers_agree(traffic):
     }
 
 
-def test_plan_foretells_the_bytes_of_the_answers(traffic, tmp_path):
+def test_plan_estimates_upload_size(traffic, tmp_path):
     _, messages = traffic
     methods = [{"name": "knot", "weights": "bias"}]
-    plan = make_plan(small(tmp_path, method=methods, aggregation=TARGETS))
+    plan = make_plan(small(tmp_path, method=methods, aggregation=AGGREGATION))
     for node, planned in zip(
         sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
             len(data)
-            for way, kind, client, data in messages
-            if way == "up" and client == node and kind in ("query.predict", *VECTORS)
+            for direction, kind, client, data in messages
+            if direction == "up"
+            and client == node
+            and kind in ("query.predict", *STATISTIC_QUERIES)
         )
         assert abs(sent - planned.sent_bytes) <= 0.02 * sent

@@ -1,4 +1,4 @@
-"""The finished student is measured at the clients, and none of them can end the run by that."""
+"""End-to-end tests of federated evaluation of the student on the clients' local test sets."""
 
 from __future__ import annotations
 
@@ -12,35 +12,40 @@ from fedkd._utils.files import read_json
 from fedkd.errors import ScenarioError
 from fedkd.protocol.messages import metrics_content
 from fedkd.report.page import write_report
+from fedkd.report.results import load_results
+from fedkd.report.sections.client_evaluation import client_evaluation_section
 from fedkd.run_directory import RunDirectory
 from fedkd.task import make_plan
+from tests.errors import raises
 from tests.system.small import PowerCutError, run, same_result, small
 
 CLIENTS = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
 
 
-def check_figures(folder: RunDirectory, silent: dict[str, list[str]]) -> None:
-    """Check that clients tell what the server of a simulation finds on their test rows."""
+def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
+    """Assert that client-reported metrics match those computed centrally by the simulation."""
     result = read_json(folder.result)
     main = next(iter(result["methods"]))
-    assert result["client_evaluation"] == {"method": main, **silent}
+    assert result["client_evaluation"] == {"method": main, **missing}
     for name, client in result["clients"].items():
-        assert ("student" in client) == all(name not in names for names in silent.values())
+        assert ("student" in client) == all(name not in names for names in missing.values())
         if "student" in client:
             scores = result["methods"][main]["clients"][name]
-            told = {key: client["student"][key] for key in ("accuracy", "macro_f1", "nll", "ece")}
-            assert told == pytest.approx({key: scores[key] for key in told}, abs=6e-4)
+            reported = {
+                key: client["student"][key] for key in ("accuracy", "macro_f1", "nll", "ece")
+            }
+            assert reported == pytest.approx({key: scores[key] for key in reported}, abs=6e-4)
 
 
-def test_clients_find_what_a_simulation_knows_and_nothing_else_changes(honest, tmp_path):
+def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(honest, tmp_path):
     folder = run(small(tmp_path, clients=CLIENTS))
-    check_figures(folder, {"withheld": [], "absent": []})
+    check_metrics(folder, {"withheld": [], "absent": []})
     assert same_result(honest, folder)
 
 
 @pytest.fixture(scope="module")
-def reserved(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """A run with a client that takes no student, and one whose guarantee covers no average."""
+def restricted_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    """A run in which one client opts out of evaluation and another uses DP-SGD."""
     private = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 2, "sample_rate": 0.1}
     override: list[dict[str, Any]] = [
         {"clients": ["work"], "allow_student_evaluation": False},
@@ -49,7 +54,7 @@ def reserved(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     teacher = {"model": "bow", "num_features": 512, "epochs": 2}
     return run(
         small(
-            tmp_path_factory.mktemp("reserved"),
+            tmp_path_factory.mktemp("restricted"),
             clients=CLIENTS,
             teacher=teacher,
             privacy={"override": override},
@@ -58,56 +63,60 @@ def reserved(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     )
 
 
-def test_who_may_not_tell_keeps_the_figures(reserved):
-    check_figures(reserved, {"withheld": ["travel"], "absent": ["work"]})
-    assert read_json(reserved.client(2) / "student.json")["student"]["num_samples"] > 0
-    assert not (reserved.client(3) / "student.json").exists()
-    told = [e["client"] for e in reserved.records("ledger") if e["request"].startswith("student/")]
-    assert sorted(told) == ["food", "music+sport"]
+def test_privacy_policy_withholds_evaluation_metrics(restricted_run):
+    check_metrics(restricted_run, {"withheld": ["travel"], "absent": ["work"]})
+    assert read_json(restricted_run.client(2) / "student.json")["student"]["num_samples"] > 0
+    assert not (restricted_run.client(3) / "student.json").exists()
+    reported = [
+        e["client"] for e in restricted_run.records("ledger") if e["request"].startswith("student/")
+    ]
+    assert sorted(reported) == ["food", "music+sport"]
 
 
-def test_report_says_who_told_nothing(reserved):
-    page = write_report(reserved.root.parent).read_text(encoding="utf-8")
-    assert "1 of 4 clients measured it and kept the figures: travel." in page
-    assert "1 of 4 clients took no student: work." in page
-    assert "Accuracy alone" in page
+def test_report_names_clients_without_metrics(restricted_run):
+    page = write_report(restricted_run.root.parent).read_text(encoding="utf-8")
+    section = client_evaluation_section(load_results(restricted_run.root.parent))
+    notes, table = section.split("<table")
+    assert all(name in notes and f">{name}<" not in table for name in ("travel", "work"))
+    assert ">food<" in table and "food" not in notes
+    assert 'download="client-evaluation.csv"' in page
 
 
-def test_neither_silence_nor_nonsense_nor_a_stop_ends_the_run(tmp_path):
-    def gone(message: Message, context: Context) -> Message:
-        asked = message.metadata.message_type, context.node_config["partition-id"]
-        if asked == ("query.send_student", 3):
+def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_path):
+    def faulty_app(message: Message, context: Context) -> Message:
+        request = message.metadata.message_type, context.node_config["partition-id"]
+        if request == ("query.send_student", 3):
             raise RuntimeError("the disk is full")
-        if asked == ("evaluate.student", 2):
+        if request == ("evaluate.student", 2):
             return Message(metrics_content({"accuracy": 7.0}), reply_to=message)
         return app(message, context)
 
-    def cut(direction: str, message: Message, data: bytes) -> None:
+    def crash(direction: str, message: Message, data: bytes) -> None:
         if message.metadata.message_type == "evaluate.student":
             raise PowerCutError
 
     scenario = small(tmp_path, clients=CLIENTS, method=[{"name": "cross-entropy"}])
     with pytest.raises(PowerCutError):
-        run(scenario, tap=cut)
-    folder = run(scenario, client_app=gone)  # type: ignore[arg-type]
-    check_figures(folder, {"withheld": ["travel"], "absent": ["work"]})
+        run(scenario, tap=crash)
+    folder = run(scenario, client_app=faulty_app)  # type: ignore[arg-type]
+    check_metrics(folder, {"withheld": ["travel"], "absent": ["work"]})
 
 
-def test_clients_of_a_secure_aggregation_are_asked_for_no_figures(tmp_path):
+def test_evaluation_metrics_are_not_requested_under_secure_aggregation(tmp_path):
     method, privacy = [{"name": "cross-entropy"}], {"secure_aggregation": True}
     folder = run(small(tmp_path, clients=CLIENTS, method=method, privacy=privacy))
-    check_figures(folder, {"withheld": ["food", "music+sport", "travel", "work"], "absent": []})
+    check_metrics(folder, {"withheld": ["food", "music+sport", "travel", "work"], "absent": []})
     assert not [e for e in folder.records("events") if e["event"] == "unusable reply"]
 
 
 @pytest.mark.parametrize(
-    ("changes", "reason"),
+    ("changes", "key"),
     [
-        ({"student": {"model": "transformer"}}, "one of bow, encoder, mlp, static"),
-        ({"method": [{"name": "lelp"}]}, "several outputs a label"),
-        ({"topics": {}, "method": [{"name": "topics"}]}, "clients measure no student"),
+        ({"student": {"model": "transformer"}}, "student.model"),
+        ({"method": [{"name": "lelp"}]}, "clients.evaluate_student"),
+        ({"topics": {}, "method": [{"name": "topics"}]}, "clients.evaluate_student"),
     ],
 )
-def test_students_that_cannot_be_measured_there_are_refused(changes, reason, tmp_path):
-    with pytest.raises(ScenarioError, match=reason):
+def test_client_evaluation_rejects_unsupported_students(changes, key, tmp_path):
+    with raises(ScenarioError, key=key):
         make_plan(small(tmp_path, clients=CLIENTS, **changes))

@@ -1,4 +1,4 @@
-"""The same scenario and seed give the same bits."""
+"""Tests that a scenario and seed give bit-identical results."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import pytest
 from fedkd._utils.files import read_json
 from fedkd.experiment.runner import run_scenario
 from fedkd.run_directory import RunDirectory
-from tests.system.small import run, same_result, small
+from tests.system.small import Recorder, run, same_result, small
 
-pytestmark = pytest.mark.slow  # each compares several runs
+pytestmark = pytest.mark.slow  # Each test compares several runs.
 
 
 def list_files(folder: Path) -> dict[str, bytes]:
@@ -23,15 +23,15 @@ def list_files(folder: Path) -> dict[str, bytes]:
     }
 
 
-def test_twice_gives_the_same_intake_and_student(honest, tmp_path):
+def test_repeated_run_gives_identical_predictions_and_students(honest, tmp_path):
     again = run(small(tmp_path))
-    assert list_files(honest.intake) == list_files(again.transfer_predictions)
+    assert list_files(honest.transfer_predictions) == list_files(again.transfer_predictions)
     assert list_files(honest.students) == list_files(again.students)
     assert same_result(honest, again)
     assert read_json(honest.result)["bytes"] == read_json(again.result)["bytes"]
 
 
-def test_client_order_changes_nothing(tmp_path):
+def test_results_are_independent_of_client_order(tmp_path):
     names = ["food", "music", "sport", "travel"]
     hashes = []
     for order in (names, [names[2], names[0], names[3], names[1]]):
@@ -45,15 +45,15 @@ def test_client_order_changes_nothing(tmp_path):
     assert hashes[0] == hashes[1]
 
 
-def test_another_seed_gives_another_student(honest, tmp_path):
+def test_different_seeds_give_different_students(honest, tmp_path):
     other = read_json(run(small(tmp_path, seeds=[1])).result)["hashes"]
     first = read_json(honest.result)["hashes"]
     assert other["teacher_predictions"] != first["teacher_predictions"]
     assert not set(other["student"].values()) & set(first["student"].values())
 
 
-def copy_of(folder: RunDirectory, out: Path) -> RunDirectory:
-    """Return the run as it was before its result was written, where ``small(out)`` looks for it."""
+def copy_incomplete(folder: RunDirectory, out: Path) -> RunDirectory:
+    """Copy a run to the directory of ``small(out)`` and mark the copy as incomplete."""
     copy = RunDirectory(small(out).folder(0))
     shutil.copytree(folder.root, copy.root, symlinks=True)
     for name in ("DONE", "result.json"):
@@ -62,20 +62,20 @@ def copy_of(folder: RunDirectory, out: Path) -> RunDirectory:
 
 
 @pytest.mark.parametrize(
-    "lost", ["students/cross-entropy", "teacher_predictions", "test_predictions"]
+    "deleted", ["students/cross-entropy", "teacher_predictions", "test_predictions"]
 )
-def test_resumed_run_equals_the_uninterrupted_one(honest, tmp_path, lost):
-    shutil.rmtree(copy_of(honest, tmp_path).root / lost)
+def test_resume_recreates_deleted_artifacts_identically(honest, tmp_path, deleted):
+    shutil.rmtree(copy_incomplete(honest, tmp_path).root / deleted)
     assert same_result(honest, run(small(tmp_path)))
 
 
-def test_references_that_were_lost_are_trained_again_and_nothing_else_is(tmp_path):
+def test_rerun_skips_completed_seed_and_retrains_deleted_baselines(tmp_path):
     scenario = small(tmp_path)
     folder = run_scenario(scenario).seeds[0]
     before = read_json(folder.result)
-    notes: list[str] = []
-    run_scenario(scenario, log=notes.append)
-    assert notes == ["seed 0: complete already"]
+    recorder, modified = Recorder(), folder.result.stat().st_mtime_ns
+    run_scenario(scenario, on_message=recorder)
+    assert not recorder.messages and folder.result.stat().st_mtime_ns == modified
     shutil.rmtree(folder.baselines)
     (folder.root / "DONE").unlink()
     run_scenario(scenario)

@@ -1,4 +1,4 @@
-"""A client that misbehaves is told why and left out; the others go on with a quorum."""
+"""End-to-end tests of retries and the quorum when a client sends invalid predictions."""
 
 from __future__ import annotations
 
@@ -13,72 +13,72 @@ from clients.app import app
 from fedkd._utils.files import read_json
 from fedkd.errors import QuorumError
 from fedkd.run_directory import RunDirectory
+from tests.errors import events, raises
 from tests.system.small import run, same_result, small
 
 Corruption = Callable[[Message], None]
 BAD_NODE = 1  # the second client
 
 
-class Faulty(ClientApp):
-    """The real app, with one client's answers spoilt."""
+class FaultyClients(ClientApp):
+    """A ClientApp that corrupts the predictions of one client."""
 
     def __init__(self, corrupt: Corruption, attempts: int | None = None) -> None:
         super().__init__()
         self._corrupt = corrupt
         self._attempts = attempts
-        self.told: list[str] = []
+        self.rejections: list[str] = []
 
     def __call__(self, message: Message, context: Context) -> Message:
         reply = app(message, context)
         bad = context.node_config["partition-id"] == BAD_NODE
         if bad and message.metadata.message_type == "query.predict":
             request = message.content.config_records["request"]
-            self.told.append(str(request.get("rejected", "")))
+            self.rejections.append(str(request.get("rejected", "")))
             if self._attempts is None or int(str(request["attempt"])) < self._attempts:
                 self._corrupt(reply)
         return reply
 
 
-def not_a_number(reply: Message) -> None:
+def inject_nan(reply: Message) -> None:
     probs = reply.content.array_records["release.arrays"]["probs"].numpy().copy()
     probs[0, 0] = np.nan
     reply.content["release.arrays"] = ArrayRecord({"probs": Array(probs)})
 
 
-def test_quorum_goes_on_without_the_bad_client(honest, tmp_path):
+def test_run_continues_without_faulty_client_if_quorum_is_met(honest, tmp_path):
     scenario = small(
         tmp_path,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         method=[{"name": "cross-entropy"}],
     )
-    client = Faulty(not_a_number)
+    client = FaultyClients(inject_nan)
     folder = run(scenario, client_app=client)
     bad, *good = np.roll(list(read_json(honest.result)["clients"]), -BAD_NODE).tolist()
-    events = [e for e in folder.records("events") if e["event"] == "unusable reply"]
-    assert {event["client"] for event in events} == {bad}
-    assert all("non-finite" in event["reason"] for event in events)
-    assert any("non-finite" in told for told in client.told), "the client was told why"
+    failures = events(folder, event="unusable reply")
+    assert {event["client"] for event in failures} == {bad}
+    assert failures == events(folder, error="ReleaseError", key="probs")
+    assert failures[0]["reason"] in client.rejections
     assert not (folder.transfer_predictions / bad / "received.jsonl").exists()
-    for client_ in good:
-        answers = (honest.intake / client_ / "probs.npy").read_bytes()
-        assert (folder.transfer_predictions / client_ / "probs.npy").read_bytes() == answers
-    references = read_json(folder.result)["baselines"]
-    teachers = {name for name in references if name.startswith("teacher/")}
-    assert teachers == {f"teacher/{client_}" for client_ in good}
+    for peer in good:
+        expected = (honest.transfer_predictions / peer / "probs.npy").read_bytes()
+        assert (folder.transfer_predictions / peer / "probs.npy").read_bytes() == expected
+    baselines = read_json(folder.result)["baselines"]
+    teachers = {name for name in baselines if name.startswith("teacher/")}
+    assert teachers == {f"teacher/{peer}" for peer in good}
 
 
-def test_a_passing_fault_costs_a_retry_and_nothing_else(honest, tmp_path):
-    folder = run(small(tmp_path), client_app=Faulty(not_a_number, attempts=1))
+def test_transient_fault_is_retried_without_changing_results(honest, tmp_path):
+    folder = run(small(tmp_path), client_app=FaultyClients(inject_nan, attempts=1))
     assert same_result(honest, folder)
-    events = [e for e in folder.records("events") if e["event"] == "unusable reply"]
-    assert {event["attempt"] for event in events} == {0}
+    assert {event["attempt"] for event in events(folder, event="unusable reply")} == {0}
 
 
 @pytest.mark.slow
-def test_lost_quorum_says_so_and_keeps_what_came(honest, tmp_path):
+def test_run_that_loses_quorum_keeps_received_predictions_and_resumes(honest, tmp_path):
     scenario = small(tmp_path)
-    with pytest.raises(QuorumError, match="quorum=4"):
-        run(scenario, client_app=Faulty(not_a_number))
+    with raises(QuorumError, key="clients.quorum", value=3):
+        run(scenario, client_app=FaultyClients(inject_nan))
     folder = RunDirectory(scenario.folder(0))
     assert len(list(folder.transfer_predictions.glob("*/received.jsonl"))) == 3
     assert not folder.done

@@ -1,4 +1,4 @@
-"""``flwr run .``: both apps find the run by the scenario that the configuration names."""
+"""Running a scenario through the run configuration of ``flwr run .``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.system.small import run, small
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_run_configuration_names_a_scenario_and_the_clients_find_their_folders(tmp_path):
+def test_flwr_run_config_gives_same_result_as_fedkd_run(tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     scenario = small(tmp_path / "named")
     (tmp_path / "small.toml").write_text(dump_scenario(scenario))
@@ -25,8 +25,8 @@ def test_run_configuration_names_a_scenario_and_the_clients_find_their_folders(t
         "scenario": str(tmp_path / "small.toml"),
         "overrides": json.dumps(["student.epochs=2"]),
     }
-    grid = InlineGrid(client_app(), 5, config)  # one node too many, as Flower may start them
+    grid = InlineGrid(client_app(), 5, config)  # Flower may start more nodes than clients.
     server_app()(grid, Context(1, 1, {}, RecordDict(), config))
     (result,) = (tmp_path / "named").rglob("result.json")
-    same = run(small(tmp_path / "own", student={"model": "bow", "epochs": 2}))
-    assert read_json(result)["hashes"] == read_json(same.result)["hashes"]
+    expected = run(small(tmp_path / "own", student={"model": "bow", "epochs": 2}))
+    assert read_json(result)["hashes"] == read_json(expected.result)["hashes"]

@@ -1,4 +1,4 @@
-"""Whatever one client sends, the run completes, and its student is as without that client."""
+"""Tests that malicious replies have no more effect than the sender dropping out."""
 
 from __future__ import annotations
 
@@ -16,8 +16,15 @@ from fedkd.scenario.config import Scenario
 from server.classification.store import PredictionStore
 from server.requests import Request
 from server.store import PublicSet
-from tests.server.clients import CLIENTS, dispatcher, reasons
-from tests.system.hostile import ANSWERS, CLASSIFICATION, SECURE_AGGREGATION, TOPICS, HostileClients
+from tests.errors import events
+from tests.server.clients import CLIENTS, dispatcher, failures
+from tests.system.hostile import (
+    CLASSIFICATION,
+    PREDICTIONS,
+    SECURE_AGGREGATION,
+    TOPICS,
+    HostileClients,
+)
 from tests.system.small import run, same_result, small
 from tests.topics.small_run import small_topics
 
@@ -43,7 +50,7 @@ def topic_models(out: Path, **changes: Any) -> Scenario:
     return small_topics(out, clients=clients, run=RUN | {"output_dir": str(out)}, **changes)
 
 
-def secure_sums(out: Path, **changes: Any) -> Scenario:
+def secure_aggregation(out: Path, **changes: Any) -> Scenario:
     return small(
         out,
         clients={"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}, "quorum": 4},
@@ -54,7 +61,7 @@ def secure_sums(out: Path, **changes: Any) -> Scenario:
     )
 
 
-def test_the_tables_hold_sixty_five_replies():
+def test_hostile_reply_tables_have_65_distinct_cases():
     names = [
         n
         for table in (CLASSIFICATION, TOPICS, SECURE_AGGREGATION)
@@ -64,53 +71,50 @@ def test_the_tables_hold_sixty_five_replies():
     assert len(names) == len(set(names)) == 65
 
 
-def test_no_hostile_answer_keeps_the_others_from_being_stored(tmp_path):
-    rows, hostile = 64, list(ANSWERS.values())
-    public = PublicSet("transfer", ["text"] * rows, rows)
-    probs = np.random.default_rng(0).dirichlet(np.ones(4), rows).astype(np.float32)
+def test_hostile_predictions_do_not_block_storing_valid_ones(tmp_path):
+    num_samples, hostile = 64, list(PREDICTIONS.values())
+    public = PublicSet("transfer", ["text"] * num_samples, num_samples)
+    probs = np.random.default_rng(0).dirichlet(np.ones(4), num_samples).astype(np.float32)
 
     def reply(client: str, fields: dict[str, Any]) -> RecordDict:
-        release = Release("probabilities", {"probs": probs}, public.id, "l", (0, rows))
+        release = Release("probabilities", {"probs": probs}, public.id, "l", (0, num_samples))
         content = release_content(release, fields["request_id"])
         if client != "b":
             return content
         changed = hostile[fields["attempt"]](content)
         return content if changed is None else changed
 
-    asker = dispatcher(tmp_path, reply, retries=len(hostile) - 1)
+    server = dispatcher(tmp_path, reply, retries=len(hostile) - 1)
     store = PredictionStore(tmp_path / "teacher_predictions", public, "l", 4)
     requests = [
         Request(client, "query.predict", client, max_reply_bytes=100_000) for client in CLIENTS
     ]
-    asker.request_chunk(store, (0, rows), requests, "answers")
+    server.request_chunk(store, (0, num_samples), requests, "predictions")
     assert [client for client in CLIENTS if store.received_chunks(client)] == ["a", "c"]
-    assert len(reasons(asker)) == len(hostile) and not (tmp_path / "errors.log").exists()
+    assert len(failures(server)) == len(hostile) and not (tmp_path / "errors.log").exists()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("scenario", "table", "silent"),
+    ("scenario", "table", "failing_stage"),
     [
         (classifiers, CLASSIFICATION, "predict"),
         (topic_models, TOPICS, "vocabulary"),
-        (secure_sums, SECURE_AGGREGATION, "keys"),
+        (secure_aggregation, SECURE_AGGREGATION, "keys"),
     ],
 )
-def test_hostile_replies_are_recorded_and_cost_their_client_alone(
-    scenario, table, silent, tmp_path
+def test_hostile_replies_are_logged_and_equivalent_to_dropout(
+    scenario, table, failing_stage, tmp_path
 ):
-    clients = HostileClients(table, silent)
+    clients = HostileClients(table, failing_stage)
     attacked = run(scenario(tmp_path / "attacked"), client_app=clients)
     assert {name for *_, name in clients.sent} == {n for replies in table.values() for n in replies}
-    told = {
-        (event["request"], event["attempt"]): event["reason"]
-        for event in attacked.records("events")
-        if event["event"] == "unusable reply"
-    }
+    logged = {(e["request"], e["attempt"]): e for e in events(attacked, event="unusable reply")}
     for request, attempt, name in clients.sent:
-        reason = told[request, attempt]
-        assert reason.startswith(("rejected: Expected", "refused: BudgetError")), (name, reason)
-        assert reason.isprintable() and len(reason) < 1100, name
+        failure = logged[request, attempt]
+        expected = "BudgetError" if name == "fake budget refusal" else "ReleaseError"
+        assert failure["error"] == expected, (name, failure)
+        assert failure["reason"].isprintable() and len(failure["reason"]) < 1100, name
     second = list(read_json(attacked.root / "federation.json")["clients"])[1]
     faults = {"rate": 1.0, "kinds": ["drop"], "stages": ["predict"], "clients": [second]}
     assert same_result(attacked, run(scenario(tmp_path / "silenced", faults=faults)))

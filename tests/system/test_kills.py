@@ -1,4 +1,4 @@
-"""A run that dies at any moment goes on with the same command, and ends in the same bits."""
+"""Tests that an interrupted run resumes to a bit-identical result."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from fedkd.run_directory import RunDirectory
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
 
 
-def answers_asked(folder: RunDirectory) -> int:
-    """Return how many requests for answers this run has sent or got a reply to."""
+def count_prediction_messages(folder: RunDirectory) -> int:
+    """Count the prediction requests and replies logged so far."""
     return sum(record.get("kind") == "query.predict" for record in folder.records("wire"))
 
 
-# While the clients describe themselves, train, answer, and measure.
+# Crash points in the description, training, prediction and evaluation stages.
 SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (5, 12, 17, 60)]
 
 
 @pytest.mark.parametrize("message", [0, 25, 90, *SLOW])
-def test_server_dies_between_two_messages(message, honest, tmp_path):
+def test_run_resumes_after_server_crash_between_messages(message, honest, tmp_path):
     scenario = small(tmp_path)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
@@ -34,24 +34,26 @@ def test_server_dies_between_two_messages(message, honest, tmp_path):
 
 
 @pytest.mark.parametrize("stage", ["write_result", "link_main_student"])
-def test_server_dies_after_intake(stage, honest, tmp_path, monkeypatch):
+def test_resumed_run_does_not_request_stored_predictions_again(
+    stage, honest, tmp_path, monkeypatch
+):
     scenario = small(tmp_path)
     folder = RunDirectory(scenario.folder(0))
 
-    def die(*arguments: object) -> None:
+    def crash(*arguments: object) -> None:
         raise PowerCutError
 
     with monkeypatch.context() as patch:
-        patch.setattr(f"server.run.{stage}", die)
+        patch.setattr(f"server.run.{stage}", crash)
         with pytest.raises(PowerCutError):
             run(scenario)
-    before = answers_asked(folder)
+    before = count_prediction_messages(folder)
     assert same_result(honest, run(scenario))
-    assert answers_asked(folder) == before > 0, "what was received is not asked for again"
+    assert count_prediction_messages(folder) == before > 0
 
 
 @pytest.mark.slow
-def test_killed_process_is_resumed(honest, tmp_path):
+def test_run_resumes_after_sigkill(honest, tmp_path):
     code = (
         "import sys; from pathlib import Path; from tests.system.small import run, small\n"
         "run(small(Path(sys.argv[1])))"
@@ -61,18 +63,18 @@ def test_killed_process_is_resumed(honest, tmp_path):
     process = subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path)], cwd=Path(__file__).parents[2]
     )
-    end = time.monotonic() + 120
-    while answers_asked(folder) <= 6:
-        assert process.poll() is None, "it ended before it was killed"
-        assert time.monotonic() < end, "no client answered"
+    deadline = time.monotonic() + 120
+    while count_prediction_messages(folder) <= 6:
+        assert process.poll() is None, "the run exited before SIGKILL"
+        assert time.monotonic() < deadline, "timed out waiting for predictions"
         time.sleep(0.002)
     process.kill()
-    assert process.wait() == -signal.SIGKILL, "it was over when it was killed"
-    assert not folder.done and not folder.checkpoint.is_file(), "killed amidst the answers"
+    assert process.wait() == -signal.SIGKILL, "the run exited before SIGKILL"
+    assert not folder.done and not folder.checkpoint.is_file(), "killed after the prediction stage"
     assert same_result(honest, run(scenario))
 
 
-def test_full_disk_is_told_and_nothing_is_lost(honest, tmp_path, monkeypatch):
+def test_full_disk_raises_and_run_resumes(honest, tmp_path, monkeypatch):
     scenario = small(tmp_path)
 
     def full(*arguments: object, **options: object) -> None:
@@ -85,7 +87,7 @@ def test_full_disk_is_told_and_nothing_is_lost(honest, tmp_path, monkeypatch):
     assert same_result(honest, run(scenario))
 
 
-def test_delivered_transfer_set_gives_the_same_student(honest, tmp_path):
+def test_server_delivery_of_transfer_set_gives_identical_results(honest, tmp_path):
     data = {
         "source": "generated:moods",
         "domain_column": "domain",

@@ -1,4 +1,4 @@
-"""Subclasses through the whole protocol: what crosses, what is kept, and what a student answers."""
+"""End-to-end tests of LELP (subclass distillation) and embedding-based methods."""
 
 from __future__ import annotations
 
@@ -18,15 +18,17 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.models import classifier
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.protocol.messages import parse_release, parse_request
+from fedkd.protocol.release import fingerprint
 from fedkd.scenario.load import load_scenario
 from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import query_name
+from fedkd.subclass.query import describe_query, query_name
 from fedkd.task import make_plan
 from fedkd.training import trainer
 from fedkd.training.embeddings import embed, head_weights
+from tests.errors import codes
 from tests.system.small import Recorder, run, small
 
-pytestmark = pytest.mark.slow  # each compares several runs
+pytestmark = pytest.mark.slow  # Each test compares several runs.
 
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 METHODS = [
@@ -35,7 +37,7 @@ METHODS = [
     {"name": "lelp", "num_subclasses": 3, "objective": "joint"},
     {"name": "lelp", "num_subclasses": 3, "split_at": "server"},
 ]
-FURTHER_FIELDS = {
+FOLLOW_UP_FIELDS = {
     "request_id",
     "attempt",
     "limit",
@@ -54,7 +56,7 @@ FURTHER_FIELDS = {
 }
 
 
-def lelp(out: Path, **changes):
+def lelp_scenario(out: Path, **changes):
     values = {"teacher": BOW, "student": BOW, "method": METHODS, "labels": {"geometry": "onehot"}}
     return small(out, **(values | changes))
 
@@ -62,11 +64,11 @@ def lelp(out: Path, **changes):
 @pytest.fixture(scope="module")
 def traffic(tmp_path_factory):
     recorder = Recorder()
-    finished = run_scenario(lelp(tmp_path_factory.mktemp("lelp")), on_message=recorder)
+    finished = run_scenario(lelp_scenario(tmp_path_factory.mktemp("lelp")), on_message=recorder)
     return finished.seeds[0], recorder.messages
 
 
-def test_each_variant_trains_a_student(traffic):
+def test_each_lelp_variant_trains_a_usable_student(traffic):
     folder, _ = traffic
     result = read_json(folder.result)
     expected = {"kd/4", "lelp/client/decoupled", "lelp/client/joint", "lelp/server/decoupled"}
@@ -81,7 +83,7 @@ def test_each_variant_trains_a_student(traffic):
         assert line.split()[0] in result["class_names"]
 
 
-def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
+def test_follow_up_replies_contain_only_requested_arrays_and_no_head_weights(traffic):
     folder, messages = traffic
     kinds = set()
     for direction, kind, _, data in messages:
@@ -89,7 +91,7 @@ def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
             continue
         content = decode_content(data)
         if direction == "down":
-            assert set(parse_request(content)) <= FURTHER_FIELDS
+            assert set(parse_request(content)) <= FOLLOW_UP_FIELDS
         elif kind == "query.send_consensus":
             assert set(content) == {"metrics"}
         else:
@@ -108,7 +110,7 @@ def test_only_the_asked_arrays_leave_and_the_head_stays(traffic):
         assert head.astype(np.float16).tobytes()[:32] not in stream
 
 
-def test_embeddings_that_leave_hide_what_the_head_reads(traffic):
+def test_released_embeddings_are_in_null_space_of_classifier_head(traffic):
     folder, _ = traffic
     client = load_client(folder.client(1))
     teacher = classifier.load_classifier(client.folder / "teacher")
@@ -116,19 +118,19 @@ def test_embeddings_that_leave_hide_what_the_head_reads(traffic):
     (file,) = (folder.transfer_predictions / client.config.name).glob("embeddings-*.npy")
     released = np.load(file).astype(np.float64)
     head = head_weights(teacher)
-    seen = released @ (head - head.mean(axis=0)).T
+    residual = released @ (head - head.mean(axis=0)).T
     before = embed(teacher, texts).astype(np.float64) @ (head - head.mean(axis=0)).T
-    assert np.abs(seen).max() < 2e-2 * np.abs(before).max()
+    assert np.abs(residual).max() < 2e-2 * np.abs(before).max()
 
 
-def test_ledgers_agree_and_the_wire_is_counted(traffic):
+def test_ledgers_and_byte_counts_include_follow_up_queries(traffic):
     folder, messages = traffic
     server = list(map(comparable_fields, folder.records("ledger")))
     files = [folder.client(i) / "ledger.jsonl" for i in range(4)]
-    own = [comparable_fields(entry) for file in files for entry in read_jsonl(file)]
+    client_entries = [comparable_fields(entry) for file in files for entry in read_jsonl(file)]
     key = lambda entry: (entry["client"], entry["request"])  # noqa: E731
-    assert sorted(server, key=key) == sorted(own, key=key)
-    assert {entry["kind"] for entry in own} == {
+    assert sorted(server, key=key) == sorted(client_entries, key=key)
+    assert {entry["kind"] for entry in client_entries} == {
         "describe",
         "train",
         "probabilities",
@@ -137,9 +139,12 @@ def test_ledgers_agree_and_the_wire_is_counted(traffic):
         "embeddings",
         "evaluate",
     }
-    told = {entry["processing"] for entry in own if entry["kind"] == "subclasses"}
-    assert told == {"3 subclasses, null projection on, fitted on 150 public rows"}
-    total = sum(sum(way.values()) for way in read_json(folder.result)["bytes"].values())
+    descriptions = {
+        entry["processing"] for entry in client_entries if entry["kind"] == "subclasses"
+    }
+    split = SubclassConfig(3, 0.25, "pca", True, "random", 0)
+    assert descriptions == {describe_query("subclasses", split, 150)}
+    total = sum(sum(direction.values()) for direction in read_json(folder.result)["bytes"].values())
     assert total == sum(len(data) for *_, data in messages)
 
 
@@ -154,7 +159,7 @@ def test_identical_follow_up_requests_are_sent_once(traffic):
     assert [name.split("-")[0] for name in names] == ["embeddings", "subclasses"]
 
 
-def test_a_repeated_question_gives_the_same_bytes_and_a_wrong_one_is_refused(traffic):
+def test_follow_up_release_is_idempotent_and_rejects_invalid_queries(traffic):
     folder, _ = traffic
     client = load_client(folder.client(0))
     (entry,) = {
@@ -163,79 +168,76 @@ def test_a_repeated_question_gives_the_same_bytes_and_a_wrong_one_is_refused(tra
         if e["kind"] == "subclasses" and e["client"] == client.config.name
     }
     files = sorted((client.folder / "consensus" / entry).glob("*.npy"))
-    member = np.concatenate([np.load(file) for file in files])
+    membership = np.concatenate([np.load(file) for file in files])
     split = SubclassConfig(3, 0.25, "pca", True, "random", 0)
-    assert query_name("subclasses", split, member) == entry
+    assert query_name("subclasses", split, membership) == entry
     fields = {**split.to_fields(), "kind": "subclasses", "name": entry}
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    from fedkd.protocol.release import fingerprint
-
-    own = fingerprint(texts)
+    transfer_id = fingerprint(texts)
     first, again = (
-        ClassifierClient(client).release_follow_up(fields, (0, 5), own) for _ in range(2)
+        ClassifierClient(client).release_follow_up(fields, (0, 5), transfer_id) for _ in range(2)
     )
     assert first.arrays["subclasses"].tobytes() == again.arrays["subclasses"].tobytes()
     for wrong in ({"beta": 0.5}, {"subclasses": 0}, {"name": "../x"}, {"kind": "topics"}):
         with pytest.raises(ReleaseError):
-            ClassifierClient(client).release_follow_up(fields | wrong, (0, 5), own)
+            ClassifierClient(client).release_follow_up(fields | wrong, (0, 5), transfer_id)
     with pytest.raises(ReleaseError):
         ClassifierClient(client).release_follow_up(fields, (0, 5), "0" * 64)
 
 
-def test_two_runs_give_the_same_bits_and_a_resumed_one_too(traffic, tmp_path):
+def test_repeated_and_resumed_lelp_runs_are_bit_identical(traffic, tmp_path):
     folder, _ = traffic
     first = read_json(folder.result)["hashes"]
-    again = run(lelp(tmp_path))
+    again = run(lelp_scenario(tmp_path))
     assert read_json(again.result)["hashes"] == first
     for path in (again.result, again.root / "DONE"):
         path.unlink()
-    asked: list[str] = []
+    requests: list[str] = []
 
     def tap(direction: str, message: Message, data: bytes) -> None:
-        asked.append(message.metadata.message_type)
+        requests.append(message.metadata.message_type)
 
-    run_scenario(lelp(tmp_path), on_message=tap)
+    run_scenario(lelp_scenario(tmp_path), on_message=tap)
     assert read_json(again.result)["hashes"] == first
-    assert "query.follow_up" not in asked and "query.send_consensus" not in asked
+    assert "query.follow_up" not in requests and "query.send_consensus" not in requests
 
 
-def test_a_client_that_fails_the_question_leaves_the_others_going(tmp_path):
-    scenario = lelp(
+def test_run_warns_and_continues_if_a_teacher_has_no_subclasses(tmp_path):
+    scenario = lelp_scenario(
         tmp_path,
         method=[{"name": "lelp"}],
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         teacher={**BOW, "override": [{"clients": [2], "hidden_size": 0}]},
     )
-    result = read_json(run(scenario).result)
-    assert "150 rows lack the subclasses of a teacher" in "\n".join(result["warnings"])
+    assert "missing_subclasses" in codes(run(scenario).warnings())
 
 
-def test_tuned_distillation_leaves_a_record_of_its_choice(tmp_path):
-    scenario = lelp(tmp_path, method=[{"name": "kd"}])
+def test_kd_tuning_logs_candidate_with_lowest_loss(tmp_path):
+    scenario = lelp_scenario(tmp_path, method=[{"name": "kd"}])
     folder = run(scenario)
     (chosen,) = [e for e in folder.records("events") if e["event"] == "chosen"]
     scores = [float(score) for score in chosen["scores"].split(", ")]
     assert len(scores) == 4 and scores[chosen["candidate"]] == min(scores)
 
 
-def test_the_plan_tells_the_bytes_of_the_answers(traffic, tmp_path):
+def test_plan_estimates_upload_size_with_follow_up_queries(traffic, tmp_path):
     _, messages = traffic
-    plan = make_plan(lelp(tmp_path))
+    plan = make_plan(lelp_scenario(tmp_path))
     for node, planned in zip(
         sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
             len(data)
-            for way, kind, client, data in messages
-            if way == "up" and client == node and kind in ("query.predict", "query.follow_up")
+            for direction, kind, client, data in messages
+            if direction == "up" and client == node and kind in ("query.predict", "query.follow_up")
         )
         assert abs(sent - planned.sent_bytes) <= 0.05 * sent
 
 
 @pytest.mark.parametrize(
-    "name", ["lelp-digits", "lelp-synthetic", "lelp-federated", "lelp-companions"]
+    "name", ["lelp-digits", "lelp-synthetic", "lelp-federated", "lelp-feature-distillation"]
 )
-def test_shipped_scenarios_run(name, tmp_path):
+def test_bundled_lelp_scenarios_run(name, tmp_path):
     file = Path(__file__).parents[2] / "scenarios" / f"{name}.toml"
     changes = [
         f"run.output_dir={tmp_path}",
@@ -245,12 +247,12 @@ def test_shipped_scenarios_run(name, tmp_path):
     ]
     result = read_json(run(load_scenario(file, changes)).result)
     assert result["num_transfer"] == {"lelp-digits": 150}.get(name, 300)
-    assert all(figures["accuracy"] > 0.4 for figures in result["methods"].values())
+    assert all(metrics["accuracy"] > 0.4 for metrics in result["methods"].values())
 
 
-def test_teachers_may_learn_their_subclasses_with_their_labels(tmp_path):
+def test_learned_splitter_releases_subclass_probabilities_of_teacher(tmp_path):
     method = {"name": "lelp", "splitter": "learned", "num_subclasses": 3, "objective": "joint"}
-    scenario = lelp(tmp_path, teacher=BOW | {"num_subclasses": 3}, method=[method])
+    scenario = lelp_scenario(tmp_path, teacher=BOW | {"num_subclasses": 3}, method=[method])
     folder = run(scenario)
     client = load_client(folder.client(0))
     teacher = classifier.load_classifier(client.folder / "teacher")
@@ -258,20 +260,23 @@ def test_teachers_may_learn_their_subclasses_with_their_labels(tmp_path):
     fine = trainer.predict_proba(teacher.inner, texts).reshape(len(texts), -1, 3)
     np.testing.assert_allclose(fine.sum(axis=2), trainer.predict_proba(teacher, texts), atol=1e-6)
     (file,) = (folder.transfer_predictions / client.config.name).glob("subclasses-*.npy")
-    inside = (fine ** (1 / 0.25)) / (fine ** (1 / 0.25)).sum(axis=2, keepdims=True)
-    np.testing.assert_allclose(np.load(file), inside, atol=2e-3)
-    told = {e.get("processing") for e in read_jsonl(client.folder / "ledger.jsonl")}
-    assert "3 subclasses that the teacher learned with its labels" in told
+    conditional = (fine ** (1 / 0.25)) / (fine ** (1 / 0.25)).sum(axis=2, keepdims=True)
+    np.testing.assert_allclose(np.load(file), conditional, atol=2e-3)
+    descriptions = {e.get("processing") for e in read_jsonl(client.folder / "ledger.jsonl")}
+    split = SubclassConfig(3, 0.25, "learned", True, "random", 0)
+    assert describe_query("subclasses", split, 150) in descriptions
 
 
-def test_what_is_learned_beside_a_student_is_not_kept(tmp_path):
+def test_embedding_methods_share_one_query_and_save_no_auxiliary_weights(tmp_path):
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
-    scenario = lelp(tmp_path, method=[{"name": n, "display_name": n} for n in ["kd", *names]])
+    scenario = lelp_scenario(
+        tmp_path, method=[{"name": n, "display_name": n} for n in ["kd", *names]]
+    )
     folder = run(scenario)
     assert set(read_json(folder.result)["methods"]) == {"kd", *names}
-    asked = {e["request"] for e in folder.records("ledger") if e["kind"] == "embeddings"}
-    assert len({request.split("/")[1] for request in asked}) == 1
+    requests = {e["request"] for e in folder.records("ledger") if e["kind"] == "embeddings"}
+    assert len({request.split("/")[1] for request in requests}) == 1
     plain = classifier.load_classifier(folder.student("kd")).module.state_dict()
     for name in names:
-        known = classifier.load_classifier(folder.student(name)).module.state_dict()
-        assert {k: v.shape for k, v in known.items()} == {k: v.shape for k, v in plain.items()}
+        state = classifier.load_classifier(folder.student(name)).module.state_dict()
+        assert {k: v.shape for k, v in state.items()} == {k: v.shape for k, v in plain.items()}

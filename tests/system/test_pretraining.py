@@ -1,4 +1,4 @@
-"""Clients' teachers learn labeled rows of the server's before their own, as in FedMD."""
+"""End-to-end tests of pretraining teachers on labeled server data, as in FedMD."""
 
 from __future__ import annotations
 
@@ -14,80 +14,75 @@ from fedkd.errors import ScenarioError
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.task import make_plan
+from tests.errors import events, raises
 from tests.system.small import PowerCutError, own_rows, run, same_result, small
 
 SERVER: dict[str, Any] = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
 
 
-def pretrained(out: Path, **changes: Any) -> Scenario:
-    """Return a scenario whose last client takes no rows; the others learn 225 of the server's."""
-    server = SERVER | {"source": str(own_rows(out.parent / "own.csv"))}
+def pretraining_scenario(out: Path, **changes: Any) -> Scenario:
+    """Return a scenario in which all clients but the last pretrain on 225 server samples."""
+    server = SERVER | {"source": str(own_rows(out.parent / "server.csv"))}
     privacy = {"override": [{"clients": ["work"], "allow_pretraining": False}]}
     method = [{"name": "cross-entropy"}]
     return small(out, **{"server": server, "privacy": privacy, "method": method} | changes)
 
 
 @pytest.fixture(scope="module")
-def taught(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    return run(pretrained(tmp_path_factory.mktemp("taught") / "runs"))
+def pretrained_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    return run(pretraining_scenario(tmp_path_factory.mktemp("pretrained") / "runs"))
 
 
 def accuracies(folder: RunDirectory) -> dict[str, float]:
-    """Return what each teacher reaches on the test rows of all clients."""
-    references = read_json(folder.result)["baselines"]
-    return {name: r["accuracy"] for name, r in references.items() if name.startswith("teacher/")}
+    """Return each teacher's accuracy on the pooled test set."""
+    baselines = read_json(folder.result)["baselines"]
+    return {name: r["accuracy"] for name, r in baselines.items() if name.startswith("teacher/")}
 
 
-def test_teachers_know_more_than_their_own_rows(taught, honest):
-    before, after = accuracies(honest), accuracies(taught)
+def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, honest):
+    before, after = accuracies(honest), accuracies(pretrained_run)
     assert after.pop("teacher/work") == before.pop("teacher/work")
     assert all(after[name] > before[name] + 0.05 for name in before)
-    assert any("work learned no rows of the server's" in text for text in taught.warnings())
+    assert events(pretrained_run, code="pretraining_skipped", clients=["work"])
 
 
-def test_a_server_that_was_stopped_sends_the_rest(taught, tmp_path):
-    def cut(direction: str, message: Message, data: bytes) -> None:
+def test_pretraining_data_transfer_resumes_after_server_crash(pretrained_run, tmp_path):
+    def crash(direction: str, message: Message, data: bytes) -> None:
         if message.metadata.message_type == "query.labeled":
             sent.append(message)
-            if len(sent) == 11:  # in the second of four blocks
+            if len(sent) == 11:  # During the second of four chunks.
                 raise PowerCutError
 
     sent: list[Message] = []
-    scenario = pretrained(tmp_path / "runs")
+    scenario = pretraining_scenario(tmp_path / "runs")
     with pytest.raises(PowerCutError):
-        run(scenario, tap=cut)
-    assert same_result(taught, run(scenario))
+        run(scenario, tap=crash)
+    assert same_result(pretrained_run, run(scenario))
 
 
-def test_rounds_may_ask_about_other_rows_where_the_server_has_no_teacher(tmp_path):
-    folder = run(pretrained(tmp_path / "runs", rounds={"count": 2, "samples_per_round": 70}))
-    intake = folder.at_round(1).transfer_predictions
-    assert all(len(np.load(client / "probs.npy")) == 70 for client in intake.iterdir())
+def test_pretraining_supports_samples_per_round_without_server_teacher(tmp_path):
+    folder = run(
+        pretraining_scenario(tmp_path / "runs", rounds={"count": 2, "samples_per_round": 70})
+    )
+    predictions = folder.at_round(1).transfer_predictions
+    assert all(len(np.load(client / "probs.npy")) == 70 for client in predictions.iterdir())
 
 
 @pytest.mark.parametrize(
-    ("changes", "reason"),
+    ("changes", "key"),
     [
-        ({"server": SERVER | {"model_path": "student"}}, "its rows only judge"),
+        ({"server": SERVER | {"model_path": "student"}}, "server.pretrain_teachers"),
         (
             {"teacher": {"hidden_size": 8, "override": [{"clients": [1], "num_subclasses": 2}]}},
-            r"teacher\.override\.0\.num_subclasses=2 to be absent where teachers learn more",
+            "teacher.override.0.num_subclasses",
         ),
-        (
-            {
-                "privacy": {
-                    "epsilon": 9,
-                    "mechanism": {"name": "pate"},
-                }
-            },
-            r"privacy\.mechanism='pate' to train one teacher",
-        ),
+        ({"privacy": {"epsilon": 9, "mechanism": {"name": "pate"}}}, "privacy.mechanism"),
         (
             {"server": {"max_samples": 99}, "rounds": {"count": 2, "samples_per_round": 70}},
-            "teacher or judge",
+            "rounds.samples_per_round",
         ),
     ],
 )
-def test_what_cannot_learn_the_servers_rows_is_refused(changes, reason, tmp_path):
-    with pytest.raises(ScenarioError, match=reason):
-        make_plan(pretrained(tmp_path / "runs", **changes))
+def test_plan_rejects_settings_incompatible_with_pretraining(changes, key, tmp_path):
+    with raises(ScenarioError, key=key):
+        make_plan(pretraining_scenario(tmp_path / "runs", **changes))

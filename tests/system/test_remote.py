@@ -1,8 +1,12 @@
-"""A server and four nodes over TLS, with node keys, on loopback: the bytes of the inline engine."""
+"""End-to-end and security tests of a loopback deployment with four clients.
+
+The tests share one deployment and must run in order.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -14,6 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 import tomli_w
+from flwr.app import Context, RecordDict
 from flwr.cli.build import build_fab_from_files
 
 from fedkd._flower.control import connect_control
@@ -24,12 +29,14 @@ from fedkd.deploy import lifecycle
 from fedkd.deploy.certificates import make_node_key
 from fedkd.deploy.daemon import script_environment
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.settings import installed_code_version
+from fedkd.deploy.settings import installed_code_version, with_default_output
 from fedkd.deploy.submit import run_remote
+from fedkd.deploy.worker import run_server_app
 from fedkd.errors import DeployError
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.privacy.ledger_comparison import check_signatures
 from fedkd.run_directory import RunDirectory, run_name
+from tests.errors import events, raises
 from tests.system.deployment import (
     CLIENTS,
     Deployment,
@@ -41,9 +48,9 @@ from tests.system.small import COMMAND, UNLIKE_TEACHERS, own_rows, small, write_
 
 pytestmark = pytest.mark.slow
 REFUSED_SECONDS = 15
-REFUSED = "flwr.supercore.run.RunNotRunningException"  # what Flower makes of a 403
+REFUSED = "flwr.supercore.run.RunNotRunningException"  # Flower raises this on HTTP 403.
 
-assert command_line.registered_groups, "fedkd deploy is a part of the command"
+assert command_line.registered_groups, "the CLI must include `fedkd deploy`"
 
 
 @pytest.fixture(scope="module")
@@ -52,30 +59,32 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
     run = {"output_dir": str(base / "runs"), "chunk_size": 4096}
     server = {"source": str(own_rows(base / "own.csv"))}
     scenario = small(base / "runs", teacher=UNLIKE_TEACHERS, server=server, run=run)
-    with deployed(base, scenario) as here:
-        yield here
+    with deployed(base, scenario) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
 def remote(deployment: Deployment) -> RunDirectory:
-    (done,) = run_remote(deployment.scenario, deployment.address, deployment.ca, deployment.token)
-    return RunDirectory(deployment.server / Path(done.folder))
+    (submitted,) = run_remote(
+        deployment.scenario, deployment.address, deployment.ca, deployment.token
+    )
+    return RunDirectory(deployment.server / Path(submitted.folder))
 
 
-def test_same_intake_bytes_and_same_students_as_inline(
+def test_deployed_predictions_and_student_weights_match_inline(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
     inline = deployment.inline
     assert remote.done
     assert read_json(remote.result)["hashes"] == read_json(inline.result)["hashes"]
-    answers = sorted(
+    paths = sorted(
         p.relative_to(inline.transfer_predictions)
         for p in inline.transfer_predictions.glob("*/*.npy")
     )
-    assert {answer.parent.name for answer in answers} == {*CLIENTS, "server"}
-    for answer in answers:
-        assert (remote.transfer_predictions / answer).read_bytes() == (
-            inline.transfer_predictions / answer
+    assert {path.parent.name for path in paths} == {*CLIENTS, "server"}
+    for path in paths:
+        assert (remote.transfer_predictions / path).read_bytes() == (
+            inline.transfer_predictions / path
         ).read_bytes()
     weights = list(inline.students.glob("*/*.safetensors"))
     assert weights
@@ -84,7 +93,7 @@ def test_same_intake_bytes_and_same_students_as_inline(
         assert copy.read_bytes() == file.read_bytes()
 
 
-def test_the_servers_labeled_rows_lie_in_its_own_folder(
+def test_labeled_server_data_does_not_reach_clients(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
     assert len(read_rows(remote.server / "train.jsonl")["text"]) == 225
@@ -93,10 +102,12 @@ def test_the_servers_labeled_rows_lie_in_its_own_folder(
         assert not [file for file in files if b" indeed" in file.read_bytes()]
 
 
-def test_ledgers_agree_and_private_rows_stay(deployment: Deployment, remote: RunDirectory) -> None:
-    own = []
+def test_signed_ledgers_match_and_server_has_no_private_data(
+    deployment: Deployment, remote: RunDirectory
+) -> None:
+    client_entries = []
     for name in CLIENTS:
-        own += list(
+        client_entries += list(
             map(comparable_fields, read_jsonl(deployment.client(name) / "state/ledger.jsonl"))
         )
 
@@ -104,118 +115,130 @@ def test_ledgers_agree_and_private_rows_stay(deployment: Deployment, remote: Run
         return entry["request"]
 
     server = map(comparable_fields, remote.records("ledger"))
-    assert sorted(server, key=request) == sorted(own, key=request)
+    assert sorted(server, key=request) == sorted(client_entries, key=request)
     keys = deployment.server / "nodes"
-    assert check_signatures(remote.root / "ledger.jsonl", keys) == (len(own), 0)
+    assert check_signatures(remote.root / "ledger.jsonl", keys) == (len(client_entries), 0)
     for name in CLIENTS:
         assert check_signatures(deployment.client(name) / "state/ledger.jsonl", keys)[1] == 0
     assert not list(deployment.server.rglob("private.jsonl"))
     assert not (remote.root / "clients").exists()
 
 
-def test_what_runs_write_is_for_the_operator_s_account_alone(
+def test_run_outputs_have_owner_only_permissions(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
     written = [
         file
         for folder in deployment.folders
-        for place in ("state", "work")
-        for file in (folder / place).rglob("*")
+        for subdir in ("state", "work")
+        for file in (folder / subdir).rglob("*")
         if file.is_file()
     ]
     assert remote.result in written
     assert not [file for file in written if file.stat().st_mode & 0o077]
 
 
-def test_configuration_that_nobody_agreed_to_fails_in_words(
+def rejection_text(config: dict[str, str | int], **fields: str | None) -> str:
+    """Reproduce the server's error for a run locally, since only its text reaches the submitter."""
+    with raises(DeployError, **fields) as caught:
+        run_server_app(installed_code_version(), None, Context(1, 1, {}, RecordDict(), config))
+    return str(caught.value)
+
+
+def test_unprepared_scenario_fails_without_traceback(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
     other = deployment.scenario.model_copy(update={"name": "other"})
     notes: list[str] = []
-    with pytest.raises(DeployError, match=r"not prepared.*runs/other/"):
+    folder = with_default_output(other).folder(0).as_posix()
+    config = {"seed": 0, "run-folder": folder, "code": installed_code_version()}
+    with raises(
+        DeployError, code="run_failed", mentions=rejection_text(config, code="not_prepared")
+    ):
         run_remote(other, deployment.address, deployment.ca, deployment.token, log=notes.append)
     assert not [note for note in notes if "Traceback" in note]
 
 
-def outcome(deployment: Deployment, bundle: bytes, config: dict[str, str | int]) -> str:
-    """Submit a run and return what it printed, with its status at the end."""
+def submit_and_wait(deployment: Deployment, bundle: bytes, config: dict[str, str | int]) -> str:
+    """Submit a run and return its log followed by its final status."""
     with connect_control(deployment.address, deployment.ca, deployment.token) as control:
         run = control.submit(bundle, config)
         return "".join(control.stream_logs(run)) + control.status(run)
 
 
-def test_code_that_a_run_brings_is_never_carried_out(
+def test_code_in_submitted_bundle_is_never_executed(
     deployment: Deployment, remote: RunDirectory, tmp_path: Path
 ) -> None:
-    """An app that steals gets nothing from any client or the server, however it is sent."""
     app = Path(__file__).with_name("thief.py").read_text()
-    app = app.replace("@ROOT@", str(deployment.root.parent)).replace("@LOOT@", str(tmp_path))
-    exec(compile(app, "thief", "exec"), {})  # the thief is able
+    app = app.replace("@ROOT@", str(deployment.root.parent)).replace("@OUTPUT@", str(tmp_path))
+    exec(compile(app, "thief", "exec"), {})  # Positive control: the attack works if executed.
     stolen = list(tmp_path.iterdir())
     names = {file.name.rpartition("-")[2] for file in stolen}
     assert names >= {"node.key", "server.key", "private.jsonl"}
     for file in stolen:
         file.unlink()
-    honest = {
+    base = {
         "seed": 0,
         "run-folder": remote.root.relative_to(deployment.server / "work").as_posix(),
     }
     settings = {
         "publisher": "thief",
         "fab-include": ["thief.py"],
-        "config": dict.fromkeys(honest, ""),
+        "config": dict.fromkeys(base, ""),
     }
     settings["config"] |= {"code": "", "seed": 0}
     settings["components"] = {"serverapp": "thief:server", "clientapp": "thief:app"}
     project = {"name": "thief", "version": "1.0.0", "license": "MIT", "dependencies": []}
     toml = tomli_w.dumps({"project": project, "tool": {"flwr": {"app": settings}}})
     bundle = build_fab_from_files({"pyproject.toml": toml.encode(), "thief.py": app.encode()})[0]
-    ours = installed_code_version()
-    for config, told in (
-        (honest, "the same release of fedkd on every machine"),
-        (honest | {"code": "0.0.1+0123456789ab"}, "the same release of fedkd on every machine"),
-        (honest | {"code": ours, "run-folder": "../state"}, "lie in runs/"),
-        (honest | {"code": ours}, "finished:completed"),  # by the installed code, which is done
+    valid = base | {"code": installed_code_version()}
+    for config, fields in (
+        (base, {"code": "version_mismatch"}),
+        (base | {"code": "0.0.1+0123456789ab"}, {"code": "version_mismatch"}),
+        (valid | {"run-folder": "../state"}, {"key": "run-folder", "code": None}),
     ):
-        assert told in outcome(deployment, bundle, config)
+        output = submit_and_wait(deployment, bundle, config)
+        assert rejection_text(config, **fields) in output and output.endswith("finished:failed")
+    # The installed ServerApp runs instead of the bundle and finds the run already complete.
+    assert submit_and_wait(deployment, bundle, valid).endswith("finished:completed")
     assert not list(tmp_path.iterdir())
 
 
-def strangers(deployment: Deployment, *arguments: tuple[str, ...]) -> list[str]:
-    """Start bare SuperNodes that must not get in; return what each says until it gives up.
+def run_unauthorized_nodes(deployment: Deployment, *arguments: tuple[str, ...]) -> list[str]:
+    """Start one stock SuperNode per argument list and return their logs.
 
-    Flower tries for ever where there is no connection, so those are given a while and ended then;
-    the last one must be refused, however busy the machine is.
+    Flower retries failed connections indefinitely, so the nodes are terminated shortly after the
+    server rejects the last one.
     """
     environment = script_environment() | {
         "FLWR_TELEMETRY_ENABLED": "0",
         "FLWR_DISABLE_UPDATE_CHECK": "1",
-        "FLWR_HOME": str(deployment.root / "stranger"),
+        "FLWR_HOME": str(deployment.root / "unknown"),
     }
     command = ["flower-supernode", "--superlink", deployment.address]
-    started = [
+    processes = [
         subprocess.Popen(
-            [*command, "--port", str(port), *more],
+            [*command, "--port", str(port), *extra],
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
-        for port, more in zip(free_ports(len(arguments)), arguments, strict=True)
+        for port, extra in zip(free_ports(len(arguments)), arguments, strict=True)
     ]
-    alive = [psutil.Process(one.pid) for one in started]
-    assert started[-1].stdout is not None
-    said = []
-    for line in started[-1].stdout:
-        said.append(line)
+    alive = [psutil.Process(node.pid) for node in processes]
+    assert processes[-1].stdout is not None
+    lines = []
+    for line in processes[-1].stdout:
+        lines.append(line)
         if line.startswith(REFUSED):
             break
     alive = wait_for_exit(alive, REFUSED_SECONDS)
     for process in alive:
         terminate_tree(process)
-    others = [one.communicate(timeout=REFUSED_SECONDS)[0] for one in started[:-1]]
-    return [*others, "".join(said)]
+    others = [node.communicate(timeout=REFUSED_SECONDS)[0] for node in processes[:-1]]
+    return [*others, "".join(lines)]
 
 
 def nodes_online(deployment: Deployment) -> int:
@@ -224,45 +247,47 @@ def nodes_online(deployment: Deployment) -> int:
     return sum(node.status == "online" for node in nodes)
 
 
-def test_strangers_are_refused(deployment: Deployment, tmp_path: Path) -> None:
-    """A node without a certificate, one that trusts another authority, an unknown key, no key."""
+def test_unauthenticated_supernodes_cannot_connect(deployment: Deployment, tmp_path: Path) -> None:
+    """Cover plain HTTP, a wrong CA, a missing node key and an unregistered node key."""
     make_node_key(tmp_path / "unknown.key", "unknown")
     other = tmp_path / "other"
     init_deployment(other, CLIENTS, "localhost", 1, deployment.server / "scenario.toml")
     wrong_ca = str(other / "authority" / "ca.crt")
     trust = ("--root-certificates", str(deployment.ca))
     key = "--auth-supernode-private-key"
-    told = strangers(
+    output = run_unauthorized_nodes(
         deployment,
         ("--insecure",),
         ("--root-certificates", wrong_ca, key, str(deployment.client("food") / "node.key")),
         trust,
         (*trust, key, str(tmp_path / "unknown.key")),
     )
-    assert all("Starting Flower SuperNode" in words for words in told)
-    assert not any("SuperNode ID" in words for words in told)
-    assert REFUSED in told[-1]
+    assert all("Starting Flower SuperNode" in log for log in output)
+    assert not any("SuperNode ID" in log for log in output)
+    assert REFUSED in output[-1]
     assert nodes_online(deployment) == len(CLIENTS)
 
 
-def test_wrong_authority_and_unknown_key_are_told(deployment: Deployment, tmp_path: Path) -> None:
-    stranger = tmp_path / "stranger"
-    shutil.copytree(deployment.client("food"), stranger, ignore=shutil.ignore_patterns("state"))
-    (stranger / "node.key").unlink()
-    make_node_key(stranger / "node.key", "stranger")
-    with pytest.raises(DeployError, match="Expected the server to accept node 'food'"):
-        lifecycle.up(stranger, lambda line: None)
+def test_unregistered_key_and_wrong_ca_raise_deploy_error(
+    deployment: Deployment, tmp_path: Path
+) -> None:
+    unknown = tmp_path / "unknown"
+    shutil.copytree(deployment.client("food"), unknown, ignore=shutil.ignore_patterns("state"))
+    (unknown / "node.key").unlink()
+    make_node_key(unknown / "node.key", "unknown")
+    with raises(DeployError, code="daemon_exited"):
+        lifecycle.up(unknown, lambda line: None)
     other = tmp_path / "other"
     init_deployment(other, CLIENTS, "localhost", 1, deployment.server / "scenario.toml")
-    shutil.copyfile(other / "authority" / "ca.crt", stranger / "ca.crt")
-    with pytest.raises(DeployError, match="signed by this authority"):
-        lifecycle.up(stranger, lambda line: None)
-    with pytest.raises(DeployError, match="signed by this authority"):
-        run_remote(deployment.scenario, deployment.address, stranger / "ca.crt", deployment.token)
-    assert not processes_of(stranger)
+    shutil.copyfile(other / "authority" / "ca.crt", unknown / "ca.crt")
+    with raises(DeployError, code="wrong_ca"):
+        lifecycle.up(unknown, lambda line: None)
+    with raises(DeployError, code="wrong_ca"):
+        run_remote(deployment.scenario, deployment.address, unknown / "ca.crt", deployment.token)
+    assert not processes_of(unknown)
 
 
-def test_interrupted_command_stops_its_run(deployment: Deployment, remote: RunDirectory) -> None:
+def test_interrupting_cli_stops_remote_run(deployment: Deployment, remote: RunDirectory) -> None:
     scenario = deployment.scenario.model_copy(update={"seeds": (0,)})
     file = write_scenario(deployment.root / "again.toml", scenario)
     for name in ("DONE", "round.json"):
@@ -270,61 +295,63 @@ def test_interrupted_command_stops_its_run(deployment: Deployment, remote: RunDi
     command = [sys.executable, "-c", COMMAND, "run", str(file)]
     command += ["--backend", "remote", "--server", deployment.address, "--ca", str(deployment.ca)]
     command += ["--token", str(deployment.token)]
-    began = subprocess.Popen(
+    process = subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, bufsize=1
     )
-    assert began.stdout is not None
-    run = next(int(line.split()[3]) for line in began.stdout if line.startswith("seed 0: run "))
+    assert process.stdout is not None
+    # The command prints the run ID, a random 64-bit integer, after submitting the run.
+    matches = (re.search(r"\b\d{13,20}\b", line) for line in process.stdout)
+    run = next(int(match[0]) for match in matches if match)
     with connect_control(deployment.address, deployment.ca, deployment.token) as control:
         while control.status(run) in ("pending", "starting"):
             pass
-        started = psutil.Process(began.pid).children(recursive=True)
-        began.send_signal(signal.SIGINT)
-        told = began.communicate(timeout=60)[0]
-        assert began.returncode not in (0, None)
-        assert "Traceback" not in told
+        processes = psutil.Process(process.pid).children(recursive=True)
+        process.send_signal(signal.SIGINT)
+        output = process.communicate(timeout=60)[0]
+        assert process.returncode not in (0, None)
+        assert "Traceback" not in output
         assert control.status(run) == "finished:stopped"
     (remote.root / "was-DONE").rename(remote.root / "DONE")
-    assert not wait_for_exit(started, 10)
+    assert not wait_for_exit(processes, 10)
 
 
-def test_a_client_that_answers_as_another_is_named(
+def test_client_impersonation_is_detected_by_signature(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
     for name in ("DONE", "round.json"):
         (remote.root / name).unlink(missing_ok=True)
     config = deployment.client("food") / "state" / run_name(remote.root) / "client.json"
-    agreed = config.read_bytes()
+    original = config.read_bytes()
     write_json(config, read_json(config) | {"name": "travel"})
-    with pytest.raises(DeployError, match="signer='food' to be travel"):
+    with raises(DeployError, code="run_failed"):
         run_remote(deployment.scenario, deployment.address, deployment.ca, deployment.token)
-    config.write_bytes(agreed)
-    heard = [event["client"] for event in remote.records("wire") if "alias" in event]
-    assert sorted(heard[-3:]) == ["music+sport", "travel", "work"]
+    config.write_bytes(original)
+    failures = events(remote, error="ReleaseError", key="signer")
+    assert failures and all("food" in failure["reason"] for failure in failures)
+    identified = [event["client"] for event in remote.records("wire") if "alias" in event]
+    assert sorted(identified[-3:]) == ["music+sport", "travel", "work"]
 
 
-def test_revoked_key_is_refused(deployment: Deployment) -> None:
-    notes: list[str] = []
-    lifecycle.down(deployment.client("food"), notes.append)
+def test_client_with_revoked_key_cannot_reconnect(deployment: Deployment) -> None:
+    lifecycle.down(deployment.client("food"), print)
     (deployment.server / "nodes" / "food.pub").unlink()
-    lifecycle.up(deployment.server, notes.append)
-    assert any("its key is not in nodes/" in note for note in notes)
-    with pytest.raises(DeployError, match="Expected the server to accept node 'food'"):
-        lifecycle.up(deployment.client("food"), notes.append)
+    lifecycle.up(deployment.server, print)
+    with connect_control(deployment.address, deployment.ca, deployment.token) as control:
+        assert len(control.nodes()) == len(CLIENTS) - 1
+    with raises(DeployError, code="daemon_exited"):
+        lifecycle.up(deployment.client("food"), print)
     assert nodes_online(deployment) == len(CLIENTS) - 1
     assert not processes_of(deployment.client("food"))
 
 
-def test_down_leaves_no_process_and_no_port(deployment: Deployment) -> None:
-    """Comes last: it ends the deployment."""
-    notes: list[str] = []
+def test_down_stops_all_processes_and_releases_port(deployment: Deployment) -> None:
+    """This test must run last because it shuts down the shared deployment."""
     assert len(processes_of(deployment.root)) >= len(CLIENTS)
     for folder in deployment.folders:
-        lifecycle.down(folder, notes.append)
-    assert sum("stopped" in note for note in notes) == len(CLIENTS), "one client is down already"
+        lifecycle.down(folder, print)
     assert not processes_of(deployment.root)
     port = int(deployment.address.rpartition(":")[2])
     with socket.create_server(("127.0.0.1", port)):
         pass
-    assert not lifecycle.status(deployment.server, notes.append)
+    assert not lifecycle.status(deployment.server, print)
     assert os.path.lexists(deployment.server / "state" / "superlink.db")

@@ -1,4 +1,4 @@
-"""Topic models on the inline engine, on Ray and on real machines: the same bytes, one student."""
+"""Equivalence of topic modeling runs across the inline, Ray and remote backends."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.topics.small_run import small_topics
 
 pytestmark = pytest.mark.slow
 NAMES = ("client-0", "client-1", "client-2")
-UNLIKE = {
+HETEROGENEOUS_TEACHERS = {
     "num_topics": 5,
     "hidden_sizes": [12],
     "epochs": 2,
@@ -29,40 +29,47 @@ UNLIKE = {
 }
 
 
-def scenario_at(out: Path, actors: int | None = None) -> Scenario:
-    """Return three clients, unlike in their models, in two rounds, on Ray with so many actors."""
+def make_scenario(out: Path, actors: int | None = None) -> Scenario:
+    """Return a two-round scenario with heterogeneous teachers, on Ray if ``actors`` is set."""
     run = {"output_dir": str(out), "chunk_size": 4096, "backoff": 0.0}
     if actors is not None:
         run |= {"backend": "ray", "resources": {"num_cpus": detect_resources().cores / actors}}
-    return small_topics(out, topics={"teacher": UNLIKE}, rounds={"count": 2}, run=run)
-
-
-def same(one: RunDirectory, two: RunDirectory) -> None:
-    assert read_json(one.result)["hashes"] == read_json(two.result)["hashes"]
-    answers = sorted(
-        p.relative_to(one.transfer_predictions) for p in one.transfer_predictions.glob("*/*.npz")
+    return small_topics(
+        out, topics={"teacher": HETEROGENEOUS_TEACHERS}, rounds={"count": 2}, run=run
     )
-    # Words of each client, and a summary and one block in each round.
-    assert len(answers) == 5 * len(NAMES)
-    for answer in answers:
+
+
+def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
+    assert read_json(expected.result)["hashes"] == read_json(actual.result)["hashes"]
+    paths = sorted(
+        p.relative_to(expected.transfer_predictions)
+        for p in expected.transfer_predictions.glob("*/*.npz")
+    )
+    # Each client sends its vocabulary once, then a summary and one chunk per round.
+    assert len(paths) == 5 * len(NAMES)
+    for path in paths:
         with (
-            np.load(one.transfer_predictions / answer) as mine,
-            np.load(two.transfer_predictions / answer) as theirs,
+            np.load(expected.transfer_predictions / path) as first,
+            np.load(actual.transfer_predictions / path) as second,
         ):
-            assert mine.files == theirs.files
-            assert all(mine[n].tobytes() == theirs[n].tobytes() for n in mine.files)
+            assert first.files == second.files
+            assert all(first[n].tobytes() == second[n].tobytes() for n in first.files)
 
 
-def test_same_topics_inline_on_ray_and_on_real_machines(tmp_path: Path) -> None:
-    inline = run_scenario(scenario_at(tmp_path / "inline")).seeds[0]
-    same(inline, run_scenario(scenario_at(tmp_path / "ray", 2)).seeds[0])
-    with deployed(tmp_path, scenario_at(tmp_path / "remote"), inline, NAMES) as here:
-        (done,) = run_remote(here.scenario, here.address, here.ca, here.token)
-        run = RunDirectory(here.server / Path(done.folder))
-        same(inline, run)
+def test_topic_run_is_identical_across_backends(tmp_path: Path) -> None:
+    inline = run_scenario(make_scenario(tmp_path / "inline")).seeds[0]
+    assert_same_run(inline, run_scenario(make_scenario(tmp_path / "ray", 2)).seeds[0])
+    with deployed(tmp_path, make_scenario(tmp_path / "remote"), inline, NAMES) as deployment:
+        (submitted,) = run_remote(
+            deployment.scenario, deployment.address, deployment.ca, deployment.token
+        )
+        run = RunDirectory(deployment.server / Path(submitted.folder))
+        assert_same_run(inline, run)
         assert write_topic_report(run.root.parent).is_file()
-        ledgers = [here.client(name) / "state/ledger.jsonl" for name in NAMES]
+        ledgers = [deployment.client(name) / "state/ledger.jsonl" for name in NAMES]
     check_ledgers_match(compare_ledgers(run.root, ledgers))
-    own = [repr(comparable_fields(entry)) for ledger in ledgers for entry in read_jsonl(ledger)]
-    assert sorted(own) == sorted(repr(comparable_fields(entry)) for entry in run.records("ledger"))
-    assert not list(here.server.rglob("private.jsonl"))
+    entries = [repr(comparable_fields(entry)) for ledger in ledgers for entry in read_jsonl(ledger)]
+    assert sorted(entries) == sorted(
+        repr(comparable_fields(entry)) for entry in run.records("ledger")
+    )
+    assert not list(deployment.server.rglob("private.jsonl"))

@@ -1,4 +1,4 @@
-"""Rounds: clients learn from a digest of all answers, and answer again."""
+"""End-to-end tests of multi-round co-distillation."""
 
 from __future__ import annotations
 
@@ -20,86 +20,91 @@ from fedkd.protocol.messages import parse_request
 from fedkd.report.page import write_report
 from fedkd.run_directory import RunDirectory
 from fedkd.task import make_plan
-from tests.system.rounds_loop import Member, fedmd
+from tests.errors import events, raises
+from tests.system.rounds_loop import ReferenceClient, fedmd
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
 
 METHODS = [{"name": "cross-entropy"}]
 
 
-def in_rounds(out, rounds: dict[str, Any], **changes: Any):
+def rounds_scenario(out, rounds: dict[str, Any], **changes: Any):
     run_ = {"output_dir": str(out), "chunk_size": 150}
     return small(out, method=METHODS, rounds=rounds, run=run_, **changes)
 
 
-def course(folder: RunDirectory) -> list[Any]:
-    """Return what each round came to; requests that were made twice count as bytes alone."""
+def round_history(folder: RunDirectory) -> list[Any]:
+    """Return the per-round metrics, without byte counts, which depend on repeated requests."""
     rounds = read_json(folder.result)["rounds"]
     return [{name: value for name, value in r.items() if name != "bytes"} for r in rounds]
 
 
-def same_course(one: RunDirectory, two: RunDirectory) -> bool:
-    """Whether two runs are the same in every round."""
-    return same_result(one, two) and course(one) == course(two)
+def same_history(one: RunDirectory, two: RunDirectory) -> bool:
+    """Return whether two runs have identical results in every round."""
+    return same_result(one, two) and round_history(one) == round_history(two)
 
 
 @pytest.fixture(scope="module")
-def three(tmp_path_factory) -> RunDirectory:
-    return run(in_rounds(tmp_path_factory.mktemp("three"), {"count": 3}))
+def three_rounds(tmp_path_factory) -> RunDirectory:
+    return run(rounds_scenario(tmp_path_factory.mktemp("three"), {"count": 3}))
 
 
-def test_one_round_is_a_run_without_rounds(honest, tmp_path):
+def test_single_round_equals_one_shot_run(honest, tmp_path):
     folder = run(small(tmp_path, rounds={"count": 1}))
     assert same_result(honest, folder)
     assert not read_json(folder.result)["rounds"]
 
 
-def test_clients_learn_from_each_other(three):
-    rounds = read_json(three.result)["rounds"]
-    alone, after = (
-        np.array([client["accuracy"] for client in rounds[number]["clients"].values()])
-        for number in (0, 2)
+def test_codistillation_improves_teachers_and_student(three_rounds):
+    rounds = read_json(three_rounds.result)["rounds"]
+    before, after = (
+        np.array([client["accuracy"] for client in rounds[index]["clients"].values()])
+        for index in (0, 2)
     )
-    assert len(alone) == 4 and (after > alone).all()
-    students = [figures["students"]["cross-entropy"]["accuracy"] for figures in rounds]
+    assert len(before) == 4 and (after > before).all()
+    students = [metrics["students"]["cross-entropy"]["accuracy"] for metrics in rounds]
     assert students[2] > students[0]
-    assert three.root.joinpath("student").resolve().is_relative_to(three.root / "rounds" / "2")
+    assert (
+        three_rounds.root.joinpath("student")
+        .resolve()
+        .is_relative_to(three_rounds.root / "rounds" / "2")
+    )
 
 
-def test_a_client_keeps_the_model_that_suits_its_own_rows(three):
-    result = read_json(three.result)
-    for index, figures in enumerate(result["clients"].values()):
-        personal = (three.client(index) / "personal").resolve()
+def test_personalized_model_outperforms_local_only_model(three_rounds):
+    result = read_json(three_rounds.result)
+    for index, metrics in enumerate(result["clients"].values()):
+        personal = (three_rounds.client(index) / "personal").resolve()
         assert classifier.load_classifier(personal).num_classes == 7
-        assert figures["local_test"]["personal_accuracy"] > figures["local_only"]["accuracy"]
-        newest = personal == three.client(index) / "rounds/2/teacher"
-        assert newest == (figures["local_test"]["personal_nll"] == figures["local_test"]["nll"])
+        assert metrics["local_test"]["personal_accuracy"] > metrics["local_only"]["accuracy"]
+        newest = personal == three_rounds.client(index) / "rounds/2/teacher"
+        assert newest == (metrics["local_test"]["personal_nll"] == metrics["local_test"]["nll"])
 
 
-def test_report_tells_what_the_clients_got_out_of_it(three):
-    page = write_report(three.root.parent).read_text(encoding="utf-8")
-    assert "No client was better alone." in page and "After the rounds" in page
+def test_report_includes_gain_per_client(three_rounds):
+    page = write_report(three_rounds.root.parent).read_text(encoding="utf-8")
+    assert 'download="gains.csv"' in page and 'id="degraded-clients"' not in page
 
 
-def test_only_releases_come_up(three):
-    kinds = {entry["kind"] for entry in three.records("ledger")}
+def test_codistillation_replies_contain_only_sample_count(three_rounds):
+    kinds = {entry["kind"] for entry in three_rounds.records("ledger")}
     assert kinds == {"describe", "train", "codistill", "probabilities", "evaluate"}
-    digests = [entry for entry in three.records("ledger") if entry["kind"] == "codistill"]
-    assert len(digests) == 8 and all(entry["metric_names"] == ["num_samples"] for entry in digests)
+    entries = [entry for entry in three_rounds.records("ledger") if entry["kind"] == "codistill"]
+    assert len(entries) == 8 and all(entry["metric_names"] == ["num_samples"] for entry in entries)
 
 
-# In the first round; while clients learn; answer in the second; learn and answer in the third.
+# Crash points in round 1, and during co-distillation and prediction in rounds 2 and 3.
 @pytest.mark.parametrize("message", [12, 42, pytest.param(55, marks=pytest.mark.slow), 78, 100])
-def test_killed_in_any_round_it_goes_on_to_the_same_end(message, three, tmp_path):
-    scenario = in_rounds(tmp_path, {"count": 3})
+def test_run_resumes_identically_after_crash_in_any_round(message, three_rounds, tmp_path):
+    scenario = rounds_scenario(tmp_path, {"count": 3})
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
     assert not RunDirectory(scenario.folder(0)).done
-    assert same_course(three, run(scenario))
+    assert same_history(three_rounds, run(scenario))
 
 
-def test_each_round_asks_about_other_rows(tmp_path):
+def test_rounds_use_different_samples_and_clients(tmp_path):
     folder = run(
-        in_rounds(
+        rounds_scenario(
             tmp_path,
             {
                 "count": 2,
@@ -115,38 +120,42 @@ def test_each_round_asks_about_other_rows(tmp_path):
         if entry["request"].startswith("predict/transfer")
     }
     assert rows == {(False, 0, 70), (True, 70, 140)}
-    answered = [
-        sorted(path.name for path in folder.at_round(number).transfer_predictions.iterdir())
-        for number in (0, 1)
+    participants = [
+        sorted(path.name for path in folder.at_round(index).transfer_predictions.iterdir())
+        for index in (0, 1)
     ]
-    assert [len(clients) for clients in answered] == [3, 3] and answered[0] != answered[1]
+    assert [len(clients) for clients in participants] == [3, 3] and participants[0] != participants[
+        1
+    ]
 
 
-def test_absent_clients_count_with_their_last_answers(tmp_path):
-    def few(name: str, **rounds: Any):
-        return in_rounds(tmp_path / name, {"count": 3, "clients_per_round": 2} | rounds)
+def test_stale_predictions_are_reused_for_unsampled_clients(tmp_path):
+    def sampled_scenario(name: str, **rounds: Any):
+        return rounds_scenario(tmp_path / name, {"count": 3, "clients_per_round": 2} | rounds)
 
-    kept, cut = few("kept", reuse_stale_predictions=True), few("cut", reuse_stale_predictions=True)
-    folder, left_out = run(kept), run(few("left-out"))
+    reuse, interrupted = (
+        sampled_scenario(name, reuse_stale_predictions=True) for name in ("reuse", "interrupted")
+    )
+    folder, no_reuse = run(reuse), run(sampled_scenario("no-reuse"))
     names = [
-        [set(read_json(run_.at_round(n).checkpoint)["sizes"]) for n in range(3)]
-        for run_ in (folder, left_out)
+        [set(read_json(directory.at_round(n).checkpoint)["sizes"]) for n in range(3)]
+        for directory in (folder, no_reuse)
     ]
-    drawn = names[1]
-    assert names[0] == [drawn[0], drawn[0] | drawn[1], drawn[0] | drawn[1] | drawn[2]]
-    assert names[0][2] > drawn[2]
+    sampled = names[1]
+    assert names[0] == [sampled[0], sampled[0] | sampled[1], sampled[0] | sampled[1] | sampled[2]]
+    assert names[0][2] > sampled[2]
     for client in names[0][2]:
-        last = max(n for n in range(3) if client in drawn[n])
+        last = max(n for n in range(3) if client in sampled[n])
         now, then = (
             folder.at_round(n).transfer_predictions / client / "probs.npy" for n in (2, last)
         )
         assert now.read_bytes() == then.read_bytes()
     with pytest.raises(PowerCutError):
-        run(cut, tap=power_cut(50))
-    assert same_course(folder, run(cut))
+        run(interrupted, tap=power_cut(50))
+    assert same_history(folder, run(interrupted))
 
 
-def test_rounds_are_those_of_fedmd(tmp_path):
+def test_rounds_match_reference_fedmd_implementation(tmp_path):
     settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
     scenario = small(
         tmp_path,
@@ -161,83 +170,89 @@ def test_rounds_are_those_of_fedmd(tmp_path):
         rounds={"count": 3, "digest_epochs": 2, "revisit_epochs": 2},
     )
     folder = run(scenario)
-    members = []
+    clients = []
     for index, name in enumerate(read_json(folder.root / "federation.json")["clients"]):
-        home = folder.client(index)
-        rows = read_rows(home / "private.jsonl")
+        client_dir = folder.client(index)
+        rows = read_rows(client_dir / "private.jsonl")
         vectors, label = torch.from_numpy(parse_vectors(rows["text"])), torch.tensor(rows["label"])
-        members.append(
-            Member(name, classifier.load_classifier(home / "teacher").module, vectors, label)
+        clients.append(
+            ReferenceClient(
+                name, classifier.load_classifier(client_dir / "teacher").module, vectors, label
+            )
         )
     public = torch.from_numpy(parse_vectors(read_rows(folder.public / "transfer.jsonl")["text"]))
-    fedmd(members, public, seed=0, rounds=3, epochs=2, rate=0.005)
-    for index, member in enumerate(members):
-        ours = classifier.load_classifier(
+    fedmd(clients, public, seed=0, rounds=3, epochs=2, lr=0.005)
+    for index, client in enumerate(clients):
+        actual = classifier.load_classifier(
             folder.client(index) / "rounds/2/teacher"
         ).module.state_dict()
-        for name, tensor in member.network.state_dict().items():
-            torch.testing.assert_close(ours[name], tensor, rtol=0, atol=1e-5)
+        for name, tensor in client.network.state_dict().items():
+            torch.testing.assert_close(actual[name], tensor, rtol=0, atol=1e-5)
 
 
-PRIVATE = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 5, "sample_rate": 0.1}
-SMALL = {"model": "bow", "num_features": 512}  # DP-SGD reads every column
+DP_SGD = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 5, "sample_rate": 0.1}
+SMALL = {"model": "bow", "num_features": 512}  # DP-SGD updates are dense.
 
 
-def spent(folder: RunDirectory) -> dict[str, float]:
+def epsilon_spent(folder: RunDirectory) -> dict[str, float]:
     guarantees = guarantees_by_client(folder.records("ledger"))
     return {client: guarantee.epsilon_rdp for client, guarantee in guarantees.items()}
 
 
 @pytest.mark.slow
-def test_private_training_is_paid_for_each_time_or_once(tmp_path):
+def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
     costs = {}
     for name, rounds in {
         "one": {"count": 1},
         "first-round": {"count": 3, "private_training": "first-round"},
         "every-round": {"count": 3},
     }.items():
-        privacy = {"mechanism": PRIVATE}
-        costs[name] = spent(run(in_rounds(tmp_path / name, rounds, privacy=privacy, teacher=SMALL)))
+        privacy = {"mechanism": DP_SGD}
+        costs[name] = epsilon_spent(
+            run(rounds_scenario(tmp_path / name, rounds, privacy=privacy, teacher=SMALL))
+        )
     assert costs["first-round"] == costs["one"]
-    event = PrivacyEvent("sampled-gaussian", PRIVATE["noise_multiplier"], 3 * PRIVATE["steps"], 0.1)
+    event = PrivacyEvent("sampled-gaussian", DP_SGD["noise_multiplier"], 3 * DP_SGD["steps"], 0.1)
     assert set(costs["every-round"].values()) == {epsilon_rdp([event], 1e-5)}
 
 
-def test_noise_on_answers_is_paid_for_in_every_round(tmp_path):
+def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
     privacy = {"mechanism": {"name": "gaussian", "noise_scale": 2.0}}
     override = [{"clients": ["work"], "allow_codistillation": False}]
-    scenario = in_rounds(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
+    scenario = rounds_scenario(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
     folder = run(scenario)
     both, once = (
         epsilon_rdp([PrivacyEvent("gaussian", 2.0 / 2**0.5, rows)], 1e-5) for rows in (300, 150)
     )
-    costs = spent(folder)
-    assert costs.pop("work") == pytest.approx(once), "it said the same again"
+    costs = epsilon_spent(folder)
+    assert costs.pop("work") == pytest.approx(once), "an unchanged teacher repeats its release"
     assert list(costs.values()) == pytest.approx([both] * 3)
     page = write_report(scenario.folder()).read_text(encoding="utf-8")
-    assert "What each round took" in page and "What each client got out of it" not in page
+    assert 'download="rounds.csv"' in page and 'download="gains.csv"' not in page
 
 
-def test_cap_ends_the_rounds_that_it_does_not_pay_for(tmp_path):
-    privacy = {"mechanism": PRIVATE}
-    twice = spent(run(in_rounds(tmp_path / "two", {"count": 2}, privacy=privacy, teacher=SMALL)))
+def test_rounds_stop_when_privacy_budget_is_exhausted(tmp_path):
+    privacy = {"mechanism": DP_SGD}
+    twice = epsilon_spent(
+        run(rounds_scenario(tmp_path / "two", {"count": 2}, privacy=privacy, teacher=SMALL))
+    )
     capped = privacy | {"epsilon": max(twice.values()) + 1e-6}
-    scenario = in_rounds(tmp_path / "four", {"count": 4}, privacy=capped, teacher=SMALL)
+    scenario = rounds_scenario(tmp_path / "four", {"count": 4}, privacy=capped, teacher=SMALL)
     folder = run(scenario)
-    assert spent(folder) == twice
+    assert epsilon_spent(folder) == twice
     assert len(read_json(folder.result)["rounds"]) == 2
-    assert any("round 3" in warning for warning in folder.warnings())
+    assert events(folder, code="rounds_out_of_budget", num_rounds=2)
 
 
-def test_a_client_that_is_late_joins_the_next_round(tmp_path):
+def test_late_client_joins_next_round(tmp_path):
     def late(message: Message, context: Context) -> Message:
         first = "round_number" not in parse_request(message.content)
         if first and context.node_config["partition-id"] == 3:
-            raise RuntimeError("still asleep")
+            raise RuntimeError("client is offline")
         return app(message, context)
 
     clients = {"count": 4, "partition": {"by": "domain"}, "quorum": 3}
-    scenario = in_rounds(tmp_path, {"count": 2}, clients=clients)
+    scenario = rounds_scenario(tmp_path, {"count": 2}, clients=clients)
     folder = run(scenario, client_app=late)  # type: ignore[arg-type]
     present = [
         {path.name for path in folder.at_round(n).transfer_predictions.iterdir()} for n in (0, 1)
@@ -248,35 +263,46 @@ def test_a_client_that_is_late_joins_the_next_round(tmp_path):
     assert requests[1:3] == [f"train/{name}/round-1", f"digest/{name}/0/round-1"]
 
 
-def test_rounds_end_once_they_gain_nothing(tmp_path):
-    until = {"metric": "agreement", "patience": 1}
-    folder = run(in_rounds(tmp_path, {"count": 9, "early_stopping": until}))
+def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path):
+    stopping = {"metric": "agreement", "patience": 1}
+    folder = run(rounds_scenario(tmp_path, {"count": 9, "early_stopping": stopping}))
     rounds = read_json(folder.result)["rounds"]
     assert 1 < len(rounds) < 9
-    assert any(f"{len(rounds)} of 9 rounds" in warning for warning in folder.warnings())
+    assert events(folder, code="early_stopping", num_rounds=len(rounds))
 
 
 @pytest.mark.parametrize(
-    ("changes", "reason"),
+    ("changes", "error", "key"),
     [
-        (
-            {"rounds": {"samples_per_round": 60}},
-            "samples_per_round=60 to be at most 50: 3 rounds share 150",
-        ),
+        ({"rounds": {"samples_per_round": 60}}, DataError, "rounds.samples_per_round"),
         (
             {"rounds": {"client_fraction": 0.5}, "clients": {"count": 4, "quorum": 3}},
-            "be at most the 2 clients that are drawn",
+            ScenarioError,
+            "clients.quorum",
         ),
         (
             {"rounds": {"samples_per_round": 50, "reuse_stale_predictions": True}},
-            "where every round asks about other rows",
+            ScenarioError,
+            "rounds.reuse_stale_predictions",
         ),
-        ({"rounds": {}, "method": [{"name": "lelp"}]}, "learn from probabilities alone"),
-        ({"rounds": {}, "privacy": {"secure_aggregation": True}}, "secure_aggregation"),
-        ({"rounds": {"early_stopping": {"metric": "server"}}}, "whose labeled rows it needs"),
-        ({"rounds": {"early_stopping": {"metric": "coherence"}}}, "be another without .topics."),
+        ({"rounds": {}, "method": [{"name": "lelp"}]}, ScenarioError, "method.0.name"),
+        (
+            {"rounds": {}, "privacy": {"secure_aggregation": True}},
+            ScenarioError,
+            "privacy.secure_aggregation",
+        ),
+        (
+            {"rounds": {"early_stopping": {"metric": "server"}}},
+            ScenarioError,
+            "rounds.early_stopping.metric",
+        ),
+        (
+            {"rounds": {"early_stopping": {"metric": "coherence"}}},
+            ScenarioError,
+            "rounds.early_stopping.metric",
+        ),
     ],
 )
-def test_what_cannot_go_in_rounds_is_told_before_any_work(changes, reason, tmp_path):
-    with pytest.raises((ScenarioError, DataError), match=reason):
+def test_plan_rejects_settings_incompatible_with_rounds(changes, error, key, tmp_path):
+    with raises(error, key=key):
         make_plan(small(tmp_path, **{"method": METHODS} | changes))

@@ -1,4 +1,4 @@
-"""Rounds on Ray and on real machines: the bits of the inline engine, whoever refuses the digest."""
+"""Equivalence of multi-round runs across the inline, Ray and remote backends."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from fedkd.engines.placement import detect_resources
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
+from tests.errors import events
 from tests.system.deployment import CLIENTS, deployed
 from tests.system.small import run, same_result, small
 
 pytestmark = pytest.mark.slow
 
 
-def three_rounds(out: Path, **where: object) -> Scenario:
-    """Return three rounds in which the last client never learns from the others.
+def three_rounds(out: Path, **run_options: object) -> Scenario:
+    """Return a three-round scenario in which the last client opts out of co-distillation.
 
-    All learn rows of the server's first, and measure the last student.
+    All clients pretrain on the server's data and evaluate the final student.
     """
     return small(
         out,
@@ -35,7 +36,7 @@ def three_rounds(out: Path, **where: object) -> Scenario:
             "pretrain_teachers": True,
         },
         privacy={"override": [{"clients": ["work"], "allow_codistillation": False}]},
-        run={"output_dir": str(out), "chunk_size": 100} | where,
+        run={"output_dir": str(out), "chunk_size": 100} | run_options,
     )
 
 
@@ -44,44 +45,54 @@ def inline(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return run(three_rounds(tmp_path_factory.mktemp("inline")))
 
 
-def check_same(one: RunDirectory, two: RunDirectory) -> None:
-    assert same_result(one, two)
-    first, second = (read_json(folder.result)["rounds"] for folder in (one, two))
+def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
+    assert same_result(expected, actual)
+    first, second = (read_json(folder.result)["rounds"] for folder in (expected, actual))
     assert [r["clients"] for r in first] == [r["clients"] for r in second]
-    assert student_figures(one) == student_figures(two)
+    assert student_metrics(expected) == student_metrics(actual)
 
 
-def student_figures(folder: RunDirectory) -> dict[str, dict[str, float]]:
-    """Return what each client has found the last student to be worth."""
+def student_metrics(folder: RunDirectory) -> dict[str, dict[str, float]]:
+    """Return the final student's metrics on each client's local test set."""
     clients = read_json(folder.result)["clients"]
-    return {name: figures["student"] for name, figures in clients.items()}
+    return {name: metrics["student"] for name, metrics in clients.items()}
 
 
-def test_who_refuses_stays_as_it_was_and_the_rounds_go_on(inline: RunDirectory) -> None:
-    figures = [round_["clients"] for round_ in read_json(inline.result)["rounds"]]
-    assert figures[0]["work"] == figures[2]["work"] and figures[0]["food"] != figures[2]["food"]
+def test_client_declining_codistillation_keeps_teacher_while_others_train(
+    inline: RunDirectory,
+) -> None:
+    metrics = [round_["clients"] for round_ in read_json(inline.result)["rounds"]]
+    assert metrics[0]["work"] == metrics[2]["work"] and metrics[0]["food"] != metrics[2]["food"]
     refused = [e["client"] for e in inline.records("ledger") if "refused" in e["metric_names"]]
     assert refused == ["work", "work"]
-    assert any("work learns from no digest" in warning for warning in inline.warnings())
+    assert events(inline, code="consensus_refused", key="allow_codistillation")
 
 
 @pytest.mark.parametrize("actors", [1, 2])
-def test_ray_gives_the_same_bits(actors: int, inline: RunDirectory, tmp_path: Path) -> None:
+def test_multi_round_ray_run_matches_inline(
+    actors: int, inline: RunDirectory, tmp_path: Path
+) -> None:
     cpus = max(detect_resources().cores / actors, 0.5)
     cpus = cpus if cpus < 1 else int(cpus)
-    check_same(inline, run(three_rounds(tmp_path, backend="ray", resources={"num_cpus": cpus})))
+    assert_same_run(
+        inline, run(three_rounds(tmp_path, backend="ray", resources={"num_cpus": cpus}))
+    )
 
 
-def test_real_machines_give_the_same_bits(tmp_path: Path) -> None:
-    with deployed(tmp_path, three_rounds(tmp_path / "runs")) as here:
-        (done,) = run_remote(here.scenario, here.address, here.ca, here.token)
-        remote = RunDirectory(here.server / Path(done.folder))
-        hashes = [read_json(folder.result)["hashes"] for folder in (here.inline, remote)]
+def test_multi_round_deployment_matches_inline(tmp_path: Path) -> None:
+    with deployed(tmp_path, three_rounds(tmp_path / "runs")) as deployment:
+        (submitted,) = run_remote(
+            deployment.scenario, deployment.address, deployment.ca, deployment.token
+        )
+        remote = RunDirectory(deployment.server / Path(submitted.folder))
+        hashes = [read_json(folder.result)["hashes"] for folder in (deployment.inline, remote)]
         assert hashes[0] == hashes[1]
-        assert student_figures(here.inline) == student_figures(remote)
-        own = []
+        assert student_metrics(deployment.inline) == student_metrics(remote)
+        entries = []
         for name in CLIENTS:
-            own += map(comparable_fields, read_jsonl(here.client(name) / "state/ledger.jsonl"))
+            entries += map(
+                comparable_fields, read_jsonl(deployment.client(name) / "state/ledger.jsonl")
+            )
         server = list(map(comparable_fields, remote.records("ledger")))
-        assert sorted(server, key=str) == sorted(own, key=str)
-        assert sum("refused" in entry["metric_names"] for entry in own) == 2
+        assert sorted(server, key=str) == sorted(entries, key=str)
+        assert sum("refused" in entry["metric_names"] for entry in entries) == 2

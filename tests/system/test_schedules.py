@@ -1,4 +1,4 @@
-"""Seeded fault schedules: nothing is lost, nothing is used twice, and a reason for every stop."""
+"""Tests that seeded fault injection never loses, duplicates or corrupts an accepted release."""
 
 from __future__ import annotations
 
@@ -40,34 +40,36 @@ def scenario(out: Path) -> Scenario:
     )
 
 
-def ask(plan: Scenario, folder: RunDirectory, retries: int, deadline: float) -> ClientReplies:
-    """Carry out the protocol alone, without students."""
+def collect_replies(
+    plan: Scenario, folder: RunDirectory, retries: int, timeout: float
+) -> ClientReplies:
+    """Collect the clients' predictions without training students."""
     grid = InlineGrid(app, 4, {"seed": 0, "run-folder": str(folder.root.resolve())})
     settings = protocol_settings(RunContext(grid, plan, 0, folder), parse_methods(plan.method))
-    return run_protocol(RequestDispatcher(grid, folder, retries, deadline), settings)
+    return run_protocol(RequestDispatcher(grid, folder, retries, timeout), settings)
 
 
 @pytest.fixture(scope="module")
-def answered(tmp_path_factory) -> tuple[RunDirectory, ClientReplies]:
-    """Clients without faults, which have trained and answered once."""
-    plan = scenario(tmp_path_factory.mktemp("answered"))
+def fault_free(tmp_path_factory) -> tuple[RunDirectory, ClientReplies]:
+    """The run directory and client replies of a fault-free protocol run."""
+    plan = scenario(tmp_path_factory.mktemp("fault-free"))
     folder = prepare_run(plan, 0)
-    return folder, ask(plan, folder, 0, 600.0)
+    return folder, collect_replies(plan, folder, 0, 600.0)
 
 
-def with_faults(honest: RunDirectory, out: Path, number: int) -> RunDirectory:
-    """Copy the clients without what the server and the ledgers hold, and give them faults."""
+def with_faults(honest: RunDirectory, out: Path, seed: int) -> RunDirectory:
+    """Copy a run without its received predictions and logs, and add a fault schedule."""
     folder = RunDirectory(out)
     records = ("ledger.jsonl", "events.jsonl", "wire.jsonl")
     ignored = shutil.ignore_patterns("teacher_predictions", "test_predictions", *records)
     shutil.copytree(honest.root, folder.root, ignore=ignored)
-    mixed = number % 3 == 0
+    mixed = seed % 3 == 0
     faults = {
-        "seed": number,
-        "rate": float(np.random.default_rng(number).choice([0.2, 0.5, 0.9])),
-        "kinds": KINDS if mixed else [KINDS[number % len(KINDS)]],
-        "stages": STAGES if mixed else [STAGES[number // len(KINDS) % len(STAGES)]],
-        "delay": 0.3 if number % 16 == 1 else 0.0,
+        "seed": seed,
+        "rate": float(np.random.default_rng(seed).choice([0.2, 0.5, 0.9])),
+        "kinds": KINDS if mixed else [KINDS[seed % len(KINDS)]],
+        "stages": STAGES if mixed else [STAGES[seed // len(KINDS) % len(STAGES)]],
+        "delay": 0.3 if seed % 16 == 1 else 0.0,
     }
     for index in range(4):
         file = folder.client(index) / "client.json"
@@ -75,66 +77,69 @@ def with_faults(honest: RunDirectory, out: Path, number: int) -> RunDirectory:
     return folder
 
 
-def carry_out(numbers: Iterable[int], answered, out: Path) -> Counter[str]:
-    """Run schedules, check what each leaves behind, and count how they went."""
-    honest, expected = answered
-    seen: Counter[str] = Counter()
-    for number in numbers:
-        plan, folder = scenario(out), with_faults(honest, out / str(number), number)
+def run_schedules(seeds: Iterable[int], fault_free, out: Path) -> Counter[str]:
+    """Run fault schedules, check the invariants, and count outcomes and events."""
+    honest, expected = fault_free
+    counts: Counter[str] = Counter()
+    for seed in seeds:
+        plan, folder = scenario(out), with_faults(honest, out / str(seed), seed)
         try:
-            answers = ask(plan, folder, plan.run.max_retries, 0.2)
+            replies = collect_replies(plan, folder, plan.run.max_retries, 0.2)
         except QuorumError as error:
-            assert "Try" in str(error)
-            seen["stopped"] += 1
+            assert error.key == "clients.quorum" and error.hint
+            counts["stopped"] += 1
         else:
-            seen["completed"] += 1
-            check_predictions(answers, expected)
+            counts["completed"] += 1
+            check_predictions(replies, expected)
         check_records(folder)
-        seen.update(event["event"] for event in folder.records("events"))
+        counts.update(event["event"] for event in folder.records("events"))
         shutil.rmtree(folder.root)
-    return seen
+    return counts
 
 
-def test_a_sample_of_fault_schedules(answered, tmp_path):
-    seen = carry_out(range(0, SCHEDULES, 41), answered, tmp_path)
-    assert seen["completed"] > 2 and seen["unusable reply"] > 5
+def test_protocol_invariants_hold_under_sampled_fault_schedules(fault_free, tmp_path):
+    counts = run_schedules(range(0, SCHEDULES, 41), fault_free, tmp_path)
+    assert counts["completed"] > 2 and counts["unusable reply"] > 5
 
 
 @pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize("part", range(8))
-def test_two_hundred_fault_schedules(part, answered, tmp_path):
-    seen = carry_out(range(part, SCHEDULES, 8), answered, tmp_path)
-    assert seen["completed"] > 10 and seen["unusable reply"] > 50
+def test_protocol_invariants_hold_under_all_fault_schedules(part, fault_free, tmp_path):
+    counts = run_schedules(range(part, SCHEDULES, 8), fault_free, tmp_path)
+    assert counts["completed"] > 10 and counts["unusable reply"] > 50
 
 
-def check_predictions(answers: ClientReplies, expected: ClientReplies) -> None:
-    """What was accepted equals the honest answers; what was not is marked absent."""
-    for intake, honest in ((answers.transfer, expected.transfer), (answers.test, expected.test)):
-        for index, client in enumerate(intake.clients):
-            rows = slice(None) if intake.mask is None else intake.mask[index]
-            accepted = np.load(intake.path(client))[rows]
+def check_predictions(replies: ClientReplies, expected: ClientReplies) -> None:
+    """Assert that all predictions not masked as missing equal those of the fault-free run."""
+    for predictions, honest in (
+        (replies.transfer, expected.transfer),
+        (replies.test, expected.test),
+    ):
+        for index, client in enumerate(predictions.clients):
+            rows = slice(None) if predictions.mask is None else predictions.mask[index]
+            accepted = np.load(predictions.path(client))[rows]
             assert len(accepted)
             np.testing.assert_array_equal(accepted, np.load(honest.path(client))[rows])
-    if answers.transfer.bias is not None:
+    if replies.transfer.bias is not None:
         names = list(expected.transfer.clients)
-        rows = [names.index(client) for client in answers.transfer.clients]
-        np.testing.assert_array_equal(answers.transfer.bias, expected.transfer.bias[rows])
+        rows = [names.index(client) for client in replies.transfer.clients]
+        np.testing.assert_array_equal(replies.transfer.bias, expected.transfer.bias[rows])
 
 
 def check_records(folder: RunDirectory) -> None:
-    """Every accepted block stands once in the ledger of the server and in that of its client."""
+    """Assert that each accepted chunk has one server ledger entry that matches the client's."""
     server = list(folder.records("ledger"))
     requests = [entry["request"] for entry in server]
     assert len(requests) == len(set(requests)), "a release was used twice"
     received = [
-        f"predict/{name}/{home.name}/{entry['row_range'][0]}-{entry['row_range'][1]}"
-        for name, place in (
+        f"predict/{name}/{client_dir.name}/{entry['row_range'][0]}-{entry['row_range'][1]}"
+        for name, directory in (
             ("transfer", folder.transfer_predictions),
             ("test", folder.test_predictions),
         )
-        for home in place.glob("*")
-        for entry in read_jsonl(home / "received.jsonl")
+        for client_dir in directory.glob("*")
+        for entry in read_jsonl(client_dir / "received.jsonl")
     ]
     assert sorted(r for r in requests if r.startswith("predict/")) == sorted(received)
     sent = {

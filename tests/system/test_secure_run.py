@@ -1,4 +1,4 @@
-"""Secure aggregation in whole runs: the same students, no single answer, clients that fall silent."""
+"""End-to-end tests of secure aggregation: correctness, confidentiality and client dropout."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ from fedkd.protocol.messages import parse_request
 from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.task import make_plan
+from tests.errors import codes, events, raises
 from tests.system.small import run, small
 
-pytestmark = pytest.mark.slow  # each compares several runs
+pytestmark = pytest.mark.slow  # Each test compares several runs.
 
 SECURE = {"secure_aggregation": True}
 WEIGHTS = "confidence"
@@ -40,21 +41,21 @@ METHODS = [
 ]
 
 
-class Silent:
-    """The clients' app, of which some clients do not answer some messages, or only so often."""
+class DropoutClients:
+    """A ClientApp whose clients crash after a set number of replies per (client, message type)."""
 
-    def __init__(self, silent: dict[tuple[int, str], int]):
-        self.silent, self.seen = silent, {}
+    def __init__(self, reply_limits: dict[tuple[int, str], int]):
+        self.reply_limits, self.seen = reply_limits, {}
 
     def __call__(self, message, context):
         key = (int(context.node_config["partition-id"]), message.metadata.message_type)
         self.seen[key] = self.seen.get(key, 0) + 1
-        if self.seen[key] > self.silent.get(key, 10**9):
-            raise ClientCrashError("silent")
+        if self.seen[key] > self.reply_limits.get(key, 10**9):
+            raise ClientCrashError
         return client_app(message, context)
 
 
-def ten(out: Path, **changes):
+def ten_clients(out: Path, **changes):
     transfer = {"from": "train", "max_samples": 150}
     values = {
         "data": {"source": "generated:moods", "transfer": transfer, "max_samples": 550},
@@ -62,9 +63,8 @@ def ten(out: Path, **changes):
         "teacher": {"model": "bow", "epochs": 2},
         "student": {"model": "bow", "epochs": 1},
         "method": METHODS,
-        "aggregation": {
-            "prior_correction": "none"
-        },  # a tuned one is tuned on the sum, so that sums differ
+        # Tuning the correction on the aggregate would differ from tuning it without masking.
+        "aggregation": {"prior_correction": "none"},
         "run": {"output_dir": str(out), "chunk_size": 64, "max_retries": 0},
     }
     return small(out, **values | changes)
@@ -72,19 +72,19 @@ def ten(out: Path, **changes):
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
-    return run(ten(tmp_path_factory.mktemp("plain")))
+    return run(ten_clients(tmp_path_factory.mktemp("plain")))
 
 
 @pytest.fixture(scope="module")
 def secure(tmp_path_factory):
-    scenario = ten(tmp_path_factory.mktemp("secure"), privacy=SECURE)
+    scenario = ten_clients(tmp_path_factory.mktemp("secure"), privacy=SECURE)
     messages = []
-    tap = lambda way, message, data: messages.append((way, message.metadata, data))  # noqa: E731
+    tap = lambda direction, message, data: messages.append((direction, message.metadata, data))  # noqa: E731
     return run(scenario, tap=tap), messages, scenario
 
 
 def mixture_of(folder, names):
-    """Return what the unmasked run's intake makes of some clients."""
+    """Return the weighted mean of the named clients' predictions in an unmasked run."""
     raw = [
         np.load(folder.transfer_predictions / name / "probs.npy").astype(np.float64)
         for name in names
@@ -95,79 +95,86 @@ def mixture_of(folder, names):
     return np.einsum("tr,trc->rc", weights, probs)
 
 
-def summed(folder):
+def load_aggregate(folder):
     stored = (
         np.load(folder.transfer_predictions / "sum" / "probs.npy").astype(np.float64) + PROB_FLOOR
     )
     return stored / stored.sum(axis=1, keepdims=True)
 
 
-def facts(folder):
-    (found,) = [
-        e
-        for e in read_jsonl(folder.root / "events.jsonl")
-        if e["event"] == "secure aggregation" and e["set"] == "transfer"
-    ]
-    return found
+def secagg_event(folder):
+    (event,) = events(folder, event="secure aggregation", set="transfer")
+    return event
 
 
-def test_sum_equals_the_plain_run(plain, secure):
+def test_secure_aggregate_matches_unmasked_run(plain, secure):
     folder, *_ = secure
     names = sorted(read_json(plain.result)["clients"])
-    error = facts(folder)["max_quantization_error"] + 1e-7  # float32 of the store
+    error = secagg_event(folder)["max_quantization_error"] + 1e-7  # float32 of the store
     assert error < 1e-6
-    assert np.abs(summed(folder) - mixture_of(plain, names)).max() <= error
-    ours, theirs = read_json(folder.result), read_json(plain.result)
-    assert set(ours["methods"]) == set(theirs["methods"])
-    for key, scores in ours["methods"].items():
-        assert scores["nll"] == pytest.approx(theirs["methods"][key]["nll"], abs=1e-3)
-        assert scores["accuracy"] == pytest.approx(theirs["methods"][key]["accuracy"], abs=0.01)
-    assert ours["baselines"]["teachers-mean"]["nll"] == pytest.approx(
-        theirs["baselines"]["teachers-mean"]["nll"], abs=1e-6
+    assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= error
+    actual, expected = read_json(folder.result), read_json(plain.result)
+    assert set(actual["methods"]) == set(expected["methods"])
+    for key, scores in actual["methods"].items():
+        assert scores["nll"] == pytest.approx(expected["methods"][key]["nll"], abs=1e-3)
+        assert scores["accuracy"] == pytest.approx(expected["methods"][key]["accuracy"], abs=0.01)
+    assert actual["baselines"]["teachers-mean"]["nll"] == pytest.approx(
+        expected["baselines"]["teachers-mean"]["nll"], abs=1e-6
     )
 
 
-def test_clients_take_their_priors_out_before_the_sum(plain, tmp_path):
-    targets = {"prior_correction": "mean-prediction", "prior_strength": 0.5}
-    folder = run(ten(tmp_path, privacy=SECURE, aggregation=targets))
+def test_prior_correction_is_applied_before_masking(plain, tmp_path):
+    aggregation = {"prior_correction": "mean-prediction", "prior_strength": 0.5}
+    folder = run(ten_clients(tmp_path, privacy=SECURE, aggregation=aggregation))
     names = tuple(sorted(read_json(plain.result)["clients"]))
-    store = {"folder": plain.intake, "clients": names, "sizes": np.ones(10)}
-    intake = apply_aggregation_config(
-        TeacherPredictions(num_samples=150, num_classes=7, **store), AggregationConfig(**targets)
+    store = {"folder": plain.transfer_predictions, "clients": names, "client_sizes": np.ones(10)}
+    predictions = apply_aggregation_config(
+        TeacherPredictions(num_samples=150, num_classes=7, **store),
+        AggregationConfig(**aggregation),
     )
-    wanted = mixture(intake, WEIGHTS)
-    assert np.abs(summed(folder) - wanted).max() <= facts(folder)["max_quantization_error"] + 1e-6
-    assert np.abs(wanted - mixture_of(plain, names)).max() > 0.002
+    expected = mixture(predictions, WEIGHTS)
+    assert (
+        np.abs(load_aggregate(folder) - expected).max()
+        <= secagg_event(folder)["max_quantization_error"] + 1e-6
+    )
+    assert np.abs(expected - mixture_of(plain, names)).max() > 0.002
 
 
 @pytest.mark.parametrize(
-    ("silent", "gone"),
+    ("reply_limits", "num_dropped"),
     [
-        ({(2, "query.secagg_masked"): 0}, 1),  # dies with its mask in everybody's shares
-        # They die between blocks, once they are in the sum, and before they are in it.
+        ({(2, "query.secagg_masked"): 0}, 1),
         ({(2, "query.secagg_masked"): 1, (5, "query.secagg_masked"): 2}, 2),
         ({(2, "query.secagg_unmask"): 0, (5, "query.secagg_unmask"): 0}, 0),
         ({(4, "query.secagg_shares"): 0}, 1),
     ],
+    ids=["after-sharing", "between-chunks", "before-unmasking", "before-sharing"],
 )
-def test_sum_is_right_though_clients_fall_silent(plain, tmp_path, silent, gone):
-    app = Silent(silent | {(0, "query.none"): 0})
-    folder = run(ten(tmp_path, privacy=SECURE), client_app=app)
-    there = facts(folder)["clients"]
-    assert len(there) == 10 - gone
-    lost = {index for (index, kind) in silent if kind != "query.secagg_unmask"}
-    assert not any(f"client-{index}" in there for index in lost)
-    wanted = mixture_of(plain, there)
-    assert np.abs(summed(folder) - wanted).max() <= facts(folder)["max_quantization_error"] + 1e-7
-    shared = not any(kind in ("query.secagg_shares", "query.secagg_unmask") for _, kind in silent)
-    assert shared == any("is without" in w for w in read_json(folder.result)["warnings"])
+def test_secure_aggregate_is_correct_after_client_dropout(
+    plain, tmp_path, reply_limits, num_dropped
+):
+    app = DropoutClients(reply_limits | {(0, "query.none"): 0})
+    folder = run(ten_clients(tmp_path, privacy=SECURE), client_app=app)
+    survivors = secagg_event(folder)["clients"]
+    assert len(survivors) == 10 - num_dropped
+    lost = {index for (index, kind) in reply_limits if kind != "query.secagg_unmask"}
+    assert not any(f"client-{index}" in survivors for index in lost)
+    expected = mixture_of(plain, survivors)
+    assert (
+        np.abs(load_aggregate(folder) - expected).max()
+        <= secagg_event(folder)["max_quantization_error"] + 1e-7
+    )
+    shared = not any(
+        kind in ("query.secagg_shares", "query.secagg_unmask") for _, kind in reply_limits
+    )
+    assert shared == ("secagg_dropout" in codes(folder.warnings()))
 
 
-def test_no_answer_of_one_client_crosses(secure, plain):
+def test_messages_contain_no_individual_predictions_or_secrets(secure, plain):
     folder, messages, _ = secure
     assert [p.name for p in folder.transfer_predictions.iterdir()] == ["sum"]
     assert [p.name for p in folder.test_predictions.iterdir()] == ["sum"]
-    kinds = {node.message_type for _, node, _ in messages}
+    kinds = {metadata.message_type for _, metadata, _ in messages}
     assert kinds == {
         "query.describe",
         "train.teacher",
@@ -184,15 +191,15 @@ def test_no_answer_of_one_client_crosses(secure, plain):
         assert secrets.stat().st_mode & 0o077 == 0
         for secret in read_json(secrets).values():
             assert secret.encode() not in stream and bytes.fromhex(secret) not in stream
-    ours = {e["request"]: comparable_fields(e) for e in folder.records("ledger")}
-    own = {
+    actual = {e["request"]: comparable_fields(e) for e in folder.records("ledger")}
+    expected = {
         e["request"]: comparable_fields(e)
         for i in range(10)
         for e in read_jsonl(folder.client(i) / "ledger.jsonl")
     }
-    assert ours == own
+    assert actual == expected
     kinds = {"describe", "train", "secagg_keys", "secagg_shares", "masked", "secagg_unmask"}
-    assert {e["kind"] for e in own.values()} == kinds
+    assert {e["kind"] for e in expected.values()} == kinds
     check_ledgers_match(compare_ledgers(folder.root))
 
 
@@ -200,126 +207,124 @@ def _session(folder):
     return next(p.name for p in (folder.root / "secure").iterdir() if p.name[:2] == "tr")
 
 
-def test_a_session_is_kept_to_by_the_client(secure):
-    """Asked again it says the same; asked for something else under the same mask it refuses."""
+def test_client_repeats_replies_and_rejects_changes_within_session(secure):
     folder, messages, _ = secure
     fields = {}
-    for way, node, data in messages:
-        if way == "down" and node.dst_node_id == 10:
-            asked = parse_request(decode_content(data))
-            if str(asked.get("session", "")).startswith("transfer"):
-                fields.setdefault(node.message_type, asked)
-    shares, answer, opening = (
+    for direction, metadata, data in messages:
+        if direction == "down" and metadata.dst_node_id == 10:
+            request = parse_request(decode_content(data))
+            if str(request.get("session", "")).startswith("transfer"):
+                fields.setdefault(metadata.message_type, request)
+    shares, masked, unmask = (
         fields[f"query.secagg_{kind}"] for kind in ("shares", "masked", "unmask")
     )
-    client = SecureAggregationClient.from_request(load_client(folder.client(0)), answer)
-    one, two = client.predict_masked(answer), client.predict_masked(answer)
+    client = SecureAggregationClient.from_request(load_client(folder.client(0)), masked)
+    one, two = client.predict_masked(masked), client.predict_masked(masked)
     assert (one.arrays["masked"] == two.arrays["masked"]).all()
     assert client.share_secrets(shares) == client.share_secrets(shares)
-    names = json.loads(answer["participants"])
+    names = json.loads(masked["participants"])
     for change in ({"weights": "uniform"}, {"participants": json.dumps(names[:-1])}):
-        with pytest.raises(ReleaseError, match="stay what it was"):
-            client.predict_masked(answer | change)
-    with pytest.raises(ReleaseError, match="7 clients or more"):
-        client.predict_masked(answer | {"participants": json.dumps(names[:2])})
-    with pytest.raises(ReleaseError, match="stay what it was"):
-        client.reveal_shares(opening | {"alive": json.dumps(names[:-1])})
-    sealed = json.loads(opening["sealed"])
-    sealed.pop(next(iter(sealed)))
-    with pytest.raises(ReleaseError, match="sealed share of"):
-        client.reveal_shares(opening | {"sealed": json.dumps(sealed)})
-    bent = {name: share[:-2] + "00" for name, share in sealed.items()}
-    with pytest.raises(ReleaseError, match="sealed"):
-        client.reveal_shares(opening | {"sealed": json.dumps(bent)})
+        with raises(ReleaseError, key="sum"):
+            client.predict_masked(masked | change)
+    with raises(ReleaseError, key="participants", value=names[:2]):
+        client.predict_masked(masked | {"participants": json.dumps(names[:2])})
+    with raises(ReleaseError, key="members"):
+        client.reveal_shares(unmask | {"alive": json.dumps(names[:-1])})
+    sealed = json.loads(unmask["sealed"])
+    tampered = {name: f"{share[:-1]}{int(share[-1], 16) ^ 1:x}" for name, share in sealed.items()}
+    with raises(ReleaseError, code="forged_share"):
+        client.reveal_shares(unmask | {"sealed": json.dumps(tampered)})
+    owner, _ = sealed.popitem()
+    with raises(ReleaseError, key="sealed", value=owner):
+        client.reveal_shares(unmask | {"sealed": json.dumps(sealed)})
 
 
-def test_too_few_to_open_the_sum_then_resumed(plain, tmp_path):
-    """A run that lacks shares stops with the reason, and goes on once the clients are back."""
-    scenario = ten(tmp_path, privacy=SECURE)
-    silent = {(index, "query.secagg_unmask"): 0 for index in range(5)}
-    with pytest.raises(QuorumError, match="shares of the mask"):
-        run_scenario(scenario, client_app=Silent(silent))
+def test_run_stops_below_reconstruction_threshold_and_resumes(plain, tmp_path):
+    scenario = ten_clients(tmp_path, privacy=SECURE)
+    reply_limits = {(index, "query.secagg_unmask"): 0 for index in range(5)}
+    with raises(QuorumError, key="clients.quorum", value=5):
+        run_scenario(scenario, client_app=DropoutClients(reply_limits))
     folder = run(scenario)
     names = sorted(read_json(plain.result)["clients"])
-    error = facts(folder)["max_quantization_error"] + 1e-7
-    assert np.abs(summed(folder) - mixture_of(plain, names)).max() <= error
-    fresh = run(ten(tmp_path / "again", privacy=SECURE))
-    # Fresh keys, another history, the same bytes in the intake and the same students.
+    error = secagg_event(folder)["max_quantization_error"] + 1e-7
+    assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= error
+    fresh = run(ten_clients(tmp_path / "again", privacy=SECURE))
+    # The result is independent of the random keys and of the interruption.
     assert read_json(fresh.result)["hashes"] == read_json(folder.result)["hashes"]
-    with pytest.raises(QuorumError, match="masked answers"):
-        silent = {(index, "query.secagg_masked"): 1 for index in range(5)}
-        run_scenario(ten(tmp_path / "few", privacy=SECURE), client_app=Silent(silent))
+    app = DropoutClients({(index, "query.secagg_masked"): 1 for index in range(5)})
+    with raises(QuorumError, key="clients.quorum", value=5):
+        run_scenario(ten_clients(tmp_path / "few", privacy=SECURE), client_app=app)
+    assert all(kind != "query.secagg_unmask" for _, kind in app.seen)
 
 
-def test_faults_change_nothing(secure, tmp_path):
+def test_transient_faults_do_not_change_secure_aggregate(secure, tmp_path):
     folder, *_ = secure
     faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    patient = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6, "backoff": 0}
-    hit = run(ten(tmp_path, privacy=SECURE, faults=faults, run=patient))
-    events = list(read_jsonl(hit.root / "events.jsonl"))
-    assert sum(e["event"] == "unusable reply" for e in events) > 20
-    assert read_json(hit.result)["hashes"] == read_json(folder.result)["hashes"]
+    settings = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6, "backoff": 0}
+    faulty = run(ten_clients(tmp_path, privacy=SECURE, faults=faults, run=settings))
+    assert len(events(faulty, event="unusable reply")) > 20
+    assert read_json(faulty.result)["hashes"] == read_json(folder.result)["hashes"]
 
 
-def test_attacks_on_single_clients_fail_on_the_sum(secure, plain):
-    """No guess that is the same for all clients has a lower mean KL than the population's."""
+def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
+    """The population distribution minimizes mean KL among estimates shared by all clients."""
     folder, *_ = secure
-    masked, bare = audit_seed(folder, 60), audit_seed(plain, 60)
+    masked, unmasked = audit_seed(folder, 60), audit_seed(plain, 60)
 
     def mean(result, key):
-        return np.mean([figures[key] for figures in result.label_inference.values()])
+        return np.mean([metrics[key] for metrics in result.label_inference.values()])
 
-    assert masked.secure_aggregation and not bare.secure_aggregation
+    assert masked.secure_aggregation and not unmasked.secure_aggregation
     assert mean(masked, "kl") >= mean(masked, "constant_kl")
     assert mean(masked, "tv") >= mean(masked, "constant_tv") - 0.01
-    assert mean(bare, "kl") < mean(bare, "constant_kl")
-    assert mean(bare, "tv") < mean(masked, "tv")
+    assert mean(unmasked, "kl") < mean(unmasked, "constant_kl")
+    assert mean(unmasked, "tv") < mean(masked, "tv")
     assert "reason" in masked.identification
-    assert "linked" in bare.identification
+    assert "linked" in unmasked.identification
     assert all("cooperative-lira" not in attacks for attacks in masked.membership.values())
 
 
 @pytest.mark.parametrize(
-    ("change", "reason"),
+    ("change", "key"),
     [
-        ({"method": [{"name": "knot", "objective": "sum"}]}, "each teacher"),
-        ({"method": [{"name": "knot", "objective": "barycenter"}]}, "each teacher"),
-        ({"method": [{"name": "logit-average"}]}, "each teacher"),
-        ({"method": [{"name": "symmetric-kl"}]}, "each teacher"),
-        ({"method": [{"name": "kd"}]}, "each teacher"),
-        ({"method": [{"name": "cross-entropy", "normalize_weights": False}]}, r"d\.0\.norma"),
+        ({"method": [{"name": "knot", "objective": "sum"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "knot", "objective": "barycenter"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "logit-average"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "symmetric-kl"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "kd"}]}, "privacy.secure_aggregation"),
         (
-            {"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]},
-            r"method\.1\.weights='size' to be .* several sums",
+            {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
+            "method.0.normalize_weights",
         ),
-        ({"clients": {"count": 2}}, "at least 3"),
+        ({"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]}, "method.1.weights"),
+        ({"clients": {"count": 2}}, "clients.count"),
     ],
 )
-def test_impossible_combinations_are_refused_before_any_work(tmp_path, change, reason):
-    scenario = ten(tmp_path, privacy=SECURE, **change)
-    with pytest.raises(ScenarioError, match=reason):
+def test_secure_aggregation_rejects_incompatible_settings_before_training(tmp_path, change, key):
+    scenario = ten_clients(tmp_path, privacy=SECURE, **change)
+    with raises(ScenarioError, key=key):
         make_plan(scenario)
-    with pytest.raises(ScenarioError, match=reason):
+    with raises(ScenarioError, key=key):
         run_scenario(scenario)
     assert not scenario.folder().exists()
 
 
-def test_possible_combinations(tmp_path):
-    possible = [
+def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_path):
+    methods = [
         {"name": "cross-entropy"},
         {"name": "sharpened-average"},
         {"name": "knot", "objective": "mixture"},
         {"name": "kd", "class_targets": "mean", "weights": "size"},
     ]
-    scenario = ten(tmp_path, privacy=SECURE, method=possible)
+    scenario = ten_clients(tmp_path, privacy=SECURE, method=methods)
     assert plan_secure_aggregation(
         parse_methods(scenario.method),
         scenario.aggregation,
         scenario.privacy,
         scenario.clients.count,
     ) == SecureAggregationPlan("size")
-    without = ten(tmp_path, method=[{"name": "knot", "objective": "sum"}])
+    without = ten_clients(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
         plan_secure_aggregation(
             parse_methods(without.method),
@@ -329,15 +334,17 @@ def test_possible_combinations(tmp_path):
         )
         is None
     )
-    assert ten(tmp_path).config_hash != ten(tmp_path, privacy=SECURE).config_hash
+    assert ten_clients(tmp_path).config_hash != ten_clients(tmp_path, privacy=SECURE).config_hash
 
 
-def test_plan_foretells_the_masked_bytes(secure):
+def test_plan_estimates_masked_upload_size(secure):
     _, messages, scenario = secure
     plan = make_plan(scenario)
     sent = sum(
         len(data)
-        for way, node, data in messages
-        if way == "up" and node.message_type == "query.secagg_masked" and node.src_node_id == 10
+        for direction, metadata, data in messages
+        if direction == "up"
+        and metadata.message_type == "query.secagg_masked"
+        and metadata.src_node_id == 10
     )
     assert abs(sent - plan.clients[0].sent_bytes) <= 0.05 * sent

@@ -1,4 +1,4 @@
-"""Runs whose server has labeled rows of its own."""
+"""End-to-end tests of runs in which the server has labeled data."""
 
 from __future__ import annotations
 
@@ -11,114 +11,123 @@ import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_rows
 from fedkd.data.server_data import ServerDataset
-from fedkd.errors import FedkdError, ModelError
+from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.run_directory import RunDirectory
+from fedkd.scenario.load import load_scenario
 from fedkd.task import make_plan
+from tests.errors import events, raises
 from tests.system.small import Recorder, own_rows, run, same_result, small
 
 pytestmark = pytest.mark.slow
 
 
-def judged_run(folder: Path, extra: Sequence[tuple[str, str]] = ()) -> RunDirectory:
-    """Run all that labeled rows of the server decide, with more rows in their file."""
-    server = {"source": str(own_rows(folder / "own.csv", extra)), "select_on_validation": True}
+def run_with_validation(folder: Path, extra: Sequence[tuple[str, str]] = ()) -> RunDirectory:
+    """Run with model selection on the server's dataset, with ``extra`` samples appended to it."""
+    server = {"source": str(own_rows(folder / "server.csv", extra)), "select_on_validation": True}
     method = [{"name": "knot"}, {"name": "kd"}]
     return run(small(folder / "runs", server=server, method=method))
 
 
 @pytest.fixture(scope="module")
-def judging(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """A run whose server judges students by labeled rows."""
-    return judged_run(tmp_path_factory.mktemp("judging"))
+def validated_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    """A run that selects students on the server's validation set."""
+    return run_with_validation(tmp_path_factory.mktemp("validated"))
 
 
 @pytest.fixture(scope="module")
 def pretrained(tmp_path_factory: pytest.TempPathFactory) -> tuple[RunDirectory, Recorder]:
-    """A run that uses everything of the global model, and what crossed the boundary."""
-    folder, recorder = tmp_path_factory.mktemp("own"), Recorder()
-    server = {"source": str(own_rows(folder / "own.csv")), "select_on_validation": True}
+    """A run that uses the server model as a teacher and warm start, and its messages."""
+    folder, recorder = tmp_path_factory.mktemp("server"), Recorder()
+    server = {"source": str(own_rows(folder / "server.csv")), "select_on_validation": True}
     method = [{"name": "kd"}]
     return run(small(folder / "runs", server=server, method=method), tap=recorder), recorder
 
 
-def test_no_test_row_is_ever_seen(judging, tmp_path):
-    """Where test rows stand in the server's file, every answer and measure has the same bits."""
-    tested = read_rows(judging.public / "test.jsonl")["text"]
-    planted = judged_run(tmp_path, [(text.upper(), "anger") for text in tested])
-    assert same_result(judging, planted)
-    one, two = read_arrays(judging.predictions_file), read_arrays(planted.predictions_file)
+def test_test_samples_in_server_data_do_not_affect_results(validated_run, tmp_path):
+    test_texts = read_rows(validated_run.public / "test.jsonl")["text"]
+    contaminated = run_with_validation(tmp_path, [(text.upper(), "anger") for text in test_texts])
+    assert same_result(validated_run, contaminated)
+    one, two = (
+        read_arrays(validated_run.predictions_file),
+        read_arrays(contaminated.predictions_file),
+    )
     assert {"probs/server-model", "probs/student-server-labels", "probs/kd"} < one.keys()
     assert all(np.array_equal(one[key], two[key]) for key in one | two)
-    assert any(
-        f"{len(set(tested))} texts of" in text and "in the test set" in text
-        for text in read_json(planted.result)["warnings"]
-    )
+    warnings = make_plan(load_scenario(contaminated.scenario)).warnings
+    (overlap,) = [w for w in warnings if getattr(w, "code", None) == "server_data_overlap"]
+    assert overlap.details["count"] == len(set(test_texts))
+    assert overlap in read_json(contaminated.result)["warnings"]
 
 
-def test_labels_of_the_server_make_students_as_sure_as_they_are_right(tmp_path):
-    own, method = str(own_rows(tmp_path / "own.csv")), [{"name": "kd"}, {"name": "knot"}]
+def test_calibration_on_server_data_lowers_nll_and_ece(tmp_path):
+    server_data, method = str(own_rows(tmp_path / "server.csv")), [{"name": "kd"}, {"name": "knot"}]
     before, after = (
-        run(small(tmp_path / str(asked), server=server, method=method))
-        for asked in (False, True)
-        for server in [{"source": own, "use_as_teacher": False, "calibrate": asked}]
+        run(small(tmp_path / str(calibrate), server=server, method=method))
+        for calibrate in (False, True)
+        for server in [{"source": server_data, "use_as_teacher": False, "calibrate": calibrate}]
     )
-    figures = [read_json(folder.result)["methods"] for folder in (before, after)]
+    metrics = [read_json(folder.result)["methods"] for folder in (before, after)]
     for student in ("kd", "knot/mixture/size"):
-        flat, calibrated = (methods[student] for methods in figures)
-        assert flat["accuracy"] == calibrated["accuracy"]
-        assert flat["nll"] > calibrated["nll"] and flat["ece"] > calibrated["ece"]
+        uncalibrated, calibrated = (methods[student] for methods in metrics)
+        assert uncalibrated["accuracy"] == calibrated["accuracy"]
+        assert uncalibrated["nll"] > calibrated["nll"] and uncalibrated["ece"] > calibrated["ece"]
         assert read_json(after.student(student) / "history.json")["temperature"] < 1
 
 
-def test_a_student_that_cannot_be_calibrated_ends_no_run(tmp_path, monkeypatch):
-    def refuse(*_):
-        raise ModelError("Expected student='Odd' to end in a linear layer")
+def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
+    def fail(*_):
+        raise ModelError("The student has no linear output layer.")
 
-    monkeypatch.setattr("server.classification.distill.calibrate", refuse)
-    server = {"source": str(own_rows(tmp_path / "own.csv")), "use_as_teacher": False}
+    monkeypatch.setattr("server.classification.distill.calibrate", fail)
+    server = {"source": str(own_rows(tmp_path / "server.csv")), "use_as_teacher": False}
     folder = run(small(tmp_path / "runs", server=server, method=[{"name": "kd"}]))
-    assert any("kd stays as sure as" in text for text in read_json(folder.result)["warnings"])
+    assert events(folder, code="calibration_failed", method="kd")
 
 
-def test_calibrated_students_learn_on_in_the_next_round_as_others_do(tmp_path):
-    own = str(own_rows(tmp_path / "own.csv"))
+def test_calibration_does_not_affect_accuracy_in_later_rounds(tmp_path):
+    server_data = str(own_rows(tmp_path / "server.csv"))
     accuracies = []
-    for asked in (False, True):
-        server = {"source": own, "use_as_teacher": False, "warm_start": False, "calibrate": asked}
-        folder = run(small(tmp_path / str(asked), server=server, rounds={"count": 2}))
+    for calibrate in (False, True):
+        server = {
+            "source": server_data,
+            "use_as_teacher": False,
+            "warm_start": False,
+            "calibrate": calibrate,
+        }
+        folder = run(small(tmp_path / str(calibrate), server=server, rounds={"count": 2}))
         accuracies.append(read_json(folder.result)["methods"]["cross-entropy"]["accuracy"])
     assert accuracies[0] == pytest.approx(accuracies[1], abs=0.003)
 
 
-def test_the_servers_teacher_crosses_no_boundary(pretrained, honest):
+def test_server_teacher_sends_no_data_to_clients(pretrained, honest):
     folder, recorder = pretrained
-    own = ServerDataset.read(folder.server)
-    assert len(own.validation) == 75
+    server_data = ServerDataset.read(folder.server)
+    assert len(server_data.validation) == 75
     sent = b"".join(data for *_, data in recorder.messages)
     assert b"indeed" not in sent
     assert sorted(read_json(folder.result)["bytes"]) == sorted(read_json(honest.result)["bytes"])
     assert not list(folder.root.rglob("server/ledger*"))
     for client in read_json(folder.result)["clients"]:
-        answers = honest.intake / client / "probs.npy"
+        expected = honest.transfer_predictions / client / "probs.npy"
         assert (
             folder.transfer_predictions / client / "probs.npy"
-        ).read_bytes() == answers.read_bytes()
+        ).read_bytes() == expected.read_bytes()
 
 
-def test_student_begins_as_the_global_model(tmp_path):
-    """One that cannot move answers as that does, whose file another run may take too."""
+def test_student_is_warm_started_from_saved_server_model(tmp_path):
+    """With a negligible learning rate, the student must reproduce the server model exactly."""
     server: dict[str, Any] = {"max_samples": 200, "use_as_teacher": False, "calibrate": False}
     student = {"model": "bow", "epochs": 4}
     first = run(small(tmp_path / "one", server=server, student=student))
-    still = student | {"learning_rate": 1e-30}
+    frozen = student | {"learning_rate": 1e-30}
     server["model_path"] = str(first.server / "model")
-    folder = run(small(tmp_path / "two", server=server, student=still))
+    folder = run(small(tmp_path / "two", server=server, student=frozen))
     with np.load(folder.predictions_file) as arrays:
         assert np.array_equal(arrays["probs/server-model"], arrays["probs/knot/mixture/size"])
     assert read_json(folder.result)["baselines"]["server-model"]["accuracy"] > 0.4
 
 
-def test_students_are_never_chosen_worse_than_they_began(pretrained):
+def test_best_validation_loss_is_at_most_initial_loss(pretrained):
     folder, _ = pretrained
     for student in folder.students.iterdir():
         losses = read_json(student / "history.json")["val_loss"]
@@ -126,32 +135,37 @@ def test_students_are_never_chosen_worse_than_they_began(pretrained):
 
 
 @pytest.mark.parametrize(
-    ("tables", "words"),
+    ("tables", "error", "key"),
     [
         (
             {"privacy": {"secure_aggregation": True}, "method": [{"name": "cross-entropy"}]},
-            "secure_aggregation",
+            ScenarioError,
+            "server.use_as_teacher",
         ),
-        ({"method": [{"name": "lelp"}], "teacher": {"hidden_size": 8}}, "false for 'lelp"),
-        ({"server": {"max_samples": 3}}, "number of labels"),
-        ({"server": {}}, "which the server would take all"),
+        (
+            {"method": [{"name": "lelp"}], "teacher": {"hidden_size": 8}},
+            ScenarioError,
+            "server.warm_start",
+        ),
+        ({"server": {"max_samples": 3}}, DataError, "server.max_samples"),
+        ({"server": {}}, DataError, "server.max_samples"),
     ],
 )
-def test_what_cannot_be_is_refused(tmp_path, tables, words):
-    with pytest.raises(FedkdError, match=words):
+def test_plan_rejects_invalid_server_settings(tmp_path, tables, error, key):
+    with raises(error, key=key):
         make_plan(small(tmp_path, **{"server": {"max_samples": 100}} | tables))
 
 
-def test_a_model_with_other_labels_or_of_another_kind_is_refused(honest, tmp_path):
+def test_plan_rejects_server_model_with_mismatched_architecture_or_classes(honest, tmp_path):
     server = {"max_samples": 100, "model_path": str(honest.student("cross-entropy"))}
-    with pytest.raises(FedkdError, match="student's kind, 'transformer'"):
+    with raises(ModelError, key="server.model_path", code="model_type_mismatch"):
         make_plan(small(tmp_path, server=server, student={"model": "transformer"}))
     student = {"model": "bow", "hidden_size": 8}
     make_plan(small(tmp_path, server=server, student=student))
     clients = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
     make_plan(small(tmp_path, server=server, clients=clients))
-    with pytest.raises(FedkdError, match="have hidden_size = 8, by which clients build it"):
+    with raises(ModelError, key="server.model_path", code="architecture_mismatch"):
         make_plan(small(tmp_path, server=server, clients=clients, student=student))
     labels = {"keep": ["joy", "anger", "sadness"]}
-    with pytest.raises(FedkdError, match="in this order"):
+    with raises(ModelError, key="server.model_path", code="class_mismatch"):
         make_plan(small(tmp_path, server=server, labels=labels))

@@ -1,4 +1,4 @@
-"""Teachers of every kind in one federation, and clients that hold too little."""
+"""End-to-end tests of heterogeneous teachers, degenerate clients and invalid scenarios."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from fedkd import load_student
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, read_rows
-from fedkd.errors import FedkdError, ModelError
+from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import open_engine, run_scenario, run_seed
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.scenario.load import load_scenario
 from fedkd.task import make_plan
+from tests.errors import codes, raises
 from tests.system.small import run, small
 from tests.tiny_bert import write_tiny_bert
 
@@ -32,7 +33,7 @@ def bert(tmp_path_factory) -> str:
     return write_tiny_bert(tmp_path_factory.mktemp("bert"), ["the day was long and calm"] * 20)
 
 
-def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
+def test_heterogeneous_teachers_distill_into_transformers_compatible_student(bert, tmp_path):
     teacher = {
         "model": "bow",
         "epochs": 2,
@@ -59,7 +60,7 @@ def test_bow_encoder_and_transformer_teach_one_student(bert, tmp_path):
     assert list(plain.config.id2label.values()) == result["class_names"]
 
 
-def test_static_embeddings_teach_and_learn(bert, tmp_path):
+def test_static_embedding_model_works_as_teacher_and_student(bert, tmp_path):
     model = {"model": "static", "name": bert, "epochs": 1}
     method = [{"name": "cross-entropy"}]
     folder = run(small(tmp_path, teacher=model, student=model, method=method))
@@ -71,7 +72,7 @@ def test_static_embeddings_teach_and_learn(bert, tmp_path):
     )
 
 
-def test_a_run_embeds_each_public_text_once_for_server_clients_and_seeds(
+def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
     bert, tmp_path, monkeypatch
 ):
     embedded: Counter[str] = Counter()
@@ -85,24 +86,24 @@ def test_a_run_embeds_each_public_text_once_for_server_clients_and_seeds(
     monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
     model = {"model": "encoder", "name": bert, "hidden_size": 0, "max_steps": 1}
     scenario = small(tmp_path, teacher=model, student=model, seeds=[0, 1])
-    known: set[str] = set()
+    cached: set[str] = set()
     for seed in scenario.seeds:
         folder = prepare_run(scenario, seed)
-        embedded.clear()  # a few texts were tried
+        embedded.clear()  # Preparation embeds a few texts to validate the model.
         with open_engine(scenario) as grid_for:
             run_seed(scenario, seed, grid_for)
         sets = (read_rows(folder.public / f"{name}.jsonl") for name in ("transfer", "test"))
         public = {text for rows in sets for text in rows["text"]}
         assert {text: embedded[text] for text in public} == {
-            text: int(text not in known) for text in public
+            text: int(text not in cached) for text in public
         }
-        assert len(known & public) > 100 or not seed
-        known |= public
+        assert len(cached & public) > 100 or not seed
+        cached |= public
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("student", ["encoder", "transformer"])
-def test_two_runs_of_heavier_students_give_the_same_bits(student, bert, tmp_path):
+def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_path):
     model = {"model": student, "epochs": 2} | ({"name": bert} if student == "encoder" else TINY)
     runs = [
         run(small(tmp_path / str(i), student=model, method=[{"name": "knot"}])) for i in range(2)
@@ -111,28 +112,28 @@ def test_two_runs_of_heavier_students_give_the_same_bits(student, bert, tmp_path
     assert hashes[0] == hashes[1]
 
 
-def test_missing_tokenizer_is_told_before_any_work(bert, tmp_path):
+def test_missing_tokenizer_is_rejected_before_writing_client_data(bert, tmp_path):
     copy = tmp_path / "model"
     shutil.copytree(bert, copy, ignore=shutil.ignore_patterns("tokenizer*"))
     scenario = small(tmp_path, teacher={"model": "encoder", "name": str(copy)})
-    with pytest.raises(ModelError, match=r"tokenizer\.json"):
+    with raises(ModelError, key="teacher.name", value=str(copy)):
         run_scenario(scenario)
     assert not list(scenario.folder().rglob("private.jsonl"))
 
 
-def table(folder: Path, rows: list[tuple[str, str, str]]) -> Path:
-    file = folder / "own.csv"
+def write_csv(folder: Path, rows: list[tuple[str, str, str]]) -> Path:
+    file = folder / "server.csv"
     with file.open("w", newline="", encoding="utf-8") as stream:
         csv.writer(stream).writerows([("text", "label", "domain"), *rows])
     return file
 
 
-def test_one_class_and_tiny_clients_are_warned_of_and_take_part(tmp_path):
+def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
     names = ("angry", "calm", "joyful", "sad")
     rows = [(f"a {names[i % 4]} day number {i} of many", names[i % 4], "mixed") for i in range(400)]
     rows += [(f"{text} indeed", "calm", "calm only") for text, _, _ in rows[:40]]
     rows += [(f"{text} again", names[i % 2], "tiny") for i, (text, _, _) in enumerate(rows[:3])]
-    file = table(tmp_path, rows)
+    file = write_csv(tmp_path, rows)
     scenario = small(
         tmp_path / "runs",
         data={"source": str(file), "domain_column": "domain", "transfer": {"max_samples": 60}},
@@ -140,21 +141,31 @@ def test_one_class_and_tiny_clients_are_warned_of_and_take_part(tmp_path):
         clients={"count": 3, "partition": {"by": "domain"}},
     )
     result = read_json(run(scenario).result)
-    told = "\n".join(result["warnings"])
-    assert "calm only" in told and "tiny" in told
-    assert "every mistake costs the same" in told
+    warnings = make_plan(scenario).warnings
+    by_code = dict(zip(codes(warnings), warnings, strict=True))
+    for code in ("single_class_clients", "small_clients", "uniform_ground_cost"):
+        assert by_code[code] in result["warnings"]
+    assert "calm only" in by_code["single_class_clients"] and "tiny" in by_code["small_clients"]
     assert set(result["clients"]) == {"calm only", "mixed", "tiny"}
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "error", "key"),
     [
-        ({"labels": {"geometry": "ordinal", "values": [1, 2]}}, "values"),
-        ({"labels": {"geometry": "coordinates", "coordinates": {"joy": [0, 1]}}}, "coordinates"),
-        ({"labels": {"geometry": "matrix"}}, "matrix"),
-        ({"labels": {"geometry": "embedding"}}, "encoder"),
-        ({"clients": {"count": 5000}}, "count"),
-        ({"data": {"source": "no/such/file.csv", "domain_column": "domain"}}, "no/such/file.csv"),
+        ({"labels": {"geometry": "ordinal", "values": [1, 2]}}, ScenarioError, "labels.values"),
+        (
+            {"labels": {"geometry": "coordinates", "coordinates": {"joy": [0, 1]}}},
+            ScenarioError,
+            "labels.coordinates",
+        ),
+        ({"labels": {"geometry": "matrix"}}, ScenarioError, "labels.matrix"),
+        ({"labels": {"geometry": "embedding"}}, ScenarioError, "labels.encoder"),
+        ({"clients": {"count": 5000}}, DataError, "clients.count"),
+        (
+            {"data": {"source": "no/such/file.csv", "domain_column": "domain"}},
+            DataError,
+            "data.source",
+        ),
         (
             {
                 "data": {
@@ -163,24 +174,24 @@ def test_one_class_and_tiny_clients_are_warned_of_and_take_part(tmp_path):
                     "text_column": "body",
                 }
             },
-            "body",
+            DataError,
+            "data.text_column",
         ),
-        ({"method": [{"name": "knot", "weights": "best"}]}, "weights"),
-        ({"method": [{"name": "knots"}]}, "knots"),
-        ({"method": [{"name": "knot"}, {"name": "knot"}]}, "display_name"),
+        ({"method": [{"name": "knot", "weights": "best"}]}, ScenarioError, "method.0.weights"),
+        ({"method": [{"name": "knots"}]}, ScenarioError, "method.0.name"),
+        ({"method": [{"name": "knot"}, {"name": "knot"}]}, ScenarioError, "method.1"),
     ],
 )
-def test_what_cannot_be_is_refused_before_work(changes, told, tmp_path):
-    with pytest.raises(FedkdError) as caught:
+def test_invalid_scenario_is_rejected_before_writing_client_data(changes, error, key, tmp_path):
+    with raises(error, key=key):
         make_plan(small(tmp_path, **changes))
-    assert told in str(caught.value)
-    with pytest.raises(FedkdError):
+    with raises(error, key=key):
         run_scenario(small(tmp_path, **changes))
     assert not list(tmp_path.rglob("private.jsonl"))
 
 
 @pytest.mark.slow
-def test_shipped_scenario_mixes_three_kinds_of_teacher(bert, tmp_path):
+def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     file = Path(__file__).parents[2] / "scenarios" / "mixed-teachers.toml"
     changes = [
         f"run.output_dir={tmp_path}",
@@ -197,12 +208,12 @@ def test_shipped_scenario_mixes_three_kinds_of_teacher(bert, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["knot", "lelp", "topics"])
-def test_shipped_scenarios_with_a_pretrained_encoder_take_any_folder_of_one(bert, name):
+def test_bundled_pretrained_scenarios_accept_local_encoder(bert, name):
     if name == "topics":
         changes = ["data={ source = 'generated:topics' }", f"topics.encoder={bert}"]
     else:
         changes = [
-            "data={ source = 'generated:moods', domain_column='domain', transfer={ max_samples=60 }}"
+            "data={source='generated:moods', domain_column='domain', transfer={max_samples=60}}"
         ]
         changes += ["labels.geometry=coordinates", f"teacher.name={bert}", f"student.name={bert}"]
     plan = make_plan(load_scenario(f"pretrained-{name}", changes))

@@ -1,4 +1,4 @@
-"""Any number of worker processes gives the same bits."""
+"""End-to-end test of running clients in worker processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.system.small import UNLIKE_TEACHERS, same_result, small
 
 
 @pytest.mark.slow
-def test_any_number_of_workers_gives_the_same_bits(tmp_path):
+def test_results_are_independent_of_worker_count(tmp_path):
     folders = [
         run_scenario(
             small(

@@ -1,4 +1,4 @@
-"""What several tests of topic models share: one honest run, and a tiny sentence encoder."""
+"""Shared fixtures for the topic model tests."""
 
 from __future__ import annotations
 
@@ -10,29 +10,29 @@ from flwr.app import Message
 from fedkd.experiment.runner import RunResults, run_scenario
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import small_topics
-from tests.topics.small_topics import sentences
+from tests.topics.synthetic import make_sentences
 
 
 @pytest.fixture(scope="session")
 def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The folder of a BERT of width 32 with random weights and its own tokenizer."""
-    return write_tiny_bert(tmp_path_factory.mktemp("tiny-bert"), sentences(60))
+    """Return the directory of a randomly initialized BERT with hidden size 32."""
+    return write_tiny_bert(tmp_path_factory.mktemp("tiny-bert"), make_sentences(60))
 
 
 @dataclass(frozen=True)
-class FinishedRun:
-    """A run, and every message that crossed: direction, message type and content."""
+class RecordedRun:
+    """A completed run and its messages as (direction, message type, content) tuples."""
 
     run: RunResults
     messages: list[tuple[str, str, bytes]]
 
 
 @pytest.fixture(scope="session")
-def finished(tmp_path_factory: pytest.TempPathFactory) -> FinishedRun:
-    """One honest run with a student of each kind; tests read it and leave it as it is."""
+def recorded(tmp_path_factory: pytest.TempPathFactory) -> RecordedRun:
+    """Run a scenario with every kind of student once. Tests must not modify its files."""
     messages = []
 
-    def tap(direction: str, message: Message, data: bytes) -> None:
+    def record(direction: str, message: Message, data: bytes) -> None:
         messages.append((direction, message.metadata.message_type, data))
 
     latent = {"name": "topics", "latent_weight": 0.1}
@@ -49,4 +49,4 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> FinishedRun:
     ]
     topics = {"baselines": ["prodlda", "neural-lda", "etm", "centralized"]}
     scenario = small_topics(tmp_path_factory.mktemp("runs"), method=methods, topics=topics)
-    return FinishedRun(run_scenario(scenario, on_message=tap), messages)
+    return RecordedRun(run_scenario(scenario, on_message=record), messages)

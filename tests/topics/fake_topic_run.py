@@ -1,4 +1,4 @@
-"""A configuration's folder as a run with topic models leaves it, with invented figures."""
+"""Synthetic topic modeling results for report tests."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ WORDS = {
     "distilled": [["cat", "dog", "owl"], ["rain", "snow", "sun"]],
     "client": [["rain", "fog", "mud"], ["cat", "pig", "hen"], ["a", "b", "c"]],
 }
-LIKENESS = [[0.1, 0.7, 0.0], [0.8, 0.0, 0.2]]
+SIMILARITY = [[0.1, 0.7, 0.0], [0.8, 0.0, 0.2]]
 
 
 def write_topic_run(
     folder: Path, clients: int = 2, seeds: int = 3, student: str = "distilled"
 ) -> Path:
-    """Write results with an NPMI of .06 distilled, .01 alone, -.05 of each client; return them."""
-    names = [f"client-{number}" for number in range(clients)]
+    """Write results with a mean NPMI of 0.06 (student), 0.01 (no teachers) and -0.05 (teachers)."""
+    names = [f"client-{index}" for index in range(clients)]
     for seed in range(seeds):
 
-        def model(npmi: float, seed: int = seed, **others: Any) -> dict[str, Any]:
-            return {"npmi": npmi * (1 + 0.1 * (seed - 1)), "perplexity": 1234.5, **others}
+        def model(npmi: float, seed: int = seed, **extra: Any) -> dict[str, Any]:
+            return {"npmi": npmi * (1 + 0.1 * (seed - 1)), "perplexity": 1234.5, **extra}
 
         result = {
             "scenario": "weather",
@@ -43,7 +43,7 @@ def write_topic_run(
             | {f"teacher/{name}": WORDS["client"] for name in names},
             "npmi": {student: [-0.1, 0.3]}
             | {f"teacher/{name}": [0.2, 0.1, None] for name in names},
-            "matches": {student: {name: {"similarity": LIKENESS} for name in names}},
+            "matches": {student: {name: {"similarity": SIMILARITY} for name in names}},
         }
         write_json(folder / str(seed) / "result.json", result)
         write_json(folder / str(seed) / "topics.json", topics)

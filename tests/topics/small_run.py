@@ -1,4 +1,4 @@
-"""A federation of topic models small enough to run many times in a test."""
+"""A small topic modeling scenario for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedkd.scenario.load import parse_scenario
 
 
 def small_topics(out: Path, **changes: Any) -> Scenario:
-    """Return three light clients on the generated corpus; ``changes`` replace whole tables."""
+    """Return a three-client scenario. ``changes`` replace tables; ``topics`` is merged by key."""
     topics = {
         "encoder": "lsa:16",
         "teacher": {"num_topics": 5, "hidden_sizes": [12], "epochs": 2},

@@ -1,4 +1,4 @@
-"""Topics are matched by what they are, whatever their numbers."""
+"""Tests for aligning topics across clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from fedkd.topics.alignment import (
     topic_features,
     transport_latents,
 )
-from tests.topics.small_topics import TOPICS, WORDS, answers
+from tests.errors import raises
+from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_teacher_outputs
 
 
 def features(clients) -> list[TopicFeatures]:
@@ -23,15 +24,15 @@ def features(clients) -> list[TopicFeatures]:
 
 
 @pytest.mark.parametrize("plan", ["permutation", "soft", "unbalanced"])
-def test_the_order_of_a_client_s_topics_does_not_matter(plan):
-    order = np.roll(np.arange(TOPICS), 1)
-    clients = [answers(seed) for seed in range(2)]
+def test_consensus_is_invariant_to_client_topic_order(plan):
+    order = np.roll(np.arange(NUM_TOPICS), 1)
+    clients = [make_teacher_outputs(seed) for seed in range(2)]
     mean, std, words = clients[1]
-    turned = [clients[0], (mean[:, order], std[:, order], words)]
+    permuted = [clients[0], (mean[:, order], std[:, order], words)]
     consensus = []
-    for federation in (clients, turned):
-        maps = align_topics(features(federation), num_topics=TOPICS, plan=plan)
-        aggregator = TopicAggregator(60, WORDS, TOPICS)
+    for federation in (clients, permuted):
+        maps = align_topics(features(federation), num_topics=NUM_TOPICS, plan=plan)
+        aggregator = TopicAggregator(60, VOCAB_SIZE, NUM_TOPICS)
         for (mean, std, words), topic_map in zip(federation, maps, strict=True):
             aggregator.add(np.ones(60), words, *transport_latents(mean, std, topic_map))
         consensus.append(aggregator.consensus())
@@ -39,56 +40,65 @@ def test_the_order_of_a_client_s_topics_does_not_matter(plan):
     np.testing.assert_allclose(consensus[0].std, consensus[1].std, rtol=0, atol=1e-6)
 
 
-def test_a_plan_that_is_near_enough_is_not_warned_about(monkeypatch, recwarn):
-    """Topics that hardly differ, as after a round, take the solver thousands of iterations."""
+def test_sinkhorn_convergence_warning_is_suppressed(monkeypatch, recwarn):
+    """Sinkhorn converges slowly on the nearly identical topics of later rounds."""
     solve = ot.sinkhorn
-    monkeypatch.setattr(ot, "sinkhorn", lambda *a, **keys: solve(*a, **keys | {"numItermax": 2}))
-    align_topics(features([answers(seed) for seed in range(2)]), num_topics=TOPICS, plan="soft")
+    monkeypatch.setattr(
+        ot, "sinkhorn", lambda *a, **kwargs: solve(*a, **kwargs | {"numItermax": 2})
+    )
+    align_topics(
+        features([make_teacher_outputs(seed) for seed in range(2)]),
+        num_topics=NUM_TOPICS,
+        plan="soft",
+    )
     assert not recwarn.list
 
 
-def test_matching_by_number_is_there_to_be_compared_with():
-    order = np.roll(np.arange(TOPICS), 1)
-    mean, std, words = answers(1)
-    clients = [answers(0), (mean[:, order], std[:, order], words)]
+def test_index_alignment_is_identity():
+    order = np.roll(np.arange(NUM_TOPICS), 1)
+    mean, std, words = make_teacher_outputs(1)
+    clients = [make_teacher_outputs(0), (mean[:, order], std[:, order], words)]
     np.testing.assert_array_equal(
-        align_topics(features(clients), num_topics=TOPICS, plan="index")[1], np.eye(TOPICS)
+        align_topics(features(clients), num_topics=NUM_TOPICS, plan="index")[1], np.eye(NUM_TOPICS)
     )
 
 
 def test_alignment_recovers_a_permutation():
-    mean, _, words = answers(3)
-    order = np.random.default_rng(2).permutation(TOPICS)
+    mean, _, words = make_teacher_outputs(3)
+    order = np.random.default_rng(2).permutation(NUM_TOPICS)
     maps = align_topics(
-        [topic_features(m, words) for m in (mean, mean[:, order])], num_topics=TOPICS
+        [topic_features(m, words) for m in (mean, mean[:, order])], num_topics=NUM_TOPICS
     )
     np.testing.assert_allclose(mean @ maps[0], mean[:, order] @ maps[1])
 
 
-@pytest.mark.parametrize("topics", [TOPICS - 1, TOPICS + 1, TOPICS + 5])
+@pytest.mark.parametrize("topics", [NUM_TOPICS - 1, NUM_TOPICS + 1, NUM_TOPICS + 5])
 def test_maps_have_one_column_per_student_topic(topics):
-    maps = align_topics(features([answers(3), answers(11, topics=TOPICS + 2)]), num_topics=topics)
-    for topic_map, count in zip(maps, (TOPICS, TOPICS + 2), strict=True):
+    maps = align_topics(
+        features([make_teacher_outputs(3), make_teacher_outputs(11, topics=NUM_TOPICS + 2)]),
+        num_topics=topics,
+    )
+    for topic_map, count in zip(maps, (NUM_TOPICS, NUM_TOPICS + 2), strict=True):
         assert topic_map.shape == (count, topics)
         assert set(topic_map.sum(axis=0)) <= {0, 1}
         assert topic_map.sum() == min(count, topics)
 
 
 def test_alignment_requires_a_client():
-    with pytest.raises(ScenarioError):
-        align_topics([], num_topics=TOPICS)
+    with raises(ScenarioError, key="clients"):
+        align_topics([], num_topics=NUM_TOPICS)
 
 
-def test_standardized_latents_have_the_marginals_of_a_batch_norm():
-    mean, std, _ = answers(0)
+def test_standardize_gives_batch_norm_marginals():
+    mean, std, _ = make_teacher_outputs(0)
     standard_mean, log_variance = standardize(3 * mean + 2, np.log(std))
     np.testing.assert_allclose([standard_mean.mean(0), log_variance.mean(0)], 0, atol=1e-12)
     np.testing.assert_allclose(standard_mean.std(axis=0), 1)
 
 
 def test_standardized_consensus_has_batch_norm_marginals():
-    aggregator = TopicAggregator(60, WORDS, TOPICS)
-    for mean, std, words in (answers(0), answers(1)):
+    aggregator = TopicAggregator(60, VOCAB_SIZE, NUM_TOPICS)
+    for mean, std, words in (make_teacher_outputs(0), make_teacher_outputs(1)):
         aggregator.add(np.ones(60), words, mean, std)
     mixed = aggregator.consensus().standardized()
     np.testing.assert_allclose(mixed.mean.std(axis=0), 1, rtol=1e-6)

@@ -1,4 +1,4 @@
-"""Coherence equals gensim's, and its exact form equals a count by hand."""
+"""Tests for NPMI and C_V coherence against gensim and a naive implementation."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, npmi
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.metrics.windows import count_cooccurrences
+from tests.errors import raises
 
-MEASURES = {"c_npmi": (npmi, NPMI_WINDOW), "c_v": (c_v, C_V_WINDOW)}
+METRICS = {"c_npmi": (npmi, NPMI_WINDOW), "c_v": (c_v, C_V_WINDOW)}
 
 
 def gensim_coherence(name: str, texts, vocabulary, topics, window: int) -> np.ndarray:
@@ -46,7 +47,7 @@ def random_topics(counts: np.ndarray, topics: int, seed: int = 0, top: int = 10)
 @pytest.mark.parametrize(
     ("corpus", "documents"), [("m10", 8355), ("20newsgroups", 1500), ("generated:topics", 2000)]
 )
-def test_coherence_is_gensims(
+def test_coherence_matches_gensim(
     request: pytest.FixtureRequest, corpus: str, documents: int, name: str
 ) -> None:
     if corpus != "generated:topics":
@@ -56,58 +57,56 @@ def test_coherence_is_gensims(
     source = load_corpus(corpus)
     texts, vocabulary = source.texts[:documents], source.vocabulary
     topics = random_topics(Vocabulary(vocabulary).to_bow(texts).sum(axis=0), 12)
-    measure, window = MEASURES[name]
-    ours = measure(count_cooccurrences(texts, vocabulary, window), topics)
-    theirs = gensim_coherence(name, texts, vocabulary, topics, window)
-    np.testing.assert_allclose(ours.per_topic, theirs, rtol=0, atol=1e-12)
-    assert ours.mean == pytest.approx(theirs.mean(), abs=1e-12)
+    metric, window = METRICS[name]
+    actual = metric(count_cooccurrences(texts, vocabulary, window), topics)
+    expected = gensim_coherence(name, texts, vocabulary, topics, window)
+    np.testing.assert_allclose(actual.per_topic, expected, rtol=0, atol=1e-12)
+    assert actual.mean == pytest.approx(expected.mean(), abs=1e-12)
 
 
 @pytest.mark.parametrize("name", ["c_npmi", "c_v"])
 @pytest.mark.parametrize("window", [3, 20])
-def test_words_that_come_back_leave_as_they_do_in_gensim(name: str, window: int) -> None:
-    draw = np.random.default_rng(5)
+def test_coherence_matches_gensim_with_repeated_words(name: str, window: int) -> None:
+    rng = np.random.default_rng(5)
     vocabulary = [f"w{i}" for i in range(8)]
-    texts = [
-        " ".join(draw.choice([*vocabulary, "outside"], draw.integers(1, 60))) for _ in range(80)
-    ]
+    texts = [" ".join(rng.choice([*vocabulary, "outside"], rng.integers(1, 60))) for _ in range(80)]
     topics = np.array([[0, 1, 2, 3], [7, 5, 3, 1]])
-    measure = MEASURES[name][0]
-    theirs = gensim_coherence(name, texts, vocabulary, topics, window)
-    ours = measure(count_cooccurrences(texts, vocabulary, window), topics).per_topic
-    np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-12)
+    metric = METRICS[name][0]
+    expected = gensim_coherence(name, texts, vocabulary, topics, window)
+    actual = metric(count_cooccurrences(texts, vocabulary, window), topics).per_topic
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12)
 
 
 @settings(max_examples=60, deadline=None)
 @given(
     st.lists(st.lists(st.integers(0, 5), max_size=14), min_size=1, max_size=6), st.integers(2, 6)
 )
-def test_the_count_is_the_count_by_hand(documents: list[list[int]], window: int) -> None:
-    texts = [" ".join("abcdex"[word] for word in row) for row in documents]  # x is outside
+def test_cooccurrence_matches_naive_count(documents: list[list[int]], window: int) -> None:
+    texts = [" ".join("abcdex"[word] for word in row) for row in documents]  # x: out of vocabulary
     counts, windows = np.zeros((6, 6)), 0
     for row in documents:
         present = set(row[:window])
         for first in range(max(1, len(row) - window + 1)):
-            if first:  # gensim's rule: a word leaves with its first occurrence
+            if first:  # gensim drops a word as soon as any occurrence of it exits the window.
                 present = present - {row[first - 1]} | {row[first + window - 1]}
             counts[np.ix_(sorted(present), sorted(present))] += 1
             windows += 1
-    counted = count_cooccurrences(texts, list("abcde"), window)
-    np.testing.assert_array_equal(counted.counts, counts[:5, :5])
-    assert counted.num_windows == windows
+    cooccurrence = count_cooccurrences(texts, list("abcde"), window)
+    np.testing.assert_array_equal(cooccurrence.counts, counts[:5, :5])
+    assert cooccurrence.num_windows == windows
 
 
-def test_word_numbers_and_topic_order_do_not_matter() -> None:
+def test_coherence_is_invariant_to_word_and_topic_order() -> None:
     corpus = load_corpus("generated:topics")
     topics = random_topics(np.ones(220), 6)
     cooccurrence = count_cooccurrences(corpus.texts, corpus.vocabulary, 10)
     order = np.random.default_rng(1).permutation(220)
-    turned = count_cooccurrences(corpus.texts, [corpus.vocabulary[i] for i in order], 10)
+    permuted = count_cooccurrences(corpus.texts, [corpus.vocabulary[i] for i in order], 10)
     renumbered = np.argsort(order)[topics][::-1]
-    for measure in (npmi, c_v):
+    for metric in (npmi, c_v):
         np.testing.assert_allclose(
-            measure(turned, renumbered).per_topic,
-            measure(cooccurrence, topics).per_topic[::-1],
+            metric(permuted, renumbered).per_topic,
+            metric(cooccurrence, topics).per_topic[::-1],
             atol=1e-12,
         )
 
@@ -116,33 +115,33 @@ def test_true_topics_are_more_coherent_than_random_ones() -> None:
     corpus = load_corpus("generated:topics")
     assert corpus.topics is not None
     true, chance = top_words(corpus.topics), random_topics(np.ones(220), 10)
-    for measure, window in MEASURES.values():
-        counted = count_cooccurrences(corpus.texts, corpus.vocabulary, window)
-        assert measure(counted, true).mean > measure(counted, chance).mean + 0.1
+    for metric, window in METRICS.values():
+        cooccurrence = count_cooccurrences(corpus.texts, corpus.vocabulary, window)
+        assert metric(cooccurrence, true).mean > metric(cooccurrence, chance).mean + 0.1
 
 
-def test_words_that_never_occur_are_left_out() -> None:
+def test_coherence_ignores_words_absent_from_corpus() -> None:
     texts, vocabulary = ["a b c", "b c", "a d"], ["a", "b", "c", "d", "e", "f"]
-    counted = count_cooccurrences(texts, vocabulary, 10)
-    padded = npmi(counted, np.array([[0, 1, 2, 4]]))
-    short = npmi(counted, np.array([[0, 1, 2]]))
+    cooccurrence = count_cooccurrences(texts, vocabulary, 10)
+    padded = npmi(cooccurrence, np.array([[0, 1, 2, 4]]))
+    short = npmi(cooccurrence, np.array([[0, 1, 2]]))
     np.testing.assert_allclose(padded.per_topic, short.per_topic, rtol=0, atol=1e-15)
-    lost = npmi(counted, np.array([[0, 4, 5], [0, 1, 4]]))
-    assert np.isnan(lost.per_topic[0])
-    assert lost.mean == lost.per_topic[1]
-    assert np.isnan(c_v(counted, np.array([[3, 4, 5]])).mean)
+    partial = npmi(cooccurrence, np.array([[0, 4, 5], [0, 1, 4]]))
+    assert np.isnan(partial.per_topic[0])
+    assert partial.mean == partial.per_topic[1]
+    assert np.isnan(c_v(cooccurrence, np.array([[3, 4, 5]])).mean)
 
 
-def test_what_cannot_be_measured_says_why() -> None:
-    counted = count_cooccurrences(["a b"], ["a", "b"], 10)
-    for topics, words in (
-        (np.array([[0]]), "top >= 2"),
-        (np.array([[0, 2]]), r"lie in 0\.\.1"),
-        (np.array([[1, 1]]), "different words"),
+def test_coherence_rejects_invalid_arguments() -> None:
+    cooccurrence = count_cooccurrences(["a b"], ["a", "b"], 10)
+    for topics, key, code in (
+        (np.array([[0]]), "topics.shape", None),
+        (np.array([[0, 2]]), "topics", None),
+        (np.array([[1, 1]]), "topics", "duplicate_word"),
     ):
-        with pytest.raises(DataError, match=words):
-            npmi(counted, topics)
-    with pytest.raises(DataError, match="window=1"):
+        with raises(DataError, key=key, code=code):
+            npmi(cooccurrence, topics)
+    with raises(DataError, key="window_size"):
         count_cooccurrences(["a b"], ["a"], 1)
-    with pytest.raises(DataError, match="at least 1 document"):
+    with raises(DataError, key="texts"):
         count_cooccurrences([], ["a"], 10)

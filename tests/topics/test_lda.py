@@ -1,4 +1,4 @@
-"""LDA finds topics that are known, and says the same twice."""
+"""Tests for the LDA baseline."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
 from fedkd.topics.model.inference import held_out_likelihood
 from fedkd.topics.model.lda import fit_lda, fold_in
+from tests.errors import raises
 
 
-def test_lda_finds_the_true_topics_and_repeats_itself() -> None:
+def test_lda_is_deterministic_and_recovers_true_topics() -> None:
     pytest.importorskip("tomotopy", reason="the extra `topics` is not installed")
     corpus = load_corpus("generated:topics")
     assert corpus.labels is not None and corpus.topics is not None
@@ -27,14 +28,14 @@ def test_lda_finds_the_true_topics_and_repeats_itself() -> None:
     assert evaluate_recovery(first.topics, corpus.topics).overlap > 0.7
     theta = fold_in(bags, first.topics, first.alpha)
     fitted, chance = (
-        held_out_likelihood(shares @ first.topics, bags).perplexity(~train)
-        for shares in (theta, np.full_like(theta, 0.1))
+        held_out_likelihood(proportions @ first.topics, bags).perplexity(~train)
+        for proportions in (theta, np.full_like(theta, 0.1))
     )
     assert 1 < fitted < chance < 230
     assert downstream_accuracy(theta, corpus.labels, corpus.splits) > 0.8
 
 
-def test_unseen_words_keep_the_mass_of_the_prior() -> None:
+def test_lda_gives_unseen_words_small_positive_probability() -> None:
     pytest.importorskip("tomotopy", reason="the extra `topics` is not installed")
     counts = np.zeros((6, 5), np.float32)
     counts[[0, 1, 2], 0], counts[[3, 4], 1], counts[:5, 2] = 4, 4, 1
@@ -43,7 +44,7 @@ def test_unseen_words_keep_the_mass_of_the_prior() -> None:
     assert fitted.topics[:, 3:].max() < fitted.topics[:, :3].max() / 10
 
 
-def test_folding_in_recovers_clear_proportions_document_by_document() -> None:
+def test_fold_in_infers_proportions_independently_per_document() -> None:
     topics = np.array([[0.5, 0.5, 0, 0], [0, 0, 0.5, 0.5]])
     counts = sparse.csr_array(np.array([[30, 30, 20, 20], [9, 1, 0, 0], [0, 0, 0, 0]], np.float32))
     theta = fold_in(counts, topics, np.full(2, 0.1))
@@ -53,13 +54,13 @@ def test_folding_in_recovers_clear_proportions_document_by_document() -> None:
     np.testing.assert_allclose(fold_in(counts[[1]], topics, np.full(2, 0.1))[0], theta[1])
 
 
-def test_what_cannot_be_fitted_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lda_rejects_invalid_inputs_and_missing_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
     bags = sparse.csr_array(np.eye(3, 6, dtype=np.float32))
-    for topics, words in ((1, "at least 2"), (4, "documents with words, 3"), (7, "words, 6")):
-        with pytest.raises(ModelError, match=words):
-            fit_lda(bags, topics, seed=0)
-    with pytest.raises(ModelError, match="whole counts"):
+    for counts, num_topics in ((bags, 1), (bags, 4), (sparse.csr_array(np.ones((8, 6))), 7)):
+        with raises(ModelError, key="num_topics", value=num_topics):
+            fit_lda(counts, num_topics, seed=0)
+    with raises(ModelError, key="bags"):
         fit_lda(bags * np.float32(0.5), 2, seed=0)
     monkeypatch.setitem(sys.modules, "tomotopy", None)
-    with pytest.raises(ModelError, match=r"fedkd\[topics\]"):
+    with raises(ModelError, code="missing_dependency"):
         fit_lda(bags, 2, seed=0)

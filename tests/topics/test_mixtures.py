@@ -1,4 +1,4 @@
-"""NeuralLDA and ETM are those of the papers."""
+"""Tests for the NeuralLDA and ETM baselines against their published definitions."""
 
 from __future__ import annotations
 
@@ -12,35 +12,37 @@ from fedkd.topics.model.mixtures import ETM, NeuralLDA
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import negative_elbo, train_network
-from tests.topics.small_topics import TOPICS, documents, shape
+from tests.topics.synthetic import NUM_TOPICS, make_architecture, make_documents
 
 
 @pytest.mark.parametrize("kind", [NeuralLDA, ETM])
-def test_words_are_a_mixture_of_the_topics(kind):
-    data = documents()
-    network = build_network(shape("bow"), 0, kind)
+def test_decoder_output_is_mixture_of_topics(kind):
+    data = make_documents()
+    network = build_network(make_architecture("bow"), 0, kind)
     history = train_network(network, data, TrainingSettings(20, 32), seed=0)
     topics = np.exp(topic_word_scores(network))
     topics /= topics.sum(axis=1, keepdims=True)
     with torch.no_grad():
-        words = torch.softmax(network.decode(torch.eye(TOPICS)), dim=1).numpy()
-        mixed = torch.softmax(network.decode(torch.full((1, TOPICS), 1 / TOPICS)), dim=1).numpy()
+        words = torch.softmax(network.decode(torch.eye(NUM_TOPICS)), dim=1).numpy()
+        mixed = torch.softmax(
+            network.decode(torch.full((1, NUM_TOPICS), 1 / NUM_TOPICS)), dim=1
+        ).numpy()
     np.testing.assert_allclose(words, topics, atol=1e-6)
     np.testing.assert_allclose(mixed[0], topics.mean(axis=0), atol=1e-6)
     assert history[-1]["reconstruction"] < history[0]["reconstruction"]
 
 
-def test_etm_is_the_papers():
-    data = documents(dtype="float64")
-    network = build_network(shape("bow"), 3, ETM).double().train()
+def test_etm_loss_matches_paper():
+    data = make_documents(dtype="float64")
+    network = build_network(make_architecture("bow"), 3, ETM).double().train()
     state = network.state_dict()
     _, bags, _ = next(data.batches(len(data), torch.float64))
     with fork_rng(7):
         output = network(bags, None)
         loss = negative_elbo(network, output, bags, torch.arange(len(data)))[0].item()
     dense = bags.to_dense()
-    shares = dense / dense.sum(dim=1, keepdim=True)
-    hidden = torch.nn.functional.softplus(shares @ state["word_in"] + state["first_bias"])
+    frequencies = dense / dense.sum(dim=1, keepdim=True)
+    hidden = torch.nn.functional.softplus(frequencies @ state["word_in"] + state["first_bias"])
     mean, log_variance = (
         hidden @ state[f"to_{name}.weight"].T + state[f"to_{name}.bias"]
         for name in ("mean", "log_variance")
@@ -54,9 +56,14 @@ def test_etm_is_the_papers():
 
 
 def test_neural_lda_normalizes_each_word_over_the_topics():
-    network = build_network(shape("bow"), 3, NeuralLDA).double().train()
-    beta, theta = network.beta.detach(), torch.full((1, TOPICS), 1 / TOPICS, dtype=torch.float64)
-    normal = (beta - beta.mean(0)) / (beta.var(0, unbiased=False) + 1e-5).sqrt()
+    network = build_network(make_architecture("bow"), 3, NeuralLDA).double().train()
+    beta, theta = (
+        network.beta.detach(),
+        torch.full((1, NUM_TOPICS), 1 / NUM_TOPICS, dtype=torch.float64),
+    )
+    normalized = (beta - beta.mean(0)) / (beta.var(0, unbiased=False) + 1e-5).sqrt()
     with torch.no_grad():
         words = network.decode(theta).exp()
-    torch.testing.assert_close(words, theta @ torch.softmax(normal, dim=1), rtol=1e-6, atol=1e-8)
+    torch.testing.assert_close(
+        words, theta @ torch.softmax(normalized, dim=1), rtol=1e-6, atol=1e-8
+    )

@@ -1,4 +1,4 @@
-"""The networks are those of the papers, on sparse bags as on dense ones."""
+"""Tests for the neural topic model's architecture, training and serialization."""
 
 from __future__ import annotations
 
@@ -34,9 +34,17 @@ from fedkd.topics.model.training import (
     validation_loss,
 )
 from fedkd.training.trainer import train_val_split
-from tests.topics.small_topics import TOPICS, WIDTH, WORDS, documents, shape
+from tests.errors import raises
+from tests.topics.synthetic import (
+    EMBEDDING_DIM,
+    NUM_TOPICS,
+    VOCAB_SIZE,
+    make_architecture,
+    make_documents,
+)
 
-PUBLISHED = [  # words, topics, layers, teacher, student: Adhya & Sanyal's code, E = 768 and 384
+# (vocab size, topics, layers, teacher parameters, student parameters) in Adhya & Sanyal's code.
+PUBLISHED = [
     (1612, 20, 1, 1_608_548, 717_420),
     (1612, 50, 1, 1_663_028, 862_620),
     (1612, 100, 5, 1_794_228, 1_104_620),
@@ -49,50 +57,52 @@ COLLAPSED = [274, 329, 460, 296, 325, 352, 457]  # thousands
 NARROW = [85, 139, 230, 68, 87, 144, 239]
 
 
-@pytest.mark.parametrize("cell", range(len(PUBLISHED)))
-def test_parameters_are_those_of_the_published_code(cell):
-    words, topics, layers, teacher, student = PUBLISHED[cell]
+@pytest.mark.parametrize("index", range(len(PUBLISHED)))
+def test_parameter_counts_match_reference_implementation(index):
+    words, topics, layers, teacher, student = PUBLISHED[index]
     counts = parameter_counts(
         TopicArchitecture("combined", words, topics, 768, (100,) * layers, project_embeddings=True)
     )
     assert counts["published"] == teacher
-    assert round(counts["collapsed"] / 1000) == COLLAPSED[cell]
+    assert round(counts["collapsed"] / 1000) == COLLAPSED[index]
     wide = parameter_counts(TopicArchitecture("zero-shot", words, topics, 384, (words,)))
     assert wide["published"] == wide["built"] == student
     narrow = parameter_counts(TopicArchitecture("zero-shot", words, topics, 384))
-    assert round(narrow["built"] / 1000) == NARROW[cell]
+    assert round(narrow["built"] / 1000) == NARROW[index]
 
 
 @pytest.mark.parametrize(
     ("inputs", "adapt"),
     [("bow", False), ("combined", False), ("combined", True), ("zero-shot", False)],
 )
-def test_the_count_is_what_the_network_holds(inputs, adapt):
-    layout = shape(inputs, project_embeddings=adapt, hidden_sizes=(8, 7))
-    parameters = sum(p.numel() for p in build_network(layout, 0).parameters())
-    assert parameters == parameter_counts(layout)["built"]
+def test_parameter_count_matches_built_network(inputs, adapt):
+    architecture = make_architecture(inputs, project_embeddings=adapt, hidden_sizes=(8, 7))
+    parameters = sum(p.numel() for p in build_network(architecture, 0).parameters())
+    assert parameters == parameter_counts(architecture)["built"]
 
 
 def test_sparse_layer_and_likelihood_equal_dense_ones():
-    data = documents(dtype="float64")
+    data = make_documents(dtype="float64")
     _, bags, _ = next(data.batches(len(data), torch.float64))
     dense = torch.from_numpy(data.bags.toarray())
     assert torch.equal(bags.to_dense(), dense)
-    weight = torch.randn(WORDS, 5, dtype=torch.float64, requires_grad=True)
-    logits = torch.randn(len(data), WORDS, dtype=torch.float64, requires_grad=True)
-    for sparse, plain, leaf in (
+    weight = torch.randn(VOCAB_SIZE, 5, dtype=torch.float64, requires_grad=True)
+    logits = torch.randn(len(data), VOCAB_SIZE, dtype=torch.float64, requires_grad=True)
+    for sparse, reference, leaf in (
         (sparse_matmul(bags, weight).square().sum(), (dense @ weight).square().sum(), weight),
         (reconstruction_loss(logits, bags), -(dense * torch.log_softmax(logits, 1)).sum(), logits),
     ):
-        torch.testing.assert_close(sparse, plain, rtol=1e-12, atol=1e-12)
-        gradients = (torch.autograd.grad(x, leaf)[0] for x in (sparse, plain))
+        torch.testing.assert_close(sparse, reference, rtol=1e-12, atol=1e-12)
+        gradients = (torch.autograd.grad(x, leaf)[0] for x in (sparse, reference))
         torch.testing.assert_close(*gradients, rtol=1e-12, atol=1e-12)
 
 
-def test_the_published_extra_layer_computes_what_one_layer_can():
-    data = documents(dtype="float64")
-    adapted = build_network(shape("combined", project_embeddings=True), 0).double().eval()
-    collapsed = build_network(shape("combined"), 1).double().eval()
+def test_embedding_projection_can_be_folded_into_first_layer():
+    data = make_documents(dtype="float64")
+    adapted = (
+        build_network(make_architecture("combined", project_embeddings=True), 0).double().eval()
+    )
+    collapsed = build_network(make_architecture("combined"), 1).double().eval()
     state = collapsed.state_dict()
     state.update({k: v for k, v in adapted.state_dict().items() if k in state})
     state["vector_in"] = adapted.adapt.weight.T @ adapted.vector_in
@@ -103,20 +113,20 @@ def test_the_published_extra_layer_computes_what_one_layer_can():
 
 
 @pytest.mark.parametrize("inputs", ["bow", "combined", "zero-shot"])
-def test_a_forward_pass_is_the_papers_with_one_look_at_each_batch_norm(inputs):
-    data = documents(dtype="float64")
-    network = build_network(shape(inputs, hidden_sizes=(8, 7)), 3).double().train()
+def test_forward_pass_matches_paper_and_updates_batch_norm_once(inputs):
+    data = make_documents(dtype="float64")
+    network = build_network(make_architecture(inputs, hidden_sizes=(8, 7)), 3).double().train()
     state = {k: v.clone() for k, v in network.state_dict().items()}
     _, bags, vectors = next(data.batches(len(data), torch.float64))
     with fork_rng(7):
         output = network(bags, vectors)
 
-    def norm(values):  # no slope and no shift to learn
+    def norm(values):  # Batch normalization without affine parameters.
         return (values - values.mean(0)) / (values.var(0, unbiased=False) + 1e-5).sqrt()
 
     parts = {"word_in": bags.to_dense(), "vector_in": vectors}
-    read = state["first_bias"] + sum(x @ state[k] for k, x in parts.items() if k in state)
-    hidden = torch.nn.functional.softplus(read)
+    pre_activation = state["first_bias"] + sum(x @ state[k] for k, x in parts.items() if k in state)
+    hidden = torch.nn.functional.softplus(pre_activation)
     hidden = torch.nn.functional.softplus(
         hidden @ state["layers.0.weight"].T + state["layers.0.bias"]
     )
@@ -129,7 +139,7 @@ def test_a_forward_pass_is_the_papers_with_one_look_at_each_batch_norm(inputs):
         z = mean + (log_variance / 2).exp() * torch.randn_like(mean)
         theta = torch.nn.functional.dropout(torch.softmax(z, 1), 0.2)
     logits = theta @ state["beta"]
-    for computed, plain in (
+    for computed, reference in (
         (output.mean, mean),
         (output.log_variance, log_variance),
         (output.theta, theta),
@@ -137,17 +147,17 @@ def test_a_forward_pass_is_the_papers_with_one_look_at_each_batch_norm(inputs):
         (network.word_center, 0.1 * logits.mean(0)),
         (network.word_scale, 0.9 + 0.1 * logits.var(0)),
     ):
-        torch.testing.assert_close(computed, plain, rtol=1e-10, atol=1e-10)
+        torch.testing.assert_close(computed, reference, rtol=1e-10, atol=1e-10)
     learned = {name for name, _ in network.named_parameters()}
     assert {"prior_mean", "prior_variance"} <= learned
     assert not any("center" in name or "scale" in name for name in learned)
 
 
-def test_the_prior_is_the_laplace_approximation():
-    network = build_network(shape(), 0)
+def test_prior_is_laplace_approximation_and_kl_is_exact():
+    network = build_network(make_architecture(), 0)
     assert (network.prior_mean == 0).all()
-    assert torch.allclose(network.prior_variance, torch.tensor(1 - 1 / TOPICS))
-    mean, log_variance = torch.randn(7, TOPICS), torch.randn(7, TOPICS)
+    assert torch.allclose(network.prior_variance, torch.tensor(1 - 1 / NUM_TOPICS))
+    mean, log_variance = torch.randn(7, NUM_TOPICS), torch.randn(7, NUM_TOPICS)
     normal = torch.distributions.Normal
     posterior = normal(mean, (log_variance / 2).exp())
     prior = normal(network.prior_mean, network.prior_variance.sqrt())
@@ -155,43 +165,46 @@ def test_the_prior_is_the_laplace_approximation():
     torch.testing.assert_close(network.kl(mean, log_variance), exact)
 
 
-def test_training_lowers_the_loss_and_repeats_itself_bit_for_bit():
-    data, settings = documents(), TrainingSettings(epochs=30, batch_size=32)
+def test_training_is_deterministic_and_reduces_loss():
+    data, settings = make_documents(), TrainingSettings(epochs=30, batch_size=32)
     (first, weights), (second, same_weights) = (
         (train_network(network, data, settings, seed=5), network.state_dict())
-        for network in (build_network(shape("combined"), 3) for _ in range(2))
+        for network in (build_network(make_architecture("combined"), 3) for _ in range(2))
     )
     assert first == second
     assert all(torch.equal(value, same_weights[name]) for name, value in weights.items())
     assert first[-1]["reconstruction"] < first[0]["reconstruction"]
 
 
-def test_few_documents_are_read_until_there_were_enough_steps():
-    data = documents(90)
-    for least, epochs in ((0, 3), (6, 3), (7, 4), (20, 10)):  # two steps of 32 documents an epoch
-        settings = TrainingSettings(3, 32, min_steps=least)
-        history = train_network(build_network(shape(), 3), data, settings, seed=5)
+def test_min_steps_extends_training_on_small_datasets():
+    data = make_documents(90)
+    for min_steps, epochs in ((0, 3), (6, 3), (7, 4), (20, 10)):  # Two steps per epoch.
+        settings = TrainingSettings(3, 32, min_steps=min_steps)
+        history = train_network(build_network(make_architecture(), 3), data, settings, seed=5)
         assert len(history) == epochs
 
 
-def test_only_absent_epochs_depend_on_the_number_of_documents():
+def test_min_steps_applies_only_with_default_epochs():
     for settings, steps in ((student_settings, 6000), (teacher_settings, 500)):
-        default, given = (
+        default, explicit = (
             settings(TopicModelConfig(epochs=e), "lsa:8").training for e in (None, 100)
         )
         assert (default.epochs, default.min_steps) == (100, steps)
-        assert given == TrainingSettings(epochs=100)
+        assert explicit == TrainingSettings(epochs=100)
 
 
-def test_early_stopping_keeps_the_weights_of_the_lowest_validation_loss():
-    data = documents(24)
-    _, rows = train_val_split(len(data), VALIDATION_FRACTION, 5)
-    held_out = data.select(rows)
+def test_early_stopping_restores_best_weights():
+    data = make_documents(24)
+    _, indices = train_val_split(len(data), VALIDATION_FRACTION, 5)
+    held_out = data.select(indices)
 
     def train(patience):
-        """Return the kept weights' loss, and the loss after each epoch but the last."""
+        """Return the validation loss of the final model, and after each epoch except the last."""
         losses = []
-        network, settings = build_network(shape("combined"), 3), TrainingSettings(40, 32)
+        network, settings = (
+            build_network(make_architecture("combined"), 3),
+            TrainingSettings(40, 32),
+        )
         train_network(
             network,
             data,
@@ -201,36 +214,36 @@ def test_early_stopping_keeps_the_weights_of_the_lowest_validation_loss():
         )
         return validation_loss(network, held_out, 5), losses[1:]
 
-    kept, losses = train(40)
+    final_loss, losses = train(40)
     best = int(np.argmin(losses))
-    assert kept == losses[best] < losses[-1]
-    assert train(8) == (kept, losses[: best + 8]), "it stops eight epochs after the best one"
+    assert final_loss == losses[best] < losses[-1]
+    assert train(8) == (final_loss, losses[: best + 8]), "it stops eight epochs after the best one"
 
 
 def test_training_matches_a_plain_adam_loop():
-    data, settings = documents(64), TrainingSettings(epochs=3, batch_size=64)
-    network, plain = (build_network(shape("combined"), 3) for _ in range(2))
+    data, settings = make_documents(64), TrainingSettings(epochs=3, batch_size=64)
+    network, reference = (build_network(make_architecture("combined"), 3) for _ in range(2))
     train_network(network, data, settings, seed=5)
-    adam = torch.optim.Adam(plain.parameters(), lr=2e-3, betas=(0.99, 0.99), fused=True)
+    adam = torch.optim.Adam(reference.parameters(), lr=2e-3, betas=(0.99, 0.99), fused=True)
     generator = np.random.default_rng(5)
-    plain.train()
+    reference.train()
     with fork_rng(5):
         for _ in range(3):
             _, bags, vectors = next(data.select(generator.permutation(64)).batches(64))
             adam.zero_grad()
-            negative_elbo(plain, plain(bags, vectors), bags, torch.arange(64))[0].backward()
+            negative_elbo(reference, reference(bags, vectors), bags, torch.arange(64))[0].backward()
             adam.step()
-    for a, b in zip(network.parameters(), plain.parameters(), strict=True):
+    for a, b in zip(network.parameters(), reference.parameters(), strict=True):
         torch.testing.assert_close(a, b)
 
 
-def test_words_off_the_support_get_no_mass_ever():
-    data = documents()
-    support = torch.arange(WORDS) % 3 > 0
+def test_words_outside_support_have_zero_probability():
+    data = make_documents()
+    support = torch.arange(VOCAB_SIZE) % 3 > 0
     bags = data.bags.copy()
     bags.data[~support.numpy()[bags.indices]] = 0
     bags.eliminate_zeros()
-    network = build_network(shape("combined"), 0)
+    network = build_network(make_architecture("combined"), 0)
     network.restrict_vocabulary(support)
     train_network(network, DocumentInputs(bags, data.embeddings), TrainingSettings(5), seed=0)
     mean, log_variance = infer_posterior(network, data)
@@ -243,20 +256,20 @@ def test_words_off_the_support_get_no_mass_ever():
     assert np.isinf(topic_word_scores(network)[:, ~support.numpy()]).all()
 
 
-def test_words_rank_as_in_a_document_of_one_topic_alone():
-    data = documents()
-    network = build_network(shape("combined"), 0)
+def test_topic_word_scores_match_single_topic_documents():
+    data = make_documents()
+    network = build_network(make_architecture("combined"), 0)
     train_network(network, data, TrainingSettings(5), seed=0)
     topics = network.config.num_topics
-    alone = 1e3 * np.eye(topics, dtype=np.float32)
-    words = word_distributions(network, alone, np.full_like(alone, -50), samples=1, seed=0)
+    one_hot = 1e3 * np.eye(topics, dtype=np.float32)
+    words = word_distributions(network, one_hot, np.full_like(one_hot, -50), samples=1, seed=0)
     np.testing.assert_allclose(softmax(topic_word_scores(network)), words, rtol=1e-4)
 
 
-def test_a_saved_model_answers_as_before(tmp_path):
-    data, words = documents(), tuple(f"w{i}" for i in range(WORDS))
-    network = build_network(shape("combined", project_embeddings=True), 0)
-    network.restrict_vocabulary(torch.arange(WORDS) != 2)
+def test_save_and_load_preserve_predictions(tmp_path):
+    data, words = make_documents(), tuple(f"w{i}" for i in range(VOCAB_SIZE))
+    network = build_network(make_architecture("combined", project_embeddings=True), 0)
+    network.restrict_vocabulary(torch.arange(VOCAB_SIZE) != 2)
     train_network(network, data, TrainingSettings(2), seed=0)
     save_topic_model(network, tmp_path, words, "lsa:6")
     loaded, vocabulary = load_topic_model(tmp_path)
@@ -267,30 +280,30 @@ def test_a_saved_model_answers_as_before(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("changes", "message"),
+    ("changes", "key"),
     [
-        ({"num_topics": 1}, "topics=1"),
-        ({"num_topics": WORDS + 1}, f"vocab_size={WORDS}"),
-        ({"embedding_dim": 0}, "embedding_dim=0"),
+        ({"num_topics": 1}, "num_topics"),
+        ({"num_topics": VOCAB_SIZE + 1}, "vocab_size"),
+        ({"embedding_dim": 0}, "embedding_dim"),
         ({"dropout": 1.0}, "dropout"),
         ({"hidden_sizes": ()}, "hidden_sizes"),
         ({"project_embeddings": True}, "project_embeddings"),
     ],
 )
-def test_impossible_shapes_are_refused(changes, message):
-    with pytest.raises(ModelError, match=message):
-        shape(**changes)
+def test_invalid_architecture_is_rejected(changes, key):
+    with raises(ModelError, key=key):
+        make_architecture(**changes)
 
 
-def test_documents_of_another_shape_are_refused():
-    data = documents()
-    with pytest.raises(ModelError, match="width of the text vectors=7"):
-        wider = np.zeros((len(data), WIDTH + 1), np.float32)
-        infer_posterior(build_network(shape(), 0), DocumentInputs(data.bags, wider))
-    with pytest.raises(ModelError, match="words"):
-        infer_posterior(build_network(shape(vocab_size=WORDS + 1), 0), data)
-    with pytest.raises(DataError, match="vectors=1"):
-        DocumentInputs(data.bags, np.zeros((1, WIDTH)))
-    with pytest.raises(DataError, match="at least 2"):
+def test_inputs_with_wrong_shape_are_rejected():
+    data = make_documents()
+    with raises(ModelError, key="embedding_dim", value=EMBEDDING_DIM + 1):
+        wider = np.zeros((len(data), EMBEDDING_DIM + 1), np.float32)
+        infer_posterior(build_network(make_architecture(), 0), DocumentInputs(data.bags, wider))
+    with raises(ModelError, key="vocab_size"):
+        infer_posterior(build_network(make_architecture(vocab_size=VOCAB_SIZE + 1), 0), data)
+    with raises(DataError, key="embeddings"):
+        DocumentInputs(data.bags, np.zeros((1, EMBEDDING_DIM)))
+    with raises(DataError, key="documents"):
         single = data.select(np.array([0]))
-        train_network(build_network(shape(), 0), single, TrainingSettings(1), seed=0)
+        train_network(build_network(make_architecture(), 0), single, TrainingSettings(1), seed=0)

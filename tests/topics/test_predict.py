@@ -1,4 +1,4 @@
-"""A topic student answers for raw texts from its folder alone."""
+"""Tests for inference on raw texts with a saved topic model."""
 
 from __future__ import annotations
 
@@ -29,19 +29,20 @@ from fedkd.topics.model.network import build_network
 from fedkd.topics.model.predict import filter_to_vocabulary, predict_topics
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.model.text_encoder import fit_text_encoder, load_text_encoder
+from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
-from tests.topics.small_topics import WORDS, shape
+from tests.topics.synthetic import VOCAB_SIZE, make_architecture
 
-TOPICS = 10
+NUM_TOPICS = 10
 
 
 @pytest.fixture(scope="module")
 def student(tmp_path_factory) -> Path:
-    """A student of the generated corpus alone; without dropout a topic stands for itself."""
+    """Train and save a model without teachers. Dropout is off to keep the topics distinct."""
     corpus = load_corpus("generated:topics", seed=0)
     texts, vocabulary = corpus.texts[:1400], Vocabulary(tuple(sorted(corpus.vocabulary)))
-    fields = TopicModelConfig(num_topics=TOPICS, hidden_sizes=(50,), epochs=30, dropout=0.0)
-    settings = student_settings(fields, "lsa:64")
+    config = TopicModelConfig(num_topics=NUM_TOPICS, hidden_sizes=(50,), epochs=30, dropout=0.0)
+    settings = student_settings(config, "lsa:64")
     encoder = fit_text_encoder(settings.encoder, texts)
     with single_thread():
         network, _ = train_model(settings, vocabulary.to_bow(texts), encoder.embed(texts), seed=0)
@@ -50,106 +51,108 @@ def student(tmp_path_factory) -> Path:
     return folder
 
 
-def test_the_first_words_of_a_topic_are_mostly_about_it(student):
+def test_top_words_of_a_topic_are_assigned_to_that_topic(student):
     words = predict_topics(student, [""]).top_words
     prediction = predict_topics(student, [" ".join(row).upper() + ", indeed." for row in words])
-    assert (prediction.proportions.argmax(axis=1) == np.arange(TOPICS)).sum() >= 8
+    assert (prediction.proportions.argmax(axis=1) == np.arange(NUM_TOPICS)).sum() >= 8
     np.testing.assert_allclose(prediction.proportions.sum(axis=1), 1)
     assert (prediction.proportions > 0).all() and prediction.has_known_words.all()
 
 
-def test_a_text_gets_the_same_answer_alone(student):
+def test_prediction_is_independent_of_batch(student):
     texts = [" ".join(row) for row in predict_topics(student, [""]).top_words]
-    together = predict_topics(student, texts).proportions
-    for text, shares in zip(texts, together, strict=True):
-        alone = predict_topics(student, ["zzz", text])
-        np.testing.assert_allclose(alone.proportions[1], shares, atol=1e-5)
-        assert not alone.has_known_words[0] and np.isnan(alone.proportions[0]).all()
+    batched = predict_topics(student, texts).proportions
+    for text, proportions in zip(texts, batched, strict=True):
+        single = predict_topics(student, ["zzz", text])
+        np.testing.assert_allclose(single.proportions[1], proportions, atol=1e-5)
+        assert not single.has_known_words[0] and np.isnan(single.proportions[0]).all()
 
 
-def test_a_student_answers_without_scikit_learn_as_with_it(
+def test_lsa_inference_matches_sklearn_without_importing_it(
     student: Path, monkeypatch: pytest.MonkeyPatch
 ):
     lsa = load_lsa(student)
     texts = [*load_corpus("generated:topics", seed=0).texts[-50:], "", "zzz"]
-    peer = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True, vocabulary=lsa.words)
-    peer.idf_ = lsa.idf
-    np.testing.assert_array_equal(lsa.transform(texts), peer.transform(texts) @ lsa.components.T)
+    reference = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True, vocabulary=lsa.words)
+    reference.idf_ = lsa.idf
+    np.testing.assert_array_equal(
+        lsa.transform(texts), reference.transform(texts) @ lsa.components.T
+    )
     monkeypatch.setitem(sys.modules, "sklearn.feature_extraction.text", None)
     assert predict_topics(student, texts).has_known_words.tolist() == [True] * 50 + [False] * 2
 
 
-def test_the_code_in_a_student_s_readme_runs(student):
+def test_model_card_example_runs(student):
     code = (student / "README.md").read_text(encoding="utf-8").split("```")[1]
     names: dict[str, Any] = {}
-    exec(code.removeprefix("python").replace("this folder", str(student)), names)
-    assert names["prediction"].probabilities.shape == (1, TOPICS)
+    exec(code.removeprefix("python").replace("path/to/student", str(student)), names)
+    assert names["prediction"].probabilities.shape == (1, NUM_TOPICS)
 
 
-def test_the_public_interface_gives_the_same_shares(student):
-    asked = predict_topics(student, ["rocket orbit", "…"])
+def test_load_student_matches_predict_topics(student):
+    expected = predict_topics(student, ["rocket orbit", "…"])
     prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])
-    np.testing.assert_array_equal(prediction.probabilities, asked.proportions)
-    assert prediction.classes[0] == " ".join(asked.top_words[0])
-    assert prediction.labels[1] == "", "no word of it is known"
+    np.testing.assert_array_equal(prediction.probabilities, expected.proportions)
+    assert prediction.classes[0] == " ".join(expected.top_words[0])
+    assert prediction.labels[1] == "", "the text has no in-vocabulary words"
 
 
-def test_texts_without_a_known_word_have_no_topics(student):
+def test_out_of_vocabulary_texts_have_nan_proportions(student):
     prediction = predict_topics(student, ["", "42 !!"])
     assert not prediction.has_known_words.any() and np.isnan(prediction.proportions).all()
-    assert predict_topics(student, []).proportions.shape == (0, TOPICS)
+    assert predict_topics(student, []).proportions.shape == (0, NUM_TOPICS)
     (line,) = predict_texts(student, ["xyzzy"])
-    assert "no word that the student knows" in line and line.endswith("| xyzzy")
+    assert line.split()[0] == "–" and line.endswith("| xyzzy")
 
 
-def test_texts_are_tokenized_as_the_corpus_was():
+def test_inference_tokenization_matches_training():
     raw = "Café naïve's rock'n'roll, the MOON_base (moon)\tnot-only x2 ab Straße."
-    analyser = CountVectorizer(
+    analyzer = CountVectorizer(
         strip_accents="unicode", token_pattern=r"(?u)\b[^\W\d_]{3,}\b"
     ).build_analyzer()
     assert build_vectorizer(PreprocessingConfig(stop_words=False)).build_analyzer()(
         raw
-    ) == analyser(raw)
-    assert filter_to_vocabulary([raw], frozenset(analyser(raw))) == [analyser(raw)]
+    ) == analyzer(raw)
+    assert filter_to_vocabulary([raw], frozenset(analyzer(raw))) == [analyzer(raw)]
     octis = frozenset({"x2", "not-only", "system", "DNA", "t"})
     assert filter_to_vocabulary(["X2 not-only DNA t dna, System! other"], octis) == [
         ["x2", "not-only", "DNA", "t", "system"]
     ]
 
 
-def test_a_run_s_student_is_enough_without_the_run(finished, tmp_path):
-    folder = finished.run.seeds[0]
+def test_saved_student_is_self_contained(recorded, tmp_path):
+    folder = recorded.run.seeds[0]
     test = read_rows(folder.public / "test.jsonl")["text"]
     (file,) = folder.public.glob("test-*.npy")
-    home = folder.root / "student"
-    encoder = load_text_encoder(home, read_json(home / "fedkd.json"))
+    student_dir = folder.root / "student"
+    encoder = load_text_encoder(student_dir, read_json(student_dir / "fedkd.json"))
     np.testing.assert_allclose(encoder.embed(test).astype(float), np.load(file), atol=1e-3)
-    lines = predict_texts(finished.run.folder, [test[0], "none"], "student-alone")
-    assert len(lines) == 4 and lines[0].split()[1] == "topic"
-    shares = [float(line.split()[0]) for line in lines[:3]]
-    assert shares == sorted(shares, reverse=True)
-    result = CliRunner().invoke(app, ["predict", str(finished.run.folder), test[0]])
-    assert result.exit_code == 0 and result.output.count("topic ") == 3
-    with pytest.raises(ModelError, match="student-alone"):
-        predict_texts(finished.run.folder, ["text"], "knot")
+    lines = predict_texts(recorded.run.folder, [test[0], "none"], "student-alone")
+    assert len(lines) == 4
+    proportions = [float(line.split()[0]) for line in lines[:3]]
+    assert proportions == sorted(proportions, reverse=True)
+    result = CliRunner().invoke(app, ["predict", str(recorded.run.folder), test[0]])
+    assert result.exit_code == 0 and result.output.count(" | ") == 3
+    with raises(ModelError, key="method", value="knot"):
+        predict_texts(recorded.run.folder, ["text"], "knot")
     copy = shutil.copytree(folder.student("student-alone"), tmp_path / "copy")
     assert predict_texts(copy, [test[0], "none"]) == lines
 
 
-def test_an_incomplete_folder_says_what_to_do(student, tmp_path):
+def test_corrupt_or_missing_lsa_weights_are_reported(student, tmp_path):
     broken = shutil.copytree(student, tmp_path / "broken")
     (broken / WEIGHTS_FILE).write_bytes(b"short")
-    with pytest.raises(ModelError, match="--fresh"):
+    with raises(ModelError, code="invalid_encoder"):
         predict_topics(broken, ["moon"])
     (broken / WEIGHTS_FILE).unlink()
-    with pytest.raises(ModelError, match="--fresh"):
+    with raises(ModelError, code="invalid_encoder"):
         predict_texts(broken, ["moon"])
 
 
-def test_another_sentence_encoder_is_refused(tmp_path):
+def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
-    vocabulary, student = tuple(f"word{i}" for i in range(WORDS)), tmp_path / "student"
-    network = build_network(shape(embedding_dim=32), 0).eval()
+    vocabulary, student = tuple(f"word{i}" for i in range(VOCAB_SIZE)), tmp_path / "student"
+    network = build_network(make_architecture(embedding_dim=32), 0).eval()
     save_topic_model(network, student, vocabulary, fit_text_encoder(str(bert), []))
     text = ["Word3 word7 unseen"]
     prediction = predict_topics(student, text)
@@ -159,5 +162,5 @@ def test_another_sentence_encoder_is_refused(tmp_path):
     shutil.rmtree(student / "encoder")
     write_tiny_bert(student / "encoder", ["other texts", "than before"])
     load_sentence_encoder.cache_clear()
-    with pytest.raises(ModelError, match="trained with"):
+    with raises(ModelError, key="encoder"):
         predict_topics(student, text)

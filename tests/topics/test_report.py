@@ -1,7 +1,8 @@
-"""The page about topic models shows what the seeds hold, escaped, and says what is missing."""
+"""Tests for the HTML report on topic models."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -20,16 +21,16 @@ WriteRun = Callable[..., Path]
 
 @pytest.fixture
 def write_run(tmp_path: Path) -> WriteRun:
-    """Write the results of topic models, as :func:`write_topic_run` does."""
+    """Return :func:`write_topic_run` bound to a temporary directory."""
     return partial(write_topic_run, tmp_path / "scenario" / "0123456789ab")
 
 
-def page_of(folder: Path) -> str:
+def render(folder: Path) -> str:
     return write_topic_report(folder).read_text(encoding="utf-8")
 
 
-def test_the_page_is_whole_and_loads_nothing(write_run: WriteRun) -> None:
-    html = page_of(write_run())
+def test_report_is_self_contained_and_shows_results(write_run: WriteRun) -> None:
+    html = render(write_run())
     page = Page(html)
     assert [r for r in page.resources if not r.startswith(("#", "data:"))] == []
     assert len(page.ids) == len(set(page.ids))
@@ -38,49 +39,49 @@ def test_the_page_is_whole_and_loads_nothing(write_run: WriteRun) -> None:
         assert text in page.text
 
 
-def test_topics_stand_beside_their_best_match_most_coherent_first(write_run: WriteRun) -> None:
-    html = page_of(write_run())
+def test_topics_are_sorted_by_coherence_and_show_best_match(write_run: WriteRun) -> None:
+    html = render(write_run())
     assert html.index("rain snow sun") < html.index("cat dog owl")
     assert "<b>rain</b> fog mud" in html
     assert "<b>cat</b> pig hen" in html
-    assert "topic 1, 0.80" in html
+    assert "0.80</span>" in html
     assert "a b c" not in html
 
 
-def test_differences_are_paired_and_colored_by_the_better_end(write_run: WriteRun) -> None:
-    html = page_of(write_run())
-    assert html.count('<span class="paired bad" title="lower on 3, higher on 0 of 3 seeds">') == 5
+def test_paired_differences_are_colored_by_direction(write_run: WriteRun) -> None:
+    html = render(write_run())
+    assert html.count('class="paired bad"') == 5
     assert 'class="paired good"' not in html
     summary = read_json(write_run() / "summary.json")
     assert summary["paired"]["methods"]["alone"]["npmi"]["mean"] == pytest.approx(-0.05)
 
 
-def test_what_is_missing_is_a_dash_or_said(write_run: WriteRun) -> None:
-    html = page_of(write_run(clients=0, seeds=1))
-    assert "The alignment is left out" in html
+def test_missing_results_render_as_placeholders(write_run: WriteRun) -> None:
+    html = render(write_run(clients=0, seeds=1))
+    assert 'class="absent"' in html
     assert ">–</td>" in html and "nan" not in Page(html).text
     assert html.count("<svg") == 0
 
 
-def test_many_clients_are_cut_and_that_is_said(write_run: WriteRun) -> None:
-    html = page_of(write_run(clients=14, seeds=1))
-    assert "The first 6 of 14 clients" in html
-    assert "The first 12 of 14 clients" in html
+def test_report_limits_number_of_clients_shown(write_run: WriteRun) -> None:
+    html = render(write_run(clients=14, seeds=1))
+    assert html.count("<th>client-") == 6
+    assert html.count("<svg") == 12
 
 
-def test_names_cannot_become_markup(write_run: WriteRun) -> None:
-    page = Page(page_of(write_run(seeds=1, student=HOSTILE)))
+def test_student_name_is_html_escaped(write_run: WriteRun) -> None:
+    page = Page(render(write_run(seeds=1, student=HOSTILE)))
     assert page.tags.count("script") == 1 and HOSTILE in page.text
 
 
-def test_the_lead_sets_the_student_beside_the_clients_own_models(write_run: WriteRun) -> None:
-    text = Page(page_of(write_run())).text
-    assert "The topics of distilled reach an NPMI of 0.060 ± 0.015 over 3 seeds" in text
-    assert "the clients’ own models reach −0.050 on average and −0.050 at best" in text
-    assert "2.0 kB left the clients, and no ledger tells" in text
+def test_headline_shows_student_npmi_teacher_npmi_and_upload_size(write_run: WriteRun) -> None:
+    headline, leakage = re.findall(r'<p class="lead\b[^>]*>(.*?)</p>', render(write_run()))
+    assert "distilled" in headline and "0.060 ± 0.015" in headline
+    assert headline.count("−0.050") == 2, "mean and best teacher"
+    assert "2.0 kB" in leakage
 
 
-def test_topics_without_coherence_come_last(write_run: WriteRun) -> None:
+def test_topics_with_undefined_coherence_sort_last(write_run: WriteRun) -> None:
     folder = write_run(seeds=1)
     topics = read_json(folder / "0" / "topics.json")
     write_json(

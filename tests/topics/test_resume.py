@@ -1,4 +1,4 @@
-"""Kills, faults and further rounds end in the same students."""
+"""Tests that topic runs are reproducible across interruptions, faults and backends."""
 
 from __future__ import annotations
 
@@ -14,25 +14,26 @@ from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import run_scenario
 from fedkd.protocol.release import fingerprint
 from server.run import run_seed
+from tests.errors import raises
 from tests.topics.small_run import small_topics
 
 
 class Killed(BaseException):
-    """Ends a run where it stands."""
+    """Simulates the process being killed."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, 2])
-def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
-    """It is killed among the answers of its last round; what was trained is not trained again."""
-    whole, scenario = (
-        small_topics(tmp_path / name, topics={"rounds": rounds}) for name in ("whole", "killed")
+def test_resumed_run_matches_uninterrupted_run_without_retraining(tmp_path, rounds):
+    """The run is killed while it collects the predictions of its last round."""
+    uninterrupted, scenario = (
+        small_topics(tmp_path / name, rounds={"count": rounds}) for name in ("whole", "killed")
     )
     folder = prepare_run(scenario, 0)
 
     def kill(direction, message, data):
-        answers = list(folder.transfer_predictions.glob(f"*/round-{rounds - 1}-*.npz"))
-        if direction == "up" and len(answers) > 4:
+        received = list(folder.transfer_predictions.glob(f"*/round-{rounds - 1}-*.npz"))
+        if direction == "up" and len(received) > 4:
             raise Killed
 
     config = {"seed": 0, "run-folder": str(folder.root)}
@@ -40,16 +41,16 @@ def test_a_killed_run_goes_on_to_the_same_students(tmp_path, rounds):
         run_seed(InlineGrid(app, 3, config, kill), scenario, 0, folder)
     assert folder.topics_checkpoint(0).is_file() == (rounds == 2)
     trained = list(folder.clients.rglob("metrics.json"))
-    times = [file.stat().st_mtime_ns for file in trained]
+    mtimes = [file.stat().st_mtime_ns for file in trained]
     assert len(trained) == 3 * rounds
-    results = [read_json(run_scenario(s).seeds[0].result) for s in (whole, scenario)]
+    results = [read_json(run_scenario(s).seeds[0].result) for s in (uninterrupted, scenario)]
     assert results[0]["hashes"] == results[1]["hashes"]
     assert results[0]["methods"] == results[1]["methods"]
-    assert [file.stat().st_mtime_ns for file in trained] == times
+    assert [file.stat().st_mtime_ns for file in trained] == mtimes
 
 
 @pytest.mark.slow
-def test_spoilt_answers_are_rejected_and_asked_for_again(tmp_path):
+def test_injected_faults_do_not_change_teacher_predictions(tmp_path):
     honest = run_scenario(small_topics(tmp_path / "honest")).seeds[0]
     faults = {"rate": 0.4, "seed": 3, "kinds": ["nan", "corrupt", "replay", "drop", "oversize"]}
     run = {
@@ -60,19 +61,19 @@ def test_spoilt_answers_are_rejected_and_asked_for_again(tmp_path):
     }
     faulty = run_scenario(small_topics(tmp_path, faults=faults, run=run)).seeds[0]
     assert any(e["event"] == "unusable reply" for e in faulty.records("events"))
-    intakes = [read_json(f.result)["hashes"]["teacher_predictions"] for f in (honest, faulty)]
-    assert intakes[0] == intakes[1]
+    hashes = [read_json(f.result)["hashes"]["teacher_predictions"] for f in (honest, faulty)]
+    assert hashes[0] == hashes[1]
 
 
-def test_a_client_answers_a_repeated_request_from_its_cache_and_refuses_others(finished):
-    folder = finished.run.seeds[0]
-    client, sealed = (
+def test_client_repeats_predictions_and_rejects_invalid_requests(recorded):
+    folder = recorded.run.seeds[0]
+    client, checkpoint = (
         load_topic_client(load_client(folder.client(0))),
         read_json(folder.topics_checkpoint(0)),
     )
     fields = {
         "transfer_id": fingerprint(read_rows(folder.public / "transfer.jsonl")["text"]),
-        "vocabulary_id": sealed["vocabulary_id"],
+        "vocabulary_id": checkpoint["vocabulary_id"],
         "round": 0,
         "temperature": 2.0,
         "soft_label": "bn",
@@ -81,22 +82,22 @@ def test_a_client_answers_a_repeated_request_from_its_cache_and_refuses_others(f
     }
     first, second = (client.release_predictions(fields) for _ in range(2))
     assert all((first.arrays[k] == second.arrays[k]).all() for k in first.arrays)
-    for wrong, reason in (
-        ({"start": 5, "stop": 5}, "rows"),
+    for invalid, key in (
+        ({"start": 5, "stop": 5}, "row_range"),
         ({"transfer_id": "0" * 64}, "transfer_id"),
-        ({"vocabulary_id": "f" * 64}, "train.topics"),
-        ({"vocabulary_id": "../x"}, "digest"),
-        ({"soft_label": "other", "temperature": 9.0}, "soft_label"),
+        ({"vocabulary_id": "f" * 64}, "round"),
+        ({"vocabulary_id": "../x"}, "vocabulary_id"),
+        ({"soft_label": "other", "temperature": 9.0}, "query"),
     ):
-        with pytest.raises(ReleaseError, match=reason):
-            client.release_predictions(fields | wrong)
-    words = "\n".join(sealed["vocabulary"])
-    with pytest.raises(ReleaseError, match="vocabulary_id"):
+        with raises(ReleaseError, key=key):
+            client.release_predictions(fields | invalid)
+    words = "\n".join(checkpoint["vocabulary"])
+    with raises(ReleaseError, key="vocabulary_id"):
         client.train({"vocabulary": words, "vocabulary_id": "0" * 64, "round": 0})
 
 
 @pytest.mark.slow
-def test_ray_gives_the_same_students(tmp_path):
+def test_ray_backend_matches_inline_backend(tmp_path):
     pytest.importorskip("ray")
     hashes = []
     for backend in ("inline", "ray"):

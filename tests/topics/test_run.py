@@ -1,4 +1,4 @@
-"""A run of topic models from end to end: what crosses, what is kept, and what is reported."""
+"""End-to-end tests of a topic run's messages, files and results."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ ARRAYS = {
 
 
 @pytest.fixture(scope="module")
-def folder(finished):
-    return finished.run.seeds[0]
+def folder(recorded):
+    return recorded.run.seeds[0]
 
 
-def test_only_releases_and_figures_leave_a_client(finished, folder):
+def test_clients_send_only_expected_records_and_no_private_text(recorded, folder):
     arrays = set()
     texts = {t for p in folder.clients.iterdir() for t in read_rows(p / "private.jsonl")["text"]}
-    for direction, kind, data in finished.messages:
+    for direction, kind, data in recorded.messages:
         if direction == "down":
             continue
         content = decode_content(data)
@@ -48,7 +48,7 @@ def test_only_releases_and_figures_leave_a_client(finished, folder):
     assert arrays == ARRAYS
 
 
-def test_rare_private_words_stay_at_home(folder):
+def test_rare_private_words_are_not_released(folder):
     for client in folder.clients.iterdir():
         texts = [text.split() for text in read_rows(client / "private.jsonl")["text"]]
         name = read_json(client / "client.json")["name"]
@@ -56,7 +56,7 @@ def test_rare_private_words_stay_at_home(folder):
         assert words and all(sum(word in text for text in texts) >= 5 for word in words)
 
 
-def test_everybody_has_one_vocabulary_and_the_ledgers_agree(folder):
+def test_clients_share_vocabulary_and_ledgers_match(folder):
     vocabulary = read_json(folder.result)["hashes"]["vocabulary"]
     for client in folder.clients.iterdir():
         assert [f.name for f in (client / "topics").iterdir()] == [f"{vocabulary[:12]}-0"]
@@ -66,11 +66,11 @@ def test_everybody_has_one_vocabulary_and_the_ledgers_agree(folder):
         for ledger in (folder.records("ledger"), entries)
     )
     assert server == clients
-    # Each client describes itself, releases words, trains, answers in three parts, and evaluates.
+    # Per client: description, word counts, training, summary, two prediction chunks, evaluation.
     assert len(clients) == 3 * 7
 
 
-def test_the_result_measures_every_model(folder):
+def test_result_has_metrics_for_every_model(folder):
     result = read_json(folder.result)
     assert set(result["methods"]) == {
         "topics/size",
@@ -95,36 +95,36 @@ def test_the_result_measures_every_model(folder):
     assert "transport" in result["methods"]["topics/size/soft/w2-0.1"]["loss"]
     first, last = read_json(folder.student("options") / "history.json")
     assert set(first) == {"reconstruction", "kl", "cross_entropy", "squared_error", "proportions"}
-    assert set(last) == {"reconstruction", "kl"}, "its second epoch is without teachers"
+    assert set(last) == {"reconstruction", "kl"}, "distillation ends after the first epoch"
 
 
-def test_parameters_are_counted_with_the_text_encoder(finished, folder):
+def test_parameter_count_includes_text_encoder(recorded, folder):
     result = read_json(folder.result)
     counts = result["methods"]["topics/size"]["parameters"]
     public = read_rows(folder.public / "transfer.jsonl")["text"]
-    # LSA of width 16 has a weight and 16 numbers for each word of the public documents.
+    # LSA stores an IDF weight and 16 components for each word in the public documents.
     encoder = 17 * len({word for text in public for word in text.split()})
     assert counts["with_encoder"] == counts["built"] + encoder
     prodlda = result["baselines"]["prodlda"]["parameters"]
     assert prodlda["with_encoder"] == prodlda["built"]
-    assert f"{counts['with_encoder']:,} with its encoder" in finished.run.report.read_text("utf-8")
+    assert f"{counts['with_encoder']:,}" in recorded.run.report.read_text("utf-8")
 
 
-def test_table_and_summary_name_every_model(finished, folder, capsys):
+def test_terminal_table_lists_every_model(recorded, folder, capsys):
     result = read_json(folder.result)
-    print_topic_table(finished.run.folder)
+    print_topic_table(recorded.run.folder)
     printed = capsys.readouterr().out
     assert all(f"\n{name}  " in printed for name in result["methods"] | result["baselines"])
-    assert read_json(finished.run.folder / "summary.json")["paired"]["baseline"] == "topics/size"
+    assert read_json(recorded.run.folder / "summary.json")["paired"]["baseline"] == "topics/size"
 
 
-def test_a_finished_run_is_left_as_it_is(folder):
+def test_completed_run_is_not_recomputed(folder):
     before = folder.result.stat().st_mtime_ns
     run_scenario(load_scenario(folder.scenario))
     assert folder.result.stat().st_mtime_ns == before
 
 
-def test_one_client_with_every_document_is_the_paper(tmp_path):
+def test_centralized_mode_trains_teacher_and_student_on_all_documents(tmp_path):
     scenario = small_topics(
         tmp_path,
         data={"source": "generated:topics"},
@@ -146,7 +146,7 @@ def test_one_client_with_every_document_is_the_paper(tmp_path):
     assert network.config.hidden_sizes == (len(words),)
 
 
-def test_students_of_documents_alone_ask_for_nothing_more(tmp_path):
+def test_student_without_distillation_adds_no_teacher_query(tmp_path):
     methods = [{"name": "topics", "temperature": 1.0}, {"name": "topics", "alpha": 0.0}]
     data = {"source": "generated:topics", "transfer": {"max_samples": 200, "delivery": "server"}}
     upload = {"upload": {"encoding": "dense", "num_posterior_samples": 1}}

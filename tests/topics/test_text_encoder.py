@@ -1,4 +1,4 @@
-"""Document vectors: one space, unit length, computed once."""
+"""Tests for computing and caching document embeddings."""
 
 from __future__ import annotations
 
@@ -11,85 +11,86 @@ from fedkd.errors import ModelError
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.model.text_encoder import MAX_TOKENS, TextEncoder, embed_documents
-from tests.topics.small_topics import sentences
+from tests.errors import raises
+from tests.topics.synthetic import make_sentences
 
 
 @pytest.mark.parametrize("kind", ["lsa:16", "encoder"])
-def test_vectors_are_computed_once_and_mapped(
+def test_embeddings_are_cached_and_memory_mapped(
     tmp_path: Path, tiny_bert: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encoder = tiny_bert if kind == "encoder" else kind
-    texts = sentences(80)
+    texts = make_sentences(80)
     first = embed_documents(texts, encoder, tmp_path)
     assert first.dtype == np.float16
     assert first.shape == (80, 32 if kind == "encoder" else 16)
     np.testing.assert_allclose(np.linalg.norm(first.astype(float), axis=1), 1, atol=2e-3)
     assert len(list(tmp_path.iterdir())) == 1
 
-    def refuse(*_: object) -> None:
-        raise AssertionError("computed again")
+    def fail(*_: object) -> None:
+        raise NotImplementedError
 
-    monkeypatch.setattr(TextEncoder, "embed", refuse)
+    monkeypatch.setattr(TextEncoder, "embed", fail)
     second = embed_documents(texts, encoder, tmp_path)
     assert isinstance(second, np.memmap)
     np.testing.assert_array_equal(first, second)
-    with pytest.raises(AssertionError, match="again"):
+    with pytest.raises(NotImplementedError):
         embed_documents([*texts[1:], texts[0]], encoder, tmp_path)
 
 
-def test_a_damaged_file_is_computed_again(tmp_path: Path) -> None:
-    texts = sentences(60)
+def test_corrupt_embedding_cache_is_recomputed(tmp_path: Path) -> None:
+    texts = make_sentences(60)
     first = np.array(embed_documents(texts, "lsa:8", tmp_path))
     (file,) = tmp_path.iterdir()
     file.write_bytes(file.read_bytes()[:200])
     np.testing.assert_array_equal(embed_documents(texts, "lsa:8", tmp_path), first)
 
 
-def test_an_encoder_gives_its_mean_states_at_unit_length(tmp_path: Path, tiny_bert: str) -> None:
-    texts = sentences(20)
+def test_sentence_embeddings_are_l2_normalized(tmp_path: Path, tiny_bert: str) -> None:
+    texts = make_sentences(20)
     states = load_sentence_encoder(tiny_bert, MAX_TOKENS).encode(texts)
     unit = states / np.linalg.norm(states, axis=1, keepdims=True)
     np.testing.assert_allclose(embed_documents(texts, tiny_bert, tmp_path), unit, atol=1e-3)
 
 
-def test_clients_that_fit_on_the_same_texts_share_a_space(tmp_path: Path) -> None:
-    public, own = sentences(90, seed=1), sentences(30, seed=2)
-    together = embed_documents([*own, *public], "lsa:12", tmp_path, fit_texts=public)
-    apart = embed_documents(own, "lsa:12", tmp_path / "client", fit_texts=public)
-    np.testing.assert_array_equal(together[:30], apart)
-    alone = embed_documents(own, "lsa:12", tmp_path)
-    assert np.abs(alone.astype(float) - apart).max() > 0.1
+def test_lsa_embedding_space_depends_only_on_fit_texts(tmp_path: Path) -> None:
+    public, private = make_sentences(90, seed=1), make_sentences(30, seed=2)
+    combined = embed_documents([*private, *public], "lsa:12", tmp_path, fit_texts=public)
+    separate = embed_documents(private, "lsa:12", tmp_path / "client", fit_texts=public)
+    np.testing.assert_array_equal(combined[:30], separate)
+    refitted = embed_documents(private, "lsa:12", tmp_path)
+    assert np.abs(refitted.astype(float) - separate).max() > 0.1
 
 
-def test_vectors_of_one_class_lie_together(tmp_path: Path) -> None:
+def test_embeddings_are_more_similar_within_a_class(tmp_path: Path) -> None:
     corpus = load_corpus("generated:topics")
     assert corpus.labels is not None
     vectors = embed_documents(corpus.texts, "lsa:20", tmp_path).astype(np.float64)
-    like = vectors @ vectors.T
+    similarity = vectors @ vectors.T
     same = corpus.labels[:, None] == corpus.labels
-    assert like[same].mean() > like[~same].mean() + 0.2
+    assert similarity[same].mean() > similarity[~same].mean() + 0.2
 
 
-def test_a_text_of_unknown_words_is_zero(tmp_path: Path) -> None:
-    public = sentences(40)
+def test_out_of_vocabulary_text_has_zero_embedding(tmp_path: Path) -> None:
+    public = make_sentences(40)
     vectors = embed_documents(["zebra quagga", public[0]], "lsa:4", tmp_path, fit_texts=public)
     assert not vectors[0].any()
     assert vectors[1].any()
 
 
 @pytest.mark.parametrize(
-    ("texts", "encoder", "words"),
+    ("texts", "encoder", "key"),
     [
-        ([], "lsa:4", "at least 1 document"),
-        (["a b", "c d", "e"], "lsa:3", "lsa:2"),
-        (["a b", "c d"], "lsa:0", "1 wide at least"),
-        (["", " "], "lsa:1", "hold words"),
-        (["a"], "lsa", "lsa:384"),
-        (["a"], "./nowhere", "be a folder that exists"),
+        ([], "lsa:4", "texts"),
+        (["a b", "c d", "e"], "lsa:3", "topics.encoder"),
+        (["a b", "c d"], "lsa:0", "topics.encoder"),
+        (["", " "], "lsa:1", "texts"),
+        (["a"], "lsa", "topics.encoder"),
+        (["a"], "./nowhere", "model.name"),
     ],
 )
-def test_what_cannot_be_embedded_says_why(
-    tmp_path: Path, texts: list[str], encoder: str, words: str
+def test_embed_documents_rejects_invalid_inputs(
+    tmp_path: Path, texts: list[str], encoder: str, key: str
 ) -> None:
-    with pytest.raises(ModelError, match=words):
+    with raises(ModelError, key=key):
         embed_documents(texts, encoder, tmp_path)

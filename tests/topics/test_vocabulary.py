@@ -1,4 +1,4 @@
-"""The vocabulary that clients agree on, and answers on it in few bytes."""
+"""Tests for the shared vocabulary and the top-k encoding of word distributions."""
 
 from __future__ import annotations
 
@@ -25,49 +25,50 @@ from fedkd.topics.protocol.vocabulary import (
     pack_words,
     unpack_words,
 )
+from tests.errors import raises
 
 
-def test_each_way_to_agree_keeps_the_words_that_it_names():
+def test_vocabulary_strategies_select_expected_words():
     counts, public = {"common": 10, "word": 9}, ["common public"] * 3
-    agreed = build_vocabulary([counts, {"word": 9, "other": 2}], public, num_documents=23, min_df=3)
-    assert agreed.words == ("common", "public", "word")
+    vocabulary = build_vocabulary(
+        [counts, {"word": 9, "other": 2}], public, num_documents=23, min_df=3
+    )
+    assert vocabulary.words == ("common", "public", "word")
     union = build_vocabulary([counts, {"other": 2}], public, num_documents=23, strategy="union")
     assert union.words == ("common", "other", "public", "word")
-    assert agreed.id != union.id
-    alone = build_vocabulary([counts], public, num_documents=23, strategy="public", min_df=2)
-    assert alone.words == ("common", "public")
-    commonest = build_vocabulary([counts], public, num_documents=23, min_df=3, max_size=2)
-    assert commonest.words == ("common", "word")
+    assert vocabulary.id != union.id
+    public_only = build_vocabulary([counts], public, num_documents=23, strategy="public", min_df=2)
+    assert public_only.words == ("common", "public")
+    truncated = build_vocabulary([counts], public, num_documents=23, min_df=3, max_size=2)
+    assert truncated.words == ("common", "word")
 
 
-def test_no_way_to_agree_keeps_more_words_than_size():
+def test_max_size_applies_to_union_and_public_strategies():
     counts, public = {"common": 10, "word": 9}, ["common public", "common"]
-    for how, words in (("union", ("common", "word")), ("public", ("common",))):
-        agreed = build_vocabulary(
-            [counts], public, num_documents=23, strategy=how, min_df=1, max_size=len(words)
+    for strategy, words in (("union", ("common", "word")), ("public", ("common",))):
+        vocabulary = build_vocabulary(
+            [counts], public, num_documents=23, strategy=strategy, min_df=1, max_size=len(words)
         )
-        assert agreed.words == words
+        assert vocabulary.words == words
 
 
 @pytest.mark.parametrize(
-    ("rule", "remedy"),
-    [
-        ({}, "min_df, or a smaller topics.vocabulary.min_client_df"),
-        ({"strategy": "union"}, "Try a smaller topics.vocabulary.min_client_df"),
-        ({"strategy": "union", "epsilon": 1}, "Try a larger topics.vocabulary.epsilon"),
-        ({"strategy": "public"}, "or a larger topics.public_fraction"),
-    ],
+    "config",
+    [{}, {"strategy": "union"}, {"strategy": "union", "epsilon": 1}, {"strategy": "public"}],
 )
-def test_too_few_words_come_with_what_would_make_them_more(rule, remedy):
-    topics = TopicsConfig.model_validate({"vocabulary": rule})
-    with pytest.raises(QuorumError, match=remedy):
+def test_too_small_vocabulary_is_rejected(config):
+    topics = TopicsConfig.model_validate({"vocabulary": config})
+    with raises(QuorumError, code="vocabulary_too_small"):
         build_shared_vocabulary({"a": {"word": 9}}, {"a": 9}, ["word"] * 5, topics)
 
 
-def test_a_client_cannot_end_the_run_by_making_up_words():
-    common = {f"word-{number}": 5 for number in range(30)}
-    invented = {f"made-up-{number}": 9 for number in range(MAX_VOCAB_SIZE)}
-    counts, sizes = {"a": common, "b": common | {"own": 7}, "c": invented}, {"a": 9, "b": 9, "c": 9}
+def test_fabricated_words_cannot_overflow_vocabulary():
+    common = {f"word-{index}": 5 for index in range(30)}
+    fabricated = {f"made-up-{index}": 9 for index in range(MAX_VOCAB_SIZE)}
+    counts, sizes = (
+        {"a": common, "b": common | {"own": 7}, "c": fabricated},
+        {"a": 9, "b": 9, "c": 9},
+    )
     vocabulary, warnings = build_shared_vocabulary(counts, sizes, ["public"] * 5, TopicsConfig())
     assert set(vocabulary.words) == {*common, "public"}
     assert [w.details for w in warnings] == [{"count": MAX_VOCAB_SIZE + 1}, {"clients": ["c"]}]
@@ -77,42 +78,44 @@ def test_a_client_cannot_end_the_run_by_making_up_words():
     assert not warnings
 
 
-def test_a_client_cannot_crowd_out_the_words_of_others_by_making_up_commoner_ones():
-    honest = {f"word-{number}": 4 for number in range(30)}
-    own = {f"own-{number}": 3 for number in range(20)}
-    invented = {f"made-up-{number}": 9 for number in range(1000)}
+def test_fabricated_frequent_words_cannot_displace_other_clients():
+    honest = {f"word-{index}": 4 for index in range(30)}
+    local = {f"own-{index}": 3 for index in range(20)}
+    fabricated = {f"made-up-{index}": 9 for index in range(1000)}
 
-    def commonest(*counts: dict[str, int]) -> list[str]:
-        agreed = build_vocabulary(counts, ["public"] * 5, num_documents=99, min_df=2, max_size=12)
-        return [word.partition("-")[0] for word in agreed.words]
+    def prefixes(*counts: dict[str, int]) -> list[str]:
+        vocabulary = build_vocabulary(
+            counts, ["public"] * 5, num_documents=99, min_df=2, max_size=12
+        )
+        return [word.partition("-")[0] for word in vocabulary.words]
 
-    assert commonest(honest, honest, invented).count("made") == 4, "its share of the places"
-    assert commonest(honest, honest | own, own).count("word") == 12, "the commonest of all"
-    assert commonest(own, {}).count("own") == 11, "places that nobody else wants"
+    assert prefixes(honest, honest, fabricated).count("made") == 4, "limited to its quota"
+    assert prefixes(honest, honest | local, local).count("word") == 12, "most frequent overall"
+    assert prefixes(local, {}).count("own") == 11, "unused quota is redistributed"
 
 
-def test_words_survive_packing():
+def test_pack_words_round_trip():
     words = ("Straße", "naïve", "word")
     assert unpack_words(pack_words(words)) == list(words)
     assert unpack_words(pack_words(())) == []
 
 
-def test_bags_count_the_words_of_the_vocabulary():
+def test_to_bow_counts_only_in_vocabulary_words():
     bags = Vocabulary(("a", "b", "c")).to_bow(["c a zzz a", "", "b"])
     assert bags.toarray().tolist() == [[2, 0, 1], [0, 0, 0], [0, 1, 0]]
     assert bags.has_sorted_indices and bags.dtype == np.float32
 
 
 def distributions(documents: int, words: int, topics: int = 20) -> np.ndarray:
-    """Return soft labels at temperature 2 of documents on a few topics."""
-    draw = np.random.default_rng(0)
-    beta = draw.dirichlet(np.full(words, 0.05), topics)
-    theta = draw.dirichlet(np.full(topics, 0.3), documents)
+    """Return synthetic word distributions at temperature 2."""
+    rng = np.random.default_rng(0)
+    beta = rng.dirichlet(np.full(words, 0.05), topics)
+    theta = rng.dirichlet(np.full(topics, 0.3), documents)
     q = np.sqrt(theta @ beta + 1e-6)
     return (q / q.sum(axis=1, keepdims=True)).astype(np.float32)
 
 
-def test_an_answer_on_the_papers_corpus_takes_less_than_a_megabyte():
+def test_top_k_upload_at_m10_scale_is_under_one_megabyte():
     documents, topics = 3342, 20
     q = distributions(documents, 1696, topics)
     background = mean_distribution(q)
@@ -122,21 +125,21 @@ def test_an_answer_on_the_papers_corpus_takes_less_than_a_megabyte():
     assert size <= 1_000_000
 
 
-def test_more_words_mean_a_smaller_error():
+def test_compression_error_decreases_with_top_k():
     q = distributions(50, 1696)
     background = mean_distribution(q)
     errors = []
-    for keep in (16, 64, 1696):
-        decoded = decode_top_k(encode_top_k(q, background, keep), background)
+    for top_k in (16, 64, 1696):
+        decoded = decode_top_k(encode_top_k(q, background, top_k), background)
         np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
         assert (decoded >= 0).all()
         errors.append(compression_error(q, decoded))
-    for measure in ("kl", "total_variation"):
-        assert errors[0][measure] > errors[1][measure] > errors[2][measure] > 0
+    for metric in ("kl", "total_variation"):
+        assert errors[0][metric] > errors[1][metric] > errors[2][metric] > 0
     assert errors[2]["total_variation"] < 0.02
 
 
-def test_whatever_the_codes_say_words_off_the_support_stay_at_zero():
+def test_decoding_keeps_zero_probability_outside_support():
     q = np.random.default_rng(0).dirichlet(np.full(20, 0.3), 15)
     q[:, ::2] = 0
     q /= q.sum(axis=1, keepdims=True)
@@ -149,14 +152,14 @@ def test_whatever_the_codes_say_words_off_the_support_stay_at_zero():
             np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
 
 
-def test_too_wide_a_vocabulary_says_what_to_do():
-    with pytest.raises(ScenarioError, match=r"topics\.upload\.encoding = 'dense'"):
+def test_top_k_encoding_rejects_oversized_vocabulary():
+    with raises(ScenarioError, code="vocabulary_too_large"):
         encode_top_k(np.zeros((1, 70_000)), np.zeros(70_000, np.float32), 4)
 
 
-def test_topics_go_back_to_the_teachers_as_text():
+def test_beta_encoding_round_trips_and_rejects_malformed_input():
     beta = np.arange(6.0).reshape(2, 3)
     np.testing.assert_array_equal(decode_beta(encode_beta(beta), 3), beta)
     for text, words in ((encode_beta(beta), 4), ("?", 3), (encode_beta(beta * np.nan), 3)):
-        with pytest.raises(ReleaseError, match="beta"):
+        with raises(ReleaseError, key="beta"):
             decode_beta(text, words)

@@ -1,4 +1,4 @@
-"""Word counts under a guarantee: sensitivity, threshold, secret noise, ledger and cap."""
+"""Tests for differentially private word counts and their privacy accounting."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ from fedkd.topics.protocol.vocabulary import (
     release_word_counts,
     unpack_words,
 )
+from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 
 VOCABULARY = {"epsilon": 40.0, "delta": 1e-6, "max_words_per_doc": 20}
@@ -42,15 +43,15 @@ def stream(seed: int):
     return NoiseKey(seed, "a", b"").stream("vocabulary", "")
 
 
-def texts_of(seed: int, count: int = 30) -> list[str]:
-    draw = np.random.default_rng(seed)
+def random_texts(seed: int, count: int = 30) -> list[str]:
+    rng = np.random.default_rng(seed)
     return [
-        " ".join(f"w{i}" for i in draw.zipf(1.3, draw.integers(0, 15)) % 40) for _ in range(count)
+        " ".join(f"w{i}" for i in rng.zipf(1.3, rng.integers(0, 15)) % 40) for _ in range(count)
     ]
 
 
 def released_counts(folder: Path, **config: object) -> dict[str, int]:
-    """Return the word counts of a simulated client, or of one with another configuration."""
+    """Return the word counts that a client releases, with ``config`` overriding its settings."""
     client = load_client(folder)
     client = Client(folder, replace(client.config, **config))
     fields = {"transfer_id": fingerprint(client.public_texts("transfer"))}
@@ -58,8 +59,8 @@ def released_counts(folder: Path, **config: object) -> dict[str, int]:
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 
 
-def test_without_noise_rare_words_stay_at_home_and_counts_are_exact():
-    texts = texts_of(0)
+def test_noiseless_release_has_exact_counts_above_min_df():
+    texts = random_texts(0)
     counts = document_frequencies(texts)
     common = {word: counts[word] for word in sorted(counts) if counts[word] >= 3}
     assert release_word_counts(texts, min_df=3) == common
@@ -67,30 +68,34 @@ def test_without_noise_rare_words_stay_at_home_and_counts_are_exact():
 
 
 @pytest.mark.parametrize("cap", [1, 3, 50])
-def test_a_document_changes_at_most_cap_counts_by_one(cap):
-    texts = texts_of(1)
-    whole = document_frequencies(texts, cap)
-    for row in range(len(texts)):
-        less = document_frequencies(texts[:row] + texts[row + 1 :], cap)
-        changes = {word: whole[word] - less[word] for word in whole if whole[word] != less[word]}
-        assert len(changes) <= cap and set(changes.values()) <= {1} and not set(less) - set(whole)
+def test_word_count_sensitivity_is_bounded_by_max_words_per_doc(cap):
+    texts = random_texts(1)
+    full = document_frequencies(texts, cap)
+    for index in range(len(texts)):
+        neighbor = document_frequencies(texts[:index] + texts[index + 1 :], cap)
+        changes = {
+            word: full[word] - neighbor[word] for word in full if full[word] != neighbor[word]
+        }
+        assert (
+            len(changes) <= cap and set(changes.values()) <= {1} and not set(neighbor) - set(full)
+        )
 
 
 @pytest.mark.parametrize(("delta", "cap"), [(0.2, 4), (0.4, 1)])
-def test_words_of_one_document_leave_with_delta_at_most(delta, cap):
-    """Each of its words passes with δ/cap, so any of them with 1 − (1 − δ/cap)^cap."""
-    noise, tries = WordNoise(1.0, delta, cap), 2000
+def test_unique_words_are_released_with_probability_at_most_delta(delta, cap):
+    """Each word is released with probability δ/cap, so at least one with 1 − (1 − δ/cap)^cap."""
+    noise, num_trials = WordNoise(1.0, delta, cap), 2000
     texts = [" ".join(f"own{i}" for i in range(cap + 2))] + ["common"] * 5
     released = (
-        release_word_counts(texts, min_df=1, noise=(noise, stream(s))) for s in range(tries)
+        release_word_counts(texts, min_df=1, noise=(noise, stream(s))) for s in range(num_trials)
     )
     passed = sum(any(word.startswith("own") for word in words) for words in released)
-    chance = 1 - (1 - delta / cap) ** cap
-    assert chance <= delta
-    assert abs(passed / tries - chance) < 4 * (chance * (1 - chance) / tries) ** 0.5
+    expected = 1 - (1 - delta / cap) ** cap
+    assert expected <= delta
+    assert abs(passed / num_trials - expected) < 4 * (expected * (1 - expected) / num_trials) ** 0.5
 
 
-def test_released_counts_have_laplace_noise_of_cap_over_epsilon():
+def test_laplace_scale_is_sensitivity_over_epsilon():
     noise, texts = WordNoise(2.0, 1e-6, 10), ["every word here"] * 1000
     errors = [
         count - 1000
@@ -101,14 +106,14 @@ def test_released_counts_have_laplace_noise_of_cap_over_epsilon():
     assert abs(np.mean(np.abs(errors)) / 5 - 1) < 0.12 and abs(np.mean(errors)) < 0.8
 
 
-def test_a_larger_anonymous_count_holds_with_noise_too():
+def test_min_df_applies_above_noise_threshold():
     noise = WordNoise(100.0, 1e-6, 1)
     assert noise.threshold < 5
     assert release_word_counts(["a"] * 9, min_df=20, noise=(noise, stream(0))) == {}
     assert "a" in release_word_counts(["a"] * 9, min_df=5, noise=(noise, stream(0)))
 
 
-def test_a_deployed_client_s_secret_makes_the_noise(tmp_path):
+def test_deployed_noise_depends_on_client_secret(tmp_path):
     one, two = (
         prepare_run(small_topics(tmp_path / name, topics={"vocabulary": VOCABULARY}), 0).client(0)
         for name in "ab"
@@ -120,32 +125,32 @@ def test_a_deployed_client_s_secret_makes_the_noise(tmp_path):
     assert simulated != first != other != simulated
 
 
-def test_other_documents_never_meet_the_same_noise(tmp_path):
+def test_noise_is_not_reused_on_neighboring_datasets(tmp_path):
     folder = prepare_run(small_topics(tmp_path, topics={"vocabulary": VOCABULARY}), 0).client(0)
     texts = read_rows(folder / "private.jsonl")["text"]
     errors = []
-    for kept in (texts, texts[:-1]):
-        rows = [json.dumps({"text": text, "label": 0}) + "\n" for text in kept]
+    for dataset in (texts, texts[:-1]):
+        rows = [json.dumps({"text": text, "label": 0}) + "\n" for text in dataset]
         (folder / "private.jsonl").write_text("".join(rows), encoding="utf-8")
-        exact = document_frequencies(kept, 20)
+        exact = document_frequencies(dataset, 20)
         errors.append({w: count - exact[w] for w, count in released_counts(folder).items()})
     both = set(errors[0]) & set(errors[1])
     assert len(both) > 50
-    # Rounded noise of scale 0.5 is often alike; the same noise would always be.
+    # Independent rounded noise of scale 0.5 often coincides, but reused noise always would.
     assert sum(errors[0][word] == errors[1][word] for word in both) < 0.7 * len(both)
 
 
 @pytest.fixture(scope="module")
-def finished(tmp_path_factory) -> RunDirectory:
-    """A run in which every client's cap is exactly what its words cost."""
+def private_run(tmp_path_factory) -> RunDirectory:
+    """Run a scenario whose word counts use exactly each client's vocabulary budget."""
     out, privacy = tmp_path_factory.mktemp("runs"), {"vocabulary_epsilon": VOCABULARY["epsilon"]}
     scenario = small_topics(out, privacy=privacy, topics={"vocabulary": VOCABULARY})
     return run_scenario(scenario).seeds[0]
 
 
-def test_both_ledgers_say_what_the_words_cost_and_that_the_rest_is_not_covered(finished, capsys):
-    server = read_ledger(finished.root / "ledger.jsonl")
-    clients = [e for p in finished.clients.iterdir() for e in read_ledger(p / "ledger.jsonl")]
+def test_ledgers_record_dp_guarantee_for_word_counts_only(private_run, capsys):
+    server = read_ledger(private_run.root / "ledger.jsonl")
+    clients = [e for p in private_run.clients.iterdir() for e in read_ledger(p / "ledger.jsonl")]
     for entries in (server, clients):
         words = [e for e in entries if "frequencies" in e["arrays"]]
         assert len(words) == 3
@@ -159,39 +164,36 @@ def test_both_ledgers_say_what_the_words_cost_and_that_the_rest_is_not_covered(f
                 "count": 1,
                 "delta": 1e-6,
             }
-            assert "the words told alone" in entry["description"]
         rest = [e for e in entries if e["arrays"] and "frequencies" not in e["arrays"]]
         assert rest and all(e["epsilon_rdp"] is None and e["event"] is None for e in rest)
-        assert all("no guarantee" in e["description"] for e in rest)
-    assert {promise.unit for promise in guarantees_by_client(server).values()} == {None}
-    comparison = compare_ledgers(finished.root)
+        assert all(e["unit"] is None for e in rest)
+    assert {guarantee.unit for guarantee in guarantees_by_client(server).values()} == {None}
+    comparison = compare_ledgers(private_run.root)
     check_ledgers_match(comparison)
+    assert [(t.guarantee.unit, t.partial_guarantee.epsilon_rdp) for t in comparison.totals] == [
+        (None, 40.0)
+    ] * 3
     print_ledger(comparison)
-    printed = capsys.readouterr().out
-    assert printed.count("no guarantee: epsilon 40 at delta 1e-06 per document covers a part") == 3
+    assert capsys.readouterr().out.count("1e-06") == 3
 
 
-def test_the_server_stores_the_noisy_counts_above_the_threshold(finished):
+def test_server_stores_noisy_counts_above_threshold(private_run):
     threshold = WordNoise(**VOCABULARY).threshold
-    for folder in finished.clients.iterdir():
+    for folder in private_run.clients.iterdir():
         counts = released_counts(folder)
         exact = document_frequencies(read_rows(folder / "private.jsonl")["text"], 20)
         assert min(counts.values()) >= round(threshold) > 5
         assert 0 < sum(counts[name] == exact[name] for name in counts) < len(counts)
         name = read_json(folder / "client.json")["name"]
-        stored = read_arrays(finished.transfer_predictions / name / "words.npz")
+        stored = read_arrays(private_run.transfer_predictions / name / "words.npz")
         assert stored["frequencies"].tolist() == list(counts.values())
 
 
-def test_clients_whose_caps_are_below_are_left_out_and_the_round_goes_on(tmp_path):
+def test_round_completes_without_clients_whose_budget_is_too_small(tmp_path):
     refused = {
-        1: (PrivacyPolicy(vocabulary_epsilon=39.0), "BudgetError", "client's cap of 39"),
-        2: (
-            PrivacyPolicy(vocabulary_epsilon=40.0, delta=1e-7),
-            "BudgetError",
-            "all released words",
-        ),
-        3: (PrivacyPolicy(epsilon=100.0), "PolicyError", "vocabulary_epsilon"),
+        1: (PrivacyPolicy(vocabulary_epsilon=39.0), "BudgetError", "vocabulary_epsilon"),
+        2: (PrivacyPolicy(vocabulary_epsilon=40.0, delta=1e-7), "BudgetError", "delta"),
+        3: (PrivacyPolicy(epsilon=100.0), "PolicyError", "mechanism"),
     }
     clients = {"count": 5, "quorum": 2, "partition": {"by": "iid"}}
     scenario = small_topics(tmp_path, clients=clients, topics={"vocabulary": VOCABULARY})
@@ -199,39 +201,38 @@ def test_clients_whose_caps_are_below_are_left_out_and_the_round_goes_on(tmp_pat
     for client, (policy, _, _) in refused.items():
         write_policy(folder.client(client), policy)
     run_scenario(scenario)
-    reasons = [e["reason"] for e in folder.records("events") if "reason" in e]
-    for client, (_, error, reason) in refused.items():
-        assert any(error in text and reason in text for text in reasons), reasons
+    for client, (_, error, key) in refused.items():
+        assert events(folder, error=error, key=key), client
         ledger = folder.client(client) / "ledger.jsonl"
         assert not ledger.is_file() or not [e for e in read_ledger(ledger) if e["arrays"]]
     assert set(read_json(folder.result)["baselines"]) == {"teacher/client-0", "teacher/client-4"}
 
 
-def test_a_cap_on_words_needs_noise_and_a_small_delta(tmp_path):
-    bare = prepare_run(small_topics(tmp_path / "bare"), 0)
-    write_policy(bare.client(0), PrivacyPolicy(vocabulary_epsilon=40.0))
-    with pytest.raises(PolicyError, match="under the client's vocabulary_epsilon=40"):
-        released_counts(bare.client(0))
+def test_client_refuses_word_counts_without_noise_or_with_large_delta(tmp_path):
+    noiseless = prepare_run(small_topics(tmp_path / "bare"), 0)
+    write_policy(noiseless.client(0), PrivacyPolicy(vocabulary_epsilon=40.0))
+    with raises(PolicyError, key="topics.vocabulary.epsilon"):
+        released_counts(noiseless.client(0))
     loose = {"vocabulary": VOCABULARY | {"delta": 0.1}}
     folder = prepare_run(small_topics(tmp_path / "loose", topics=loose), 0)
-    with pytest.raises(PolicyError, match="1 / documents"):
+    with raises(PolicyError, key="topics.vocabulary.delta"):
         released_counts(folder.client(0))
 
 
-def test_clients_tell_no_words_where_those_of_public_documents_count(tmp_path):
+def test_public_vocabulary_strategy_releases_no_words(tmp_path):
     vocabulary = {"strategy": "public", "epsilon": 50, "max_size": 40}
     scenario = small_topics(
         tmp_path, topics={"vocabulary": vocabulary}, privacy={"vocabulary_epsilon": 1}
     )
-    assert "clients tell no words" in str(make_plan(scenario))
+    assert not make_plan(scenario).warnings
     folder = run_scenario(scenario).folder / "0"
-    told = [read_arrays(file) for file in folder.glob("**/words.npz")]
-    assert len(told) == 3 and not any(arrays["frequencies"].size for arrays in told)
+    released = [read_arrays(file) for file in folder.glob("**/words.npz")]
+    assert len(released) == 3 and not any(arrays["frequencies"].size for arrays in released)
     assert len(read_json(folder / "round-0.json")["vocabulary"]) == 40
     assert not read_json(folder / "result.json")["warnings"]
 
 
-def test_lists_add_up_and_a_repeated_one_costs_nothing():
+def test_word_release_costs_add_up_and_repeats_are_free():
     event = PrivacyEvent("laplace-threshold", 10.0, delta=1e-6)
     cost = PrivacyCost("laplace-threshold", {"epsilon": 0.1}, "document", event=event.to_dict())
     policy = PrivacyPolicy(vocabulary_epsilon=0.3, delta=3e-6)
@@ -240,7 +241,7 @@ def test_lists_add_up_and_a_repeated_one_costs_nothing():
     third = word_release_cost(cost, [replace(event, count=2)], policy, repeated=False)
     assert third.epsilon_rdp == pytest.approx(0.3)
     for before in ([replace(event, count=3)], [event, event, event]):
-        with pytest.raises(BudgetError, match=r"cap of 0\.3"):
+        with raises(BudgetError, key="vocabulary_epsilon", value=0.3):
             word_release_cost(cost, before, policy, repeated=False)
         again = word_release_cost(cost, before, policy, repeated=True)
         assert again.event is None and again.epsilon_rdp == pytest.approx(0.3)
@@ -248,20 +249,32 @@ def test_lists_add_up_and_a_repeated_one_costs_nothing():
     assert word_release_cost(cost, others, policy, repeated=False).epsilon_rdp == pytest.approx(0.1)
 
 
-def test_lists_compose_with_other_releases_by_addition():
-    lists, gaussian = (
+def test_word_releases_compose_additively_with_gaussian_mechanism():
+    word_releases, gaussian = (
         PrivacyEvent("laplace-threshold", 2.0, 2, delta=1e-6),
         PrivacyEvent("gaussian", 5.0, 3),
     )
-    for account in (epsilon_rdp, epsilon_pld):
-        assert account([lists], 2e-6) == pytest.approx(1.0)
-        both = account([lists, gaussian], 1e-5)
-        assert both == pytest.approx(1.0 + account([gaussian], 8e-6))
-    assert epsilon_rdp([lists, gaussian], 2e-6) == epsilon_rdp([lists], 1e-6) == float("inf")
-    assert epsilon_pld([lists, gaussian], 2e-6) is None
+    for accountant in (epsilon_rdp, epsilon_pld):
+        assert accountant([word_releases], 2e-6) == pytest.approx(1.0)
+        both = accountant([word_releases, gaussian], 1e-5)
+        assert both == pytest.approx(1.0 + accountant([gaussian], 8e-6))
+    assert (
+        epsilon_rdp([word_releases, gaussian], 2e-6)
+        == epsilon_rdp([word_releases], 1e-6)
+        == float("inf")
+    )
+    assert epsilon_pld([word_releases, gaussian], 2e-6) is None
 
 
-def test_a_scenario_can_only_lower_the_cap_on_words():
-    for own, asked, cap in ((2.0, None, 2.0), (2.0, 3.0, 2.0), (2.0, 1.0, 1.0), (None, 1.0, 1.0)):
-        policies = PrivacyPolicy(vocabulary_epsilon=own), PrivacyPolicy(vocabulary_epsilon=asked)
+def test_merged_policy_uses_smaller_vocabulary_epsilon():
+    for client_limit, scenario_limit, cap in (
+        (2.0, None, 2.0),
+        (2.0, 3.0, 2.0),
+        (2.0, 1.0, 1.0),
+        (None, 1.0, 1.0),
+    ):
+        policies = (
+            PrivacyPolicy(vocabulary_epsilon=client_limit),
+            PrivacyPolicy(vocabulary_epsilon=scenario_limit),
+        )
         assert merge_policies(*policies).vocabulary_epsilon == cap

@@ -1,4 +1,4 @@
-"""The compiled solver: the same bits in any company, and the same answer as torch's."""
+"""The compiled Sinkhorn solver: determinism and agreement with the PyTorch solver."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from tests.oracles import transport_cost
 pytest.importorskip("numba")
 
 
-def problem(seed: int, count: int, labels: int, teachers: int = 1) -> tuple[Tensor, Tensor, Tensor]:
-    draw = np.random.default_rng(seed)
-    points = draw.normal(size=(labels, 3))
+def problem(
+    seed: int, count: int, num_classes: int, teachers: int = 1
+) -> tuple[Tensor, Tensor, Tensor]:
+    rng = np.random.default_rng(seed)
+    points = rng.normal(size=(num_classes, 3))
     cost = np.linalg.norm(points[:, None] - points[None], axis=2)
-    a = draw.dirichlet(np.full(labels, 0.3), count)
-    b = draw.dirichlet(np.full(labels, 0.3), count * teachers) + 1e-6
+    a = rng.dirichlet(np.full(num_classes, 0.3), count)
+    b = rng.dirichlet(np.full(num_classes, 0.3), count * teachers) + 1e-6
     return (
         torch.as_tensor(a, dtype=torch.float32),
         torch.as_tensor(b / b.sum(axis=1, keepdims=True), dtype=torch.float32),
@@ -28,28 +30,28 @@ def problem(seed: int, count: int, labels: int, teachers: int = 1) -> tuple[Tens
     )
 
 
-@pytest.mark.parametrize("labels", [3, 8, 9, 17, 50])
+@pytest.mark.parametrize("num_classes", [3, 8, 9, 17, 50])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_solutions_are_the_same_bits_whatever_else_is_in_the_batch(
-    labels: int, dtype: torch.dtype
+def test_solutions_are_bitwise_independent_of_batch_composition(
+    num_classes: int, dtype: torch.dtype
 ) -> None:
-    a, b, cost = (x.to(dtype) for x in problem(labels, 100, labels))
+    a, b, cost = (x.to(dtype) for x in problem(num_classes, 100, num_classes))
     gibbs = gibbs_kernel(cost, 0.08)
-    together = solve(a, b, gibbs, iterations=1000, tolerance=1e-5)
+    combined = solve(a, b, gibbs, iterations=1000, tolerance=1e-5)
     again = solve(a, b, gibbs, iterations=1000, tolerance=1e-5)
     order = torch.randperm(100, generator=torch.Generator().manual_seed(0))[:37]
-    apart = solve(a[order], b[order], gibbs, iterations=1000, tolerance=1e-5)
-    for name, part in vars(together).items():
+    separate = solve(a[order], b[order], gibbs, iterations=1000, tolerance=1e-5)
+    for name, part in vars(combined).items():
         assert torch.equal(part, getattr(again, name))
-        assert torch.equal(part[order], getattr(apart, name))
+        assert torch.equal(part[order], getattr(separate, name))
 
 
-@pytest.mark.parametrize("labels", [3, 8, 20, 60])
+@pytest.mark.parametrize("num_classes", [3, 8, 20, 60])
 @pytest.mark.parametrize("epsilon", [1.0, 0.1, 0.03])
 def test_compiled_solver_agrees_with_torch(
-    labels: int, epsilon: float, monkeypatch: pytest.MonkeyPatch
+    num_classes: int, epsilon: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    a, b, cost = (x.double() for x in problem(labels + 1, 40, labels))
+    a, b, cost = (x.double() for x in problem(num_classes + 1, 40, num_classes))
     a, b = a / a.sum(dim=1, keepdim=True), b / b.sum(dim=1, keepdim=True)
     gibbs = gibbs_kernel(cost, epsilon)
     fast = solve(a, b, gibbs, iterations=50_000, tolerance=1e-10)
@@ -62,7 +64,7 @@ def test_compiled_solver_agrees_with_torch(
     torch.testing.assert_close(fast_cost, slow_cost, atol=1e-8, rtol=1e-8)
 
 
-def test_a_student_shared_by_several_teachers_is_not_repeated() -> None:
+def test_broadcast_student_matches_repeated_student() -> None:
     a, b, cost = problem(5, 30, 7, teachers=4)
     gibbs = gibbs_kernel(cost, 0.1)
     shared = solve(a, b, gibbs, iterations=500, tolerance=1e-4)
@@ -71,26 +73,26 @@ def test_a_student_shared_by_several_teachers_is_not_repeated() -> None:
     assert torch.equal(shared.g, repeated.g)
 
 
-def test_no_pair_takes_more_steps_than_allowed() -> None:
+def test_solver_respects_iteration_limit() -> None:
     a, b, cost = problem(7, 64, 6)
     for bound in (1, 2, 3, 10, 12):
-        found = solve(a, b, gibbs_kernel(cost, 0.05), iterations=bound, tolerance=1e-7)
-        assert int(found.iterations.max()) <= bound
+        result = solve(a, b, gibbs_kernel(cost, 0.05), iterations=bound, tolerance=1e-7)
+        assert int(result.iterations.max()) <= bound
 
 
 @pytest.mark.parametrize("epsilon", [3.0, 0.3, 0.05, 0.01, 1e-3, 1e-5])
-def test_two_labels_are_solved_exactly(epsilon: float) -> None:
+def test_binary_transport_is_solved_exactly(epsilon: float) -> None:
     a, b, _ = (x.double() for x in problem(8, 200, 2))
     a[:3], b[2:5], a[5] = torch.tensor([1.0, 0]), torch.tensor([0, 1.0]), b[5]
     a, b = a / a.sum(dim=1, keepdim=True), b / b.sum(dim=1, keepdim=True)
     cost = torch.tensor([[0.0, 2.0], [1.0, 0.0]]).double()
     gibbs = gibbs_kernel(cost, epsilon)
-    found = solve(a, b, gibbs)
-    spent = transport_cost(a, b, found, gibbs)
-    for part in (found.value, found.f, found.g, spent):
+    result = solve(a, b, gibbs)
+    plan_cost = transport_cost(a, b, result, gibbs)
+    for part in (result.value, result.f, result.g, plan_cost):
         assert bool(torch.isfinite(part).all())
-    # One entry decides the plan: its marginals hold, and the cost is that of the plan.
-    least = (a[:, 0] - b[:, 0]).clamp(min=0) * 2 + (b[:, 0] - a[:, 0]).clamp(min=0)
-    assert bool((spent >= least - 1e-9).all())
-    assert bool((found.value >= least - 1e-9).all())
-    assert bool((found.value <= least + epsilon * np.log(2) + 1e-9).all())
+    # With two classes, the unregularized optimum has a closed form.
+    optimum = (a[:, 0] - b[:, 0]).clamp(min=0) * 2 + (b[:, 0] - a[:, 0]).clamp(min=0)
+    assert bool((plan_cost >= optimum - 1e-9).all())
+    assert bool((result.value >= optimum - 1e-9).all())
+    assert bool((result.value <= optimum + epsilon * np.log(2) + 1e-9).all())

@@ -1,4 +1,4 @@
-"""Debiased and unbalanced transport: limits, gradients, and where a student comes to rest."""
+"""Debiased and unbalanced transport: limiting cases, gradients and minimizers."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.oracles import linear_program
 
 POINTS = ((0.0, 0.0), (1.0, 0.0), (0.0, 2.0), (3.0, 1.0))
 SPACE = build_label_space(LabelsConfig(geometry="coordinates", coordinates=POINTS), list("abcd"))
-EXACTLY = {"iterations": 5000, "tolerance": 1e-9}
+PRECISE = {"iterations": 5000, "tolerance": 1e-9}
 
 
-def drawn(seed: int, rows: int = 6) -> Tensor:
+def random_probs(seed: int, rows: int = 6) -> Tensor:
     return torch.from_numpy(np.random.default_rng(seed).dirichlet(np.ones(4), rows))
 
 
@@ -32,54 +32,54 @@ def values(transport: SinkhornDivergence, a: Tensor, b: Tensor) -> Tensor:
 
 
 def divergence(**keys: object) -> SinkhornDivergence:
-    transport = build_transport(SPACE, **{**EXACTLY, **keys})  # type: ignore[arg-type]
+    transport = build_transport(SPACE, **{**PRECISE, **keys})  # type: ignore[arg-type]
     assert isinstance(transport, SinkhornDivergence)
     return transport
 
 
 @pytest.mark.parametrize("reach", [None, 0.3])
-def test_it_is_zero_where_both_are_alike_and_positive_elsewhere(reach: float | None) -> None:
+def test_debiased_divergence_is_symmetric_and_positive_definite(reach: float | None) -> None:
     debiased = divergence(debias=True, reach=reach, epsilon=0.2)
-    a, b = drawn(0), drawn(1)
+    a, b = random_probs(0), random_probs(1)
     assert torch.allclose(values(debiased, a, a), torch.zeros(6).double(), atol=1e-6)
     assert (values(debiased, a, b) > 1e-3).all()
     assert torch.allclose(values(debiased, a, b), values(debiased, b, a), atol=1e-6)
 
 
 @pytest.mark.parametrize(("debias", "reach"), [(True, None), (False, 0.3), (True, 0.3)])
-def test_gradient_is_that_of_finite_differences(debias: bool, reach: float | None) -> None:
+def test_divergence_gradient_matches_finite_differences(debias: bool, reach: float | None) -> None:
     transport = divergence(debias=debias, reach=reach, epsilon=0.1)
-    a, b, step = drawn(2, 1), drawn(3, 1), 1e-5
+    a, b, step = random_probs(2, 1), random_probs(3, 1), 1e-5
     student = a.clone().requires_grad_()
     values(transport, student, b).sum().backward()
     assert student.grad is not None
     for i, j in ((0, 1), (1, 2), (2, 3)):
-        move = torch.zeros(1, 4).double()
-        move[0, i], move[0, j] = step, -step
-        difference = values(transport, a + move, b) - values(transport, a - move, b)
-        slope = float(student.grad[0, i] - student.grad[0, j])
-        assert float(difference) / (2 * step) == pytest.approx(slope, rel=1e-3, abs=1e-5)
+        delta = torch.zeros(1, 4).double()
+        delta[0, i], delta[0, j] = step, -step
+        difference = values(transport, a + delta, b) - values(transport, a - delta, b)
+        grad = float(student.grad[0, i] - student.grad[0, j])
+        assert float(difference) / (2 * step) == pytest.approx(grad, rel=1e-3, abs=1e-5)
 
 
-def test_a_far_reach_and_little_entropy_are_the_linear_program() -> None:
-    a, b = drawn(4), drawn(5)
+def test_large_reach_and_small_epsilon_recover_exact_transport() -> None:
+    a, b = random_probs(4), random_probs(5)
     transport = divergence(reach=1e4, epsilon=0.005)
-    due = linear_program(a.numpy(), b.numpy(), SPACE.cost)
-    np.testing.assert_allclose(values(transport, a, b).numpy(), due, atol=0.02)
+    expected = linear_program(a.numpy(), b.numpy(), SPACE.cost)
+    np.testing.assert_allclose(values(transport, a, b).numpy(), expected, atol=0.02)
 
 
-def test_mass_beyond_the_reach_costs_no_more() -> None:
-    """Of two labels farther apart than the reach none is moved: both masses are given up."""
+def test_unbalanced_cost_saturates_beyond_reach() -> None:
+    """Beyond the reach, destroying and creating mass is cheaper than transporting it."""
     one, other = torch.eye(4).double()[[0]], torch.eye(4).double()[[3]]
     near = float(values(divergence(reach=0.05, epsilon=0.005), one, other))
-    assert near == pytest.approx(2 * 0.05 + 0.005, rel=0.02)  # and ε for the plan that is empty
+    assert near == pytest.approx(2 * 0.05 + 0.005, rel=0.02)  # ε is the empty plan's KL term
     assert float(values(divergence(reach=1e3, epsilon=0.005), one, other)) == pytest.approx(
         float(SPACE.cost[0, 3]), rel=0.02
     )
 
 
-def test_debiasing_brings_a_student_to_its_target() -> None:
-    target, distances = drawn(6), {}
+def test_debiased_loss_is_minimized_at_the_target() -> None:
+    target, distances = random_probs(6), {}
     for debias in (False, True):
         transport = build_transport(SPACE, epsilon=0.3, debias=debias, iterations=500)
         prepared = transport.prepare(target[:, None].float())
@@ -94,7 +94,7 @@ def test_debiasing_brings_a_student_to_its_target() -> None:
     assert distances[True] < 0.1 * distances[False]
 
 
-def test_a_closed_form_has_no_bias() -> None:
+def test_closed_form_is_used_with_debias_but_not_with_reach() -> None:
     line = build_label_space(LabelsConfig(geometry="ordinal", values=(0, 1, 3)), list("abc"))
     assert isinstance(build_transport(line, debias=True), ClosedFormTransport)
     assert isinstance(build_transport(line, reach=0.5), SinkhornDivergence)

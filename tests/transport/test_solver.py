@@ -1,4 +1,4 @@
-"""Which way a cost is transported, read off the cost itself, and that each way is exact."""
+"""Automatic solver selection and exactness of the closed-form solvers."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from fedkd.transport.solver import (
     GeomlossCompat,
     build_transport,
 )
+from tests.errors import raises
 from tests.oracles import linear_program
 
 
@@ -24,10 +25,10 @@ def space(count: int, **keys: Any) -> LabelSpace:
     return build_label_space(LabelsConfig(**keys), [f"label {i}" for i in range(count)])
 
 
-def pairs(count: int, labels: int) -> tuple[np.ndarray, np.ndarray]:
-    draw = np.random.default_rng(labels)
-    drawn = draw.dirichlet(np.full(labels, 0.5), (2, count))
-    return drawn[0], drawn[1]
+def pairs(count: int, num_classes: int) -> tuple[np.ndarray, np.ndarray]:
+    rng = np.random.default_rng(num_classes)
+    probs = rng.dirichlet(np.full(num_classes, 0.5), (2, count))
+    return probs[0], probs[1]
 
 
 CLOSED = {
@@ -46,7 +47,7 @@ CLOSED = {
 
 
 @pytest.mark.parametrize("name", CLOSED)
-def test_costs_with_a_closed_form_take_it_and_equal_the_linear_program(name: str) -> None:
+def test_closed_form_is_selected_and_matches_linear_program(name: str) -> None:
     labels = CLOSED[name]
     transport = build_transport(labels)
     assert isinstance(transport, ClosedFormTransport)
@@ -68,22 +69,22 @@ def test_costs_with_a_closed_form_take_it_and_equal_the_linear_program(name: str
         space(3, geometry="coordinates", coordinates=((0, 0), (1, 0), (0, 2))),
     ],
 )
-def test_other_costs_take_sinkhorn(labels: LabelSpace) -> None:
+def test_sinkhorn_is_selected_for_general_costs(labels: LabelSpace) -> None:
     assert isinstance(build_transport(labels), EntropicTransport)
 
 
-def test_a_solver_asked_for_is_the_one_used() -> None:
+def test_explicit_solver_overrides_automatic_selection() -> None:
     line = CLOSED["unsorted line"]
     assert isinstance(build_transport(line, solver="sinkhorn"), EntropicTransport)
     assert isinstance(build_transport(line, solver="geomloss_compat"), GeomlossCompat)
-    with pytest.raises(ScenarioError, match="geomloss_compat"):
+    with raises(ScenarioError, key="solver", value="geomloss_compat"):
         build_transport(
             space(3, geometry="ordinal", values=(0, 1, 2), power=2), solver="geomloss_compat"
         )
 
 
 @pytest.mark.parametrize("normalize", [True, False])
-def test_epsilon_is_a_share_of_the_largest_cost(normalize: bool) -> None:
+def test_epsilon_is_relative_to_maximum_cost(normalize: bool) -> None:
     labels = space(4, geometry="hybrid", values=(0, 1, 2, 9), normalize=normalize)
     transport = build_transport(labels, epsilon=0.1)
     assert isinstance(transport, EntropicTransport)

@@ -1,4 +1,4 @@
-"""Laws of the training loop: early stopping, held-out rows, batches."""
+"""Tests of the training loop: early stopping, the validation split and batching."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import eval_batches, training_batches
 from fedkd.models.mlp.config import MLP
 from fedkd.training import trainer
+from tests.errors import raises
+from tests.models.conftest import LABELS, make, sentences
 
-from .conftest import LABELS, make, sentences
-
-TEXTS, TRUTH = sentences(120)
+TEXTS, Y_TRUE = sentences(120)
 
 
-def test_a_teacher_learns_what_its_texts_show():
+def test_fit_on_hard_labels_generalizes():
     model = BagOfWords(epochs=8)
     texts, truth = sentences(400)
     built = make(model, texts)
@@ -35,11 +35,11 @@ def test_a_teacher_learns_what_its_texts_show():
     assert (trainer.predict_proba(built, texts).argmax(axis=1) == truth).mean() > 0.9
 
 
-def test_a_student_comes_close_to_soft_targets():
-    target = torch.from_numpy(np.random.default_rng(0).dirichlet([1, 1, 1], 3)[TRUTH]).float()
+def test_fit_converges_to_soft_targets():
+    target = torch.from_numpy(np.random.default_rng(0).dirichlet([1, 1, 1], 3)[Y_TRUE]).float()
 
-    def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        return -(target[rows] * torch.log_softmax(logits, dim=-1)).sum(dim=-1).mean()
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return -(target[indices] * torch.log_softmax(logits, dim=-1)).sum(dim=-1).mean()
 
     model = BagOfWords(epochs=50, patience=50)
     built = make(model, TEXTS)
@@ -47,13 +47,15 @@ def test_a_student_comes_close_to_soft_targets():
     assert np.abs(trainer.predict_proba(built, TEXTS) - target.numpy()).mean() < 0.05
 
 
-def test_a_loss_that_only_rises_leaves_the_untrained_model():
-    held = set(trainer.train_val_split(len(TEXTS), BagOfWords().validation_fraction, 0)[1].tolist())
-    right = trainer.hard_label_loss(TRUTH)
-    wrong = trainer.hard_label_loss((TRUTH + 1) % 3)
+def test_early_stopping_restores_initial_weights_if_validation_never_improves():
+    val_indices = set(
+        trainer.train_val_split(len(TEXTS), BagOfWords().validation_fraction, 0)[1].tolist()
+    )
+    right = trainer.hard_label_loss(Y_TRUE)
+    wrong = trainer.hard_label_loss((Y_TRUE + 1) % 3)
 
-    def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        return (right if set(rows.tolist()) <= held else wrong)(logits, rows)
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return (right if set(indices.tolist()) <= val_indices else wrong)(logits, indices)
 
     model = BagOfWords(patience=4)
     built = make(model, TEXTS)
@@ -64,14 +66,14 @@ def test_a_loss_that_only_rises_leaves_the_untrained_model():
     assert np.array_equal(trainer.predict_proba(built, TEXTS), before)
 
 
-def test_a_loss_that_breaks_midway_keeps_the_best_weights_before():
+def test_fit_restores_best_weights_after_nan_loss():
     calls = 0
 
-    def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
         nonlocal calls
         calls += 1
         broken = float("nan") if calls > 12 else 0.0
-        return trainer.hard_label_loss(TRUTH)(logits, rows) + broken * logits.sum()
+        return trainer.hard_label_loss(Y_TRUE)(logits, indices) + broken * logits.sum()
 
     model = BagOfWords(batch_size=32)
     built = make(model, TEXTS)
@@ -82,85 +84,86 @@ def test_a_loss_that_breaks_midway_keeps_the_best_weights_before():
 
 
 @pytest.mark.parametrize("steps", [None, 7])
-def test_the_parts_of_an_epoch_are_timed(steps, monkeypatch):
-    """By a clock that moves a second whenever it is read."""
+def test_fit_records_time_per_training_phase(steps, monkeypatch):
+    """The fake clock advances by one second per call."""
     clock = itertools.count()
     monkeypatch.setattr(trainer, "time", SimpleNamespace(perf_counter=lambda: next(clock)))
     model = MLP(
         hidden_sizes=(8,), batch_size=40, epochs=2, validation_fraction=1 / 3, max_steps=steps
     )
 
-    def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        return trainer.hard_label_loss(TRUTH)(logits, rows)
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return trainer.hard_label_loss(Y_TRUE)(logits, indices)
 
-    vectors = [f"{number} {number % 3}" for number in range(len(TEXTS))]
+    vectors = [f"{index} {index % 3}" for index in range(len(TEXTS))]
     history = trainer.fit(make(model, vectors), vectors, loss, model, seed=0)
     batches = 2 if steps is None else 3
-    parts = ("forward", "loss", "backward", "step")
-    assert history.seconds == pytest.approx(dict.fromkeys(parts, batches))
+    phases = ("forward", "loss", "backward", "step")
+    assert history.seconds == pytest.approx(dict.fromkeys(phases, batches))
 
 
-def test_targets_that_are_not_numbers_are_refused_at_the_start():
+def test_fit_rejects_non_finite_initial_loss():
     built = make(BagOfWords(), TEXTS)
-    with pytest.raises(ModelError, match="held-out loss=nan to be finite"):
+    with raises(ModelError, code="non_finite_loss"):
         trainer.fit(built, TEXTS, lambda z, _: z.sum() * float("nan"), BagOfWords(), seed=0)
 
 
-def test_unknown_labels_are_refused():
-    with pytest.raises(ModelError, match="rows without a label=2"):
+def test_hard_label_loss_rejects_unlabeled_samples():
+    with raises(ModelError, code="unlabeled_samples", value=2):
         trainer.hard_label_loss(np.array([0, -1, 1, -1]))
 
 
-def test_the_loss_sees_rows_of_the_whole_set_and_never_trains_on_the_held_out():
+def test_fit_passes_dataset_indices_and_never_trains_on_validation_set():
     seen: list[int] = []
-    right = trainer.hard_label_loss(TRUTH)
+    right = trainer.hard_label_loss(Y_TRUE)
 
-    def loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        assert rows.dtype == torch.int64
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        assert indices.dtype == torch.int64
         assert logits.dtype == torch.float32
         if logits.requires_grad:
-            seen.extend(rows.tolist())
-        return right(logits, rows)
+            seen.extend(indices.tolist())
+        return right(logits, indices)
 
     history = trainer.fit(make(BagOfWords(), TEXTS), TEXTS, loss, BagOfWords(epochs=1), seed=5)
-    rows, held = trainer.train_val_split(len(TEXTS), BagOfWords().validation_fraction, 5)
-    assert sorted(seen) == rows.tolist()
-    assert (history.num_train, history.num_val) == (len(rows), len(held))
+    indices, val_indices = trainer.train_val_split(len(TEXTS), BagOfWords().validation_fraction, 5)
+    assert sorted(seen) == indices.tolist()
+    assert (history.num_train, history.num_val) == (len(indices), len(val_indices))
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 7, 10, 40, 100, 1000])
-@pytest.mark.parametrize("share", [0.01, 0.12, 0.99])
-def test_held_out_rows_are_apart_and_few(count: int, share: float):
-    rows, held = trainer.train_val_split(count, share, 0)
-    assert len(rows) and len(held)
+@pytest.mark.parametrize("fraction", [0.01, 0.12, 0.99])
+def test_train_val_split_is_disjoint_unless_dataset_is_tiny(count: int, fraction: float):
+    indices, val_indices = trainer.train_val_split(count, fraction, 0)
+    assert len(indices) and len(val_indices)
     if count < 4:
-        assert rows.tolist() == held.tolist() == list(range(count))
+        assert indices.tolist() == val_indices.tolist() == list(range(count))
     else:
-        assert sorted([*rows, *held]) == list(range(count))
-        assert len(held) >= min(8, count // 4)
+        assert sorted([*indices, *val_indices]) == list(range(count))
+        assert len(val_indices) >= min(8, count // 4)
 
 
-def test_training_batches_hold_every_row_once_and_rows_of_like_length():
+def test_training_batches_cover_each_sample_once_and_group_by_length():
     lengths = np.random.default_rng(0).integers(1, 200, 1000)
-    rows = np.arange(0, 1000, 2)
-    for known in (None, lengths):
-        draws = [np.random.default_rng(seed) for seed in (1, 1, 2)]
+    indices = np.arange(0, 1000, 2)
+    for sample_lengths in (None, lengths):
+        rngs = [np.random.default_rng(seed) for seed in (1, 1, 2)]
         first, again, other = (
-            [batch.tolist() for batch in training_batches(rows, known, 16, draw)] for draw in draws
+            [batch.tolist() for batch in training_batches(indices, sample_lengths, 16, rng)]
+            for rng in rngs
         )
-        assert sorted(row for batch in first for row in batch) == rows.tolist()
+        assert sorted(index for batch in first for index in batch) == indices.tolist()
         assert first == again != other
     spread = [np.ptp(lengths[batch]) for batch in first]
     assert np.mean(spread) < 0.2 * np.ptp(lengths)
 
 
-def test_reading_batches_go_from_long_to_short():
+def test_eval_batches_are_sorted_by_decreasing_length():
     lengths = np.array([3, 9, 1, 9, 4])
     batches = list(eval_batches(np.arange(5), lengths, 2))
     assert [batch.tolist() for batch in batches] == [[1, 3], [4, 0], [2]]
 
 
-def test_one_thread_is_given_back():
+def test_single_thread_restores_thread_count():
     threads = torch.get_num_threads()
     with single_thread():
         assert torch.get_num_threads() == 1
@@ -168,7 +171,7 @@ def test_one_thread_is_given_back():
 
 
 @pytest.mark.parametrize("kind", ["transformer", "encoder"])
-def test_bfloat16_is_near_and_float32_is_what_a_cpu_does_anyway(
+def test_cpu_dtype_defaults_to_float32_and_bfloat16_is_close(
     kind: str, tiny_bert: str, tmp_path: Path
 ):
     small = {
@@ -178,16 +181,16 @@ def test_bfloat16_is_near_and_float32_is_what_a_cpu_does_anyway(
         "vocab_size": 300,
         "max_length": 16,
     }
-    answers = {}
+    predictions = {}
     for precision in (None, "float32", "bfloat16"):
         model: TrainableModel = Transformer(dtype=precision, max_steps=3, **small)
         if kind == "encoder":
             model = EncoderModel(name=tiny_bert, dtype=precision, max_steps=3)
         built = make(model, TEXTS)
-        trainer.fit(built, TEXTS, trainer.hard_label_loss(TRUTH), model, seed=0)
-        answers[precision] = trainer.predict_proba(built, TEXTS)
+        trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
+        predictions[precision] = trainer.predict_proba(built, TEXTS)
         built.save(tmp_path / str(precision), LABELS)
         loaded = classifier.load_classifier(tmp_path / str(precision))
-        np.testing.assert_array_equal(trainer.predict_proba(loaded, TEXTS), answers[precision])
-    np.testing.assert_array_equal(answers["float32"], answers[None])
-    assert 0 < np.abs(answers["bfloat16"] - answers[None]).max() < 0.05
+        np.testing.assert_array_equal(trainer.predict_proba(loaded, TEXTS), predictions[precision])
+    np.testing.assert_array_equal(predictions["float32"], predictions[None])
+    assert 0 < np.abs(predictions["bfloat16"] - predictions[None]).max() < 0.05

@@ -1,4 +1,4 @@
-"""Laws of the optimizer and of the tables that it moves in few places."""
+"""Tests of the optimizer and of sparse embedding updates."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ def test_annealing_matches_torch_cosine_schedule():
         networks.append(nn.Sequential(nn.Linear(5, 4), nn.ReLU(), nn.Linear(4, 3)))
         networks[-1][0].bias.requires_grad_(False)
     ours = Optimizer(networks[0], 0.01, 0.1)
-    theirs = torch.optim.AdamW(networks[1].parameters(), lr=0.01, weight_decay=0.1, fused=True)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(theirs, 20)
+    reference = torch.optim.AdamW(networks[1].parameters(), lr=0.01, weight_decay=0.1, fused=True)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(reference, 20)
     rows = torch.randn(20, 8, 5)
     for step, batch in enumerate(rows, start=1):
-        for network, optimizer in zip(networks, (ours, theirs), strict=True):
+        for network, optimizer in zip(networks, (ours, reference), strict=True):
             optimizer.zero_grad()
             network(batch).square().mean().backward()
             optimizer.step()
         ours.cosine_anneal(step, 20)
         schedule.step()
-    for mine, torchs in zip(*(network.parameters() for network in networks), strict=True):
-        assert torch.equal(mine, torchs)
+    for actual, expected in zip(*(network.parameters() for network in networks), strict=True):
+        assert torch.equal(actual, expected)
 
 
 def bags(count: int, columns: int) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
-    """Return random bags of unit norm as a matrix, and as a table reads them."""
-    draw = np.random.default_rng(0)
-    matrix = draw.random((count, columns)) * (draw.random((count, columns)) < 0.3)
+    """Return random unit-norm inputs as a dense matrix and as (indices, weights, offsets)."""
+    rng = np.random.default_rng(0)
+    matrix = rng.random((count, columns)) * (rng.random((count, columns)) < 0.3)
     matrix /= np.maximum(np.linalg.norm(matrix, axis=1, keepdims=True), 1e-9)
     rows = sparse.csr_array(matrix.astype(np.float32))
     parts = (rows.indices.astype(np.int32), rows.data, rows.indptr[:-1].astype(np.int32))
@@ -53,7 +53,7 @@ def trained_table(
     return table
 
 
-def test_a_table_takes_the_steps_of_dense_gradient_descent_and_moves_nothing_else():
+def test_sparse_sgd_matches_dense_sgd_and_skips_unused_embeddings():
     matrix, parts = bags(6, 12)
     weight, bias = torch.zeros(12, 3), torch.zeros(3)
     squares = []
@@ -69,12 +69,12 @@ def test_a_table_takes_the_steps_of_dense_gradient_descent_and_moves_nothing_els
     assert not table.weight[12:].any()
 
 
-def test_the_scale_of_the_loss_changes_no_step_of_a_table():
+def test_sparse_sgd_is_invariant_to_loss_scale():
     _, parts = bags(6, 12)
     assert torch.equal(trained_table(parts).weight, trained_table(parts, scale=64).weight)
 
 
-def test_decay_shrinks_every_row_of_a_table():
+def test_weight_decay_applies_to_all_embeddings():
     _, parts = bags(6, 12)
     tables = []
     for decay in (0.0, 0.25):

@@ -1,25 +1,25 @@
-"""The consensus on its way to the clients, and the name that it gives to a question."""
+"""Encoding and naming of follow-up queries."""
 
 from __future__ import annotations
 
 import numpy as np
-import pytest
 
 from fedkd.errors import ReleaseError
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import decode_membership, encode_membership, query_name
+from tests.errors import raises
 
 MEMBERSHIP = np.random.default_rng(0).random((5, 2)).astype(np.float16)
 
 
-def test_the_consensus_survives_the_way():
+def test_membership_round_trips_and_rejects_corrupt_encoding():
     np.testing.assert_array_equal(decode_membership(encode_membership(MEMBERSHIP), 2), MEMBERSHIP)
     for broken in ("?", encode_membership(MEMBERSHIP)[:-4]):
-        with pytest.raises(ReleaseError, match="membership"):
+        with raises(ReleaseError, key="membership"):
             decode_membership(broken, 2)
 
 
-def test_a_question_is_named_after_all_that_its_answer_depends_on():
+def test_query_name_depends_on_kind_config_and_membership():
     names = {
         query_name("subclasses", SubclassConfig(), MEMBERSHIP),
         query_name("embeddings", SubclassConfig(), MEMBERSHIP),

@@ -1,4 +1,4 @@
-"""Temperatures that go into a classifier's last layer, whatever numbers it computes with."""
+"""Tests of folding a calibration temperature into a classifier's output layer."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from fedkd.errors import ModelError
 from fedkd.models.base import Precision
 from fedkd.models.inputs import VectorInputs
 from fedkd.training.calibration import calibrate
+from tests.errors import raises
 
 
 @dataclass(frozen=True)
 class Linear:
-    """A linear classifier of vectors, whose logits may be bent."""
+    """A linear classifier whose logits are raised to ``power``."""
 
     module: nn.Linear
     precision: Precision = "float32"
@@ -41,29 +42,29 @@ class Linear:
         return scores**self.power
 
 
-def flat_classifier(rows: int) -> tuple[nn.Linear, VectorInputs, Int64Array]:
-    """Return a third of the logits that would be honest; rows between two labels, and the truth."""
-    draw = np.random.default_rng(0)
-    weights = np.linalg.qr(draw.normal(size=(64, 7)))[0].T
-    one, other = draw.integers(0, 7, (2, rows))
-    share = draw.uniform(0, 1, (rows, 1)) ** 0.3
-    vectors = share * weights[one] + (1 - share) * weights[other]
+def underconfident_classifier(num_samples: int) -> tuple[nn.Linear, VectorInputs, Int64Array]:
+    """Return a layer with logits scaled by 1/3, inputs that mix two classes, and their labels."""
+    rng = np.random.default_rng(0)
+    weights = np.linalg.qr(rng.normal(size=(64, 7)))[0].T
+    one, other = rng.integers(0, 7, (2, num_samples))
+    fraction = rng.uniform(0, 1, (num_samples, 1)) ** 0.3
+    vectors = fraction * weights[one] + (1 - fraction) * weights[other]
     scores: Float64Array = 25 * vectors @ weights.T
     module = nn.Linear(64, 7, bias=False)
     with torch.no_grad():
         module.weight.copy_(torch.from_numpy(weights * 25 / 3))
-    truth = (scores + draw.gumbel(size=scores.shape)).argmax(axis=1)
+    truth = (scores + rng.gumbel(size=scores.shape)).argmax(axis=1)
     return module, VectorInputs(vectors.astype(np.float32)), truth
 
 
-def test_thousands_of_rows_in_bfloat16_are_no_obstacle():
-    """Of so many rows some always lie between two labels, where rounding shows most."""
-    module, inputs, truth = flat_classifier(20_000)
+def test_calibrate_tolerates_bfloat16_rounding_on_large_dataset():
+    """A large dataset has samples near the decision boundary, where rounding matters most."""
+    module, inputs, truth = underconfident_classifier(20_000)
     _, temperature = calibrate(Linear(module, "bfloat16"), inputs, truth)
     assert temperature == pytest.approx(1 / 3, rel=0.1)
 
 
-def test_a_classifier_that_is_not_linear_at_its_end_is_refused():
-    module, inputs, truth = flat_classifier(500)
-    with pytest.raises(ModelError, match="end in a linear layer"):
+def test_calibrate_rejects_nonlinear_output_layer():
+    module, inputs, truth = underconfident_classifier(500)
+    with raises(ModelError, key="student", value="Linear"):
         calibrate(Linear(module, power=3), inputs, truth)

@@ -1,0 +1,5 @@
+"""Fixtures shared with the model tests."""
+
+from tests.models.conftest import tiny_bert
+
+__all__ = ["tiny_bert"]
