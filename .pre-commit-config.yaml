@@ -1,4 +1,4 @@
-# The tools of the active environment (`. .venv/bin/activate`), so that they are those of `dev.py`.
+# The hooks use the active environment (`. .venv/bin/activate`), so tool versions match `dev.py`.
 repos:
   - repo: local
     hooks:

@@ -1,13 +1,12 @@
-"""Everything a fresh machine needs, in two commands; only Python and git are presumed.
+"""Set up a virtual environment and run a development task. Requires only Python and git.
 
-python3 dev.py quickstart   make the environment if it is missing, then run the main job
-python3 dev.py test         make the environment if it is missing, then lint, type-check and test
-python3 dev.py fast         the same without the tests that start processes or run long
+python3 dev.py quickstart   Run the example scenario.
+python3 dev.py test         Lint, type-check and run the tests.
+python3 dev.py fast         Like test, but skip the slow tests.
 
-The soak tests, hundreds of trials each, run by `pytest -m soak`; a sample of each is always tested.
-
-What follows goes to the last step: `dev.py test tests/methods -x`.
-FEDKD_VENV names another folder for the environment (default .venv).
+Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
+Run the soak tests separately with `pytest -m soak`.
+Set FEDKD_VENV to change the location of the environment (default: .venv).
 """
 
 from __future__ import annotations
@@ -33,15 +32,15 @@ STEPS = {
 
 
 def main(arguments: list[str]) -> int:
-    """Carry out one of the commands, passing further arguments to its last step."""
+    """Run the requested task and return its exit code."""
     if not arguments or arguments[0] not in STEPS:
         print(__doc__)
         return 2
     if sys.version_info < (3, 11):
-        print(f"Expected Python >= 3.11, this is {sys.version.split()[0]}. Try python3.11 dev.py …")
+        print(f"fedkd requires Python 3.11 or later, but this is {sys.version.split()[0]}.")
         return 2
-    prepare()
-    # Hundreds of processes that the tests start would each compile fedkd anew.
+    ensure_environment()
+    # Without a bytecode cache, each of the many test subprocesses would recompile fedkd.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     *first, last = STEPS[arguments[0]]
     for step in [*first, [*last, *arguments[1:]]]:
@@ -52,22 +51,22 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def prepare() -> None:
-    """Make the environment, or bring it up to date where its ingredients have changed."""
+def ensure_environment() -> None:
+    """Create the virtual environment, or update it if the dependencies have changed."""
     files = [ROOT / "pyproject.toml", ROOT / "constraints.txt"]
-    wanted = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+    requirements_hash = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
     stamp = ENVIRONMENT / "fedkd-installed"
-    if stamp.is_file() and stamp.read_text() == wanted:
+    if stamp.is_file() and stamp.read_text() == requirements_hash:
         return
-    print(f"Making the environment in {ENVIRONMENT} (a minute or two)", flush=True)
+    print(f"Installing fedkd into {ENVIRONMENT}. This may take a few minutes.", flush=True)
     if not PYTHON.is_file():
         venv.create(ENVIRONMENT, with_pip=True)
     install = [PYTHON, "-m", "pip", "install", "-q", "--disable-pip-version-check"]
     install += ["-c", ROOT / "constraints.txt"]
-    # Alone and first: a pinned torch that is installed already is never traded for a GPU build.
+    # Install the pinned torch first, so that pip does not replace it with a GPU build later.
     subprocess.check_call([*install, "torch"])
     subprocess.check_call([*install, "-e", f"{ROOT}[test]"])
-    stamp.write_text(wanted)
+    stamp.write_text(requirements_hash)
 
 
 if __name__ == "__main__":

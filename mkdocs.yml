@@ -1,14 +1,14 @@
 site_name: fedkd
-site_description: One student distilled from many teachers that may not be shared
+site_description: Federated knowledge distillation with differential privacy, built on Flower
 docs_dir: docs
 site_dir: build/site
 exclude_docs: |
   *.py
   __pycache__/
-use_directory_urls: false # pages open from a folder, without a server
+use_directory_urls: false # allows browsing without a web server
 theme:
   name: material
-  font: false # nothing is fetched, neither here nor by a reader
+  font: false # avoids loading remote fonts
   features: [navigation.sections, navigation.footer, content.code.copy, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -20,44 +20,45 @@ theme:
       primary: teal
       toggle: { icon: material/weather-sunny, name: Light }
 nav:
-  - Start: index.md
+  - Quickstart: index.md
   - Tutorials:
-      - Your own data: own-data.md
-      - Privacy, from forecast to audit: private-run.md
-      - Real machines: deploy.md
+      - Training on your own data: own-data.md
+      - Training with differential privacy: private-run.md
+      - Deployment: deploy.md
   - Guides:
-      - Student, targets, rows: choosing.md
-      - Many settings of one scenario: sweep.md
-      - Teachers that exist already: teachers.md
-      - Rounds: rounds.md
-      - Methods, models, teachers of your own: extending.md
-      - What leaves a client: privacy.md
-      - Audit and secure aggregation: audit.md
-  - On their own:
-      - A transport loss: transport.md
+      - Choosing models and settings: choosing.md
+      - Hyperparameter sweeps: sweep.md
+      - Pretrained teachers: teachers.md
+      - Multi-round co-distillation: rounds.md
+      - Differential privacy: privacy.md
+      - Auditing and secure aggregation: audit.md
+      - Extending fedkd: extending.md
+  - Standalone API:
+      - Optimal transport loss: transport.md
       - Merging topic models: merging-topics.md
   - Reference:
-      - Every command: commands.md
-      - Every key: scenario.md
+      - Configuration: scenario.md
+      - CLI reference: commands.md
+      - Python API: api.md
       - Errors: errors.md
-      - Python interface: api.md
+      - Architecture: architecture.md
       - Threat model: threat-model.md
       - Glossary: glossary.md
-  - Evidence:
-      - In short: evidence/index.md
+  - Benchmarks:
+      - Overview: evidence/index.md
       - KNOT: evidence/knot.md
       - LELP: evidence/lelp.md
       - Topic models: evidence/topics.md
       - Pretrained models: evidence/pretrained.md
-      - Targets: evidence/targets.md
+      - Aggregation: evidence/targets.md
       - Abstention: evidence/abstention.md
-      - Rounds: evidence/rounds.md
-      - Adversaries: evidence/adversaries.md
-      - Privacy: evidence/privacy.md
-      - Speed: performance.md
+      - Co-distillation: evidence/rounds.md
+      - Byzantine robustness: evidence/adversaries.md
+      - Privacy-utility trade-off: evidence/privacy.md
+      - Performance: performance.md
 extra_css: [assets/site.css]
 extra:
-  polyfills: [assets/iframe-worker.js] # search without a server
+  polyfills: [assets/iframe-worker.js] # offline search
 plugins:
   - search
   - offline

@@ -1,1 +1,1 @@
-"""Measurements side by side with peers; results/ holds what was measured."""
+"""Speed and accuracy benchmarks. Published measurements are stored in ``results/``."""

@@ -1,11 +1,10 @@
-"""Students of clients that tell more of themselves than their teachers' answers.
+"""Measure the effect of density-ratio abstention on student accuracy with non-IID clients.
 
     FEDKD_DATA=… python -m benchmarks.abstention measure benchmarks/results/abstention.json
     python -m benchmarks.abstention page benchmarks/results/abstention.json
 
-The clients hold unlike data. Their teachers are trained once a seed; students of the same answers
-differ in what ``[aggregation]`` makes of these. A case that the file holds already is not measured
-again.
+Teachers are trained once per seed, so the students differ only in their ``[aggregation]``
+settings. Cases already in the results file are skipped.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ import numpy as np
 
 from benchmarks.evidence import (
     command_line,
-    difference_text,
+    format_difference,
     read_results,
     scores,
-    write_intake,
+    write_predictions,
     write_results,
 )
 from clients.classification.client import ClassifierClient
@@ -64,27 +63,27 @@ CASES: dict[str, dict[str, Any]] = {
         "clients": DOMAINS,
     },
 }
-ROWS, TRANSFER_ROWS = 6000, 1500
+NUM_SAMPLES, NUM_TRANSFER = 6000, 1500
 EPSILON = 3.0
 RATIOS = {"abstain": "density-ratio"}
 STUDENTS: dict[str, dict[str, Any]] = {
-    "as they came": {"prior_correction": "none"},
+    "uncorrected": {"prior_correction": "none"},
     "default": {},
-    "abstention, no prior": {"prior_correction": "none", **RATIOS},
+    "abstention, uncorrected": {"prior_correction": "none", **RATIOS},
     "abstention": RATIOS,
     f"abstention, ε = {EPSILON:g}": RATIOS,
 }
 
 
 def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
-    """Return accuracy and macro-F1 of each student of one data set and seed."""
+    """Return the accuracy and macro-F1 of each student for one dataset and seed."""
     case = CASES[name]
     scenario = parse_scenario(
         {
             "name": name,
             "seeds": [seed],
             "data": case["data"]
-            | {"max_samples": ROWS, "transfer": {"max_samples": TRANSFER_ROWS}},
+            | {"max_samples": NUM_SAMPLES, "transfer": {"max_samples": NUM_TRANSFER}},
             "clients": case["clients"],
             "aggregation": RATIOS,
             "method": [{"name": "cross-entropy"}],
@@ -97,84 +96,58 @@ def measure(name: str, seed: int, folder: Path) -> dict[str, Any]:
     clients = [ClassifierClient(load_client(run.client(k))) for k in range(CLIENTS)]
 
     def ratios() -> Float64Array:
-        told = [
+        released = [
             client.release_density_ratios(transfer_id, test_id).arrays["ratios"]
             for client in clients
         ]
-        return np.stack(told)[:, :TRANSFER_ROWS].astype(np.float64)
+        return np.stack(released)[:, :NUM_TRANSFER].astype(np.float64)
 
-    answers = [predict_proba(client.teacher(), texts["transfer"]) for client in clients]
-    intake = replace(
-        write_intake(
-            folder / "plain", answers, [client.client.num_samples for client in clients], "float16"
+    predictions = [predict_proba(client.teacher(), texts["transfer"]) for client in clients]
+    store = replace(
+        write_predictions(
+            folder / "plain",
+            predictions,
+            [client.client.num_samples for client in clients],
+            "float16",
         ),
         density_ratios=ratios(),
     )
     for client in clients:
         policy = PrivacyPolicy(epsilon=EPSILON, mechanism={"name": "dp-sgd"})
         write_policy(client.client.folder, policy)
-    intakes = dict.fromkeys(STUDENTS, intake) | {
-        f"abstention, ε = {EPSILON:g}": replace(intake, density_ratios=ratios()),
+    stores = dict.fromkeys(STUDENTS, store) | {
+        f"abstention, ε = {EPSILON:g}": replace(store, density_ratios=ratios()),
     }
-    labels = tuple(read_json(run.root / "federation.json")["class_names"])
+    class_names = tuple(read_json(run.root / "federation.json")["class_names"])
     model, method = parse_model(scenario.student, "student"), CrossEntropy()
-    space = build_label_space(LabelsConfig(), labels)
-    trainer = StudentTrainer(run, model, labels, seed, texts["transfer"], texts["test"])
-    truth, reached = np.load(run.test_labels)["test"], {}
+    space = build_label_space(LabelsConfig(), class_names)
+    trainer = StudentTrainer(run, model, class_names, seed, texts["transfer"], texts["test"])
+    y_true, student_scores = np.load(run.test_labels)["test"], {}
     for student, settings in STUDENTS.items():
-        view = apply_aggregation_config(intakes[student], AggregationConfig(**settings))
+        view = apply_aggregation_config(stores[student], AggregationConfig(**settings))
         trained, _ = trainer.train_student(method, method.build_targets(view, space), view, space)
-        reached[student] = scores(predict_proba(trained, texts["test"]), truth)
-    return {"data": name, "seed": seed, "students": reached}
+        student_scores[student] = scores(predict_proba(trained, texts["test"]), y_true)
+    return {"data": name, "seed": seed, "students": student_scores}
 
 
 def page(results: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield the lines of ``docs/evidence/abstention.md``."""
-    yield from _INTRODUCTION.strip().splitlines()
-    for title, measure in (("Accuracy", 0), ("Macro-F1", 1)):
+    """Yield the Markdown tables for ``docs/evidence/abstention.md``."""
+    for title, metric in (("Accuracy", 0), ("Macro-F1", 1)):
         yield f"\n## {title}\n"
         yield f"| data | default | {' | '.join(s for s in STUDENTS if s != 'default')} |"
         yield f"|---|{'---|' * len(STUDENTS)}"
         for name in CASES:
             runs = sorted((r for r in results if r["data"] == name), key=lambda run: run["seed"])
-            scores = {s: [run["students"][s][measure] for run in runs] for s in STUDENTS}
+            scores = {s: [run["students"][s][metric] for run in runs] for s in STUDENTS}
             yield f"| {' | '.join((name, *_cells(scores)))} |"
 
 
 def _cells(students: Mapping[str, Sequence[float]]) -> Iterator[str]:
-    """Yield the default's mean, then what each other student has more, in bold if not by chance."""
+    """Yield the default student's mean score, then the other students' paired differences."""
     yield f"{np.mean(students['default']):.3f}"
     for student, values in students.items():
         if student != "default":
-            yield difference_text(values, students["default"])
-
-
-_INTRODUCTION = """
-# Clients that know unlike labels: what was measured
-
-Five clients. In `clinc150` and `amazon_domains` each has some domains; those of `clinc150` have
-labels of their own, those of `amazon_domains` share theirs. Elsewhere each has two pieces of the
-rows sorted by label. Bag-of-words teachers and students, cross-entropy on 1,500 transfer rows, five
-seeds. The students of a seed learn from the same answers; the tables show what each has more than
-the one with the default `[aggregation]`, with a 95 % Student-t interval of the paired difference, in
-bold where that excludes zero.
-
-- **as they came**: `prior_correction = "none"`
-- **abstention**: `abstain = "density-ratio"`, with the default prior correction or with none; with
-  ε = 3 the ratios carry the noise of a client that trains with `dp-sgd` under that budget (its
-  teacher does not, here)
-
-Abstention raises accuracy on all seven data sets whose clients know unlike labels, on six of them
-beyond chance, and changes nothing where clients share their labels. The noise of ε = 3 takes nearly
-all of that away.
-
-The constants of the ratios were chosen on the first four data sets. To make this page again:
-
-```
-python -m benchmarks.abstention measure benchmarks/results/abstention.json
-python -m benchmarks.abstention page benchmarks/results/abstention.json
-```
-"""
+            yield format_difference(values, students["default"])
 
 
 def main() -> None:

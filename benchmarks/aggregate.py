@@ -1,11 +1,10 @@
-"""Speed of the streaming aggregation of many teachers' files, beside reading the same bytes.
+"""Benchmark streaming aggregation of teacher predictions against reading the same files.
 
     python benchmarks/aggregate.py --json benchmarks/results/aggregate.json
-    PYTHONPATH=DIR python benchmarks/aggregate.py --methods     # the methods of another checkout
+    PYTHONPATH=DIR python benchmarks/aggregate.py --methods     # benchmark another checkout
 
-Files are made in a temporary folder and read once before, so the page cache is warm. Figures are
-CPU time of one thread, the least of three turns; ``resident`` is the largest memory of a process
-that aggregates and does nothing else.
+The files are read once beforehand to warm the page cache. Times are single-thread CPU time, best
+of three. ``resident_MB`` is the peak resident memory of a process that only aggregates.
 """
 
 from __future__ import annotations
@@ -50,144 +49,153 @@ METHODS = (
     KNOT(objective="mixture"),
     KNOT(objective="sum"),
 )
-WAYS = {
+AGGREGATORS = {
     "mixture": mixture,
     "geometric mean": geometric_mean,
 }
-TURNS = 3
+REPEATS = 3
 
 
-def make_intake(folder: Path, size: tuple[int, int, int], code: str) -> TeacherPredictions:
-    """Write peaky softmaxes, a few blocks of them over and over, and return the intake."""
-    rows, labels, teachers = size
-    draw = np.random.default_rng(0)
-    logits = 2.4 * draw.normal(size=(2000, labels))
+def make_predictions(folder: Path, size: tuple[int, int, int], code: str) -> TeacherPredictions:
+    """Write synthetic teacher predictions by tiling one chunk of peaked softmax outputs."""
+    num_samples, num_classes, teachers = size
+    rng = np.random.default_rng(0)
+    logits = 2.4 * rng.normal(size=(2000, num_classes))
     probs = np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True)
-    block: Any = probs.astype(np.float16)
-    if code == "uint8 roots":
-        block = quantize_sqrt(probs)
+    chunk: Any = probs.astype(np.float16)
+    if code == "uint8":
+        chunk = quantize_sqrt(probs)
     elif code == "top 8":
-        block = encode_top_k(probs, 8)
+        chunk = encode_top_k(probs, 8)
     names = tuple(f"client-{k:03d}" for k in range(teachers))
     for k, name in enumerate(names):
         (folder / name).mkdir(parents=True, exist_ok=True)
-        shape = (rows, *block.shape[1:])
+        shape = (num_samples, *chunk.shape[1:])
         file = np.lib.format.open_memmap(
-            folder / name / "probs.npy", mode="w+", dtype=block.dtype, shape=shape
+            folder / name / "probs.npy", mode="w+", dtype=chunk.dtype, shape=shape
         )
-        for start in range(0, rows, len(block)):
-            part = np.roll(block, k, axis=0)[: rows - start]
+        for start in range(0, num_samples, len(chunk)):
+            part = np.roll(chunk, k, axis=0)[: num_samples - start]
             file[start : start + len(part)] = part
         file.flush()
-    sizes = draw.integers(100, 1000, teachers).astype(np.float64)
-    return TeacherPredictions(folder, names, rows, labels, sizes)
+    sizes = rng.integers(100, 1000, teachers).astype(np.float64)
+    return TeacherPredictions(folder, names, num_samples, num_classes, sizes)
 
 
-def read(intake: TeacherPredictions) -> None:
-    """Read every byte of the releases into one buffer of a mebibyte."""
-    space = bytearray(2**20)
-    for client in intake.clients:
-        with intake.path(client).open("rb", buffering=0) as file:
-            while file.readinto(space):
+def read(store: TeacherPredictions) -> None:
+    """Read all prediction files through a 1 MiB buffer, as an I/O baseline."""
+    buffer = bytearray(2**20)
+    for client in store.clients:
+        with store.path(client).open("rb", buffering=0) as file:
+            while file.readinto(buffer):
                 pass
 
 
-def measure(size: tuple[int, int, int], code: str, ways: Sequence[str]) -> list[dict[str, Any]]:
-    with tempfile.TemporaryDirectory() as place:
-        intake = make_intake(Path(place), size, code)
-        count = sum(intake.path(client).stat().st_size for client in intake.clients)
-        read(intake)
-        turns: dict[str, list[float]] = {"plain read": []} | {way: [] for way in ways}
-        for way in ways:
-            WAYS[way](intake) if size[0] <= 20_000 else None
-        for _ in range(TURNS):
-            turns["plain read"].append(timed(lambda: read(intake)))
-            for way in ways:
-                turns[way].append(timed(lambda way=way: WAYS[way](intake)))
-        plain = min(turns["plain read"])
+def measure(
+    size: tuple[int, int, int], code: str, aggregators: Sequence[str]
+) -> list[dict[str, Any]]:
+    with tempfile.TemporaryDirectory() as directory:
+        store = make_predictions(Path(directory), size, code)
+        count = sum(store.path(client).stat().st_size for client in store.clients)
+        read(store)
+        timings: dict[str, list[float]] = {"plain read": []} | {
+            aggregator: [] for aggregator in aggregators
+        }
+        for aggregator in aggregators:
+            AGGREGATORS[aggregator](store) if size[0] <= 20_000 else None
+        for _ in range(REPEATS):
+            timings["plain read"].append(timed(lambda: read(store)))
+            for aggregator in aggregators:
+                timings[aggregator].append(
+                    timed(lambda aggregator=aggregator: AGGREGATORS[aggregator](store))
+                )
+        read_time = min(timings["plain read"])
         resident = {
-            way: resident_megabytes(place, size, intake, way)
-            for way in ways
+            aggregator: resident_megabytes(directory, size, store, aggregator)
+            for aggregator in aggregators
             if size == SIZES["full"]
         }
     rows = []
-    for way, spent in turns.items():
-        middle = min(spent)
+    for aggregator, elapsed in timings.items():
+        best = min(elapsed)
         rows.append(
             {
-                "cell": f"({size[0]}, {size[1]}, {size[2]} teachers), {code}",
-                "solver": way,
-                "milliseconds": round(middle, 1),
-                "ratio": round(plain / middle, 3),
+                "case": f"({size[0]}, {size[1]}, {size[2]} teachers), {code}",
+                "solver": aggregator,
+                "milliseconds": round(best, 1),
+                "ratio": round(read_time / best, 3),
                 "gradient_error": None,
-                "GB_per_s": round(count / middle / 1e6, 2),
-                "resident_MB": resident.get(way),
-                "target": _target(size, code, way, resident.get(way)),
+                "GB_per_s": round(count / best / 1e6, 2),
+                "resident_MB": resident.get(aggregator),
+                "target": _target(size, code, aggregator, resident.get(aggregator)),
             }
         )
     return rows
 
 
 def measure_methods() -> list[dict[str, Any]]:
-    """Time what methods do before a student trains, and a hundred batches of KNOT's loss."""
-    rows, labels, teachers = size = SIZES["methods"]
-    scale = LabelsConfig(geometry="ordinal", values=tuple(range(labels)))
-    space = build_label_space(scale, [str(label) for label in range(labels)])
-    with tempfile.TemporaryDirectory() as place:
-        intake = make_intake(Path(place), size, "float16")
-        turns: dict[str, list[float]] = {}
-        for _ in range(TURNS + 1):  # the first one fills the page cache
-            turns.setdefault("plain read", []).append(timed(lambda: read(intake)))
+    """Time ``build_targets`` for each method, and 100 batches of the KNOT loss."""
+    num_samples, num_classes, teachers = size = SIZES["methods"]
+    scale = LabelsConfig(geometry="ordinal", values=tuple(range(num_classes)))
+    space = build_label_space(scale, [str(label) for label in range(num_classes)])
+    with tempfile.TemporaryDirectory() as directory:
+        store = make_predictions(Path(directory), size, "float16")
+        timings: dict[str, list[float]] = {}
+        for _ in range(REPEATS + 1):  # the first one fills the page cache
+            timings.setdefault("plain read", []).append(timed(lambda: read(store)))
             for method in METHODS:
-                spent = timed(lambda method=method: method.build_targets(intake, space))
-                turns.setdefault(f"targets of {method.key}", []).append(spent)
-            held = KNOT(objective="sum").build_targets(intake, space)
-            batches = torch.randint(rows, (100, 64))
-            spent = timed(
-                lambda held=held, batches=batches: [
-                    KNOT(objective="sum").loss(torch.randn(64, labels), held, b) for b in batches
+                elapsed = timed(lambda method=method: method.build_targets(store, space))
+                timings.setdefault(f"targets of {method.key}", []).append(elapsed)
+            targets = KNOT(objective="sum").build_targets(store, space)
+            batches = torch.randint(num_samples, (100, 64))
+            elapsed = timed(
+                lambda targets=targets, batches=batches: [
+                    KNOT(objective="sum").loss(torch.randn(64, num_classes), targets, b)
+                    for b in batches
                 ]
             )
-            turns.setdefault("100 batches of knot/sum/size", []).append(spent)
-    middle = {key: min(spent[1:]) for key, spent in turns.items()}
+            timings.setdefault("100 batches of knot/sum/size", []).append(elapsed)
+    best = {key: min(elapsed[1:]) for key, elapsed in timings.items()}
     return [
         {
-            "cell": f"({rows}, {labels}, {teachers} teachers), float16",
+            "case": f"({num_samples}, {num_classes}, {teachers} teachers), float16",
             "solver": key,
-            "milliseconds": round(spent, 1),
-            "ratio": round(middle["plain read"] / spent, 3),
+            "milliseconds": round(elapsed, 1),
+            "ratio": round(best["plain read"] / elapsed, 3),
         }
-        for key, spent in middle.items()
+        for key, elapsed in best.items()
     ]
 
 
 def resident_megabytes(
-    place: str, size: tuple[int, int, int], intake: TeacherPredictions, way: str
+    directory: str, size: tuple[int, int, int], store: TeacherPredictions, aggregator: str
 ) -> int:
-    """Return the peak memory of a fresh process that does this and nothing else."""
+    """Return the peak resident memory, in MB, of a subprocess that runs one aggregation."""
     code = (
         "import sys; from benchmarks import aggregate; "
-        "aggregate.alone(sys.argv[1], tuple(map(int, sys.argv[2:5])), sys.argv[5])"
+        "aggregate.print_peak_memory(sys.argv[1], tuple(map(int, sys.argv[2:5])), sys.argv[5])"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", code, place, *map(str, size), way],
+    process = subprocess.run(
+        [sys.executable, "-c", code, directory, *map(str, size), aggregator],
         check=True,
         capture_output=True,
         text=True,
         cwd=Path(__file__).resolve().parents[1],
     )
-    return int(done.stdout.split()[-1])
+    return int(process.stdout.split()[-1])
 
 
-def alone(place: str, size: tuple[int, int, int], way: str) -> None:
-    rows, labels, teachers = size
+def print_peak_memory(directory: str, size: tuple[int, int, int], aggregator: str) -> None:
+    num_samples, num_classes, teachers = size
     names = tuple(f"client-{k:03d}" for k in range(teachers))
-    WAYS[way](TeacherPredictions(Path(place), names, rows, labels, np.ones(teachers)))
+    AGGREGATORS[aggregator](
+        TeacherPredictions(Path(directory), names, num_samples, num_classes, np.ones(teachers))
+    )
     print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024)
 
 
-def _target(size: tuple[int, int, int], code: str, way: str, resident: int | None) -> str:
-    if size != SIZES["full"] or code != "float16" or way != "mixture":
+def _target(size: tuple[int, int, int], code: str, aggregator: str, resident: int | None) -> str:
+    if size != SIZES["full"] or code != "float16" or aggregator != "mixture":
         return ""
     memory = "met" if resident is not None and resident < 1000 else "MISSED"
     return f"resident < 1000 MB: {memory}"
@@ -195,17 +203,17 @@ def _target(size: tuple[int, int, int], code: str, way: str, resident: int | Non
 
 def main(command_line: Sequence[str] | None = None) -> None:
     parser = arguments(__doc__)
-    parser.add_argument("--methods", action="store_true", help="the targets of methods alone")
+    parser.add_argument("--methods", action="store_true", help="time only the methods")
     options = parser.parse_args(command_line)
     torch.set_num_threads(1)
-    about = machine()
+    machine_info = machine()
     rows = []
-    if not options.methods:  # first: a new process takes over the peak memory of this one
+    if not options.methods:  # run first because subprocesses inherit the parent's peak memory
         rows += measure(SIZES["full"], "float16", ["mixture"])
-        for code in ("float16", "uint8 roots", "top 8"):
-            rows += measure(SIZES["small"], code, list(WAYS))
+        for code in ("float16", "uint8", "top 8"):
+            rows += measure(SIZES["small"], code, list(AGGREGATORS))
     rows += measure_methods()
-    report(rows, about, options.json)
+    report(rows, machine_info, options.json)
 
 
 if __name__ == "__main__":

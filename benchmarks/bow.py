@@ -1,13 +1,12 @@
-"""The bag of words beside scikit-learn's hashing, TF-IDF and logistic regression by SGD.
+"""Compare the bag-of-words model with scikit-learn's hashing, TF-IDF and SGD pipeline.
 
     FEDKD_DATA=… python benchmarks/bow.py --json benchmarks/results/bow.json
 
-Teachers learn labels: 4,000 rows, or all where there are fewer. Students learn the mean answer of
-five teachers, each with a fifth of one half of these rows, on the other half; SGD cannot read soft
-targets, so it gets the likeliest label, or every row once for each label above 5 % with its
-probability as weight. Accuracy is that on the test set, the mean over five seeds, which draw the
-rows (and the corpus of moods); seconds are CPU time of one thread, from texts to a trained model,
-the median.
+Teachers train on up to 4,000 labeled samples. For students, half of these are split among five
+teachers, whose mean prediction on the other half is the target. ``SGDClassifier`` does not accept
+soft targets, so it gets either the argmax or one weighted copy of each sample per class with
+probability above 5%. The table reports mean test accuracy and median single-thread CPU time
+(featurization and training) over five seeds.
 """
 
 from __future__ import annotations
@@ -35,34 +34,34 @@ from sklearn.feature_extraction.text import HashingVectorizer, TfidfTransformer 
 from sklearn.linear_model import SGDClassifier  # noqa: E402
 from sklearn.pipeline import make_pipeline  # noqa: E402
 
-from benchmarks.problems import arguments, machine, report, warmup_ratio  # noqa: E402
+from benchmarks.problems import arguments, machine, report, warm_up  # noqa: E402
 from fedkd._utils.arrays import Float64Array, Int64Array  # noqa: E402
 from fedkd.data.generated import generate_moods  # noqa: E402
 from fedkd.data.readers.tables import ColumnNames  # noqa: E402
 from fedkd.models.bow.config import BagOfWords  # noqa: E402
 from fedkd.training import trainer  # noqa: E402
 
-SETS = ("moods", "amazon_stars", "banking77", "sst2", "sst5")
-ROWS, SEEDS, TEACHERS = 4000, 5, 5
+DATASETS = ("moods", "amazon_stars", "banking77", "sst2", "sst5")
+NUM_SAMPLES, SEEDS, TEACHERS = 4000, 5, 5
 MIN_WEIGHT = 0.05
 
 Fit = Callable[[Sequence[str], Float64Array, int], Callable[[Sequence[str]], Float64Array]]
-"""Trains on texts and targets (rows, labels) with a seed; returns what answers texts."""
+"""Training function: takes texts, targets and a seed, and returns a ``predict_proba`` callable."""
 
 
 @dataclass(frozen=True)
-class Rows:
+class LabeledTexts:
     """Texts and their labels."""
 
     text: tuple[str, ...]
     label: Int64Array
 
-    def part(self, index: Int64Array) -> Rows:
-        return Rows(tuple(self.text[i] for i in index), self.label[index])
+    def part(self, index: Int64Array) -> LabeledTexts:
+        return LabeledTexts(tuple(self.text[i] for i in index), self.label[index])
 
 
-def read(name: str, seed: int) -> tuple[Rows, Rows]:
-    """Return the rows to train on, in the seed's order, and the test set."""
+def read(name: str, seed: int) -> tuple[LabeledTexts, LabeledTexts]:
+    """Return a shuffled training subset and the test set."""
     if name == "moods":
         tables = generate_moods(ColumnNames("text", "label", "domain"), seed)[0]
         parts = [(tables[split].text, tables[split].label) for split in ("train", "test")]
@@ -73,29 +72,29 @@ def read(name: str, seed: int) -> tuple[Rows, Rows]:
             with (folder / f"{split}.csv").open(encoding="utf-8", newline="") as lines:
                 rows = list(csv.DictReader(lines))
             parts.append((tuple(row["text"] for row in rows), [row["label"] for row in rows]))
-    names = {label: number for number, label in enumerate(sorted({*parts[0][1], *parts[1][1]}))}
-    train, test = (Rows(text, np.array([names[y] for y in label])) for text, label in parts)
-    order = np.random.default_rng(seed).permutation(len(train.text))[:ROWS]
+    names = {label: index for index, label in enumerate(sorted({*parts[0][1], *parts[1][1]}))}
+    train, test = (LabeledTexts(text, np.array([names[y] for y in label])) for text, label in parts)
+    order = np.random.default_rng(seed).permutation(len(train.text))[:NUM_SAMPLES]
     return train.part(order), test
 
 
 def fit_ours(text: Sequence[str], target: Float64Array, seed: int) -> Any:
-    """Train fedkd's bag of words on labels, or on the cross-entropy to soft targets."""
-    text = [f"{line} " for line in text]  # so that none was counted before
+    """Train fedkd's bag-of-words model with cross-entropy on hard or soft targets."""
+    text = [f"{line} " for line in text]  # avoid hits in the n-gram cache
     model, soft = BagOfWords(), torch.from_numpy(target.astype(np.float32))
     classifier = model.build(target.shape[1], seed=seed, public_texts=text, fit_texts=text)
 
-    def soft_loss(logits: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-        return torch.nn.functional.cross_entropy(logits, soft[rows])
+    def soft_loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return torch.nn.functional.cross_entropy(logits, soft[indices])
 
-    labels_known = bool((target.max(axis=1) == 1).all())
-    loss = trainer.hard_label_loss(target.argmax(axis=1)) if labels_known else soft_loss
+    is_one_hot = bool((target.max(axis=1) == 1).all())
+    loss = trainer.hard_label_loss(target.argmax(axis=1)) if is_one_hot else soft_loss
     trainer.fit(classifier, text, loss, model, seed=seed)
     return lambda texts: trainer.predict_proba(classifier, texts)
 
 
 def fit_sgd(bigrams: bool, weighted: bool = False) -> Fit:
-    """Return scikit-learn's training, on the likeliest labels or on weighted copies of the rows."""
+    """Build a scikit-learn training function that uses argmax labels or weighted sample copies."""
 
     def fit(text: Sequence[str], target: Float64Array, seed: int) -> Any:
         features = make_pipeline(
@@ -110,12 +109,12 @@ def fit_sgd(bigrams: bool, weighted: bool = False) -> Fit:
         else:
             sgd.fit(vectors, target.argmax(axis=1))
 
-        def answer(texts: Sequence[str]) -> Float64Array:
+        def predict(texts: Sequence[str]) -> Float64Array:
             probs = np.zeros((len(texts), target.shape[1]))
             probs[:, sgd.classes_] = sgd.predict_proba(features.transform(texts))
             return probs
 
-        return answer
+        return predict
 
     return fit
 
@@ -135,57 +134,57 @@ FITS: dict[str, dict[str, Fit]] = {
 }
 
 
-def soft_targets(train: Rows, labels: int, seed: int) -> tuple[tuple[str, ...], Float64Array]:
-    """Return the transfer texts and the mean answer of the teachers to them."""
+def soft_targets(
+    train: LabeledTexts, num_classes: int, seed: int
+) -> tuple[tuple[str, ...], Float64Array]:
+    """Return the transfer texts and the teachers' mean prediction on them."""
     half = len(train.text) // 2
     transfer = train.part(np.arange(half, len(train.text)))
-    answers = []
+    predictions = []
     for index in np.array_split(np.arange(half), TEACHERS):
-        rows = train.part(index)
-        teacher = fit_ours(rows.text, np.eye(labels)[rows.label], seed)
-        answers.append(teacher(transfer.text))
-    return transfer.text, np.mean(answers, axis=0)
+        shard = train.part(index)
+        teacher = fit_ours(shard.text, np.eye(num_classes)[shard.label], seed)
+        predictions.append(teacher(transfer.text))
+    return transfer.text, np.mean(predictions, axis=0)
 
 
 def measure(name: str, seeds: int) -> list[dict[str, Any]]:
-    found: dict[tuple[str, str], list[tuple[float, float]]] = {}
+    results: dict[tuple[str, str], list[tuple[float, float]]] = {}
     for seed in range(seeds):
         train, test = read(name, seed)
-        labels = int(max(train.label.max(), test.label.max())) + 1
+        num_classes = int(max(train.label.max(), test.label.max())) + 1
         tasks = {
-            "teacher": (train.text, np.eye(labels)[train.label]),
-            "student": soft_targets(train, labels, seed),
+            "teacher": (train.text, np.eye(num_classes)[train.label]),
+            "student": soft_targets(train, num_classes, seed),
         }
         for role, (text, target) in tasks.items():
             if seed == 0:  # drop one sample so that the timed call misses the n-gram cache
-                warmup_ratio(
-                    {k: partial(fit, text[1:], target[1:], 0) for k, fit in FITS[role].items()}
-                )
+                warm_up({k: partial(fit, text[1:], target[1:], 0) for k, fit in FITS[role].items()})
             for key, fit in FITS[role].items():
                 begin = time.process_time()
-                answer = fit(text, target, seed)
-                spent = time.process_time() - begin
-                right = (answer(test.text).argmax(axis=1) == test.label).mean()
-                found.setdefault((role, key), []).append((float(right), spent))
+                predict = fit(text, target, seed)
+                elapsed = time.process_time() - begin
+                test_accuracy = (predict(test.text).argmax(axis=1) == test.label).mean()
+                results.setdefault((role, key), []).append((float(test_accuracy), elapsed))
     rows = []
-    for (role, key), values in found.items():
-        accuracy, spent = np.array(values).T
-        ahead = np.array(found[role, "fedkd"])[:, 0] - accuracy
+    for (role, key), values in results.items():
+        accuracy, elapsed = np.array(values).T
+        gain = np.array(results[role, "fedkd"])[:, 0] - accuracy
         rows.append(
             {
                 "data": name,
                 "role": role,
                 "model": key,
                 "accuracy": round(float(accuracy.mean()), 4),
-                "fedkd_ahead_by": None if key == "fedkd" else _interval(ahead),
-                "seconds": round(float(np.median(spent)), 3),
+                "fedkd_gain": None if key == "fedkd" else _interval(gain),
+                "seconds": round(float(np.median(elapsed)), 3),
             }
         )
     return rows
 
 
 def _interval(differences: Float64Array) -> str:
-    """Return mean and 95 % interval of paired differences."""
+    """Format the mean and 95% confidence interval of paired differences."""
     mean, count = differences.mean(), len(differences)
     if count < 2:
         return f"{mean:+.3f}"
@@ -198,7 +197,7 @@ def main(command_line: Sequence[str] | None = None) -> None:
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", category=UserWarning)
     rows = []
-    for name in SETS:
+    for name in DATASETS:
         rows += measure(name, 2 if options.quick else SEEDS)
         print(name, file=sys.stderr, flush=True)
     report(rows, machine(("scikit-learn",)), options.json)

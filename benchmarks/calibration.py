@@ -1,11 +1,10 @@
-"""How sure students are of the labels that they choose, and how often these are right.
+"""Measure student confidence and accuracy with and without temperature scaling.
 
     FEDKD_DATA=… python -m benchmarks.calibration measure benchmarks/results/calibration.json
     python -m benchmarks.calibration table benchmarks/results/calibration.json
 
-Each run is made twice, with ``server.calibrate`` and without. Five clients have unlike shares of
-the labels, the server 1,000 labeled rows, of which 250 calibrate. What the file holds already is
-not run again.
+Each case runs with ``server.calibrate`` on and off. There are five non-IID clients, and the server
+calibrates on 250 of its 1,000 labeled samples. Cases already in the results file are skipped.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ CASES = (
     *("m10", "meld", "sick_nli", "snips", "sst2", "sst5", "20newsgroups"),
 )
 COLUMNS = {
-    "right": "right",
-    "sure": "sure, as it was",
-    "sure now": "sure, calibrated",
-    "nll": "−log s, as it was",
-    "nll now": "−log s, calibrated",
+    "accuracy": "accuracy",
+    "confidence": "confidence, uncalibrated",
+    "confidence_calibrated": "confidence, calibrated",
+    "nll": "NLL, uncalibrated",
+    "nll_calibrated": "NLL, calibrated",
 }
 
 
 def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
-    """Return how often a student is right, how sure it is, and its mean −log s of the truth."""
+    """Train a student and return its accuracy, mean confidence and negative log-likelihood."""
     with tempfile.TemporaryDirectory() as folder:
         scenario = parse_scenario(
             {
@@ -58,22 +57,22 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
         (scores,) = read_json(run_folder.result)["methods"].values()
         texts = read_rows(run_folder.public / "test.jsonl")["text"]
         probs = fedkd.load_student(run_folder.root).predict(texts).probabilities
-    sure = float(probs.max(axis=1).mean())
-    return {"right": scores["accuracy"], "sure": sure, "nll": scores["nll"]}
+    confidence = float(probs.max(axis=1).mean())
+    return {"accuracy": scores["accuracy"], "confidence": confidence, "nll": scores["nll"]}
 
 
 def measure(name: str, seed: int) -> dict[str, Any]:
-    """Return the figures of one data set and seed."""
-    before, after = (run(name, seed, calibrate=asked) for asked in (False, True))
-    assert abs(before["right"] - after["right"]) < 1e-3, "it chooses the same labels"
+    """Return the metrics before and after calibration for one dataset and seed."""
+    before, after = (run(name, seed, calibrate=enabled) for enabled in (False, True))
+    assert abs(before["accuracy"] - after["accuracy"]) < 1e-3, "Calibration changed the accuracy."
     return {
         **{"data": name, "seed": seed, **before},
-        **{f"{key} now": after[key] for key in ("sure", "nll")},
+        **{f"{key}_calibrated": after[key] for key in ("confidence", "nll")},
     }
 
 
 def table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield Markdown, a line a data set."""
+    """Yield a Markdown table with one row per dataset."""
     yield f"| data | {' | '.join(COLUMNS.values())} |"
     yield "|---|" + "---|" * len(COLUMNS)
     for name in CASES:
@@ -83,9 +82,10 @@ def table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
         )
         yield f"| {name} | {' | '.join(cells)} |"
     before, after = (
-        np.mean([abs(run["right"] - run[key]) for run in results]) for key in ("sure", "sure now")
+        np.mean([abs(run["accuracy"] - run[key]) for run in results])
+        for key in ("confidence", "confidence_calibrated")
     )
-    yield f"\nThe two are {before:.2f} apart as it was, {after:.2f} calibrated."
+    yield f"\nMean |confidence − accuracy|: {before:.2f} uncalibrated, {after:.2f} calibrated."
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""A Flower app that answers with what it was asked: the least that a client can do."""
+"""Minimal Flower ClientApp that echoes each message, used to measure framework overhead."""
 
 from __future__ import annotations
 

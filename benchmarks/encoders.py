@@ -1,11 +1,11 @@
-"""Which sentence encoder to read with: accuracy of a linear head on frozen embeddings.
+"""Compare sentence encoders by linear-probe accuracy on frozen embeddings.
 
     FEDKD_DATA=… python -m benchmarks.encoders benchmarks/results/encoders.json
     python -m benchmarks.encoders benchmarks/results/encoders.json --table
 
-Each data set gives 1,800 rows, which are embedded once; five draws learn from 1,200 of them and are
-tested on the others. E5 was trained with a word before each text, and reads with and without it.
-Encoders come from the Hugging Face hub. What the file holds already is not run again.
+For each dataset, 1,800 samples are embedded once and split five times into 1,200 for training and
+600 for testing. E5 is evaluated with and without the prefix it was trained with. Encoders are
+downloaded from the Hugging Face Hub. Cases already in the results file are skipped.
 """
 
 from __future__ import annotations
@@ -36,38 +36,39 @@ ENCODERS = {
     "e5-small-v2": ("intfloat/e5-small-v2", ""),
     "e5-small-v2, after `query: `": ("intfloat/e5-small-v2", "query: "),
 }
-ROWS, LEARNED, DRAWS = 1800, 1200, 5
+NUM_SAMPLES, NUM_TRAIN, NUM_SPLITS = 1800, 1200, 5
 
 
 def measure(source: str, name: str, prefix: str) -> list[float]:
-    """Return the accuracy of each draw."""
-    rows = load_corpus(DataConfig(source=source, max_samples=ROWS), LabelsConfig(), 0).splits[
-        "train"
-    ]
+    """Return the linear-probe accuracy on each random train/test split."""
+    dataset = load_corpus(
+        DataConfig(source=source, max_samples=NUM_SAMPLES), LabelsConfig(), 0
+    ).splits["train"]
     encoder = load_sentence_encoder(name, 128)
-    vectors = normalize(encoder.encode([prefix + text for text in rows.text]))
+    vectors = normalize(encoder.encode([prefix + text for text in dataset.text]))
     accuracies = []
-    for seed in range(DRAWS):
-        order = np.random.default_rng(seed).permutation(len(rows))
-        learned, tested = order[:LEARNED], order[LEARNED:]
-        head = LogisticRegression(C=30, max_iter=500).fit(vectors[learned], rows.label[learned])
-        accuracies.append(head.score(vectors[tested], rows.label[tested]))
+    for seed in range(NUM_SPLITS):
+        order = np.random.default_rng(seed).permutation(len(dataset))
+        train, test = order[:NUM_TRAIN], order[NUM_TRAIN:]
+        head = LogisticRegression(C=30, max_iter=500).fit(vectors[train], dataset.label[train])
+        accuracies.append(head.score(vectors[test], dataset.label[test]))
     return accuracies
 
 
 def table(results: dict[str, list[float]]) -> Iterator[str]:
-    """Yield Markdown: accuracy by encoder and data set."""
+    """Yield a Markdown table of accuracy by encoder and dataset."""
     yield f"| accuracy | {' | '.join(SOURCES)} |"
     yield "|---|" + "---|" * len(SOURCES)
     for name in ENCODERS:
         accuracies = (results[f"{name}/{source}"] for source in SOURCES)
-        yield f"| {name} | {' | '.join(format_interval(confidence_interval(each)) for each in accuracies)} |"
+        cells = (format_interval(confidence_interval(values)) for values in accuracies)
+        yield f"| {name} | {' | '.join(cells)} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("json", type=Path, help="where results are and go")
-    parser.add_argument("--table", action="store_true", help="print the table of these")
+    parser.add_argument("json", type=Path, help="results file to create or resume")
+    parser.add_argument("--table", action="store_true", help="print saved results as Markdown")
     arguments = parser.parse_args()
     results = read_json(arguments.json) if arguments.json.is_file() else {}
     if arguments.table:

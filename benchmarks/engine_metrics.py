@@ -1,9 +1,9 @@
-"""What benchmarks/engines.py measures, each figure alone in a process of its own.
+"""Individual measurements that ``benchmarks/engines.py`` runs in separate processes.
 
-python benchmarks/engine_metrics.py NAME CLIENTS FOLDER ANSWER.json
+python benchmarks/engine_metrics.py NAME NUM_CLIENTS DIR OUTPUT.json
 """
 
-# ruff: noqa: PLC0415  (what is timed includes its imports)
+# ruff: noqa: PLC0415  (import time is part of the measurement)
 from __future__ import annotations
 
 import json
@@ -18,12 +18,12 @@ import numpy as np
 
 ROOT = Path(__file__).resolve().parents[1]
 REPEATS = 15
-ROWS_OF_A_CLIENT = 8
-Figures = dict[str, Any]
+SAMPLES_PER_CLIENT = 8
+Metrics = dict[str, Any]
 
 
 def scenario(out: str, clients: int, backend: str = "inline") -> Any:
-    """Light clients on the generated corpus: bow teachers, 200 transfer rows."""
+    """Build a small scenario with bag-of-words teachers and 200 synthetic transfer samples."""
     from fedkd.scenario.load import parse_scenario
 
     return parse_scenario(
@@ -39,8 +39,8 @@ def scenario(out: str, clients: int, backend: str = "inline") -> Any:
     )
 
 
-def start_inline(out: str, clients: int) -> Figures:
-    """Seconds from nothing to the first request of ``fedkd run scenarios/quickstart.toml``."""
+def start_inline(out: str, clients: int) -> Metrics:
+    """Time the quickstart scenario from the first import to the first request."""
     start = time.perf_counter()
     from fedkd.experiment.runner import run_scenario
     from fedkd.scenario.load import load_scenario
@@ -59,14 +59,14 @@ def start_inline(out: str, clients: int) -> Figures:
     raise RuntimeError("no request was sent")
 
 
-def rounds(grid: Any, clients: int, kind: str, first: float) -> Figures:
-    """Seconds to the first reply of all, and of a later round with one light message each."""
+def rounds(grid: Any, clients: int, kind: str, first: float) -> Metrics:
+    """Time the first round trip to all clients and the mean of subsequent round trips."""
     from flwr.app import ConfigRecord, Message, RecordDict
 
     while len(nodes := list(grid.get_node_ids())) < clients:
         time.sleep(0.01)
 
-    def once() -> float:
+    def round_trip() -> float:
         content = [RecordDict({"request": ConfigRecord({"request_id": "x"})}) for _ in nodes]
         messages = [Message(c, n, kind) for c, n in zip(content, nodes, strict=True)]
         begin = time.perf_counter()
@@ -75,50 +75,50 @@ def rounds(grid: Any, clients: int, kind: str, first: float) -> Figures:
             raise RuntimeError("a reply is missing")
         return time.perf_counter() - begin
 
-    once()
-    reached = time.perf_counter() - first
-    once()  # Flower's actors import the app with their first message
-    seconds = sorted(once() for _ in range(REPEATS))
-    # The mean: Flower looks for replies every tenth of a second, so single rounds come in steps.
-    return {"first_reply": reached, "round": sum(seconds) / REPEATS, "rounds": seconds}
+    round_trip()
+    first_reply = time.perf_counter() - first
+    round_trip()  # Flower's actors import the app with their first message
+    seconds = sorted(round_trip() for _ in range(REPEATS))
+    # Use the mean because Flower polls every 0.1 s, which quantizes individual round times.
+    return {"first_reply": first_reply, "round": sum(seconds) / REPEATS, "rounds": seconds}
 
 
-def echo_plain(out: str, clients: int) -> Figures:
-    """Plain Flower on Ray: run_simulation with an app that echoes."""
+def echo_plain(out: str, clients: int) -> Metrics:
+    """Time the echo app with Flower's ``run_simulation`` on Ray."""
     from flwr.serverapp import ServerApp
     from flwr.simulation import run_simulation
 
     from benchmarks.echo import app
 
     start = time.perf_counter()
-    figures: Figures = {}
+    metrics: Metrics = {}
     server = ServerApp()
 
     @server.main()
     def main(grid: Any, context: Any) -> None:
-        figures.update(rounds(grid, clients, "query.echo", start))
+        metrics.update(rounds(grid, clients, "query.echo", start))
 
     resources: Any = {"num_cpus": 1.0, "num_gpus": 0.0}
     quiet: Any = {"log_to_driver": False, "logging_level": "ERROR"}
     run_simulation(
         server, app, clients, backend_config={"client_resources": resources, "init_args": quiet}
     )
-    return figures | {"seconds": time.perf_counter() - start}
+    return metrics | {"seconds": time.perf_counter() - start}
 
 
-def echo_ours(out: str, clients: int) -> Figures:
-    """The same echo app on our Ray engine."""
+def echo_ours(out: str, clients: int) -> Metrics:
+    """Time the echo app on fedkd's Ray engine."""
     from benchmarks.echo import app
 
     return on_ray(out, clients, app, "query.echo")
 
 
-def light_ours(out: str, clients: int) -> Figures:
-    """Our own app on our Ray engine: clients say who they are."""
+def light_ours(out: str, clients: int) -> Metrics:
+    """Time ``describe`` requests to fedkd's ClientApp on the Ray engine."""
     return on_ray(out, clients, None, "query.describe")
 
 
-def on_ray(out: str, clients: int, app: Any, kind: str) -> Figures:
+def on_ray(out: str, clients: int, app: Any, kind: str) -> Metrics:
     from fedkd.engines.ray import open_ray
     from fedkd.experiment.prepare import prepare_run
 
@@ -127,12 +127,12 @@ def on_ray(out: str, clients: int, app: Any, kind: str) -> Figures:
     start = time.perf_counter()
     with open_ray(ours.clients.count, ours.run.resources, app) as grid_for:
         grid = grid_for(folder, {"seed": 0, "run-folder": str(folder.root.resolve())})
-        figures = rounds(grid, clients, kind, start)
-    return figures | {"seconds": time.perf_counter() - start}
+        metrics = rounds(grid, clients, kind, start)
+    return metrics | {"seconds": time.perf_counter() - start}
 
 
-def light_inline(out: str, clients: int) -> Figures:
-    """A round of light messages on the inline engine, and of the echo app."""
+def light_inline(out: str, clients: int) -> Metrics:
+    """Time ``describe`` and echo requests on the inline engine."""
     from benchmarks.echo import app as echo
     from clients.app import app
     from fedkd.engines.inline import InlineGrid
@@ -146,8 +146,8 @@ def light_inline(out: str, clients: int) -> Figures:
     return {"round": ours["round"], "echo": plain["round"]}
 
 
-def many_inline(out: str, clients: int) -> Figures:
-    """A whole run with this many clients: seconds by stage, and the most memory in GB."""
+def many_inline(out: str, clients: int) -> Metrics:
+    """Measure the time per stage and the peak memory, in GB, of a complete inline run."""
     from fedkd._utils.files import read_json
     from fedkd._utils.progress import disable_progress
     from fedkd.experiment.runner import run_scenario
@@ -165,31 +165,32 @@ def many_inline(out: str, clients: int) -> Figures:
 
 
 def corpus(out: str, clients: int) -> dict[str, str]:
-    """Write eight rows for each client and the transfer set; the test set has 200 rows for all.
+    """Write a synthetic corpus: 8 samples per client, 200 transfer samples and 200 test samples.
 
-    Every client answers the whole test set, so one that grew with the clients would be quadratic.
+    The test size is fixed because every client predicts on the full test set; scaling it with the
+    number of clients would make the cost quadratic.
     """
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     moods = ("angry", "calm", "glad", "sad")
     files = {}
-    for split, rows in (("train", clients * ROWS_OF_A_CLIENT + 200), ("test", 200)):
+    for split, num_samples in (("train", clients * SAMPLES_PER_CLIENT + 200), ("test", 200)):
         file = Path(out) / f"{split}.jsonl"
         with file.open("w", encoding="utf-8") as target:
-            for _ in range(rows):
-                mood = int(draw.integers(len(moods)))
-                picked = draw.integers(0, 500, 12) + 400 * mood * draw.integers(0, 2, 12)
+            for _ in range(num_samples):
+                mood = int(rng.integers(len(moods)))
+                picked = rng.integers(0, 500, 12) + 400 * mood * rng.integers(0, 2, 12)
                 text = " ".join(f"word{i}" for i in picked)
                 target.write(json.dumps({"text": text, "label": moods[mood]}) + "\n")
         files[split] = str(file)
     return files
 
 
-MEASURES: dict[str, Callable[[str, int], Figures]] = {
+BENCHMARKS: dict[str, Callable[[str, int], Metrics]] = {
     function.__name__: function
     for function in (start_inline, echo_plain, echo_ours, light_ours, light_inline, many_inline)
 }
 
 
 if __name__ == "__main__":
-    name, clients, out, answer = sys.argv[1:]
-    Path(answer).write_text(json.dumps(MEASURES[name](out, int(clients))))
+    name, clients, out, output_file = sys.argv[1:]
+    Path(output_file).write_text(json.dumps(BENCHMARKS[name](out, int(clients))))

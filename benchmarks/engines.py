@@ -1,9 +1,9 @@
-"""Engines: start-up, cost of a light client and message beside plain Flower, and 1,000 clients.
+"""Benchmark the simulation engines: startup, message overhead and scaling to 1,000 clients.
 
 python benchmarks/engines.py [--part start|messages|clients] [--json FILE]
 
-Every figure is taken in a process of its own. The echo app is Flower and nothing else, so what
-remains between the two is ours. With no --part all three are measured (about ten minutes).
+Each measurement runs in a separate process. The echo app uses only Flower, so the difference from
+it is fedkd's overhead. Without --part, all three parts run (about ten minutes).
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from typing import Any
 import numpy as np
 
 ROOT = Path(__file__).resolve().parents[1]
-CHILD = ROOT / "benchmarks" / "engine_figures.py"
+CHILD = ROOT / "benchmarks" / "engine_metrics.py"
 STARTS = 5
 SIZES = (125, 250, 500, 1000)
 CLIENTS = 100
-Figures = dict[str, Any]
+Metrics = dict[str, Any]
 
 
-def measured(name: str, clients: int = CLIENTS) -> Figures:
-    """Take a figure in a fresh process and a fresh folder, away from this directory."""
+def measure(name: str, clients: int = CLIENTS) -> Metrics:
+    """Run one measurement in a fresh process and a temporary working directory."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     environment |= {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
     with tempfile.TemporaryDirectory() as out:
-        answer = Path(out) / "answer.json"
-        command = [sys.executable, str(CHILD), name, str(clients), out, str(answer)]
+        output_file = Path(out) / "metrics.json"
+        command = [sys.executable, str(CHILD), name, str(clients), out, str(output_file)]
         subprocess.run(
             command,
             check=True,
@@ -45,31 +45,31 @@ def measured(name: str, clients: int = CLIENTS) -> Figures:
             stdout=subprocess.DEVNULL,
             stderr=None if "FEDKD_NOISY" in os.environ else subprocess.DEVNULL,
         )
-        figures: Figures = json.loads(answer.read_text())
-        return figures
+        metrics: Metrics = json.loads(output_file.read_text())
+        return metrics
 
 
-def part_start() -> tuple[Figures, str]:
-    """Each is started five times, in turn; the least counts, since other work only adds."""
+def part_start() -> tuple[Metrics, str]:
+    """Time the startup of each engine, taking the best of five runs to reduce noise."""
     names = {"inline": ("start_inline", 4), "plain": ("echo_plain", 2), "ours": ("echo_ours", 2)}
-    turns = [{key: measured(*what) for key, what in names.items()} for _ in range(STARTS)]
-    least = {
-        key: min(turn[key].get("first_reply", turn[key]["seconds"]) for turn in turns)
+    timings = [{key: measure(*args) for key, args in names.items()} for _ in range(STARTS)]
+    best = {
+        key: min(repeat[key].get("first_reply", repeat[key]["seconds"]) for repeat in timings)
         for key in names
     }
     rows = [
-        ("inline, quickstart, to its first request", f"{least['inline']:.1f}", "3"),
-        ("plain Flower on Ray, 2 echoes", f"{least['plain']:.1f}", ""),
-        ("ours on Ray, the same 2 echoes", f"{least['ours']:.1f}", ""),
-        ("ours beyond plain", f"{least['ours'] - least['plain']:+.1f}", "1"),
+        ("inline, quickstart, time to first request", f"{best['inline']:.1f}", "3"),
+        ("plain Flower on Ray, 2 echo clients", f"{best['plain']:.1f}", ""),
+        ("fedkd on Ray, 2 echo clients", f"{best['ours']:.1f}", ""),
+        ("fedkd overhead", f"{best['ours'] - best['plain']:+.1f}", "1"),
     ]
-    return {"turns": turns, "least": least}, table(("start-up", "seconds", "at most"), rows)
+    return {"repeats": timings, "best": best}, table(("start-up", "seconds", "target"), rows)
 
 
-def part_messages() -> tuple[Figures, str]:
-    figures = {name: measured(name) for name in ("echo_plain", "echo_ours", "light_ours")}
-    figures["inline"] = measured("light_inline")
-    plain = figures["echo_plain"]["round"]
+def part_messages() -> tuple[Metrics, str]:
+    metrics = {name: measure(name) for name in ("echo_plain", "echo_ours", "light_ours")}
+    metrics["inline"] = measure("light_inline")
+    plain = metrics["echo_plain"]["round"]
 
     def row(title: str, seconds: float, ratio: bool) -> tuple[str, ...]:
         per_client = f"{seconds / CLIENTS * 1000:.2f}"
@@ -77,18 +77,18 @@ def part_messages() -> tuple[Figures, str]:
 
     rows = [
         row("plain Flower on Ray, echo", plain, True),
-        row("ours on Ray, echo", figures["echo_ours"]["round"], True),
-        row("ours on Ray, describe", figures["light_ours"]["round"], True),
-        row("inline, echo", figures["inline"]["echo"], False),
-        row("inline, describe", figures["inline"]["round"], False),
+        row("fedkd on Ray, echo", metrics["echo_ours"]["round"], True),
+        row("fedkd on Ray, describe", metrics["light_ours"]["round"], True),
+        row("inline, echo", metrics["inline"]["echo"], False),
+        row("inline, describe", metrics["inline"]["round"], False),
     ]
-    heads = (f"one message to each of {CLIENTS}", "s a round", "ms a client", "to plain (≤ 1.2)")
-    return figures, table(heads, rows)
+    headers = (f"{CLIENTS} clients", "s per round", "ms per client", "ratio to Flower (≤ 1.2)")
+    return metrics, table(headers, rows)
 
 
-def part_clients() -> tuple[Figures, str]:
-    runs = [measured("many_inline", size) for size in SIZES]
-    # Seconds of the processor: other work on the machine does not count into them.
+def part_clients() -> tuple[Metrics, str]:
+    runs = [measure("many_inline", size) for size in SIZES]
+    # Fit CPU time, which is less sensitive to machine load than wall time.
     exponent = float(np.polyfit(np.log(SIZES), np.log([run["cpu"] for run in runs]), 1)[0])
     rows = [
         (
@@ -100,18 +100,18 @@ def part_clients() -> tuple[Figures, str]:
         )
         for run in runs
     ]
-    heads = ("light clients, inline", "s in all", "s of processor", "ms each", "GB at most (≤ 4)")
-    text = table(heads, rows) + f"\nprocessor seconds grow with clients^{exponent:.2f}\n"
+    headers = ("clients (inline)", "wall s", "CPU s", "ms per client", "peak GB (≤ 4)")
+    text = table(headers, rows) + f"\nCPU time scales as clients^{exponent:.2f}\n"
     return {"runs": runs, "exponent": exponent}, text
 
 
-def table(heads: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
-    """Return a Markdown table; all columns but the first are figures."""
-    lines = [heads, ("---", *("---:" for _ in heads[1:])), *rows]
+def table(headers: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
+    """Format a Markdown table with all columns but the first right-aligned."""
+    lines = [headers, ("---", *("---:" for _ in headers[1:])), *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n"
 
 
-def environment() -> Figures:
+def environment() -> Metrics:
     packages = ("flwr", "ray", "torch", "numpy")
     return {
         "python": platform.python_version(),
@@ -130,7 +130,7 @@ def main() -> None:
     parser.add_argument("--part", choices=PARTS)
     parser.add_argument("--json", type=Path)
     arguments = parser.parse_args()
-    result: Figures = {"environment": environment()}
+    result: Metrics = {"environment": environment()}
     print(f"load {result['environment']['load']:.1f} on {os.cpu_count()} cores\n")
     for name in [arguments.part] if arguments.part else PARTS:
         result[name], text = PARTS[name]()

@@ -1,9 +1,9 @@
-"""Time of a KNOT epoch with ten teachers against a cross-entropy epoch of the same student.
+"""Compare the epoch time of KNOT with ten teachers to that of cross-entropy.
 
     FEDKD_DATA=… python benchmarks/epoch.py --quick --json benchmarks/results/epoch.json
 
-The student is the bag of words on real texts; the teachers are peaky softmaxes around the true
-label. CPU time of one thread, both in one process and in turn.
+The student is a bag-of-words model on real texts. Teacher predictions are synthetic softmax outputs
+peaked at the true class. Times are single-thread CPU time, interleaved in one process.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from fedkd.scenario.config import LabelsConfig  # noqa: E402
 from fedkd.training import trainer  # noqa: E402
 from fedkd.transport.ground_cost import LabelSpace, build_label_space  # noqa: E402
 
-ROWS, TEACHERS, EPOCHS, TURNS = 4000, 10, 3, 5
-NOISE, PEAK, MOST = 1.5, 4.0, 1.5
+NUM_SAMPLES, TEACHERS, EPOCHS, REPEATS = 4000, 10, 3, 5
+NOISE, PEAK, MAX_RATIO = 1.5, 4.0, 1.5
 
 
 def read_texts(name: str) -> tuple[list[str], Int64Array, list[str]]:
-    """Return texts, labels and label names of the training table of a data set."""
+    """Return the texts, labels and class names of a random training subset."""
     file = Path(os.environ["FEDKD_DATA"]) / name / "train.csv"
     with file.open(encoding="utf-8", newline="") as lines:
         table = list(csv.DictReader(lines))
-    order = np.random.default_rng(0).permutation(len(table))[:ROWS]
+    order = np.random.default_rng(0).permutation(len(table))[:NUM_SAMPLES]
     picked = [table[i] for i in order]
     names = sorted({row["label"] for row in table})
     label = np.array([names.index(row["label"]) for row in picked])
@@ -54,22 +54,22 @@ def read_texts(name: str) -> tuple[list[str], Int64Array, list[str]]:
 
 
 def embed(names: Sequence[str]) -> FloatArray:
-    """Return character n-grams of the names: some geometry where no encoder is at hand."""
+    """Embed class names as TF-IDF character n-grams, so that no sentence encoder is needed."""
     grams = TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 4)).fit_transform(names)
     return cast(FloatArray, np.asarray(grams.todense()))
 
 
-def make_intake(folder: Path, label: Int64Array, labels: int) -> TeacherPredictions:
-    draw = np.random.default_rng(1)
+def make_predictions(folder: Path, label: Int64Array, num_classes: int) -> TeacherPredictions:
+    rng = np.random.default_rng(1)
     names = tuple(f"client-{k}" for k in range(TEACHERS))
     for name in names:
-        logits = NOISE * draw.normal(size=(len(label), labels))
+        logits = NOISE * rng.normal(size=(len(label), num_classes))
         logits[np.arange(len(label)), label] += PEAK
         (folder / name).mkdir()
         probs = torch.softmax(torch.as_tensor(logits), 1).numpy().astype(np.float16)
         np.save(folder / name / "probs.npy", probs)
     return TeacherPredictions(
-        folder, names, len(label), labels, draw.integers(100, 900, TEACHERS) * 1.0
+        folder, names, len(label), num_classes, rng.integers(100, 900, TEACHERS) * 1.0
     )
 
 
@@ -78,55 +78,55 @@ def measure(name: str, spaces: Sequence[LabelSpace]) -> list[dict[str, Any]]:
     model = BagOfWords(epochs=EPOCHS, patience=EPOCHS)
     student = model.build(len(names), seed=0, public_texts=texts, fit_texts=texts)
     inputs = student.featurize(texts)
-    first = {key: value.clone() for key, value in student.module.state_dict().items()}
+    initial_state = {key: value.clone() for key, value in student.module.state_dict().items()}
 
-    def epochs(method: Method, intake: TeacherPredictions, space: LabelSpace) -> Callable[[], Any]:
-        targets = method.build_targets(intake, space)
+    def epochs(method: Method, store: TeacherPredictions, space: LabelSpace) -> Callable[[], Any]:
+        targets = method.build_targets(store, space)
 
         def run() -> None:
-            student.module.load_state_dict(first)
+            student.module.load_state_dict(initial_state)
             trainer.fit(
-                student, inputs, lambda z, rows: method.loss(z, targets, rows), model, seed=0
+                student, inputs, lambda z, indices: method.loss(z, targets, indices), model, seed=0
             )
 
         return run
 
-    with tempfile.TemporaryDirectory() as place:
-        intake = make_intake(Path(place), label, len(names))
-        runs = {"cross-entropy": epochs(CrossEntropy(), intake, spaces[0])}
+    with tempfile.TemporaryDirectory() as directory:
+        store = make_predictions(Path(directory), label, len(names))
+        runs = {"cross-entropy": epochs(CrossEntropy(), store, spaces[0])}
         for space in spaces:
             for objective in ("sum", "mixture"):
-                run = epochs(KNOT(objective=objective), intake, space)
+                run = epochs(KNOT(objective=objective), store, space)
                 runs[f"knot/{objective}, {space.geometry}"] = run
-        spent: dict[str, list[float]] = {key: [] for key in runs}
-        for turn in range(TURNS + 1):
+        elapsed: dict[str, list[float]] = {key: [] for key in runs}
+        for repeat in range(REPEATS + 1):
             for key, run in runs.items():
-                took = timed(run) / EPOCHS
-                spent[key] += [took] if turn else []
-    middle = {key: float(np.median(values)) for key, values in spent.items()}
+                epoch_time = timed(run) / EPOCHS
+                elapsed[key] += [epoch_time] if repeat else []
+    medians = {key: float(np.median(values)) for key, values in elapsed.items()}
     return [
         {
-            "cell": f"{name}, {len(label)} rows, {len(names)} labels, {TEACHERS} teachers",
+            "case": f"{name}, {len(label)} samples, {len(names)} classes, {TEACHERS} teachers",
             "solver": key,
-            "milliseconds": round(took, 2),
-            "ratio": round(took / middle["cross-entropy"], 3),
+            "milliseconds": round(epoch_time, 2),
+            "ratio": round(epoch_time / medians["cross-entropy"], 3),
             "gradient_error": None,
-            "target": _target(key, took / middle["cross-entropy"]),
+            "target": _target(key, epoch_time / medians["cross-entropy"]),
         }
-        for key, took in middle.items()
+        for key, epoch_time in medians.items()
     ]
 
 
 def _target(key: str, ratio: float) -> str:
     if key == "cross-entropy":
         return ""
-    return f"ratio < {MOST}: {'met' if ratio < MOST else 'MISSED'}"
+    return f"ratio < {MAX_RATIO}: {'met' if ratio < MAX_RATIO else 'MISSED'}"
 
 
 def main(command_line: Sequence[str] | None = None) -> None:
     options = arguments(__doc__).parse_args(command_line)
     torch.set_num_threads(1)
-    about = machine()
+    machine_info = machine()
     stars = [str(i) for i in read_texts("amazon_stars")[2]]
     line = tuple(range(len(stars)))
     rows = measure(
@@ -139,7 +139,7 @@ def main(command_line: Sequence[str] | None = None) -> None:
     intents = read_texts("banking77")[2]
     named = build_label_space(LabelsConfig(geometry="embedding"), intents, embed=embed)
     rows += measure("banking77", [named])
-    report(rows, about, options.json)
+    report(rows, machine_info, options.json)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the benchmarks behind ``docs/evidence`` share: answers on disk, scores and results."""
+"""Shared helpers for the accuracy benchmarks reported in ``docs/evidence``."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ from fedkd.metrics.scores import accuracy, macro_f1
 from fedkd.protocol.predictions import TeacherPredictions
 
 
-def write_intake(
+def write_predictions(
     folder: Path,
-    answers: Sequence[Float64Array],
+    predictions: Sequence[Float64Array],
     sizes: Sequence[float] | Float64Array,
     dtype: str = "float32",
 ) -> TeacherPredictions:
-    """Return teachers' answers, each (rows, labels), as an intake in a new folder.
+    """Save teacher predictions in the on-disk layout that the server uses.
 
     Args:
-        folder: where it goes.
-        answers: probabilities of each teacher.
-        sizes: rows that each was trained on.
-        dtype: in which the answers cross.
+        folder: Output directory.
+        predictions: Class probabilities of each teacher, shape (num_samples, num_classes).
+        sizes: Number of training samples of each teacher.
+        dtype: Storage dtype, which simulates the precision of the upload.
     """
-    names = tuple(f"client-{number}" for number in range(len(answers)))
-    for name, probs in zip(names, answers, strict=True):
+    names = tuple(f"client-{index}" for index in range(len(predictions)))
+    for name, probs in zip(names, predictions, strict=True):
         (folder / name).mkdir(parents=True)
         np.save(folder / name / "probs.npy", probs.astype(dtype))
-    return TeacherPredictions(folder, names, *answers[0].shape, np.array(sizes, np.float64))
+    return TeacherPredictions(folder, names, *predictions[0].shape, np.array(sizes, np.float64))
 
 
-def scores(probs: AnyArray, truth: Int64Array) -> list[float]:
+def scores(probs: AnyArray, y_true: Int64Array) -> list[float]:
     """Return accuracy and macro-F1."""
-    favourites = probs.argmax(axis=1)
-    return [round(float(f(truth, favourites)), 4) for f in (accuracy, macro_f1)]
+    y_pred = probs.argmax(axis=1)
+    return [round(float(f(y_true, y_pred)), 4) for f in (accuracy, macro_f1)]
 
 
-def difference_text(values: Sequence[float], others: Sequence[float]) -> str:
-    """Return the mean of values − others with its interval, in bold if that excludes zero."""
+def format_difference(values: Sequence[float], others: Sequence[float]) -> str:
+    """Format the mean paired difference and its confidence interval, in bold if significant."""
     difference = paired_difference(values, others)
     mark = "**" if difference.excludes_zero else ""
     interval = difference.interval
@@ -52,7 +52,7 @@ def difference_text(values: Sequence[float], others: Sequence[float]) -> str:
 
 
 def command_line(description: str, output: str) -> argparse.ArgumentParser:
-    """Return the arguments of a benchmark that measures seed by seed, or prints its results."""
+    """Build a parser with a ``measure`` command and a reporting command named ``output``."""
     parser = argparse.ArgumentParser(description=description.splitlines()[0])
     parser.add_argument("command", choices=("measure", output))
     parser.add_argument("file", type=Path)
@@ -61,11 +61,11 @@ def command_line(description: str, output: str) -> argparse.ArgumentParser:
 
 
 def read_results(file: Path) -> list[dict[str, Any]]:
-    """Return what was measured so far, so that a benchmark that was stopped goes on."""
+    """Load existing results, if any, so that an interrupted benchmark can resume."""
     return json.loads(file.read_text("utf-8")) if file.exists() else []
 
 
 def write_results(file: Path, results: Sequence[dict[str, Any]]) -> None:
-    """Write the results, a line each."""
+    """Write the results as a JSON array with one record per line."""
     lines = ",\n".join(json.dumps(result, ensure_ascii=False) for result in results)
     file.write_text(f"[\n{lines}\n]\n", encoding="utf-8")

@@ -1,13 +1,12 @@
-"""What students lose against the teachers that taught them: eight data sets, three transfer sizes.
+"""Measure the student-ensemble accuracy gap on eight datasets and three transfer set sizes.
 
     FEDKD_DATA=… python -m benchmarks.gap --json benchmarks/results/gap.json [--only moods sst2]
     python -m benchmarks.gap --table benchmarks/results/gap.json
 
-Teachers are bags of words. Each seed deals the private rows where chance deals them, trains the
-teachers and draws the transfer rows out of a public part, which stays the same and so is embedded
-once. The teachers' answers become targets by the defaults of ``[aggregation]``, for a bag of words and
-for a head on frozen all-MiniLM-L6-v2. With 2,000 rows there are also students of the answers as
-they came, and of true labels. Whatever the json holds already is not run again.
+Each seed partitions the private data, trains bag-of-words teachers and samples the transfer set
+from a fixed public pool, which is embedded once. A bag-of-words student and a head on frozen
+all-MiniLM-L6-v2 are distilled with the default ``[aggregation]``. At 2,000 samples, students are
+also trained without prior correction and on true labels. Completed seeds are skipped.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 import numpy as np
 import torch
 
-from benchmarks.evidence import write_intake
+from benchmarks.evidence import write_predictions
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
@@ -53,10 +52,10 @@ from fedkd.training.trainer import LossFunction
 from fedkd.transport.ground_cost import build_label_space
 
 SIZES = (500, 2000, 8000)
-COMPARED = 2000  # rows with which other targets are tried
-MAX_TEST_ROWS = 2500
+ABLATION_SIZE = 2000  # transfer set size at which the non-default targets are also evaluated
+MAX_TEST_SAMPLES = 2500
 TARGETS = {
-    "as they came": AggregationConfig(prior_correction="none"),
+    "uncorrected": AggregationConfig(prior_correction="none"),
     "default": AggregationConfig(),
 }
 KINDS = ("bow", "minilm")
@@ -66,7 +65,7 @@ EMOTIONS = ("anger", "happiness", "neutral", "sadness", "surprise")
 
 @dataclass(frozen=True)
 class Case:
-    """Where the rows come from, how many are public, and how the others are dealt."""
+    """Dataset, public pool size and client partition of one benchmark case."""
 
     data: dict[str, Any]
     public: int
@@ -74,34 +73,36 @@ class Case:
     labels: dict[str, Any] = field(default_factory=dict)
 
 
-def dealt(by: str, count: int = 4, **settings: float) -> dict[str, Any]:
+def clients_config(by: str, count: int = 4, **settings: float) -> dict[str, Any]:
     return {"count": count, "partition": {"by": by, **settings}}
 
 
 CASES = {
-    "moods": Case({"source": "generated:moods", "domain_column": "domain"}, 2000, dealt("domain")),
-    "amazon_stars": Case(
-        {"source": "amazon_stars", "domain_column": "domain"}, 2000, dealt("domain")
+    "moods": Case(
+        {"source": "generated:moods", "domain_column": "domain"}, 2000, clients_config("domain")
     ),
-    "sst5": Case({"source": "sst5"}, 2000, dealt("dirichlet", alpha=0.5)),
+    "amazon_stars": Case(
+        {"source": "amazon_stars", "domain_column": "domain"}, 2000, clients_config("domain")
+    ),
+    "sst5": Case({"source": "sst5"}, 2000, clients_config("dirichlet", alpha=0.5)),
     "knot-emotion": Case(
         {"source": ["meld", "dailydialog", "dailydialog_reccon"], "domain_column": "source"},
         8000,
-        dealt("domain", 3),
+        clients_config("domain", 3),
         {"rename": {"joy": "happiness"}, "keep": EMOTIONS},
     ),
-    "sick_nli": Case({"source": "sick_nli"}, 2000, dealt("dirichlet", alpha=1.0)),
+    "sick_nli": Case({"source": "sick_nli"}, 2000, clients_config("dirichlet", alpha=1.0)),
     "goemotions": Case(
-        {"source": "goemotions", "max_samples": 24000}, 8000, dealt("dirichlet", alpha=1)
+        {"source": "goemotions", "max_samples": 24000}, 8000, clients_config("dirichlet", alpha=1)
     ),
-    "banking77": Case({"source": "banking77"}, 2000, dealt("iid")),
-    "sst2": Case({"source": "sst2", "max_samples": 24000}, 8000, dealt("iid")),
+    "banking77": Case({"source": "banking77"}, 2000, clients_config("iid")),
+    "sst2": Case({"source": "sst2", "max_samples": 24000}, 8000, clients_config("iid")),
 }
 
 
 @dataclass(frozen=True)
-class PublicRows:
-    """The transfer rows that seeds draw from, the test rows, and the rows that clients share."""
+class DataSplits:
+    """Class names, public transfer pool, test set and private training data of one dataset."""
 
     labels: tuple[str, ...]
     transfer: TextDataset
@@ -111,118 +112,123 @@ class PublicRows:
 
 @dataclass(frozen=True)
 class Student:
-    """A kind of student, and both public sets as it reads them; texts where that depends on fit."""
+    """Student configuration with optional precomputed transfer and test embeddings."""
 
     model: TrainableModel
     transfer: VectorInputs | None = None
     test: VectorInputs | None = None
 
 
-def public_rows(case: Case) -> PublicRows:
-    """Return the rows of a data set, the same for every seed."""
+def load_splits(case: Case) -> DataSplits:
+    """Load and split a dataset. The split does not depend on the run's seed."""
     data = DataConfig(**case.data, transfer={"from": "train", "max_samples": case.public})
     corpus = load_corpus(data, LabelsConfig(**case.labels), 0)
     choice = split_transfer_set(corpus, data, 0)
     test = corpus.splits["test"]
-    test = test.select(np.sort(hash_order(test, 0, "benchmark")[:MAX_TEST_ROWS]))
-    return PublicRows(corpus.class_names, choice.transfer, test, choice.private)
+    test = test.select(np.sort(hash_order(test, 0, "benchmark")[:MAX_TEST_SAMPLES]))
+    return DataSplits(corpus.class_names, choice.transfer, test, choice.private)
 
 
-def students(rows: PublicRows, cache: Path) -> dict[str, Student]:
-    """Return the kinds of student; a frozen encoder has embedded the public rows."""
+def students(splits: DataSplits, cache: Path) -> dict[str, Student]:
+    """Return the bag-of-words student and the frozen-encoder student with its embeddings."""
     model = EncoderModel(name=MINILM, hidden_size=256)
     encoder = load_sentence_encoder(model.name, model.max_length)
     transfer, test = (
-        VectorInputs(encoder.encode(part.text, cache)) for part in (rows.transfer, rows.test)
+        VectorInputs(encoder.encode(part.text, cache)) for part in (splits.transfer, splits.test)
     )
     return dict(zip(KINDS, (Student(BagOfWords()), Student(model, transfer, test)), strict=True))
 
 
 def train_teachers(
-    rows: PublicRows, case: Case, seed: int
+    splits: DataSplits, case: Case, seed: int
 ) -> tuple[list[Float64Array], list[Float64Array], Float64Array]:
-    """Return what each client's teacher says of the transfer and of the test rows, and its rows."""
+    """Train the teachers and return their transfer predictions, test predictions and data sizes."""
     transfer, test, sizes = [], [], []
-    for share in partition(rows.private, rows.test, ClientsConfig(**case.clients), seed):
-        own = rows.private.select(share.train)
+    for client in partition(splits.private, splits.test, ClientsConfig(**case.clients), seed):
+        local_data = splits.private.select(client.train)
         model = BagOfWords()
         teacher = model.build(
-            len(rows.labels), seed=seed, public_texts=rows.transfer.text, fit_texts=own.text
+            len(splits.labels),
+            seed=seed,
+            public_texts=splits.transfer.text,
+            fit_texts=local_data.text,
         )
-        trainer.fit(teacher, own.text, trainer.hard_label_loss(own.label), model, seed=seed)
-        transfer.append(trainer.predict_proba(teacher, rows.transfer.text))
-        test.append(trainer.predict_proba(teacher, rows.test.text))
-        sizes.append(len(own))
+        trainer.fit(
+            teacher, local_data.text, trainer.hard_label_loss(local_data.label), model, seed=seed
+        )
+        transfer.append(trainer.predict_proba(teacher, splits.transfer.text))
+        test.append(trainer.predict_proba(teacher, splits.test.text))
+        sizes.append(len(local_data))
     return transfer, test, np.array(sizes, np.float64)
 
 
-def scores(probs: FloatArray, truth: Int64Array) -> dict[str, float]:
+def scores(probs: FloatArray, y_true: Int64Array) -> dict[str, float]:
     predicted = probs.argmax(axis=1)
-    return {"accuracy": accuracy(truth, predicted), "macro_f1": macro_f1(truth, predicted)}
+    return {"accuracy": accuracy(y_true, predicted), "macro_f1": macro_f1(y_true, predicted)}
 
 
-def loss_against(
-    method: Method, targets: Targets, logits: torch.Tensor, rows: torch.Tensor
+def distillation_loss(
+    method: Method, targets: Targets, logits: torch.Tensor, indices: torch.Tensor
 ) -> torch.Tensor:
-    return method.loss(logits, targets, rows)
+    return method.loss(logits, targets, indices)
 
 
 def train_student(
-    student: Student, rows: PublicRows, chosen: Int64Array, loss: LossFunction, seed: int
+    student: Student, splits: DataSplits, indices: Int64Array, loss: LossFunction, seed: int
 ) -> dict[str, float]:
-    """Return the scores of a student of the chosen transfer rows."""
-    texts = rows.transfer.select(chosen).text
+    """Train a student on the selected transfer samples and return its test scores."""
+    texts = splits.transfer.select(indices).text
     classifier = student.model.build(
-        len(rows.labels), seed=seed, public_texts=texts, fit_texts=texts
+        len(splits.labels), seed=seed, public_texts=texts, fit_texts=texts
     )
     inputs: Inputs = (
         classifier.featurize(texts)
         if student.transfer is None
-        else VectorInputs(student.transfer.values[chosen])
+        else VectorInputs(student.transfer.values[indices])
     )
     trainer.fit(classifier, inputs, loss, student.model, seed=seed)
-    probs = trainer.predict_proba(classifier, student.test or rows.test.text)
-    return scores(probs, rows.test.label)
+    probs = trainer.predict_proba(classifier, student.test or splits.test.text)
+    return scores(probs, splits.test.label)
 
 
 def run_seed(
-    case: Case, rows: PublicRows, kinds: Mapping[str, Student], seed: int
+    case: Case, splits: DataSplits, kinds: Mapping[str, Student], seed: int
 ) -> Iterator[dict[str, Any]]:
-    """Yield a record for each number of transfer rows, kind of targets and kind of student."""
-    transfer, test, sizes = train_teachers(rows, case, seed)
-    space, method = build_label_space(LabelsConfig(), rows.labels), CrossEntropy()
-    order = np.random.default_rng(seed).permutation(len(rows.transfer))
+    """Yield one record per combination of transfer set size, target type and student."""
+    transfer, test, sizes = train_teachers(splits, case, seed)
+    space, method = build_label_space(LabelsConfig(), splits.labels), CrossEntropy()
+    order = np.random.default_rng(seed).permutation(len(splits.transfer))
     for size in (size for size in SIZES if size <= len(order)):
-        chosen = order[:size]
+        indices = order[:size]
         losses: dict[str, tuple[LossFunction, dict[str, float] | None]] = {}
         with tempfile.TemporaryDirectory() as name:
-            answers = [probs[chosen] for probs in transfer]
-            asked = write_intake(Path(name) / "transfer", answers, sizes)
-            measured = write_intake(Path(name) / "test", test, sizes)
-            for kind, combination in TARGETS.items():
-                intake = apply_aggregation_config(asked, combination)
-                alike = apply_same_aggregation(measured, intake)
-                assert alike is not None
-                ensemble = method.ensemble(alike, space)
+            predictions = [probs[indices] for probs in transfer]
+            transfer_store = write_predictions(Path(name) / "transfer", predictions, sizes)
+            test_store = write_predictions(Path(name) / "test", test, sizes)
+            for kind, config in TARGETS.items():
+                store = apply_aggregation_config(transfer_store, config)
+                aggregated_test = apply_same_aggregation(test_store, store)
+                assert aggregated_test is not None
+                ensemble = method.ensemble(aggregated_test, space)
                 assert ensemble is not None
                 loss: LossFunction = partial(
-                    loss_against, method, method.build_targets(intake, space)
+                    distillation_loss, method, method.build_targets(store, space)
                 )
-                losses[kind] = loss, scores(ensemble, rows.test.label)
-        losses["true labels"] = trainer.hard_label_loss(rows.transfer.label[chosen]), None
-        for kind, (loss, taught) in losses.items():
-            if kind != "default" and size != COMPARED:
+                losses[kind] = loss, scores(ensemble, splits.test.label)
+        losses["true labels"] = trainer.hard_label_loss(splits.transfer.label[indices]), None
+        for kind, (loss, ensemble_scores) in losses.items():
+            if kind != "default" and size != ABLATION_SIZE:
                 continue
             for key, student in kinds.items():
-                reached = train_student(student, rows, chosen, loss, seed)
+                student_scores = train_student(student, splits, indices, loss, seed)
                 yield {
-                    **{"rows": size, "targets": kind, "student": key},
-                    **{"ensemble": taught, "reached": reached},
+                    **{"num_transfer": size, "targets": kind, "student": key},
+                    **{"ensemble": ensemble_scores, "scores": student_scores},
                 }
 
 
 def run(file: Path, only: list[str], seeds: int, cache: Path) -> None:
-    """Run what the file lacks, seed by seed, so that a stopped run loses one seed at most."""
+    """Run the missing cases, saving after each seed so that the benchmark can resume."""
     results = read_json(file) if file.is_file() else {}
     torch.set_num_threads(1)
     for seed in range(seeds):
@@ -231,26 +237,26 @@ def run(file: Path, only: list[str], seeds: int, cache: Path) -> None:
                 continue
             begin = time.perf_counter()
             case = CASES[name]
-            rows = public_rows(case)
-            records = list(run_seed(case, rows, students(rows, cache), seed))
+            splits = load_splits(case)
+            records = list(run_seed(case, splits, students(splits, cache), seed))
             results[name][str(seed)] = records
             write_json(file, results)
             print(f"{name}, seed {seed}: {time.perf_counter() - begin:.0f} s", flush=True)
 
 
 def tables(results: dict[str, Any]) -> Iterator[str]:
-    """Yield Markdown: what students lose by data set and transfer rows, then what all reach."""
-    places = [(student, rows) for student in KINDS for rows in SIZES]
-    for measure, title in {"accuracy": "accuracy lost", "macro_f1": "macro-F1 gap"}.items():
-        yield f"| {title} | {' | '.join(f'{kind}, {rows:,}' for kind, rows in places)} |"
-        yield "|---|" + "---|" * len(places)
+    """Yield Markdown tables of student-ensemble gaps, followed by the absolute scores."""
+    settings = [(student, size) for student in KINDS for size in SIZES]
+    for metric, title in {"accuracy": "accuracy gap", "macro_f1": "macro-F1 gap"}.items():
+        yield f"| {title} | {' | '.join(f'{kind}, {size:,}' for kind, size in settings)} |"
+        yield "|---|" + "---|" * len(settings)
         for name, seeds in results.items():
-            gaps = (mean_gap(seeds, measure, *place) for place in places)
+            gaps = (mean_gap(seeds, metric, *setting) for setting in settings)
             yield f"| {name} | {' | '.join(gaps)} |"
         yield ""
     columns = {f"ensemble, {kind}": ("ensemble", "bow", kind) for kind in TARGETS}
     for student in KINDS:
-        columns |= {f"{student}, {k}": ("reached", student, k) for k in (*TARGETS, "true labels")}
+        columns |= {f"{student}, {k}": ("scores", student, k) for k in (*TARGETS, "true labels")}
     yield f"| accuracy / macro-F1 | {' | '.join(columns)} |"
     yield "|---|" + "---|" * len(columns)
     for name, seeds in results.items():
@@ -258,32 +264,34 @@ def tables(results: dict[str, Any]) -> Iterator[str]:
 
 
 def records_of(
-    seeds: dict[str, list[dict[str, Any]]], student: str, rows: int, targets: str
+    seeds: dict[str, list[dict[str, Any]]], student: str, size: int, targets: str
 ) -> list[dict[str, Any]]:
-    """Return a student's record of each seed."""
-    wanted = {"student": student, "rows": rows, "targets": targets}
+    """Select the per-seed records for one student, transfer set size and target type."""
+    wanted = {"student": student, "num_transfer": size, "targets": targets}
     return [r for records in seeds.values() for r in records if wanted.items() <= r.items()]
 
 
-def mean_gap(seeds: dict[str, Any], measure: str, student: str, rows: int) -> str:
-    records = records_of(seeds, student, rows, "default")
-    gaps = [r["ensemble"][measure] - r["reached"][measure] for r in records]
+def mean_gap(seeds: dict[str, Any], metric: str, student: str, size: int) -> str:
+    records = records_of(seeds, student, size, "default")
+    gaps = [r["ensemble"][metric] - r["scores"][metric] for r in records]
     return format_interval(confidence_interval(gaps)) if gaps else "–"
 
 
 def mean_scores(seeds: dict[str, Any], side: str, student: str, targets: str) -> str:
-    records = records_of(seeds, student, COMPARED, targets)
-    means = (np.mean([r[side][measure] for r in records]) for measure in ("accuracy", "macro_f1"))
+    records = records_of(seeds, student, ABLATION_SIZE, targets)
+    means = (np.mean([r[side][metric] for r in records]) for metric in ("accuracy", "macro_f1"))
     return " / ".join(f"{mean:.3f}" for mean in means)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--json", type=Path, help="where results are and go")
+    parser.add_argument("--json", type=Path, help="results file to create or resume")
     parser.add_argument("--only", nargs="+", default=list(CASES), choices=list(CASES))
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--cache", type=Path, default=Path.home() / ".cache/fedkd")
-    parser.add_argument("--table", type=Path, metavar="JSON", help="print the tables of these")
+    parser.add_argument(
+        "--table", type=Path, metavar="JSON", help="print saved results as Markdown"
+    )
     arguments = parser.parse_args()
     if arguments.table:
         print("\n".join(tables(json.loads(arguments.table.read_text(encoding="utf-8")))))

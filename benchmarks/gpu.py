@@ -1,9 +1,9 @@
-"""A GPU: passes, a student for every method, and whole runs with 1, 2, 4 and 8 clients on it.
+"""Benchmark GPU throughput, each distillation method, and 1 to 8 clients sharing a GPU.
 
 python -m benchmarks.gpu [--json FILE] [--small]
 
-Models are small transformers made here; nothing is downloaded. Without a GPU it says so and exits
-with 0; with ``--small`` it does everything with tiny models on the CPU, to see that it runs.
+The models are small, randomly initialized transformers, so nothing is downloaded. Without a GPU the
+script exits with status 0. ``--small`` runs a smoke test with tiny models, also on a CPU.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
 from fedkd.training import trainer
 
-STEPS = 3
-SHARES = (1, 2, 4, 8)
+REPEATS = 3
+CLIENTS_PER_GPU = (1, 2, 4, 8)
 CLIENTS = 8
 LARGE = {
     "model": "transformer",
@@ -45,37 +45,37 @@ SMALL = {
     "num_heads": 2,
     "max_length": 16,
 }
-Figures = dict[str, Any]
+Metrics = dict[str, Any]
 
 
-def texts(rows: int) -> list[str]:
-    """Return rows of 40 made-up words each."""
-    draw = np.random.default_rng(0)
-    return [" ".join(f"w{i}" for i in row) for row in draw.integers(0, 3000, (rows, 40))]
+def texts(num_samples: int) -> list[str]:
+    """Generate synthetic texts of 40 random tokens each."""
+    rng = np.random.default_rng(0)
+    return [" ".join(f"w{i}" for i in row) for row in rng.integers(0, 3000, (num_samples, 40))]
 
 
-def seconds_of(work: Callable[[], object]) -> float:
-    """Return the least seconds of a few repetitions, with the GPU's queue drained."""
-    taken = []
-    for _ in range(STEPS):
-        _drain()
+def best_time(work: Callable[[], object]) -> float:
+    """Return the best wall time of several calls, synchronizing CUDA around each."""
+    times = []
+    for _ in range(REPEATS):
+        _synchronize()
         start = time.perf_counter()
         work()
-        _drain()
-        taken.append(time.perf_counter() - start)
-    return min(taken)
+        _synchronize()
+        times.append(time.perf_counter() - start)
+    return min(times)
 
 
-def _drain() -> None:
+def _synchronize() -> None:
     if torch.cuda.is_available():
         torch.cuda.synchronize()
 
 
-def passes(transformer: Figures, rows: int) -> Figures:
-    """Rows a second of a teacher's pass over the transfer set and of a student's epoch."""
-    public = texts(rows)
-    label = np.arange(rows) % 4
-    figures = {}
+def throughput(transformer: Metrics, num_samples: int) -> Metrics:
+    """Measure teacher inference and student training throughput in samples per second."""
+    public = texts(num_samples)
+    label = np.arange(num_samples) % 4
+    metrics = {}
     for precision in ("float32", "bfloat16"):
         model = Transformer(**transformer, epochs=1, dtype=precision)
 
@@ -85,50 +85,56 @@ def passes(transformer: Figures, rows: int) -> Figures:
         teacher, student = fresh(), fresh()
         inputs = trainer.as_inputs(teacher, public)
         loss = trainer.hard_label_loss(label)
-        answer = seconds_of(lambda: trainer.predict_proba(teacher, inputs))  # noqa: B023
-        epoch = seconds_of(lambda: trainer.fit(student, inputs, loss, model, seed=0))  # noqa: B023
-        figures[f"teacher_rows_per_second_{precision}"] = rows / answer
-        figures[f"student_rows_per_second_{precision}"] = rows / epoch
+        inference = best_time(lambda: trainer.predict_proba(teacher, inputs))  # noqa: B023
+        epoch = best_time(lambda: trainer.fit(student, inputs, loss, model, seed=0))  # noqa: B023
+        metrics[f"teacher_samples_per_second_{precision}"] = num_samples / inference
+        metrics[f"student_samples_per_second_{precision}"] = num_samples / epoch
     if torch.cuda.is_available():
-        figures["memory_gb"] = torch.cuda.max_memory_allocated() / 1e9
-    return figures
+        metrics["memory_gb"] = torch.cuda.max_memory_allocated() / 1e9
+    return metrics
 
 
-def every_method(out: str, transformer: Figures, rows: int) -> list[Figures]:
-    """Seconds and accuracy of a student by every method and its loss, in one inline run."""
+def every_method(out: str, transformer: Metrics, num_samples: int) -> list[Metrics]:
+    """Measure the training time and student accuracy of each built-in method."""
     methods = [{"name": name} for name in METHODS.built_in()]
-    finished = run_scenario(scenario(out, "methods", transformer, rows, methods))
+    finished = run_scenario(scenario(out, "methods", transformer, num_samples, methods))
     result = read_json(finished.seeds[0].result)
     seconds = result["seconds"]
     return [
-        {"method": key, "seconds": seconds[f"distill {key}"], "accuracy": figures["accuracy"]}
-        for key, figures in result["methods"].items()
+        {"method": key, "seconds": seconds[f"distill {key}"], "accuracy": metrics["accuracy"]}
+        for key, metrics in result["methods"].items()
         if f"distill {key}" in seconds
     ]
 
 
-def whole(out: str, transformer: Figures, rows: int, share: int) -> Figures:
-    """A whole run on Ray with ``share`` clients on the GPU at once."""
+def time_ray_run(out: str, transformer: Metrics, num_samples: int, clients_per_gpu: int) -> Metrics:
+    """Time a complete Ray run with ``clients_per_gpu`` concurrent clients."""
     begin = time.perf_counter()
-    gpus = 1 / share if torch.cuda.is_available() else 0
+    gpus = 1 / clients_per_gpu if torch.cuda.is_available() else 0
     run = {"backend": "ray", "resources": {"num_cpus": 1, "num_gpus": gpus}}
     knot = [{"name": "knot"}]
-    finished = run_scenario(scenario(out, f"gpu-{share}", transformer, rows, knot, **run))
+    finished = run_scenario(
+        scenario(out, f"gpu-{clients_per_gpu}", transformer, num_samples, knot, **run)
+    )
     stages = read_json(finished.seeds[0].result)["seconds"]
-    return {"share": share, "seconds": time.perf_counter() - begin, "stages": stages}
+    return {
+        "clients_per_gpu": clients_per_gpu,
+        "seconds": time.perf_counter() - begin,
+        "stages": stages,
+    }
 
 
 def scenario(
-    out: str, name: str, transformer: Figures, rows: int, methods: list[Figures], **run: Any
+    out: str, name: str, transformer: Metrics, num_samples: int, methods: list[Metrics], **run: Any
 ) -> Scenario:
-    """Transformer teachers and students on the generated corpus, whose labels are points."""
+    """Build a scenario with transformer teachers and students on the synthetic moods corpus."""
     return parse_scenario(
         {
             "name": name,
             "data": {
                 "source": "generated:moods",
-                "max_samples": 4 * rows,
-                "transfer": {"max_samples": rows},
+                "max_samples": 4 * num_samples,
+                "transfer": {"max_samples": num_samples},
             },
             "labels": {"geometry": "coordinates"},
             "clients": {"count": CLIENTS, "partition": {"by": "iid"}},
@@ -146,27 +152,34 @@ def main() -> None:
     parser.add_argument("--small", action="store_true")
     arguments = parser.parse_args()
     if not torch.cuda.is_available() and not arguments.small:
-        print("No GPU here: nothing measured.")
+        print("No GPU available; skipping the benchmark.")
         return
-    transformer, rows = (SMALL, 60) if arguments.small else (LARGE, 1000)
+    transformer, num_samples = (SMALL, 60) if arguments.small else (LARGE, 1000)
     device = torch.cuda.get_device_name(0) if torch.cuda.is_available() else "CPU"
     print(device)
-    result: Figures = {"device": device, "passes": passes(transformer, 4 * rows), "runs": []}
-    for name, value in result["passes"].items():
+    result: Metrics = {
+        "device": device,
+        "throughput": throughput(transformer, 4 * num_samples),
+        "runs": [],
+    }
+    for name, value in result["throughput"].items():
         print(f"{name}: {value:,.1f}")
-    print("\n| method | seconds of its student | accuracy |")
+    print("\n| method | training time (s) | accuracy |")
     print("| --- | ---: | ---: |")
     with tempfile.TemporaryDirectory() as out:
-        result["methods"] = every_method(out, transformer, rows)
+        result["methods"] = every_method(out, transformer, num_samples)
     for row in result["methods"]:
         print(f"| {row['method']} | {row['seconds']:.1f} | {row['accuracy']:.3f} |")
-    print("\n| clients on the GPU at once | seconds of clients | seconds in all |")
+    print("\n| clients per GPU | client time (s) | total time (s) |")
     print("| ---: | ---: | ---: |")
-    for share in SHARES[:1] if arguments.small else SHARES:
+    for clients_per_gpu in CLIENTS_PER_GPU[:1] if arguments.small else CLIENTS_PER_GPU:
         with tempfile.TemporaryDirectory() as out:
-            run = whole(out, transformer, rows, share)
+            run = time_ray_run(out, transformer, num_samples, clients_per_gpu)
         result["runs"].append(run)
-        print(f"| {share} | {run['stages']['clients']:.1f} | {run['seconds']:.1f} |", flush=True)
+        print(
+            f"| {clients_per_gpu} | {run['stages']['clients']:.1f} | {run['seconds']:.1f} |",
+            flush=True,
+        )
     if arguments.json:
         arguments.json.write_text(json.dumps(result, indent=1) + "\n")
 

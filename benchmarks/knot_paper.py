@@ -1,11 +1,10 @@
-"""KNOT in its published setting: what a global model brings as start, as teacher, and to weights.
+"""Ablate the server model and the teacher weighting in the KNOT paper's setting.
 
     FEDKD_DATA=… python -m benchmarks.knot_paper runs [--task sentiment …] [--seeds 5]
     python -m benchmarks.run_tables docs/evidence/knot.md
 
-It runs the scenarios ``knot-paper-*`` in four cells: students start from the global model or from
-scratch, and that model teaches beside the clients or does not. Each run has every method with each
-of its weights. Finished seeds are kept, so that a stopped run goes on.
+Each ``knot-paper-*`` scenario runs with all four combinations of ``server.warm_start`` and
+``server.use_as_teacher``. Completed seeds are skipped.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from fedkd.scenario.load import load_scenario
 TASKS = ("sentiment", "emotion", "nli")
 
 
-def cells(task: str, folder: Path, seeds: int) -> Iterator[Scenario]:
-    """Yield a task's scenario in its four cells, each with a name of its own."""
+def ablations(task: str, folder: Path, seeds: int) -> Iterator[Scenario]:
+    """Yield a uniquely named scenario for each of the four server model settings."""
     for start, teacher in product(("scratch", "pretrained"), (False, True)):
         yield load_scenario(
             f"knot-paper-{task}",
@@ -44,7 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--seeds", type=int, default=5)
     options = parser.parse_args(arguments)
     for task in options.task:
-        for scenario in cells(task, options.folder, options.seeds):
+        for scenario in ablations(task, options.folder, options.seeds):
             run_scenario(scenario, log=print)
 
 

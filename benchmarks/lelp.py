@@ -1,12 +1,11 @@
-"""Fitting subclasses to a million embeddings beside scikit-learn, and what a student step costs.
+"""Benchmark LELP's streaming PCA against scikit-learn, and time a student training step.
 
     python -m benchmarks.lelp --json benchmarks/results/lelp.json
 
-The embeddings (rows × 384 float16, two classes) lie in a memory-mapped file. Both fits find the
-first five principal axes of each class on one thread: ours by streamed covariance, the peer's by
-IncrementalPCA with its default batch (5 · width) on the rows of a class. The error is the largest
-angle to the span found in float64 from the whole file. Resident memory is the growth of the peak
-over that before each fit, each in a process of its own.
+One million float16 embeddings (384 dimensions, two classes) are memory-mapped. Both fits compute
+five principal components per class on one thread: fedkd from a streamed covariance, scikit-learn
+with ``IncrementalPCA`` at its default batch size. The error is the largest principal angle to the
+exact float64 subspace. Memory is the increase in peak resident memory in a fresh process.
 """
 
 from __future__ import annotations
@@ -31,25 +30,29 @@ for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
 
 import numpy as np  # noqa: E402
 
-WIDTH, CLASSES, SUBCLASSES = 384, 2, 5
+EMBEDDING_DIM, CLASSES, SUBCLASSES = 384, 2, 5
 CHUNK = 20_000
 
 
-def write_embeddings(folder: Path, rows: int) -> None:
-    """Write h.npy (rows, 384) float16 and y.npy (rows,): two classes of decaying spectra."""
-    draw = np.random.default_rng(0)
+def write_embeddings(folder: Path, num_samples: int) -> None:
+    """Write two-class Gaussian embeddings with decaying spectra to h.npy and labels to y.npy."""
+    rng = np.random.default_rng(0)
     file = np.lib.format.open_memmap(
-        folder / "h.npy", mode="w+", dtype=np.float16, shape=(rows, WIDTH)
+        folder / "h.npy", mode="w+", dtype=np.float16, shape=(num_samples, EMBEDDING_DIM)
     )
-    turns = [np.linalg.qr(draw.normal(size=(WIDTH, WIDTH)))[0] for _ in range(CLASSES)]
-    scale = 0.95 ** np.arange(WIDTH)
-    label = draw.integers(CLASSES, size=rows).astype(np.int8)
-    for start in range(0, rows, CHUNK):
+    rotations = [
+        np.linalg.qr(rng.normal(size=(EMBEDDING_DIM, EMBEDDING_DIM)))[0] for _ in range(CLASSES)
+    ]
+    scale = 0.95 ** np.arange(EMBEDDING_DIM)
+    label = rng.integers(CLASSES, size=num_samples).astype(np.int8)
+    for start in range(0, num_samples, CHUNK):
         labels = label[start : start + CHUNK]
-        noise = (draw.normal(size=(len(labels), WIDTH)) * scale).astype(np.float32)
+        noise = (rng.normal(size=(len(labels), EMBEDDING_DIM)) * scale).astype(np.float32)
         values = np.empty_like(noise)
-        for index, turn in enumerate(turns):
-            values[labels == index] = noise[labels == index] @ turn.astype(np.float32) + 0.3 * index
+        for index, rotation in enumerate(rotations):
+            values[labels == index] = (
+                noise[labels == index] @ rotation.astype(np.float32) + 0.3 * index
+            )
         file[start : start + len(labels)] = values
     file.flush()
     np.save(folder / "y.npy", label)
@@ -63,18 +66,18 @@ def fit_ours(folder: Path) -> tuple[float, int, list[Float64Array]]:
     member = np.eye(CLASSES, dtype=np.float32)[label]
     for moments in class_moments(rows[:100], member[:100]):  # warm-up
         pca_basis(moments, SUBCLASSES)
-    before, start = peak(), time.perf_counter()
+    before, start = peak_memory(), time.perf_counter()
     directions = [pca_basis(m, SUBCLASSES).directions for m in class_moments(rows, member)]
-    return time.perf_counter() - start, peak() - before, directions
+    return time.perf_counter() - start, peak_memory() - before, directions
 
 
-def fit_peer(folder: Path) -> tuple[float, int, list[Float64Array]]:
+def fit_sklearn(folder: Path) -> tuple[float, int, list[Float64Array]]:
     from sklearn.decomposition import IncrementalPCA
 
     rows, label = np.load(folder / "h.npy", mmap_mode="r"), np.load(folder / "y.npy")
-    size = 5 * WIDTH
+    size = 5 * EMBEDDING_DIM
     IncrementalPCA(SUBCLASSES).partial_fit(rows[:100].astype(np.float32))  # warm-up
-    before, start = peak(), time.perf_counter()
+    before, start = peak_memory(), time.perf_counter()
     directions = []
     for index in range(CLASSES):
         members = np.flatnonzero(label == index)
@@ -84,7 +87,7 @@ def fit_peer(folder: Path) -> tuple[float, int, list[Float64Array]]:
             if len(batch) >= SUBCLASSES:
                 pca.partial_fit(rows[batch].astype(np.float32))
         directions.append(pca.components_.T.astype(np.float64))
-    return time.perf_counter() - start, peak() - before, directions
+    return time.perf_counter() - start, peak_memory() - before, directions
 
 
 def fit_exact(folder: Path) -> tuple[float, int, list[Float64Array]]:
@@ -94,45 +97,45 @@ def fit_exact(folder: Path) -> tuple[float, int, list[Float64Array]]:
         members = np.flatnonzero(label == index)
         chunks = [members[i : i + CHUNK] for i in range(0, len(members), CHUNK)]
         mean = sum(rows[c].astype(np.float64).sum(axis=0) for c in chunks) / len(members)
-        scatter = np.zeros((WIDTH, WIDTH))
+        scatter = np.zeros((EMBEDDING_DIM, EMBEDDING_DIM))
         for chunk in chunks:
-            centred = rows[chunk].astype(np.float64) - mean
-            scatter += centred.T @ centred
+            centered = rows[chunk].astype(np.float64) - mean
+            scatter += centered.T @ centered
         directions.append(np.linalg.eigh(scatter)[1][:, : -SUBCLASSES - 1 : -1])
     return 0.0, 0, directions
 
 
 def angle(first: Float64Array, second: Float64Array) -> float:
-    """Return the largest principal angle in degrees, by the sine, which small angles need."""
+    """Return the largest principal angle in degrees, using arcsin for accuracy near zero."""
     one, other = np.linalg.qr(first)[0], np.linalg.qr(second)[0]
     rest = other - one @ (one.T @ other)
     sine = min(float(np.linalg.svd(rest, compute_uv=False)[0]), 1.0)
     return float(np.degrees(np.arcsin(sine)))
 
 
-def peak() -> int:
-    """Return the peak of resident memory in bytes (Linux; a child does not inherit this one)."""
+def peak_memory() -> int:
+    """Return peak resident memory in bytes from Linux's VmHWM, which children do not inherit."""
     lines = Path("/proc/self/status").read_text(encoding="utf-8").splitlines()
     (line,) = (line for line in lines if line.startswith("VmHWM:"))
     return int(line.split()[1]) * 1024
 
 
-def alone(fit: Any, folder: Path) -> tuple[float, int, int, list[Float64Array]]:
-    """Run a fit in a new process; return seconds, growth, whole peak and directions."""
+def run_in_subprocess(fit: Any, folder: Path) -> tuple[float, int, int, list[Float64Array]]:
+    """Fit in a subprocess and return the time, memory increase, peak memory and components."""
     with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as pool:
         seconds, growth, directions = pool.submit(fit, folder).result()
-        return seconds, growth, pool.submit(peak).result(), directions
+        return seconds, growth, pool.submit(peak_memory).result(), directions
 
 
 def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
-    """Return CPU milliseconds a step of KD, LELP and LELP with five heads, by student."""
+    """Return each student's CPU milliseconds per step for KD, LELP and five-head LELP."""
     from fedkd.data.generated import generate_moods
     from fedkd.data.readers.tables import ColumnNames
     from fedkd.models import parse_model
     from fedkd.scenario.config import ModelSpec
 
-    draw = np.random.default_rng(0)
-    vectors = [" ".join(f"{v:.3f}" for v in row) for row in draw.normal(size=(4000, WIDTH))]
+    rng = np.random.default_rng(0)
+    vectors = [" ".join(f"{v:.3f}" for v in row) for row in rng.normal(size=(4000, EMBEDDING_DIM))]
     sentences = generate_moods(ColumnNames("text", "label", None))[0]["train"].text
     small = {"num_layers": 2, "hidden_size": 128, "num_heads": 2, "max_length": 32}
     students: list[tuple[str, dict[str, Any], Any]] = [
@@ -151,7 +154,7 @@ def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
 
 
 def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
-    """Return the least CPU milliseconds a step over five turns, the methods taking turns."""
+    """Return each method's CPU milliseconds per step, the best of five interleaved repeats."""
     import torch
 
     from fedkd.methods.kd import KD
@@ -162,7 +165,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     from fedkd.transport.ground_cost import build_label_space
 
     torch.set_num_threads(1)
-    draw, rows = np.random.default_rng(0), len(texts)
+    rng, num_samples = np.random.default_rng(0), len(texts)
     space = build_label_space(LabelsConfig(), ("no", "yes"))
     runs: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
@@ -175,20 +178,20 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
             names = tuple(f"p{k}" for k in range(count))
             for client in names:
                 (folder / client).mkdir(parents=True)
-                np.save(folder / client / "probs.npy", draw.dirichlet([1, 1], rows))
-            intake = TeacherPredictions(folder, names, rows, 2, np.ones(count))
-            for question in method.follow_up_queries(intake, space):
+                np.save(folder / client / "probs.npy", rng.dirichlet([1, 1], num_samples))
+            store = TeacherPredictions(folder, names, num_samples, 2, np.ones(count))
+            for query in method.follow_up_queries(store, space):
                 for client in names:
-                    values = draw.dirichlet(np.ones(5), (rows, 2)).astype(np.float32)
-                    np.save(folder / client / f"{question.name}.npy", values)
-            targets = method.build_targets(intake, space)
+                    values = rng.dirichlet(np.ones(5), (num_samples, 2)).astype(np.float32)
+                    np.save(folder / client / f"{query.name}.npy", values)
+            targets = method.build_targets(store, space)
             outputs = targets.layout.num_outputs(2)
             student = model.build(outputs, seed=0, public_texts=texts, fit_texts=texts)
             optimizer = trainer.make_optimizer(student.module, model)
             runs[key] = (method, targets, student, student.featurize(texts), optimizer)
-    found: dict[str, list[float]] = {key: [] for key in runs}
+    results: dict[str, list[float]] = {key: [] for key in runs}
     for repeat in range(5):
-        order = np.random.default_rng(repeat).integers(rows, size=(steps, 64))
+        order = np.random.default_rng(repeat).integers(num_samples, size=(steps, 64))
         for key, (method, targets, student, inputs, optimizer) in runs.items():
             start = time.process_time()
             for batch in order:
@@ -199,13 +202,13 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
                     batch,
                     optimizer,
                 )
-            found[key].append((time.process_time() - start) / steps * 1e3)
-    return {key: round(min(values), 3) for key, values in found.items()}
+            results[key].append((time.process_time() - start) / steps * 1e3)
+    return {key: round(min(values), 3) for key, values in results.items()}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rows", type=int, default=1_000_000)
+    parser.add_argument("--num-samples", type=int, default=1_000_000)
     parser.add_argument("--json", type=Path)
     parser.add_argument("--steps-only", action="store_true")
     arguments = parser.parse_args()
@@ -218,11 +221,11 @@ def main() -> None:
     if not arguments.steps_only:
         with tempfile.TemporaryDirectory() as name:
             folder = Path(name)
-            write_embeddings(folder, arguments.rows)
-            exact = alone(fit_exact, folder)[3]
+            write_embeddings(folder, arguments.num_samples)
+            exact = run_in_subprocess(fit_exact, folder)[3]
             fits: dict[str, Any] = {}
-            for key, fit in (("ours", fit_ours), ("IncrementalPCA", fit_peer)):
-                seconds, growth, total, directions = alone(fit, folder)
+            for key, fit in (("ours", fit_ours), ("IncrementalPCA", fit_sklearn)):
+                seconds, growth, total, directions = run_in_subprocess(fit, folder)
                 angles = [angle(a, b) for a, b in zip(exact, directions, strict=True)]
                 fits[key] = {
                     "seconds": round(seconds, 2),
@@ -231,7 +234,11 @@ def main() -> None:
                     "angle_degrees": max(angles),
                 }
                 print(key, fits[key], file=sys.stderr)
-            result |= {"rows": arguments.rows, "width": WIDTH, "fits": fits}
+            result |= {
+                "num_samples": arguments.num_samples,
+                "embedding_dim": EMBEDDING_DIM,
+                "fits": fits,
+            }
             result["ratio"] = fits["IncrementalPCA"]["seconds"] / fits["ours"]["seconds"]
     if arguments.json:
         arguments.json.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")

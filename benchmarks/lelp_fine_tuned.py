@@ -1,11 +1,11 @@
-"""LELP beside tuned distillation where teachers are whole transformers, fine-tuned on sst2.
+"""Compare LELP with tuned KD using transformer teachers fine-tuned on SST-2.
 
-    python -m benchmarks.lelp_fine_tuned --data FOLDER --encoder MODEL \\
+    python -m benchmarks.lelp_fine_tuned --data DIR --encoder MODEL \\
         --json benchmarks/results/lelp_gain.json
 
-Two teachers are trained once, on 1,500 rows each, and answer for 1,500 others; their answers are
-kept in ``--vectors``. Each of five seeds draws 500 of these as its transfer set. Students are heads
-on the same encoder as it was before. Options are those of :mod:`benchmarks.lelp_gain`.
+Two teachers are trained on 1,500 samples each. Their outputs on a pool of 1,500 other samples are
+cached in ``--vectors``, and each of five seeds draws 500 of these as its transfer set. Students are
+heads on the frozen pretrained encoder. See :mod:`benchmarks.lelp_gain` for the options.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.lelp_gain import METHODS, STUDENT, keep_results, options_parser, write_vectors
+from benchmarks.lelp_gain import METHODS, STUDENT, options_parser, save_results, write_vectors
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
@@ -31,63 +31,65 @@ from fedkd.training.trainer import fit, hard_label_loss, predict_proba
 from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
-TEACHERS, ROWS, POOL, TRANSFER, SEEDS = 2, 1500, 1500, 500, 5
+TEACHERS, NUM_TRAIN, POOL, TRANSFER, SEEDS = 2, 1500, 1500, 500, 5
 LABELS = ("negative", "positive")
 
 
-def teacher_answers(number: int, encoder: str, train: dict[str, AnyArray], file: Path) -> None:
+def save_teacher_outputs(index: int, encoder: str, train: dict[str, AnyArray], file: Path) -> None:
     """Fine-tune a teacher, and write its probabilities, embeddings and head weights on the pool."""
     model = Transformer(name=encoder, epochs=2, batch_size=16, learning_rate=1e-4, max_length=32)
-    own = slice(POOL + number * ROWS, POOL + (number + 1) * ROWS)
-    texts, label = train["text"][own].tolist(), (train["y"][own] == LABELS[1]).astype(np.int64)
-    teacher = model.build(len(LABELS), seed=number, public_texts=[], fit_texts=texts)
-    fit(teacher, texts, hard_label_loss(label), model, seed=number)
+    shard = slice(POOL + index * NUM_TRAIN, POOL + (index + 1) * NUM_TRAIN)
+    texts, label = train["text"][shard].tolist(), (train["y"][shard] == LABELS[1]).astype(np.int64)
+    teacher = model.build(len(LABELS), seed=index, public_texts=[], fit_texts=texts)
+    fit(teacher, texts, hard_label_loss(label), model, seed=index)
     pool = teacher.featurize(train["text"][:POOL].tolist())
-    answers = {"probs": predict_proba(teacher, pool), "embeddings": embed(teacher, pool)}
-    np.savez(file, head=head_weights(teacher), **answers)
+    predictions = {"probs": predict_proba(teacher, pool), "embeddings": embed(teacher, pool)}
+    np.savez(file, head=head_weights(teacher), **predictions)
 
 
 def student_accuracies(
     seed: int,
     teachers: list[dict[str, AnyArray]],
     vectors: tuple[AnyArray, AnyArray],
-    truth: AnyArray,
+    y_true: AnyArray,
 ) -> dict[str, float]:
-    """Return the accuracy of each method's student, and of both teachers together on its rows.
+    """Distill one student per method and return the test accuracies.
 
     Args:
-        seed: draws the transfer set and the students' first weights.
-        teachers: the answers of each on the pool.
-        vectors: what students read of the pool and of the test set, (rows, D).
-        truth: labels of the test set, (rows,).
+        seed: Seed for sampling the transfer set and initializing the students.
+        teachers: Cached outputs of each teacher on the pool.
+        vectors: Student inputs for the pool and the test set, shape (num_samples, embedding_dim).
+        y_true: Test labels, shape (num_samples,).
     """
-    chosen = np.random.default_rng(seed).permutation(POOL)[:TRANSFER]
-    names = tuple(f"client-{number}" for number in range(len(teachers)))
-    public = vectors[0][chosen], vectors[1]
-    transfer, test = ([" ".join(map(repr, row)) for row in rows.tolist()] for rows in public)
+    indices = np.random.default_rng(seed).permutation(POOL)[:TRANSFER]
+    names = tuple(f"client-{index}" for index in range(len(teachers)))
+    public = vectors[0][indices], vectors[1]
+    transfer, test = (
+        [" ".join(map(repr, row)) for row in embeddings.tolist()] for embeddings in public
+    )
     space = build_label_space(LabelsConfig(), LABELS)
-    found = {}
+    results = {}
     with tempfile.TemporaryDirectory() as folder:
-        intake = TeacherPredictions(Path(folder), names, TRANSFER, len(LABELS), np.ones(len(names)))
+        store = TeacherPredictions(Path(folder), names, TRANSFER, len(LABELS), np.ones(len(names)))
         for name, teacher in zip(names, teachers, strict=True):
-            (intake.folder / name).mkdir()
-            np.save(intake.folder / name / "probs.npy", teacher["probs"][chosen].astype(np.float32))
+            (store.folder / name).mkdir()
+            np.save(store.folder / name / "probs.npy", teacher["probs"][indices].astype(np.float32))
         student = parse_model(ModelSpec(**STUDENT), "student")
         trainer = StudentTrainer(RunDirectory(Path(folder)), student, LABELS, seed, transfer, test)
         for method in parse_methods(
             [MethodSpec(**m) for m in METHODS if m["display_name"] != "oracle"]
         ):
-            for question in method.follow_up_queries(intake, space):
-                member: Float64Array = question.membership.astype(np.float64)
+            for query in method.follow_up_queries(store, space):
+                member: Float64Array = query.membership.astype(np.float64)
                 for name, teacher in zip(names, teachers, strict=True):
-                    split = replace(question.split, seed=seed)
-                    rows = teacher["embeddings"][chosen]
-                    values = subclass_conditionals(rows, teacher["head"], member, split, name)
-                    file = intake.folder / name / f"{question.name}.npy"
+                    split = replace(query.split, seed=seed)
+                    embeddings = teacher["embeddings"][indices]
+                    values = subclass_conditionals(embeddings, teacher["head"], member, split, name)
+                    file = store.folder / name / f"{query.name}.npy"
                     np.save(file, values.astype(np.float32))
-            answers = trainer.distill(method, intake, space)
-            found[method.key] = float((answers.argmax(axis=1) == truth).mean())
-    return found
+            predictions = trainer.distill(method, store, space)
+            results[method.key] = float((predictions.argmax(axis=1) == y_true).mean())
+    return results
 
 
 def main() -> None:
@@ -97,18 +99,18 @@ def main() -> None:
     train, test = (dict(np.load(folder / f"{split}.npz")) for split in ("train", "test"))
     order = np.random.default_rng(0).permutation(len(train["y"]))
     train = {name: values[order] for name, values in train.items()}
-    files = [options.vectors / f"fine-tuned-{number}.npz" for number in range(TEACHERS)]
-    for number, file in enumerate(files):
+    files = [options.vectors / f"fine-tuned-{index}.npz" for index in range(TEACHERS)]
+    for index, file in enumerate(files):
         if not file.is_file():
-            teacher_answers(number, options.encoder, train, file)
+            save_teacher_outputs(index, options.encoder, train, file)
     teachers = [dict(np.load(file)) for file in files]
-    known = train["y"][:POOL] == LABELS[1]
+    pool_labels = train["y"][:POOL] == LABELS[1]
     for teacher in teachers:
-        print("accuracy of a teacher", ((teacher["probs"][:, 1] > 0.5) == known).mean())
+        print("accuracy of a teacher", ((teacher["probs"][:, 1] > 0.5) == pool_labels).mean())
     vectors = train["x"][:POOL].astype(np.float64), test["x"].astype(np.float64)
-    truth = (test["y"] == LABELS[1]).astype(np.int64)
-    results = [student_accuracies(seed, teachers, vectors, truth) for seed in range(SEEDS)]
-    keep_results(options.json, "sst2, fine-tuned", results)
+    y_true = (test["y"] == LABELS[1]).astype(np.int64)
+    results = [student_accuracies(seed, teachers, vectors, y_true) for seed in range(SEEDS)]
+    save_results(options.json, "sst2, fine-tuned", results)
 
 
 if __name__ == "__main__":

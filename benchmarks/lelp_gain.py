@@ -1,13 +1,12 @@
-"""What LELP gains over tuned distillation: generated sets and heads on sentence embeddings.
+"""Compare LELP with tuned KD on synthetic data and frozen sentence embeddings.
 
-    python -m benchmarks.lelp_gain --data FOLDER --encoder MODEL \\
+    python -m benchmarks.lelp_gain --data DIR --encoder MODEL \\
         --json benchmarks/results/lelp_gain.json
 
-``FOLDER/<set>/{train,test}.csv`` hold sst2, clinc150 and goemotions. Their texts are embedded once
-(``--vectors`` keeps that), so teachers and students are small networks on the same frozen encoder.
-clinc150 is brought to two labels and goemotions to four: what is merged hides inside a label, and
-is known to the oracle alone. ``--only`` takes some settings; their results replace those in the
-file. :mod:`benchmarks.lelp_fine_tuned` adds teachers whose whole encoder was trained.
+``DIR/<dataset>/{train,test}.csv`` must exist for sst2, clinc150 and goemotions. Teachers and
+students are MLPs on embeddings cached in ``--vectors``. clinc150 is coarsened to two classes and
+goemotions to four; only the oracle sees the fine-grained labels. ``--only`` reruns the given
+settings and replaces their results. See :mod:`benchmarks.lelp_fine_tuned` for fine-tuned teachers.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.run_directory import RunDirectory
 from fedkd.training import trainer
 
-MAX_ROWS = {"train": 14_000, "test": 2500}
+MAX_SAMPLES = {"train": 14_000, "test": 2500}
 LEISURE = ("travel", "kitchen_and_dining", "home", "small_talk", "auto_and_commute")
 POSITIVE = (
     "admiration amusement approval caring desire excitement gratitude joy love optimism pride"
@@ -55,7 +54,7 @@ METHODS: tuple[dict[str, Any], ...] = (
 
 @dataclass(frozen=True)
 class Setting:
-    """Where the rows come from, how many are transferred, and who teaches."""
+    """Data source, transfer set size, and numbers of seeds and clients of one experiment."""
 
     source: str
     transfer: int
@@ -75,7 +74,7 @@ SETTINGS = {
 
 
 def coarse_label(name: str, row: dict[str, str], names: list[str]) -> tuple[str, str]:
-    """Return the label of a row of a set, and what hides inside it."""
+    """Return the coarse class and the fine-grained subclass of a CSV row."""
     if name == "clinc150":
         return "leisure" if row["domain"] in LEISURE else "business", row["domain"]
     fine = names[int(row["label"])]
@@ -83,22 +82,22 @@ def coarse_label(name: str, row: dict[str, str], names: list[str]) -> tuple[str,
         return fine, ""
     groups = {"positive": [*POSITIVE.split(), "relief"], "ambiguous": AMBIGUOUS.split()}
     groups["neutral"] = ["neutral"]
-    return next((group for group, inside in groups.items() if fine in inside), "negative"), fine
+    return next((group for group, members in groups.items() if fine in members), "negative"), fine
 
 
 def write_vectors(name: str, data: Path, encoder: str, vectors: Path) -> Path:
-    """Write a set as ``{train,test}.npz`` of embeddings, labels and hidden labels."""
+    """Cache a dataset's embeddings, labels and subclass labels as ``{train,test}.npz``."""
     folder = vectors / name
     if (folder / "test.npz").is_file():  # written last
         return folder
     names = json.loads((data / name / "labels.json").read_text(encoding="utf-8"))
-    draw = np.random.default_rng(0)
-    for split, most in MAX_ROWS.items():
+    rng = np.random.default_rng(0)
+    for split, limit in MAX_SAMPLES.items():
         from fedkd.models.hf.sentence_encoder import load_sentence_encoder  # noqa: PLC0415
 
         with (data / name / f"{split}.csv").open(encoding="utf-8", newline="") as file:
             rows = list(csv.DictReader(file))
-        order = np.sort(draw.permutation(len(rows))[:most])
+        order = np.sort(rng.permutation(len(rows))[:limit])
         texts = [rows[index]["text"] for index in order]
         labels = [coarse_label(name, rows[index], names) for index in order]
         folder.mkdir(parents=True, exist_ok=True)
@@ -115,18 +114,18 @@ def write_vectors(name: str, data: Path, encoder: str, vectors: Path) -> Path:
 def scenario_values(
     name: str, setting: Setting, options: argparse.Namespace, out: Path
 ) -> dict[str, Any]:
-    """Return a scenario as the tables of its file."""
+    """Build the scenario of one experiment as a TOML-serializable dictionary."""
     generated, source = setting.source.startswith("generated:"), setting.source
     if not generated:
         source = str(write_vectors(source, options.data, options.encoder, options.vectors))
-    hidden = generated or setting.source != "sst2"
+    has_subclasses = generated or setting.source != "sst2"
     data: dict[str, Any] = {
         "source": source,
         "transfer": {"from": "transfer" if generated else "train", "max_samples": setting.transfer},
     }
     if not generated:
         data["max_samples"] = setting.transfer + 3000
-    if hidden:
+    if has_subclasses:
         data["domain_column"] = "domain"
     teacher: dict[str, Any] = LARGE_TEACHER if generated else {"model": "mlp"}
     return {
@@ -138,34 +137,36 @@ def scenario_values(
         "student": STUDENT,
         "release": {"encoding": "float32"},
         "aggregation": {"prior_correction": "none"},
-        "method": [m for m in METHODS if hidden or m["display_name"] != "oracle"],
+        "method": [m for m in METHODS if has_subclasses or m["display_name"] != "oracle"],
         "run": {"output_dir": str(out)},
     }
 
 
 def accuracies(folder: RunDirectory) -> dict[str, float]:
-    """Return the accuracy of every student, of the joint one as it was answered before too."""
+    """Return all student accuracies, plus the joint student's at inference temperature 1."""
     result = read_json(folder.result)
-    found = {name: figures["accuracy"] for name, figures in result["methods"].items()}
+    results = {name: metrics["accuracy"] for name, metrics in result["methods"].items()}
     if "ensemble" in result["baselines"]:
-        found["teachers together"] = result["baselines"]["ensemble"]["accuracy"]
+        results["ensemble"] = result["baselines"]["ensemble"]["accuracy"]
     student = classifier.load_classifier(folder.student("joint"), folder.root / "cache")
     assert isinstance(student, MarginalizedClassifier)
     untempered = replace(student, layout=replace(student.layout, temperature=1.0))
     lines = (folder.public / "test.jsonl").read_text(encoding="utf-8").splitlines()
-    answers = trainer.predict_proba(untempered, [json.loads(line)["text"] for line in lines])
-    with np.load(folder.test_labels) as truth:
-        found["joint, answered at 1"] = float((answers.argmax(axis=1) == truth["test"]).mean())
-    return found
+    predictions = trainer.predict_proba(untempered, [json.loads(line)["text"] for line in lines])
+    with np.load(folder.test_labels) as y_true:
+        results["joint, inference at T = 1"] = float(
+            (predictions.argmax(axis=1) == y_true["test"]).mean()
+        )
+    return results
 
 
 def summary(seeds: list[dict[str, float]]) -> dict[str, Any]:
-    """Return accuracies by method in per cent, and their differences from tuned distillation."""
-    plain = [100 * seed["kd"] for seed in seeds]
+    """Return each method's accuracy in percent and its paired difference from tuned KD."""
+    baseline = [100 * seed["kd"] for seed in seeds]
     table = {}
     for name in seeds[0]:
         values = [100 * seed[name] for seed in seeds]
-        difference = paired_difference(values, plain)
+        difference = paired_difference(values, baseline)
         half = difference.interval.half_width or 0.0
         table[name] = {
             "accuracy": round(float(np.mean(values)), 2),
@@ -195,17 +196,17 @@ def markdown(results: dict[str, Any]) -> str:
 
 
 def options_parser(description: str) -> argparse.ArgumentParser:
-    """Return the options that both benchmarks of LELP share."""
+    """Build the argument parser shared by the two LELP accuracy benchmarks."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--data", type=Path, required=True)
-    parser.add_argument("--encoder", required=True, help="folder or name of a sentence encoder")
+    parser.add_argument("--encoder", required=True, help="directory or name of a sentence encoder")
     parser.add_argument("--vectors", type=Path, default=Path(tempfile.gettempdir()) / "vectors")
     parser.add_argument("--json", type=Path, required=True)
     return parser
 
 
-def keep_results(file: Path, name: str, seeds: list[dict[str, float]]) -> None:
-    """Write a setting's results beside the others in the file, and print them all."""
+def save_results(file: Path, name: str, seeds: list[dict[str, float]]) -> None:
+    """Update one setting in the results file and print the full table."""
     results = (read_json(file) if file.is_file() else {}) | {name: summary(seeds)}
     text = json.dumps(results, indent=1, ensure_ascii=False)
     file.write_text(text + "\n", encoding="utf-8")
@@ -223,7 +224,7 @@ def main() -> None:
             file = Path(folder) / "scenario.toml"
             file.write_text(tomli_w.dumps(values), encoding="utf-8")
             finished = fedkd.run(fedkd.load_scenario(file))
-            keep_results(options.json, name, [accuracies(seed) for seed in finished.seeds])
+            save_results(options.json, name, [accuracies(seed) for seed in finished.seeds])
 
 
 if __name__ == "__main__":

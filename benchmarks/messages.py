@@ -1,10 +1,10 @@
-"""Seconds of a message on real machines: fedkd's nodes beside Flower's own, one after the other.
+"""Compare the message latency of deployed fedkd clients and standard Flower SuperNodes.
 
 python -m benchmarks.messages [--json FILE]
 
-A server and four clients on loopback, over TLS, each known by its key. A question goes to all four
-at once; the time is that until the last reply is there. Flower's nodes carry out the same handler,
-from the code in the run's bundle, in a new process for each message.
+A server and four authenticated clients communicate over TLS on loopback. Latency is the time from
+broadcasting a request to receiving the last reply. The SuperNodes run the same handler, but load it
+from the app bundle in a new process for each message.
 """
 
 from __future__ import annotations
@@ -42,12 +42,12 @@ from tests.system.small import small
 
 ROOT = Path(__file__).resolve().parents[1]
 WARM, COLD = 20, 2  # messages after the first
-PATIENCE = 600.0
-Ask = Callable[[Grid, Iterable[Message]], Iterable[Message]]
+TIMEOUT = 600.0
+SendFunction = Callable[[Grid, Iterable[Message]], Iterable[Message]]
 
 
 def bundle() -> bytes:
-    """Return an app with this code in it, which Flower's nodes need."""
+    """Build a Flower App Bundle containing this checkout, as SuperNodes require."""
     app = {
         "publisher": "fedkd",
         "fab-include": ["**/*.py", "**/*.toml"],
@@ -64,47 +64,58 @@ def bundle() -> bytes:
     return build_fab_from_files(files)[0]
 
 
-def time_messages(here: Deployment, count: int, ask: Ask) -> list[float]:
-    """Return the seconds of ``count`` messages and of one before them."""
-    folder = next((here.server / "work").glob("runs/*/*/0")).relative_to(here.server / "work")
-    ca, secret = here.ca.read_bytes(), (here.server / "executor.secret").read_bytes()
+def time_messages(deployment: Deployment, count: int, send: SendFunction) -> list[float]:
+    """Return the latencies, in seconds, of one initial and ``count`` subsequent messages."""
+    folder = next((deployment.server / "work").glob("runs/*/*/0")).relative_to(
+        deployment.server / "work"
+    )
+    ca, secret = deployment.ca.read_bytes(), (deployment.server / "executor.secret").read_bytes()
     seconds: list[float] = []
 
     def main(grid: Grid, context: Context) -> None:
-        while len(list(grid.get_node_ids())) < len(here.names):
+        while len(list(grid.get_node_ids())) < len(deployment.names):
             time.sleep(1)
-        for turn in range(1 + count):
+        for repeat in range(1 + count):
             fields = {"request_id": f"describe/{secrets.token_hex(4)}", "attempt": 0}
             content = request_content(fields | {"limit": 65_536})
             messages = [Message(content, node, "query.describe") for node in grid.get_node_ids()]
-            began = time.perf_counter()
-            replies = list(ask(grid, messages))
-            seconds.append(time.perf_counter() - began)
-            assert len(replies) == len(here.names), f"{len(replies)} replies to message {turn}"
+            start = time.perf_counter()
+            replies = list(send(grid, messages))
+            seconds.append(time.perf_counter() - start)
+            assert len(replies) == len(deployment.names), (
+                f"{len(replies)} replies to message {repeat}"
+            )
             assert not any(refusal_reason(reply.content) for reply in replies)
 
-    with connect_control(here.address, here.ca, here.token) as control:
+    with connect_control(deployment.address, deployment.ca, deployment.token) as control:
         run = control.submit(
             bundle(), {"run-folder": folder.as_posix(), "code": installed_code_version()}
         )
-        queue = RunQueue(here.address, ca, secret)
+        queue = RunQueue(deployment.address, ca, secret)
         while (token := queue.acquire()) is None:
             time.sleep(0.1)
-        execute_run(here.address, ca, token, main, max_reply_bytes)
+        execute_run(deployment.address, ca, token, main, max_reply_bytes)
         assert control.status(run) == "finished:completed"
     return seconds
 
 
-def start_flower(here: Deployment, name: str, port: int) -> list[subprocess.Popen[bytes]]:
-    """Start Flower's node and executor for a client, as fedkd did until 0.1."""
-    folder = here.client(name)
+def start_flower(deployment: Deployment, name: str, port: int) -> list[subprocess.Popen[bytes]]:
+    """Start a standard Flower SuperNode and SuperExec for one client."""
+    folder = deployment.client(name)
     secret = folder / "work" / "executor.secret"
     secret.write_text(secrets.token_hex(32))
     quiet = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
     quiet |= {"FLWR_HOME": str(folder / "state" / "flwr"), "PYTHONPATH": str(ROOT)}
     shared = ["--superexec-auth-secret-file", str(secret)]
-    node = ["flower-supernode", "--isolation", "process", "--superlink", here.address, *shared]
-    node += ["--root-certificates", str(here.ca), "--host", "127.0.0.1", "--port", str(port)]
+    node = [
+        "flower-supernode",
+        "--isolation",
+        "process",
+        "--superlink",
+        deployment.address,
+        *shared,
+    ]
+    node += ["--root-certificates", str(deployment.ca), "--host", "127.0.0.1", "--port", str(port)]
     node += ["--auth-supernode-private-key", str(folder / "node.key")]
     node += ["--node-config", f"data-dir='{folder / 'state'}'"]
     executor = ["flower-superexec", "--runtime-api-address", f"127.0.0.1:{port}", "--insecure"]
@@ -121,53 +132,55 @@ def start_flower(here: Deployment, name: str, port: int) -> list[subprocess.Pope
 
 
 def measure(base: Path) -> dict[str, Any]:
-    """Time both ways on one deployment."""
+    """Time fedkd clients and Flower SuperNodes on the same deployment."""
     scenario = small(base / "runs")
-    figures: dict[str, Any] = {"environment": environment()}
-    with deployed(base, scenario, private=run_inline(scenario)) as here:
-        for process in psutil.Process(lifecycle.get_daemon(here.server).process().pid).children():
-            terminate_tree(process)  # this process carries out the runs
-        quick = time_messages(
-            here, WARM, lambda g, m: LongPollingGrid.send_and_receive(g, m, timeout=PATIENCE)
+    metrics: dict[str, Any] = {"environment": environment()}
+    with deployed(base, scenario, private=run_inline(scenario)) as deployment:
+        for process in psutil.Process(
+            lifecycle.get_daemon(deployment.server).process().pid
+        ).children():
+            terminate_tree(process)  # the benchmark process replaces the server's executor
+        fedkd_times = time_messages(
+            deployment, WARM, lambda g, m: LongPollingGrid.send_and_receive(g, m, timeout=TIMEOUT)
         )
-        figures["fedkd"] = quick
-        for name in here.names:
-            lifecycle.down(here.client(name), lambda line: None)
+        metrics["fedkd"] = fedkd_times
+        for name in deployment.names:
+            lifecycle.down(deployment.client(name), lambda line: None)
         started = [
             process
-            for name, port in zip(here.names, free_ports(len(here.names)), strict=True)
-            for process in start_flower(here, name, port)
+            for name, port in zip(deployment.names, free_ports(len(deployment.names)), strict=True)
+            for process in start_flower(deployment, name, port)
         ]
         try:
-            slow = time_messages(
-                here, COLD, lambda g, m: HttpGrid.send_and_receive(g, m, timeout=PATIENCE)
+            flower_times = time_messages(
+                deployment, COLD, lambda g, m: HttpGrid.send_and_receive(g, m, timeout=TIMEOUT)
             )
         finally:
             for process in started:
                 terminate_tree(psutil.Process(process.pid))
-        figures["flower"] = slow
-    return figures
+        metrics["flower"] = flower_times
+    return metrics
 
 
 def main() -> None:
-    """Print a table; write the figures where ``--json`` says."""
+    """Print the latency table and optionally save the measurements to ``--json``."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        figures = measure(Path(folder))
+        metrics = measure(Path(folder))
     sys.stdout = sys.__stdout__
-    print("| a message to four clients | first, s | median of the others, s | slowest, s |")
+    print("| client runtime | first message (s) | later, median (s) | later, max (s) |")
     print("|---|---:|---:|---:|")
     for name in ("fedkd", "flower"):
-        first, *others = figures[name]
+        first, *others = metrics[name]
         print(f"| {name} | {first:.1f} | {statistics.median(others):.2f} | {max(others):.2f} |")
     print(
-        f"\nload of the machine: {figures['environment']['load']:.1f} on "
-        f"{figures['environment']['cores']} cores"
+        f"\nload of the machine: {metrics['environment']['load']:.1f} on "
+        f"{metrics['environment']['cores']} cores"
     )
     if options.json:
-        options.json.write_text(json.dumps(figures, indent=1) + "\n")
+        options.json.write_text(json.dumps(metrics, indent=1) + "\n")
 
 
 if __name__ == "__main__":

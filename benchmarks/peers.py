@@ -1,8 +1,8 @@
-# ruff: noqa: PLC0415  (a peer that is not installed is left out)
-"""Other people's solvers on the same problem: each returns values and the gradient in the logits.
+# ruff: noqa: PLC0415  (solvers that are not installed are skipped)
+"""Third-party optimal transport solvers wrapped in a common benchmark interface.
 
-Every function takes a problem and returns ``run() -> (values (batch,), gradient (batch, labels))``,
-with all that can be prepared once left out of ``run``.
+Each function does its one-time setup and returns a callable that computes the loss, shape
+(batch_size,), and its gradient with respect to the logits, shape (batch_size, num_classes).
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from torch import Tensor
 from benchmarks.problems import Problem, logit_gradient
 
 Run = Callable[[], tuple[Tensor, Tensor]]
-LIMIT = 2000
-FIXED = 100
+MAX_ITER = 2000
+OTT_ITERATIONS = 100
 
 
 def pot_best(problem: Problem) -> Run:
-    """POT's batch solver under no_grad, and the envelope gradient made from its scalings."""
+    """Wrap POT's batch solver under ``no_grad``, with the envelope gradient from its scalings."""
     from ot.batch import solve_batch
 
     target, epsilon = problem.targets[:, 0], problem.epsilon
@@ -37,7 +37,7 @@ def pot_best(problem: Problem) -> Run:
                 epsilon,
                 s,
                 target,
-                max_iter=LIMIT,
+                max_iter=MAX_ITER,
                 tol=1e-5,
                 method="sinkhorn",
                 reg_type="kl",
@@ -50,7 +50,7 @@ def pot_best(problem: Problem) -> Run:
 
 
 def pot_gradient(problem: Problem) -> Run:
-    """POT's batch solver with grad="last_step", its one documented gradient that is right here."""
+    """Wrap POT's batch solver with ``grad="last_step"``, which differentiates the marginals."""
     from ot.batch import solve_batch
 
     target = problem.targets[:, 0]
@@ -63,7 +63,7 @@ def pot_gradient(problem: Problem) -> Run:
             problem.epsilon,
             torch.softmax(leaf, 1),
             target,
-            max_iter=LIMIT,
+            max_iter=MAX_ITER,
             tol=1e-5,
             method="sinkhorn",
             reg_type="kl",
@@ -77,7 +77,7 @@ def pot_gradient(problem: Problem) -> Run:
 
 
 def sinkhorn2_loop(problem: Problem) -> Run:
-    """A Python loop of ot.sinkhorn2 on torch tensors, with autograd through its iterations."""
+    """Wrap a loop over ``ot.sinkhorn2`` that backpropagates through the iterations."""
     import ot
 
     cost, target = problem.cost.float(), problem.targets[:, 0]
@@ -89,7 +89,7 @@ def sinkhorn2_loop(problem: Problem) -> Run:
             warnings.simplefilter("ignore")
             for s, b in zip(torch.softmax(leaf, 1), target, strict=True):
                 values.append(
-                    ot.sinkhorn2(s, b, cost, problem.epsilon, numItermax=LIMIT, stopThr=1e-5)
+                    ot.sinkhorn2(s, b, cost, problem.epsilon, numItermax=MAX_ITER, stopThr=1e-5)
                 )
         total = torch.stack(values)
         total.sum().backward()
@@ -100,7 +100,7 @@ def sinkhorn2_loop(problem: Problem) -> Run:
 
 
 def linear_programs(problem: Problem) -> Run:
-    """A loop of exact linear programs: another objective, so its error says what ε costs."""
+    """Wrap a loop over ``ot.emd2``. Its error measures the bias of entropic regularization."""
     import ot
 
     cost = problem.cost.numpy()
@@ -116,12 +116,12 @@ def linear_programs(problem: Problem) -> Run:
 
 
 def geomloss_knot(problem: Problem) -> Run:
-    """geomloss as KNOT's published code calls it: blur 1e-3, half a dozen times too few steps."""
+    """Wrap GeomLoss with the settings of the KNOT reference code, which do not converge."""
     return _geomloss(problem, blur=1e-3, scaling=0.5)
 
 
 def geomloss_converged(problem: Problem) -> Run:
-    """geomloss at our ε, annealed by 1 % a step."""
+    """Wrap GeomLoss with ε annealed by 1% per iteration down to the problem's value."""
     return _geomloss(problem, blur=problem.epsilon, scaling=0.99)
 
 
@@ -145,7 +145,7 @@ def _geomloss(problem: Problem, blur: float, scaling: float) -> Run:
 
 
 def ott_fixed(problem: Problem) -> Run:
-    """ott-jax in kernel mode with a fixed number of steps, jitted and mapped over the batch."""
+    """Wrap ott-jax in kernel mode with a fixed iteration count, using ``jit`` and ``vmap``."""
     import jax
     import jax.numpy as jnp
     from ott.geometry.geometry import Geometry
@@ -158,35 +158,35 @@ def ott_fixed(problem: Problem) -> Run:
     solver = Sinkhorn(
         lse_mode=False,
         threshold=0.0,
-        min_iterations=FIXED,
-        max_iterations=FIXED,
-        inner_iterations=FIXED,
+        min_iterations=OTT_ITERATIONS,
+        max_iterations=OTT_ITERATIONS,
+        inner_iterations=OTT_ITERATIONS,
     )
     geometry = Geometry(cost_matrix=cost, epsilon=problem.epsilon)
 
-    def one(z: Any, b: Any) -> Any:
+    def solve_one(z: Any, b: Any) -> Any:
         s = jax.nn.softmax(z)
         solution = solver(LinearProblem(geometry, a=s, b=b))
         f = solution.f - problem.epsilon * jnp.log(s)  # its reference measure is 1, not a b
         return solution.reg_ot_cost, s * (f - s @ f)
 
-    both = jax.jit(jax.vmap(one))
+    solve_batch = jax.jit(jax.vmap(solve_one))
 
     def run() -> tuple[Tensor, Tensor]:
-        values, gradient = jax.block_until_ready(both(logits, target))
+        values, gradient = jax.block_until_ready(solve_batch(logits, target))
         return torch.as_tensor(np.array(values)), torch.as_tensor(np.array(gradient))
 
     return run
 
 
 def torch_loop(problem: Problem) -> Run:
-    """What anybody writes in ten lines: one kernel for all pairs, until the last is done."""
+    """Build a naive batched PyTorch Sinkhorn solver that iterates until all samples converge."""
     kernel, b = torch.exp(-problem.cost / problem.epsilon).float(), problem.targets[:, 0]
 
     def run() -> tuple[Tensor, Tensor]:
         s = torch.softmax(problem.logits, 1)
         u, v = torch.ones_like(s), torch.ones_like(b)
-        for step in range(LIMIT):
+        for step in range(MAX_ITER):
             u = s / (v @ kernel.T)
             v = b / (u @ kernel)
             if step % 10 == 9 and float((u * (v @ kernel.T) - s).norm(dim=1).max()) <= 1e-5:
@@ -197,14 +197,14 @@ def torch_loop(problem: Problem) -> Run:
     return run
 
 
-# Name, solver, and how many numbers of a (batch, labels, labels) tensor it may be given at once.
+# Display name -> (solver factory, maximum batch_size * num_classes**2 per call).
 PEERS: dict[str, tuple[Callable[[Problem], Run], float]] = {
-    "POT batch, best use": (pot_best, 1.6e6),
-    "POT batch, its gradient": (pot_gradient, 1.6e6),
+    "POT batch, envelope gradient": (pot_best, 1.6e6),
+    "POT batch, autograd": (pot_gradient, 1.6e6),
     "ott-jax kernel, 100 steps": (ott_fixed, 1e9),
-    "torch, ten lines": (torch_loop, 1e9),
+    "naive PyTorch": (torch_loop, 1e9),
     "loop of exact LPs": (linear_programs, 1.6e6),
     "loop of ot.sinkhorn2": (sinkhorn2_loop, 2e5),
-    "geomloss as KNOT calls it": (geomloss_knot, 8e5),
+    "geomloss, KNOT settings": (geomloss_knot, 8e5),
     "geomloss, converged": (geomloss_converged, 1e5),
 }

@@ -1,9 +1,9 @@
-"""The scenarios with pretrained models on every data set of ``docs/evidence/pretrained.md``.
+"""Run the pretrained-model scenarios reported in ``docs/evidence/pretrained.md``.
 
     FEDKD_DATA=… python -m benchmarks.pretrained runs/pretrained [--only knot-stars lelp-sst2 …]
     python -m benchmarks.run_tables docs/evidence/pretrained.md --runs runs/pretrained
 
-Models come from the Hugging Face hub. A run that was stopped goes on.
+Models are downloaded from the Hugging Face Hub. Interrupted runs resume.
 """
 
 from __future__ import annotations
@@ -39,31 +39,31 @@ MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 LABELS = ("negative", "positive")
 LEISURE = ("travel", "kitchen_and_dining", "home", "small_talk", "auto_and_commute")
 BUSINESS = ("banking", "credit_cards", "work", "utility", "meta")
-HIDDEN = {**dict.fromkeys(LEISURE, "leisure"), **dict.fromkeys(BUSINESS, "business")}
+COARSE_CLASSES = {**dict.fromkeys(LEISURE, "leisure"), **dict.fromkeys(BUSINESS, "business")}
 
 
 @dataclass(frozen=True)
 class Case:
-    """A scenario, what of it differs, as ``--set`` takes it, and how many rows test it."""
+    """Scenario name, overrides in ``--set`` syntax, and test set size."""
 
     scenario: str
-    changes: tuple[str, ...] = ()
-    test_rows: int = 1000
+    overrides: tuple[str, ...] = ()
+    num_test: int = 1000
 
 
 def data(source: str, transfer: int, **columns: str) -> str:
-    """Return the table of another data set."""
+    """Return an override that replaces the ``[data]`` table."""
     more = "".join(f', {key} = "{value}"' for key, value in columns.items())
     rows = f'max_samples = 3000, transfer = {{ from = "train", max_samples = {transfer} }}'
     return f"data={{ source = {source}, {rows}{more} }}"
 
 
 def inline(table: Mapping[str, str]) -> str:
-    """Return a table of TOML on one line."""
+    """Format a mapping as a TOML inline table."""
     return f"{{ {', '.join(f'{key} = {json.dumps(value)}' for key, value in table.items())} }}"
 
 
-def dealt(count: int, by: str) -> str:
+def clients_override(count: int, by: str) -> str:
     return f"clients={{ count = {count}, partition = {{ {by} }} }}"
 
 
@@ -71,7 +71,8 @@ EMOTIONS = ("anger", "happiness", "neutral", "sadness", "surprise")
 CASES = {
     "knot-stars": Case("pretrained-knot"),
     "knot-sst5": Case(
-        "pretrained-knot", (data('"sst5"', 1500), dealt(4, 'by = "dirichlet", alpha = 0.5'))
+        "pretrained-knot",
+        (data('"sst5"', 1500), clients_override(4, 'by = "dirichlet", alpha = 0.5')),
     ),
     "knot-emotion": Case(
         "pretrained-knot",
@@ -80,11 +81,12 @@ CASES = {
             "labels.geometry=coordinates",
             'labels.rename={ joy = "happiness" }',
             f"labels.keep={json.dumps(EMOTIONS)}",
-            dealt(3, 'by = "domain"'),
+            clients_override(3, 'by = "domain"'),
         ),
     ),
     "knot-nli": Case(
-        "pretrained-knot", (data('"sick_nli"', 1500), dealt(4, 'by = "dirichlet", alpha = 1.0'))
+        "pretrained-knot",
+        (data('"sick_nli"', 1500), clients_override(4, 'by = "dirichlet", alpha = 1.0')),
     ),
     "knot-banking77": Case(
         "pretrained-knot",
@@ -92,61 +94,64 @@ CASES = {
             data('"banking77"', 1500),
             "labels.geometry=embedding",
             f"labels.encoder={MINILM}",
-            dealt(4, 'by = "iid"'),
+            clients_override(4, 'by = "iid"'),
         ),
     ),
     "lelp-sst2": Case("pretrained-lelp"),
     "lelp-sentiment140": Case("pretrained-lelp", ("data.source=sentiment140",)),
     "lelp-amazon": Case(
         "pretrained-lelp",
-        (data('"amazon_domains"', 500, domain_column="domain"), dealt(14, 'by = "domain"')),
+        (
+            data('"amazon_domains"', 500, domain_column="domain"),
+            clients_override(14, 'by = "domain"'),
+        ),
     ),
     "lelp-hidden": Case(
         "pretrained-lelp",
         (
             data('"clinc150"', 500, label_column="domain"),
-            f"labels.rename={inline(HIDDEN)}",
+            f"labels.rename={inline(COARSE_CLASSES)}",
         ),
     ),
     "topics-minilm": Case("pretrained-topics"),
     "topics-lsa": Case("pretrained-topics", ("topics.encoder=lsa:384",)),
-    "prompt": Case("pretrained-prompt", test_rows=300),
-    "prompt-none": Case("pretrained-prompt", ("teacher.override=[]",), test_rows=300),
-    "mixed": Case("pretrained-mixed", test_rows=300),
+    "prompt": Case("pretrained-prompt", num_test=300),
+    "prompt-none": Case("pretrained-prompt", ("teacher.override=[]",), num_test=300),
+    "mixed": Case("pretrained-mixed", num_test=300),
 }
 
 
-def own_teachers(folder: Path, name: str) -> Iterator[str]:
-    """Yield where the teachers of a case lie that no hub has."""
+def teacher_overrides(folder: Path, name: str) -> Iterator[str]:
+    """Yield path overrides for a case's local teachers, training them first if necessary."""
     if name == "mixed":
         teachers = folder / "teachers"
         if not teachers.is_dir():
             make_teachers(teachers)
         yield f"teacher.override.1.name={teachers / 'classifier'}"
-        yield f"teacher.override.2.path={teachers / 'answers.parquet'}"
+        yield f"teacher.override.2.path={teachers / 'predictions.parquet'}"
 
 
-def sample(source: Path, target: Path, test_rows: int) -> None:
-    """Write the data sets again with fewer rows, so that all seeds share one set of embeddings."""
+def sample(source: Path, target: Path, num_test: int) -> None:
+    """Write subsampled copies of the datasets, so that all seeds reuse the same embeddings."""
     for file in sorted(source.glob("*/*.*")):
-        copy, share = target / file.parent.name / file.name, 1
+        copy, divisor = target / file.parent.name / file.name, 1
         copy.parent.mkdir(parents=True, exist_ok=True)
         if file.suffix != ".csv" or file.parent.name == "m10":
             shutil.copy(file, copy)
             continue
-        if file.parent.name in ("meld", "dailydialog"):  # three files make one data set
-            share = 3
+        if file.parent.name in ("meld", "dailydialog"):  # three sources form one dataset
+            divisor = 3
         with file.open(encoding="utf-8", newline="") as lines:
             header, *rows = csv.reader(lines)
-        most = test_rows if file.stem == "test" else 3000
+        limit = num_test if file.stem == "test" else 3000
         keys = hash_texts([row[0] for row in rows], 0, "rows")
-        order = sorted(range(len(rows)), key=keys.__getitem__)[: most // share]
+        order = sorted(range(len(rows)), key=keys.__getitem__)[: limit // divisor]
         with copy.open("w", encoding="utf-8", newline="") as lines:
             csv.writer(lines).writerows([header, *(rows[i] for i in sorted(order))])
 
 
 def make_teachers(folder: Path) -> None:
-    """Write two teachers that have learned from rows of sst2 which no seed of a scenario deals."""
+    """Train and save two teachers on the SST-2 validation split, which no client trains on."""
     source = Path(os.environ[DATA_ENV_VAR]) / "sst2"
     text, label = read_split(source / "validation.csv")
     model = EncoderModel(name=MINILM)
@@ -154,15 +159,15 @@ def make_teachers(folder: Path) -> None:
         classifier = model.build(len(LABELS), seed=0, public_texts=text, fit_texts=text)
         trainer.fit(classifier, text, trainer.hard_label_loss(label), model, seed=0)
     classifier.save(folder / "classifier", LABELS)
-    words = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(text, label)
-    asked = sorted(
+    pipeline = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(text, label)
+    all_texts = sorted(
         {t for split in ("train", "test") for t in read_split(source / f"{split}.csv")[0]}
     )
-    answered = [text for row, text in enumerate(asked) if row % 10]  # one text in ten never was
-    probs = words.predict_proba(answered).T
+    covered = [text for row, text in enumerate(all_texts) if row % 10]  # simulate 10% missing
+    probs = pipeline.predict_proba(covered).T
     pq.write_table(
-        pa.table({"text": answered} | dict(zip(LABELS, probs, strict=True))),
-        folder / "answers.parquet",
+        pa.table({"text": covered} | dict(zip(LABELS, probs, strict=True))),
+        folder / "predictions.parquet",
     )
 
 
@@ -173,17 +178,17 @@ def read_split(file: Path) -> tuple[list[str], np.ndarray[tuple[int], np.dtype[n
 
 
 def run(folder: Path, names: Sequence[str], seeds: int) -> None:
-    """Run the cases one after the other."""
-    whole = Path(os.environ[DATA_ENV_VAR])
+    """Run the named cases sequentially."""
+    data_root = Path(os.environ[DATA_ENV_VAR])
     for name in names:
         case = CASES[name]
-        rows = folder / f"data-{case.test_rows}"
-        if not rows.is_dir():
-            sample(whole, rows, case.test_rows)
-        os.environ[DATA_ENV_VAR] = str(rows)
-        here = [f"name={name}", f"run.output_dir={folder}", f"seeds={list(range(seeds))}"]
-        changes = [*case.changes, *own_teachers(folder, name), *here]
-        scenario = load_scenario(case.scenario, changes)
+        subset_dir = folder / f"data-{case.num_test}"
+        if not subset_dir.is_dir():
+            sample(data_root, subset_dir, case.num_test)
+        os.environ[DATA_ENV_VAR] = str(subset_dir)
+        run_overrides = [f"name={name}", f"run.output_dir={folder}", f"seeds={list(range(seeds))}"]
+        overrides = [*case.overrides, *teacher_overrides(folder, name), *run_overrides]
+        scenario = load_scenario(case.scenario, overrides)
         run_scenario(scenario, log=partial(print, name, flush=True))
 
 

@@ -1,9 +1,10 @@
-"""Five clients that have their teachers already, but one, on every engine: the same bits.
+"""Check that a run with pretrained teachers is bitwise reproducible across backends.
 
-    FEDKD_DATA=… python -m benchmarks.pretrained_teachers FOLDER benchmarks/results/pretrained_teachers.json
+    FEDKD_DATA=… python -m benchmarks.pretrained_teachers DIR \\
+        benchmarks/results/pretrained_teachers.json
 
-``tests/system/pretrained_teachers.py`` says who they are; here they read short phrases of reviews. It
-needs ``fedkd[onnx]`` and skl2onnx.
+Runs the five clients of ``tests/system/pretrained_teachers.py``, four of them with pretrained
+teachers, on SST-2. Requires ``fedkd[onnx]`` and skl2onnx.
 """
 
 from __future__ import annotations
@@ -25,46 +26,46 @@ from fedkd.privacy.ledger_comparison import compare_ledgers
 from tests.hub import SMOLLM2
 from tests.system.pretrained_teachers import FiveClients
 
-# Rows that others trained on, of the federation, and to test.
-OUTSIDE, PRIVATE, TEST = 2000, 500, 60
+# Sample counts for teacher pretraining, the federation and testing.
+PRETRAIN, PRIVATE, TEST = 2000, 500, 60
 
 
 def main() -> None:
-    """Make the teachers, run the scenario on every engine, and write what came out."""
+    """Build the teachers, run the scenario on each backend and save the results."""
     folder, file = Path(sys.argv[1]).resolve(), Path(sys.argv[2])
     clients = FiveClients(folder, SMOLLM2, transfer=150)
     folder.mkdir(parents=True, exist_ok=True)
     if not (folder / "bert").is_dir():
-        clients.write(*read_phrases(OUTSIDE + PRIVATE + TEST), OUTSIDE, PRIVATE, epochs=4)
+        clients.write(*read_phrases(PRETRAIN + PRIVATE + TEST), PRETRAIN, PRIVATE, epochs=4)
     inline = run_scenario(clients.scenario("inline")).seeds[0]
     result, audit = read_json(inline.result), audit_seed(inline, 50)
-    figures = {
+    metrics = {
         "teachers": {key: row["accuracy"] for key, row in result["baselines"].items()},
         "students": {key: row["accuracy"] for key, row in result["methods"].items()},
         "warnings": result["warnings"],
         "audit": {"labels": sorted(audit.label_inference), "members": sorted(audit.membership)},
         "inline": {"entries": len(list(inline.records("ledger")))},
     }
-    write_json(file, figures)
+    write_json(file, metrics)
     ray = run_scenario(clients.scenario("ray")).seeds[0]
     for engine, (run, ledgers) in {
         "ray": (ray, compare_ledgers(ray.root)),
-        "loopback": clients.run_on_machines(inline),
+        "loopback": clients.run_deployed(inline),
     }.items():
-        figures[engine] = {
-            "same_bits": read_json(run.result)["hashes"] == result["hashes"],
+        metrics[engine] = {
+            "bitwise_identical": read_json(run.result)["hashes"] == result["hashes"],
             "entries": len(list(run.records("ledger"))),
             "ledgers_agree": len(ledgers.sides) == 2 and not ledgers.differences,
         }
-    write_json(file, figures)
+    write_json(file, metrics)
 
 
-def read_phrases(rows: int) -> tuple[list[str], list[int]]:
-    """Return so many phrases of sst2, and whether each is positive."""
+def read_phrases(num_samples: int) -> tuple[list[str], list[int]]:
+    """Return a fixed random sample of SST-2 phrases and their binary labels."""
     file = Path(os.environ["FEDKD_DATA"]) / "sst2" / "train.csv"
     types = pc.ConvertOptions(column_types={"label": pa.int64()})
     table = pc.read_csv(file, convert_options=types)
-    table = table.take(np.random.default_rng(0).permutation(len(table))[:rows])
+    table = table.take(np.random.default_rng(0).permutation(len(table))[:num_samples])
     return table["text"].to_pylist(), table["label"].to_pylist()
 
 

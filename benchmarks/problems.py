@@ -1,4 +1,4 @@
-"""The transport problems that are timed, their float64 solution, and how results are written."""
+"""Synthetic optimal transport problems, a reference solver, and timing and reporting helpers."""
 
 from __future__ import annotations
 
@@ -19,29 +19,40 @@ from torch import Tensor
 
 EMBEDDING = 64
 SPREAD, NOISE, PEAK = 0.7, 1.5, 4.0
-SHORT = 50.0  # milliseconds; what takes less is timed several times in a row
+MIN_TIMING_MS = 50.0  # faster calls are repeated and averaged
 PACKAGES = ("numpy", "torch", "numba", "POT", "geomloss", "ott-jax", "jax")
 
 
 @dataclass(frozen=True)
-class Cell:
-    """``epsilon`` is relative to the mean cost; ``steep`` puts one label ten times as far away."""
+class Case:
+    """Size and regularization of one transport benchmark case.
+
+    ``epsilon`` is relative to the mean cost. ``steep`` moves one class far from all others.
+    """
 
     batch: int
-    labels: int
+    num_classes: int
     epsilon: float
     teachers: int = 1
     steep: bool = False
 
     def __str__(self) -> str:
         many = f", {self.teachers} teachers" if self.teachers > 1 else ""
-        far = ", one label far away" if self.steep else ""
-        return f"({self.batch}, {self.labels}, {self.epsilon:g}{many}{far})"
+        far = ", one outlier class" if self.steep else ""
+        return f"({self.batch}, {self.num_classes}, {self.epsilon:g}{many}{far})"
 
 
 @dataclass(frozen=True)
 class Problem:
-    """Student logits (batch, labels), targets (batch, teachers, labels), a cost of mean 1."""
+    """Inputs of one transport benchmark case.
+
+    Attributes:
+        logits: Student logits, shape (batch_size, num_classes).
+        targets: Teacher probabilities, shape (batch_size, num_teachers, num_classes).
+        cost: Ground cost with mean 1, shape (num_classes, num_classes).
+        points: Class embeddings whose pairwise distances are ``cost``.
+        epsilon: Entropic regularization strength.
+    """
 
     logits: Tensor
     targets: Tensor
@@ -55,55 +66,55 @@ class Problem:
         )
 
     def exact(self) -> tuple[Tensor, Tensor]:
-        """Return student and first teacher in float64, summing to one."""
+        """Return the normalized float64 probabilities of the student and the first teacher."""
         target = self.targets[:, 0].double()
         return torch.softmax(self.logits.double(), 1), target / target.sum(1, keepdim=True)
 
 
-def make_problem(cell: Cell, seed: int = 0) -> Problem:
-    """Labels in √K clusters, cost the distance between them; peaky softmaxes share a true label."""
-    draw = np.random.default_rng(seed)
-    clusters = max(1, round(cell.labels**0.5))
-    centers = draw.normal(size=(clusters, EMBEDDING))
-    points = centers[np.arange(cell.labels) % clusters]
-    points = points + SPREAD * draw.normal(size=(cell.labels, EMBEDDING))
-    if cell.steep:
+def make_problem(case: Case, seed: int = 0) -> Problem:
+    """Generate clustered class embeddings and noisy predictions peaked at a random true class."""
+    rng = np.random.default_rng(seed)
+    clusters = max(1, round(case.num_classes**0.5))
+    centers = rng.normal(size=(clusters, EMBEDDING))
+    points = centers[np.arange(case.num_classes) % clusters]
+    points = points + SPREAD * rng.normal(size=(case.num_classes, EMBEDDING))
+    if case.steep:
         points[0] += 10 * np.abs(points).max()
     cost = np.linalg.norm(points[:, None] - points[None], axis=2)
-    truth = draw.integers(cell.labels, size=cell.batch)
-    logits = NOISE * draw.normal(size=(cell.batch, 1 + cell.teachers, cell.labels))
-    logits[np.arange(cell.batch), :, truth] += PEAK
-    both = torch.as_tensor(logits)
+    y_true = rng.integers(case.num_classes, size=case.batch)
+    logits = NOISE * rng.normal(size=(case.batch, 1 + case.teachers, case.num_classes))
+    logits[np.arange(case.batch), :, y_true] += PEAK
+    all_logits = torch.as_tensor(logits)
     return Problem(
-        both[:, 0].float(),
-        torch.softmax(both[:, 1:], 2).float(),
+        all_logits[:, 0].float(),
+        torch.softmax(all_logits[:, 1:], 2).float(),
         torch.as_tensor(cost / cost.mean()),
         torch.as_tensor(points / cost.mean(), dtype=torch.float32),
-        cell.epsilon,
+        case.epsilon,
     )
 
 
 def reference(problem: Problem) -> tuple[Tensor, Tensor]:
-    """Return value (batch,) and gradient in the logits (batch, labels), float64.
+    """Compute the reference loss per sample and its gradient with respect to the logits.
 
-    Plain float64 Sinkhorn until every marginal is within 1e-12 (L1); independent of fedkd's.
+    Runs float64 Sinkhorn, independent of fedkd's solver, to an L1 marginal error of 1e-12.
     """
     s, b = problem.exact()
     kernel = torch.exp(-problem.cost / problem.epsilon)
-    f, value, rows, v = torch.empty_like(s), torch.empty(len(s)).double(), torch.arange(len(s)), b
+    f, value, active, v = torch.empty_like(s), torch.empty(len(s)).double(), torch.arange(len(s)), b
     a = s
-    while len(rows):
+    while len(active):
         for _ in range(50):
             sums = v @ kernel.T
             u = a / sums
             columns = u @ kernel
             v = b / columns
-        off = (u * (v @ kernel.T) - a).abs().sum(1)
-        done = off <= 1e-12
-        f[rows[done]] = -problem.epsilon * sums[done].log()
+        error = (u * (v @ kernel.T) - a).abs().sum(1)
+        done = error <= 1e-12
+        f[active[done]] = -problem.epsilon * sums[done].log()
         g = -problem.epsilon * columns.log()
-        value[rows[done]] = ((a * f[rows]).sum(1) + (b * g).sum(1))[done]
-        rows, a, b, v = rows[~done], a[~done], b[~done], v[~done]
+        value[active[done]] = ((a * f[active]).sum(1) + (b * g).sum(1))[done]
+        active, a, b, v = active[~done], a[~done], b[~done], v[~done]
     return value, logit_gradient(s, f)
 
 
@@ -111,15 +122,15 @@ def logit_gradient(s: Tensor, f: Tensor) -> Tensor:
     return s * (f - (s * f).sum(1, keepdim=True))
 
 
-def gradient_errors(gradient: Tensor, right: Tensor) -> tuple[float, float]:
-    """Return median and 99th percentile of the relative error of a row; nan where there is one."""
-    error = (gradient.double() - right).norm(dim=1) / right.norm(dim=1)
+def gradient_errors(gradient: Tensor, expected: Tensor) -> tuple[float, float]:
+    """Return the median and 99th percentile of the per-sample relative error, propagating NaN."""
+    error = (gradient.double() - expected).norm(dim=1) / expected.norm(dim=1)
     if bool(error.isnan().any()):
         return float("nan"), float("nan")
     return float(error.quantile(0.5)), float(error.quantile(0.99))
 
 
-def warmup_ratio(runs: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
+def warm_up(runs: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
     """Call every implementation once before timing, and return the outputs by name.
 
     This keeps JIT compilation and lazy imports out of the measurements, for fedkd and peers alike.
@@ -128,23 +139,23 @@ def warmup_ratio(runs: Mapping[str, Callable[[], Any]]) -> dict[str, Any]:
 
 
 def timed(run: Callable[[], Any]) -> float:
-    """Return the CPU time of one call in milliseconds, all threads of the process together."""
+    """Return the CPU time of one call in milliseconds, summed over all threads."""
     begin = time.process_time()
     run()
     return 1000 * (time.process_time() - begin)
 
 
-def timed_in_a_row(run: Callable[[], Any]) -> float:
-    """Return the CPU time of one call in milliseconds, of short ones the mean of several."""
+def timed_mean(run: Callable[[], Any]) -> float:
+    """Return the CPU milliseconds per call, averaging over repeats if the call is fast."""
     first = timed(run)
-    more = int(SHORT / max(first, 0.1))
-    return timed(lambda: [run() for _ in range(more)]) / more if more > 1 else first
+    repeats = int(MIN_TIMING_MS / max(first, 0.1))
+    return timed(lambda: [run() for _ in range(repeats)]) / repeats if repeats > 1 else first
 
 
-def machine(further: Sequence[str] = ()) -> dict[str, Any]:
-    """Return what the figures depend on, without naming the host."""
+def machine(extra_packages: Sequence[str] = ()) -> dict[str, Any]:
+    """Describe the hardware and package versions, without the host name."""
     versions = {}
-    for name in (*PACKAGES, *further):
+    for name in (*PACKAGES, *extra_packages):
         try:
             versions[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
@@ -161,7 +172,7 @@ def machine(further: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def gemm_gflops(size: int = 2048, repeats: int = 7) -> float:
-    """Return the rate of torch's float32 matrix product, the floor of everything here."""
+    """Measure PyTorch's float32 matrix multiplication throughput in GFLOP/s."""
     left, right = torch.rand(size, size), torch.rand(size, size)
     return 2 * size**3 / 1e6 / min(timed(lambda: left @ right) for _ in range(repeats))
 
@@ -175,12 +186,12 @@ def _processor() -> str:
 
 def arguments(description: str | None) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--quick", action="store_true", help="the cells with targets, few repeats")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows here as well")
+    parser.add_argument("--quick", action="store_true", help="run fewer cases and repeats")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also save the results as JSON")
     return parser
 
 
-def report(rows: Sequence[dict[str, Any]], about: dict[str, Any], file: Path | None) -> None:
+def report(rows: Sequence[dict[str, Any]], machine_info: dict[str, Any], file: Path | None) -> None:
     """Print the rows as a Markdown table and write them to ``file``."""
     names = list(dict.fromkeys(key for row in rows for key in row))
     print("| " + " | ".join(name.replace("_", " ") for name in names) + " |")
@@ -189,7 +200,7 @@ def report(rows: Sequence[dict[str, Any]], about: dict[str, Any], file: Path | N
         print("| " + " | ".join(_cell(row.get(name)) for name in names) + " |")
     if file is not None:
         file.parent.mkdir(parents=True, exist_ok=True)
-        text = json.dumps({"machine": about, "rows": list(rows)}, indent=1, allow_nan=False)
+        text = json.dumps({"machine": machine_info, "rows": list(rows)}, indent=1, allow_nan=False)
         file.write_text(text + "\n", encoding="utf-8")
 
 

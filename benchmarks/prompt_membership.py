@@ -1,10 +1,10 @@
-"""Do a language model's answers give away the private examples in its prompt?
+"""Measure membership inference against the few-shot examples in a language model's prompt.
 
     FEDKD_DATA=… python -m benchmarks.prompt_membership benchmarks/results/prompt_membership.json
 
-SmolLM2-135M-Instruct reads four private phrases of sst2 for each label before every text, as
-``model = "prompt"`` has it. Each draw shows others of one pool, and the model is asked about the
-whole pool: the phrases in the prompt are members, the others are not.
+SmolLM2-135M-Instruct is prompted with four private SST-2 examples per class, as with
+``model = "prompt"``. Each trial samples the examples from a fixed pool and queries the model on the
+entire pool. Examples in the prompt are members; the rest are non-members.
 """
 
 from __future__ import annotations
@@ -28,61 +28,65 @@ from fedkd.teachers.prompt import CausalLMTeacher
 from tests.hub import SMOLLM2
 from tests.system.pretrained_teachers import LABELS
 
-POOL, DRAWS, SHOWN = 60, 12, 4
+POOL, NUM_TRIALS, SHOTS_PER_CLASS = 60, 12, 4
 
 
 def main() -> None:
-    """Ask under each draw, attack the answers, and write what came out."""
+    """Query the model in each trial, run the attacks and save the results."""
     texts, values = read_phrases(POOL)
     label = np.array(values, np.int64)
     teacher = CausalLMTeacher(
         name=SMOLLM2,
-        shots_per_class=SHOWN,
+        shots_per_class=SHOTS_PER_CLASS,
         instruction="",
         template="Review: {text}\nSentiment:",
         verbalizer={"neg": "negative", "pos": "positive"},
     )
-    answers, shown = np.zeros((DRAWS, POOL, len(LABELS))), np.zeros((DRAWS, POOL), bool)
-    for draw in range(DRAWS):
-        rows = sample_few_shot(SHOWN, label, len(LABELS), draw)
-        home = TeacherContext(LABELS, tuple((texts[row], values[row]) for row in rows))
+    predictions, is_member = (
+        np.zeros((NUM_TRIALS, POOL, len(LABELS))),
+        np.zeros((NUM_TRIALS, POOL), bool),
+    )
+    for trial in range(NUM_TRIALS):
+        indices = sample_few_shot(SHOTS_PER_CLASS, label, len(LABELS), trial)
+        context = TeacherContext(LABELS, tuple((texts[index], values[index]) for index in indices))
         with single_thread():
-            answers[draw] = query_teacher(teacher, texts, home)[0]
-        shown[draw, rows] = True
-        figures = {"draws": draw + 1, "pool": POOL, "examples": SHOWN * len(LABELS)}
-        right = answers[: draw + 1].argmax(axis=2) == label
-        figures |= {"accuracy": {"shown": right[shown[: draw + 1]].mean()}}
-        figures["accuracy"]["others"] = right[~shown[: draw + 1]].mean()
-        if draw:
-            figures["attacks"] = attack(answers[: draw + 1], shown[: draw + 1], label)
-        write_json(Path(sys.argv[1]), figures)
+            predictions[trial] = query_teacher(teacher, texts, context)[0]
+        is_member[trial, indices] = True
+        metrics = {"trials": trial + 1, "pool": POOL, "examples": SHOTS_PER_CLASS * len(LABELS)}
+        correct = predictions[: trial + 1].argmax(axis=2) == label
+        metrics |= {"accuracy": {"members": correct[is_member[: trial + 1]].mean()}}
+        metrics["accuracy"]["nonmembers"] = correct[~is_member[: trial + 1]].mean()
+        if trial:
+            metrics["attacks"] = attack(predictions[: trial + 1], is_member[: trial + 1], label)
+        write_json(Path(sys.argv[1]), metrics)
 
 
 def attack(
-    answers: Float64Array, shown: Int64Array, label: Int64Array
+    predictions: Float64Array, is_member: Int64Array, label: Int64Array
 ) -> dict[str, dict[str, object]]:
-    """Return how well each attack tells the phrases in the prompt, over all draws.
+    """Evaluate each membership inference attack, pooled over trials.
 
     Args:
-        answers: label probabilities, (draws, pool, labels).
-        shown: which phrases stood in each draw's prompt, (draws, pool) bool.
-        label: of the pool.
+        predictions: Class probabilities, shape (num_trials, pool_size, num_classes).
+        is_member: Boolean mask of the examples in each prompt, shape (num_trials, pool_size).
+        label: True labels, shape (pool_size,).
     """
-    draws = range(len(answers))
-    hard = np.eye(answers.shape[2])[answers.argmax(axis=2)]
+    trials = range(len(predictions))
+    hard = np.eye(predictions.shape[2])[predictions.argmax(axis=2)]
     scores = {
-        "confidence": [confidence_scores(answers[draw], label) for draw in draws],
-        # The attacker has the same public model and shows it phrases of its own.
-        "same model": [
-            lira_scores(answers[draw], np.delete(answers, draw, axis=0), label) for draw in draws
+        "confidence": [confidence_scores(predictions[trial], label) for trial in trials],
+        # Other trials act as shadow models: the same public model with different examples.
+        "lira": [
+            lira_scores(predictions[trial], np.delete(predictions, trial, axis=0), label)
+            for trial in trials
         ],
-        "likeliest label alone": [confidence_scores(hard[draw], label) for draw in draws],
+        "label-only": [confidence_scores(hard[trial], label) for trial in trials],
     }
     return {
         name: evaluate_attack(
-            np.array(found)[shown], np.array(found)[~shown], delta=1e-5, seed=0
+            np.array(results)[is_member], np.array(results)[~is_member], delta=1e-5, seed=0
         ).to_dict()
-        for name, found in scores.items()
+        for name, results in scores.items()
     }
 
 

@@ -1,13 +1,13 @@
-"""Do two versions of fedkd give the same bits? Eight small scenarios, run through the command line.
+"""Check that two versions of fedkd give bitwise identical results on eight small scenarios.
 
-    python -m benchmarks.reproducibility record FOLDER [--checkout DIR] [--only NAME ...]
-    python -m benchmarks.reproducibility compare FOLDER OTHER
+    python -m benchmarks.reproducibility record OUTPUT [--checkout DIR] [--only NAME ...]
+    python -m benchmarks.reproducibility compare OUTPUT OTHER
 
-``record`` runs every scenario with the code in DIR (default: this checkout) and leaves the run
-folders and ``bits.json`` in FOLDER: configuration, hashes of intake and students, and every figure
-of the methods. ``compare`` prints what differs and exits with 1 where anything does. Bits depend on
-the machine, so both sides must be recorded on the same one; of a commit, check it out beside this
-one (``git worktree add ../before COMMIT``) and name that folder.
+``record`` runs the scenarios through the CLI of the checkout in DIR (default: this one). It writes
+the runs and ``bits.json``, with prediction hashes, student hashes and metrics, to OUTPUT.
+``compare`` prints the differences and exits with status 1 if there are any. Results depend on the
+hardware, so record both versions on the same machine. To record an earlier commit, use
+``git worktree add ../before COMMIT`` and pass ``--checkout ../before``.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
 
 
 def write_scenario(folder: Path, name: str) -> Path:
-    """Write one scenario as a TOML file whose results lie in ``folder``."""
+    """Write a scenario file that stores its runs under ``folder``."""
     values = {key: value for key, value in (MOODS | SCENARIOS[name]).items() if value != {}}
     if "topics" in values:
         values = {key: value for key, value in values.items() if key not in ("teacher", "student")}
@@ -144,14 +144,14 @@ def write_scenario(folder: Path, name: str) -> Path:
 
 
 def command(checkout: Path, folder: Path, *arguments: object) -> None:
-    """Run ``fedkd`` as it stands in ``checkout``; its output goes into ``folder/log.txt``."""
-    words = [sys.executable, "-c", "from fedkd.cli.app import main; main()", *map(str, arguments)]
+    """Run the ``fedkd`` CLI from ``checkout`` and append its output to ``folder/log.txt``."""
+    argv = [sys.executable, "-c", "from fedkd.cli.app import main; main()", *map(str, arguments)]
     paths = os.pathsep.join([str(checkout), os.environ.get("PYTHONPATH", "")])
     with (folder / "log.txt").open("a", encoding="utf-8") as log:
         log.write(f"$ fedkd {' '.join(map(str, arguments))}\n")
         log.flush()
         subprocess.run(
-            words,
+            argv,
             cwd=folder,
             env=os.environ | {"PYTHONPATH": paths},
             stdout=log,
@@ -160,34 +160,35 @@ def command(checkout: Path, folder: Path, *arguments: object) -> None:
         )
 
 
-def run_on_machines(checkout: Path, folder: Path, file: Path) -> Path:
-    """Deploy the scenario on loopback with the private rows of its inline run, and run it there."""
+def run_deployed(checkout: Path, folder: Path, file: Path) -> Path:
+    """Run the scenario on a loopback deployment, using the client data of its inline run."""
     private = next((folder / "runs" / "machines").glob("*/0/clients"))
-    ports = [_free_port() for _ in range(len(CLIENTS) + 1)]
+    port = _free_port()
     root = folder / "deployment"
     names = ",".join(CLIENTS)
     command(
         *(checkout, folder, "deploy", "init", root, "--clients", names),
-        *("--server", "localhost", "--scenario", file, "--port", ports[0]),
+        *("--server", "localhost", "--scenario", file, "--port", port),
     )
     for index, name in enumerate(CLIENTS):
-        settings, rows = root / "clients" / name / "client.toml", private / f"{index:04d}"
-        text = settings.read_text("utf-8").replace('path = ""', f'path = "{rows}/private.jsonl"')
-        text = text.replace(f"port = {9094 + index} ", f"port = {ports[index + 1]} ")
-        text = text.replace('# test = "test.csv"', f'test = "{rows}/test.jsonl"')
+        settings, data_dir = root / "clients" / name / "client.toml", private / f"{index:04d}"
+        text = settings.read_text("utf-8").replace(
+            'path = ""', f'path = "{data_dir}/private.jsonl"'
+        )
+        text = text.replace('# test = "test.csv"', f'test = "{data_dir}/test.jsonl"')
         settings.write_text(text, encoding="utf-8")
     folders = [root / "server", *(root / "clients" / name for name in CLIENTS)]
     try:
-        for place in folders:
-            command(checkout, folder, "deploy", "up", place)
+        for path in folders:
+            command(checkout, folder, "deploy", "up", path)
         command(
             *(checkout, folder, "run", file, "--backend", "remote"),
-            *("--server", f"localhost:{ports[0]}", "--ca", root / "server" / "ca.crt"),
+            *("--server", f"localhost:{port}", "--ca", root / "server" / "ca.crt"),
             *("--token", root / "server" / "control.token"),
         )
     finally:
-        for place in reversed(folders):
-            command(checkout, folder, "deploy", "down", place)
+        for path in reversed(folders):
+            command(checkout, folder, "deploy", "down", path)
     return root / "server"
 
 
@@ -196,9 +197,9 @@ def _free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def bits_of(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield place and bits of every result below a folder."""
-    # Configuration hashes change with every new key, so places use the sweep point's index instead.
+def collect_fingerprints(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield a run identifier with its hashes, metrics and upload sizes for each result file."""
+    # Configuration hashes change with every new key, so identify runs by sweep trial index.
     points = {
         point["config_hash"]: index
         for file in folder.rglob("sweep.json")
@@ -206,10 +207,13 @@ def bits_of(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     }
     for file in sorted(folder.rglob("result.json")):
         result = json.loads(file.read_text(encoding="utf-8"))
-        kept = {key: result[key] for key in ("hashes", "methods", "baselines")}
+        fields = {key: result[key] for key in ("hashes", "methods", "baselines")}
         up = {client: count["up"] for client, count in result["bytes"].items()}
-        *above, configuration, seed = file.parent.relative_to(folder).parts
-        yield "/".join([*above, str(points.get(configuration, 0)), seed]), kept | {"bytes up": up}
+        *parents, configuration, seed = file.parent.relative_to(folder).parts
+        yield (
+            "/".join([*parents, str(points.get(configuration, 0)), seed]),
+            fields | {"bytes up": up},
+        )
 
 
 def record(folder: Path, checkout: Path, only: list[str]) -> None:
@@ -221,26 +225,28 @@ def record(folder: Path, checkout: Path, only: list[str]) -> None:
         shutil.rmtree(folder / "runs" / name, ignore_errors=True)
         command(checkout, folder, "sweep" if "sweep" in SCENARIOS[name] else "run", file, "--quiet")
         if name == "machines":
-            run_on_machines(checkout, folder, file)
-    bits = dict(bits_of(folder))
-    (folder / "bits.json").write_text(json.dumps(bits, indent=1, sort_keys=True), encoding="utf-8")
-    print(f"{len(bits)} results in {folder / 'bits.json'}")
+            run_deployed(checkout, folder, file)
+    fingerprints = dict(collect_fingerprints(folder))
+    (folder / "bits.json").write_text(
+        json.dumps(fingerprints, indent=1, sort_keys=True), encoding="utf-8"
+    )
+    print(f"{len(fingerprints)} results in {folder / 'bits.json'}")
 
 
 def compare(one: Path, other: Path) -> int:
-    """Print what differs between two records; return 1 where anything does."""
+    """Print the differences between two recordings and return 1 if there are any, else 0."""
     first, second = (
         json.loads((folder / "bits.json").read_text(encoding="utf-8")) for folder in (one, other)
     )
     differences = 0
-    for place in sorted(first.keys() | second.keys()):
-        if place not in first or place not in second:
-            print(f"{place}: only in {one if place in first else other}")
+    for path in sorted(first.keys() | second.keys()):
+        if path not in first or path not in second:
+            print(f"{path}: only in {one if path in first else other}")
             differences += 1
             continue
-        for key, value in first[place].items():
-            if value != second[place][key]:
-                print(f"{place}: {key} differ")
+        for key, value in first[path].items():
+            if value != second[path][key]:
+                print(f"{path}: {key} differ")
                 differences += 1
     print(f"{len(first)} results compared, {differences} differences")
     return min(differences, 1)

@@ -1,9 +1,9 @@
-"""Writes the tables of a page in ``docs/evidence`` again, from the folders of finished runs.
+"""Regenerate the tables of a documentation page from completed runs.
 
     python -m benchmarks.run_tables docs/evidence/knot.md
 
-A comment above each table says what it shows: one of TABLES, and a folder below ``runs``, or
-several for a table with a line for each. A table stays as it is where one of its runs is not there.
+A comment above each table names its type (a key of ``TABLES``) and one or more run directories
+under ``--runs``. The table is left unchanged if any of these is missing. For example:
 
     <!-- scores knot-emotion -->
 """
@@ -41,14 +41,14 @@ from fedkd.topics.report.summary import (
 SCORES = ("accuracy", "macro_f1", "semantic_distance", "w1", "nll", "accuracy_gap")
 COMPARED = ("semantic_distance", "w1", "accuracy")
 SEMANTIC = "semantic_distance"
-SERVER_MEASURES = ("macro_f1", SEMANTIC)
-TOPIC_MEASURES = ("npmi", "c_v", "perplexity", "accuracy")
+SERVER_METRICS = ("macro_f1", SEMANTIC)
+TOPIC_METRICS = ("npmi", "c_v", "perplexity", "accuracy")
 UNCORRECTED = "/prior_correction-none"
 LEAKS = (
-    ("label shares, TV of the guess", "label_inference", "tv"),
-    ("the same, TV of the best single guess", "label_inference", "constant_tv"),
+    ("label distribution TV, attack", "label_inference", "tv"),
+    ("label distribution TV, best constant guess", "label_inference", "constant_tv"),
     ("membership AUC, confidence", "membership", "confidence", "auc"),
-    ("membership AUC, co-operative LiRA", "membership", "cooperative-lira", "auc"),
+    ("membership AUC, cooperative LiRA", "membership", "cooperative-lira", "auc"),
     ("membership AUC, distilled LiRA", "membership", "distilled-lira", "auc"),
 )
 TABLE = re.compile(r"^(<!-- (\S+) (\S.*) -->\n)\n?(?:\|.*\n)*\n?", re.MULTILINE)
@@ -56,16 +56,16 @@ TABLE = re.compile(r"^(<!-- (\S+) (\S.*) -->\n)\n?(?:\|.*\n)*\n?", re.MULTILINE)
 
 @dataclass(frozen=True)
 class Column:
-    """What a table shows of each run: a measure of a row, or how far it is above another row's."""
+    """Table column showing a metric of the model ``row``, or its difference from ``minus``."""
 
     title: str
-    measure: str
+    metric: str
     row: str
     minus: str | None = None
 
 
 def update_page(text: str, runs: Path) -> str:
-    """Return a page with its marked tables made again from the runs below a folder."""
+    """Return the page text with each marked table regenerated from the ``runs`` directory."""
 
     def table(match: re.Match[str]) -> str:
         folders = [runs / name for name in match[3].split()]
@@ -78,7 +78,7 @@ def update_page(text: str, runs: Path) -> str:
 
 
 def scores(run: Path) -> Iterator[str]:
-    """Yield what the ensemble and the students of classifiers reach, means over seeds."""
+    """Tabulate the classification metrics of the ensemble and students, averaged over seeds."""
     summary = summarize(load_results(run))
     ensemble = summary.row("ensemble") or summary.row("teachers-mean")
     students = [row for row in summary.methods if not row.is_control]
@@ -91,35 +91,35 @@ def scores(run: Path) -> Iterator[str]:
 
 
 def gains(run: Path) -> Iterator[str]:
-    """Yield what KNOT changes: differences paired by seed, and on how many it is lower."""
+    """Tabulate the differences between each method and its baselines, paired by seed."""
     summary = summarize(load_results(run))
     yield from _header("paired by seed", [METRIC_SPECS[name].title for name in COMPARED])
     for row in summary.methods:
         for name, other in _compared_with(row, summary):
             if other is not None:
-                pairs = [_paired(row, other, measure, summary) for measure in COMPARED]
+                pairs = [_paired(row, other, metric, summary) for metric in COMPARED]
                 yield _line(f"{row.name} − {name}", [_difference(pair) for pair in pairs])
 
 
 def _compared_with(row: SummaryRow, summary: Summary) -> Iterator[tuple[str, SummaryRow | None]]:
-    """Yield names and rows: cross-entropy on the same answers, as sharp, and on other answers."""
+    """Yield a method's baselines: cross-entropy, entropy-matched and without prior correction."""
     if row.is_control:
         return
     if row.name.startswith("knot"):
         corrected = not row.name.endswith(UNCORRECTED)
-        plain = next(
+        cross_entropy = next(
             other
             for other in summary.methods
             if other.name.startswith("cross-entropy")
             and corrected != other.name.endswith(UNCORRECTED)
         )
-        yield plain.name, plain
-        yield "its control", summary.row(CONTROL_PREFIX + row.name)
-    yield "as they came", summary.row(row.name + UNCORRECTED)
+        yield cross_entropy.name, cross_entropy
+        yield "entropy-matched", summary.row(CONTROL_PREFIX + row.name)
+    yield "uncorrected", summary.row(row.name + UNCORRECTED)
 
 
 def gains_by_run(*columns: Column) -> Callable[..., Iterator[str]]:
-    """Return what makes a table with a line for each run."""
+    """Build a table generator with the given columns and one row per run."""
 
     def table(*runs: Path) -> Iterator[str]:
         yield from _header("paired by seed", [column.title for column in columns])
@@ -136,45 +136,46 @@ def _gain(summary: Summary, column: Column) -> str:
     if row is None:
         return DASH
     if other is None:
-        return format_interval(row.metrics[column.measure].interval)
-    return _difference(_paired(row, other, column.measure, summary))
+        return format_interval(row.metrics[column.metric].interval)
+    return _difference(_paired(row, other, column.metric, summary))
 
 
 def server_gains(*runs: Path) -> Iterator[str]:
-    """Yield what a global model at the server brings, beside the first run, which has none.
+    """Tabulate the effect of the server model relative to the first run, which does not use it.
 
-    Differences are from the same loss there, with weights by size; the last column is from the
-    cross-entropy student of the same run that is as sure.
+    Changes are relative to the same loss with size weighting in the first run. The last column is
+    relative to the entropy-matched cross-entropy student of the same run.
     """
-    titles = [METRIC_SPECS[name].title for name in SERVER_MEASURES]
+    titles = [METRIC_SPECS[name].title for name in SERVER_METRICS]
     changes = [f"{title}: change" for title in titles]
-    bare = summarize(load_results(runs[0]))
+    baseline = summarize(load_results(runs[0]))
     yield from _header(
-        f"{len(bare.seeds)} seeds: start, weights",
-        [*titles, *changes, f"{METRIC_SPECS[SEMANTIC].title}: − its control"],
+        f"{len(baseline.seeds)} seeds: start, weights",
+        [*titles, *changes, f"{METRIC_SPECS[SEMANTIC].title}: − entropy-matched"],
     )
     for run in runs:
         results = load_results(run)
         server = tomllib.loads((results[0].folder.root / "scenario.toml").read_text("utf-8"))[
             "server"
         ]
-        cell = server["start"] + (", global model teaches" if server["teacher"] else "")
+        cell = "warm start" if server["warm_start"] else "scratch"
+        cell += ", server model as teacher" if server["use_as_teacher"] else ""
         summary = summarize(results)
         for row in summary.methods:
-            other = bare.row(PLAIN if row.name.startswith(PLAIN) else KNOT)
+            other = baseline.row(CROSS_ENTROPY if row.name.startswith(CROSS_ENTROPY) else KNOT)
             if row.is_control or other is None:
                 continue
-            own = [format_interval(row.metrics[name].interval) for name in SERVER_MEASURES]
-            pairs = [compare_to_baseline(row.metrics[m], other.metrics[m]) for m in SERVER_MEASURES]
+            values = [format_interval(row.metrics[name].interval) for name in SERVER_METRICS]
+            pairs = [compare_to_baseline(row.metrics[m], other.metrics[m]) for m in SERVER_METRICS]
             control = summary.row(CONTROL_PREFIX + row.name)
-            beyond = control and compare_to_baseline(
+            vs_control = control and compare_to_baseline(
                 row.metrics[SEMANTIC], control.metrics[SEMANTIC]
             )
-            yield _line(f"{cell}: {row.name}", [*own, *map(_difference, [*pairs, beyond])])
+            yield _line(f"{cell}: {row.name}", [*values, *map(_difference, [*pairs, vs_control])])
 
 
 def changes(run: Path, other: Path) -> Iterator[str]:
-    """Yield the accuracies of two runs with the same seeds, and how far the first is above."""
+    """Tabulate the accuracies of two runs with the same seeds and their paired differences."""
     first, second = (summarize(load_results(folder)) for folder in (run, other))
     titles = [first.scenario, second.scenario, "difference, paired by seed"]
     yield from _header(f"accuracy, {len(first.seeds)} seeds", titles)
@@ -186,11 +187,11 @@ def changes(run: Path, other: Path) -> Iterator[str]:
 
 
 def standings(run: Path) -> Iterator[str]:
-    """Yield accuracies of teachers, references and students, and how far the first is above."""
+    """Tabulate each model's accuracy and its paired difference from the baseline method."""
     summary = summarize(load_results(run))
     first = summary.row(summary.baseline)
     assert first is not None, "the baseline is one of the methods"
-    yield from _header(f"{len(summary.seeds)} seeds", ["accuracy", f"{first.name} − it, paired"])
+    yield from _header(f"{len(summary.seeds)} seeds", ["accuracy", f"{first.name} − model, paired"])
     for row in (*summary.baselines, *summary.methods):
         if not row.is_control:
             pair = None if row is first else _paired(first, row, "accuracy", summary)
@@ -207,10 +208,10 @@ def privacy(run: Path) -> Iterator[str]:
     """Yield utility, epsilon and leakage for the audited privacy sweep that a run belongs to."""
     sweep = read_json(run.parent / "sweep" / "sweep.json")
     yield from _header(f"{len(sweep['seeds'])} seeds", ["Unit", *METRIC_TITLES.values()])
-    for point in sweep["trials"]:
-        policy = point["params"]["privacy"]
+    for trial in sweep["trials"]:
+        policy = trial["params"]["privacy"]
         parts = (*policy["mechanism"].values(), policy.get("epsilon"))
-        summary = privacy_utility(load_results(run.parent / point["config_hash"]))
+        summary = privacy_utility(load_results(run.parent / trial["config_hash"]))
         yield _line("-".join(str(part) for part in parts if part), summary.cells())
     audits = _audits(run.parent / sweep["trials"][0]["config_hash"])
     uniform = aggregate_seeds(
@@ -221,30 +222,32 @@ def privacy(run: Path) -> Iterator[str]:
 
 
 def attacks(run: Path) -> Iterator[str]:
-    """Yield how far membership attacks on the rows of all clients together come, first seed."""
-    yield from _header("attack", ["AUC", "TPR at 1 % FPR", "epsilon at least"])
+    """Tabulate the first seed's membership inference results, pooled over clients."""
+    yield from _header("attack", ["AUC", "TPR at 1% FPR", "epsilon lower bound"])
     for client, attack, auc, rate, _, _, epsilon, _ in membership_rows(_audits(run)[0]):
         if client == "all clients":
             yield _line(attack, [auc, rate, epsilon])
 
 
 def leaks(*runs: Path) -> Iterator[str]:
-    """Yield what an audit finds in each run, means over clients and seeds."""
+    """Tabulate each run's privacy audit metrics, averaged over clients and seeds."""
     yield from _header("mean over clients", [load_results(run)[0].scenario for run in runs])
     audits = [_audits(run) for run in runs]
     for title, group, *keys in LEAKS:
-        found = ([_mean_leak(audit[group], keys) for audit in seeds] for seeds in audits)
-        yield _line(title, [format_interval(aggregate_seeds(values).interval) for values in found])
+        results = ([_mean_leak(audit[group], keys) for audit in seeds] for seeds in audits)
+        yield _line(
+            title, [format_interval(aggregate_seeds(values).interval) for values in results]
+        )
 
 
 def _audits(run: Path) -> list[dict[str, Any]]:
-    """Return what the audits of a run's seeds found; those without one are left out."""
+    """Load the audit results of a run, skipping seeds that were not audited."""
     files = (read_json_or_none(result.folder.root / "audit.json") for result in load_results(run))
     return [audit for audit in files if audit]
 
 
 def _mean_leak(group: dict[str, Any], keys: Sequence[str]) -> float | None:
-    """Return the mean over clients of the figure that the keys lead to; None without any."""
+    """Average the metric at the nested path ``keys`` over clients; return None if any lacks it."""
     values = [
         reduce(lambda table, key: table.get(key, {}), keys, client) for client in group.values()
     ]
@@ -252,13 +255,13 @@ def _mean_leak(group: dict[str, Any], keys: Sequence[str]) -> float | None:
 
 
 def topics(run: Path) -> Iterator[str]:
-    """Yield the measures of topic models, medians over seeds, without each single teacher."""
+    """Tabulate topic model metrics as medians over seeds, omitting individual teachers."""
     summary = _without_single_teachers(summarize_topics(load_results(run)))
     yield from (line for line in markdown_table(summary).splitlines() if line.startswith("|"))
 
 
 def _without_single_teachers(summary: Summary) -> Summary:
-    """Return the summary with the best and the mean teacher alone, with one of them where alike."""
+    """Drop the individual teachers, and also the teacher mean if it equals the best teacher."""
     rows = {row.name: row for row in summary.baselines if not row.name.startswith(TEACHER_PREFIX)}
     if rows[BEST_TEACHERS].metrics == rows[MEAN_TEACHERS].metrics:
         del rows[MEAN_TEACHERS]
@@ -266,20 +269,20 @@ def _without_single_teachers(summary: Summary) -> Summary:
 
 
 def topic_gains(run: Path) -> Iterator[str]:
-    """Yield how far the first student is above each other model, and on how many seeds lower."""
+    """Tabulate the paired differences between the first topic student and each other model."""
     summary = _without_single_teachers(summarize_topics(load_results(run)))
     first = summary.methods[0].metrics
-    titles = [TOPIC_METRIC_SPECS[name].title for name in TOPIC_MEASURES]
+    titles = [TOPIC_METRIC_SPECS[name].title for name in TOPIC_METRICS]
     yield from _header(f"{summary.baseline} − model, paired by seed", titles)
     for row in summary.models:
         if row.name != summary.baseline:
-            pairs = {m: compare_to_baseline(first[m], row.metrics[m]) for m in TOPIC_MEASURES}
+            pairs = {m: compare_to_baseline(first[m], row.metrics[m]) for m in TOPIC_METRICS}
             yield _line(
                 row.name, [_difference(d, TOPIC_METRIC_SPECS[m].decimals) for m, d in pairs.items()]
             )
 
 
-KNOT, PLAIN = "knot/sum/size", "cross-entropy"
+KNOT, CROSS_ENTROPY = "knot/sum/size", "cross-entropy"
 TABLES: dict[str, Callable[..., Iterator[str]]] = {
     "scores": scores,
     "gains": gains,
@@ -292,25 +295,25 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
     "changes": changes,
     "server-gains": server_gains,
     "knot-gains": gains_by_run(
-        Column("SemD: KNOT − cross-entropy", "semantic_distance", KNOT, PLAIN),
-        Column("SemD: KNOT − its control", "semantic_distance", KNOT, CONTROL_PREFIX + KNOT),
-        Column("accuracy: KNOT − cross-entropy", "accuracy", KNOT, PLAIN),
+        Column("SemD: KNOT − cross-entropy", "semantic_distance", KNOT, CROSS_ENTROPY),
+        Column("SemD: KNOT − entropy-matched", "semantic_distance", KNOT, CONTROL_PREFIX + KNOT),
+        Column("accuracy: KNOT − cross-entropy", "accuracy", KNOT, CROSS_ENTROPY),
         Column(
-            "SemD, answers as they came: KNOT − cross-entropy",
+            "SemD, uncorrected: KNOT − cross-entropy",
             "semantic_distance",
             KNOT + UNCORRECTED,
-            PLAIN + UNCORRECTED,
+            CROSS_ENTROPY + UNCORRECTED,
         ),
     ),
     "prior-gains": gains_by_run(
         *(
-            Column(f"{name}: {METRIC_SPECS[measure].title}", measure, row, row + UNCORRECTED)
-            for name, row in (("cross-entropy", PLAIN), ("KNOT", KNOT))
-            for measure in ("accuracy", "macro_f1", "semantic_distance")
+            Column(f"{name}: {METRIC_SPECS[metric].title}", metric, row, row + UNCORRECTED)
+            for name, row in (("cross-entropy", CROSS_ENTROPY), ("KNOT", KNOT))
+            for metric in ("accuracy", "macro_f1", "semantic_distance")
         )
     ),
     "lelp-gains": gains_by_run(
-        Column("all teachers", "accuracy", "ensemble"),
+        Column("ensemble", "accuracy", "ensemble"),
         Column("`kd`", "accuracy", "kd"),
         *(
             Column(f"`{row}` − `kd`", "accuracy", row, "kd")
@@ -321,16 +324,16 @@ TABLES: dict[str, Callable[..., Iterator[str]]] = {
 
 
 def _paired(
-    row: SummaryRow, other: SummaryRow, measure: str, summary: Summary
+    row: SummaryRow, other: SummaryRow, metric: str, summary: Summary
 ) -> PairedDifference | None:
-    """Return the difference of two rows; from the baseline its interval for test rows is known."""
+    """Return a paired difference, with a test-set bootstrap interval if against the baseline."""
     if other.name == summary.baseline:
-        return row.paired.get(measure)
-    return compare_to_baseline(row.metrics[measure], other.metrics[measure])
+        return row.paired.get(metric)
+    return compare_to_baseline(row.metrics[metric], other.metrics[metric])
 
 
 def _difference(difference: PairedDifference | None, decimals: int = 3) -> str:
-    """Return a difference, in bold if it excludes zero, and the seeds on which it is below it."""
+    """Format a difference, in bold if significant, and count the seeds where it is negative."""
     if difference is None:
         return DASH
     mark = "**" if difference.excludes_zero else ""
@@ -350,6 +353,6 @@ def _line(name: str, cells: Sequence[str]) -> str:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("page", type=Path)
-    parser.add_argument("--runs", type=Path, default=Path("runs"), help="the folder of results")
+    parser.add_argument("--runs", type=Path, default=Path("runs"), help="directory of the runs")
     arguments = parser.parse_args()
     write_text(arguments.page, update_page(arguments.page.read_text("utf-8"), arguments.runs))

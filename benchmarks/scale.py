@@ -1,13 +1,12 @@
-"""How processor time, memory and disk grow with clients, transfer rows and labels.
+"""Measure how CPU time, memory and disk usage scale with clients, samples and classes.
 
-    python -m benchmarks.scale [--only clients rows labels] [--repeats N] [--json FILE]
-    python -m benchmarks.scale --one CLIENTS ROWS TRANSFER LABELS [--workers N]
+    python -m benchmarks.scale [--only clients samples classes] [--repeats N] [--json FILE]
+    python -m benchmarks.scale --one CLIENTS SAMPLES TRANSFER CLASSES [--workers N]
 
-Every run is a whole scenario with a process of its own: bags of words as teachers and student,
-cross-entropy, no references. A client holds ROWS private rows, and all answer TRANSFER public ones.
-Figures are seconds of the processor, which other work on the machine hardly moves, the median of
-some repeats; the exponent is the slope of a line through their logarithms. SCALE_FOLDER names where
-files go: one in memory, such as /dev/shm, leaves the disk out of the time on the wall.
+Each run executes a complete scenario in a separate process, with bag-of-words models, cross-entropy
+and no baselines. Each client trains on SAMPLES private samples and predicts on TRANSFER public
+ones. Times are median CPU seconds, and the exponent is the slope of a log-log fit. Set SCALE_FOLDER
+to a RAM disk such as /dev/shm to exclude disk I/O from the wall time.
 """
 
 from __future__ import annotations
@@ -35,41 +34,43 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.scenario.load import parse_scenario
 
 ROOT = Path(__file__).resolve().parents[1]
-TEST_ROWS, WORDS = 200, 12
-HEADS = ("clients × rows", "transfer × labels", "processor s", "GB memory", "GB disk", "files")
-Figures = dict[str, Any]
+NUM_TEST, WORDS = 200, 12
+HEADERS = ("clients × samples", "transfer × classes", "CPU s", "GB memory", "GB disk", "files")
+Metrics = dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Size:
-    """What a run has to do."""
+    """Numbers of clients, private samples per client, transfer samples and classes."""
 
     clients: int
-    rows: int
+    samples: int
     transfer: int
-    labels: int
+    classes: int
 
 
 SERIES = {
     "clients": [Size(clients, 200, 1000, 5) for clients in (100, 316, 1000, 3162, 10_000)],
-    "rows": [Size(20, 200, rows, 20) for rows in (10_000, 31_623, 100_000, 316_228, 1_000_000)],
-    "labels": [Size(20, 200, 10_000, labels) for labels in (5, 15, 50, 150)],
+    "samples": [
+        Size(20, 200, samples, 20) for samples in (10_000, 31_623, 100_000, 316_228, 1_000_000)
+    ],
+    "classes": [Size(20, 200, 10_000, classes) for classes in (5, 15, 50, 150)],
 }
 
 
 def write_corpus(folder: Path, size: Size) -> dict[str, str]:
-    """Write rows of twelve words, three of which tell the label; returns the files by split."""
-    draw = np.random.default_rng(0)
+    """Write 12-word texts with three class-specific words each, and return the paths by split."""
+    rng = np.random.default_rng(0)
     files = {}
-    splits = {"train": size.clients * size.rows + size.transfer, "test": TEST_ROWS}
-    for split, rows in splits.items():
+    splits = {"train": size.clients * size.samples + size.transfer, "test": NUM_TEST}
+    for split, samples in splits.items():
         file = folder / f"{split}.jsonl"
         with file.open("w", encoding="utf-8") as target:
-            for start in range(0, rows, 100_000):
-                count = min(100_000, rows - start)
-                label = draw.integers(0, size.labels, count)
-                words = draw.integers(0, 20_000, (count, WORDS))
-                words[:, :3] = 20_000 + 40 * label[:, None] + draw.integers(0, 40, (count, 3))
+            for start in range(0, samples, 100_000):
+                count = min(100_000, samples - start)
+                label = rng.integers(0, size.classes, count)
+                words = rng.integers(0, 20_000, (count, WORDS))
+                words[:, :3] = 20_000 + 40 * label[:, None] + rng.integers(0, 40, (count, 3))
                 target.writelines(
                     json.dumps({"text": " ".join(f"w{w}" for w in row), "label": f"label {k}"})
                     + "\n"
@@ -79,8 +80,8 @@ def write_corpus(folder: Path, size: Size) -> dict[str, str]:
     return files
 
 
-def scenario(folder: Path, size: Size, workers: int) -> Figures:
-    run: Figures = {"output_dir": str(folder / "runs"), "baselines": False}
+def scenario(folder: Path, size: Size, workers: int) -> Metrics:
+    run: Metrics = {"output_dir": str(folder / "runs"), "baselines": False}
     if workers > 1:
         run["num_workers"] = workers
     return {
@@ -95,14 +96,14 @@ def scenario(folder: Path, size: Size, workers: int) -> Figures:
     }
 
 
-def run_one(size: Size, workers: int) -> Figures:
-    """Run in this process and return what it took."""
-    with tempfile.TemporaryDirectory(dir=os.environ.get("SCALE_FOLDER")) as place:
-        parsed = parse_scenario(scenario(Path(place), size, workers))
-        start, begun = processor_seconds(), time.perf_counter()
+def run_one(size: Size, workers: int) -> Metrics:
+    """Run one scenario in this process and return its resource usage."""
+    with tempfile.TemporaryDirectory(dir=os.environ.get("SCALE_FOLDER")) as directory:
+        parsed = parse_scenario(scenario(Path(directory), size, workers))
+        start, wall_start = cpu_seconds(), time.perf_counter()
         with disable_progress():
             finished = run_scenario(parsed)
-        used, seconds = processor_seconds() - start, time.perf_counter() - begun
+        used, seconds = cpu_seconds() - start, time.perf_counter() - wall_start
         result = read_json(finished.seeds[0].result)
         files = [file for file in finished.folder.rglob("*") if file.is_file()]
         peaks = [resource.getrusage(who).ru_maxrss for who in (0, resource.RUSAGE_CHILDREN)]
@@ -118,14 +119,14 @@ def run_one(size: Size, workers: int) -> Figures:
         }
 
 
-def processor_seconds() -> float:
-    """Return the seconds that this process and its finished children have used."""
+def cpu_seconds() -> float:
+    """Return the CPU seconds used by this process and its terminated children."""
     usages = [resource.getrusage(who) for who in (0, resource.RUSAGE_CHILDREN)]
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
-def measure(size: Size, repeats: int, workers: int = 1) -> Figures:
-    """Return the run with the median time, each in a process of its own."""
+def measure(size: Size, repeats: int, workers: int = 1) -> Metrics:
+    """Repeat a run in separate processes and return the one with the median CPU time."""
     command = [sys.executable, "-m", "benchmarks.scale", "--workers", str(workers), "--one"]
     command += map(str, asdict(size).values())
     variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
@@ -135,21 +136,21 @@ def measure(size: Size, repeats: int, workers: int = 1) -> Figures:
         )
         for _ in range(repeats)
     ]
-    middle = statistics.median_low(run["cpu"] for run in runs)
-    return next(run for run in runs if run["cpu"] == middle) | {"repeats": repeats}
+    median = statistics.median_low(run["cpu"] for run in runs)
+    return next(run for run in runs if run["cpu"] == median) | {"repeats": repeats}
 
 
-def exponent(runs: Sequence[Figures], key: str) -> float:
-    """Return by which power of ``key`` the time of the processor grows."""
+def exponent(runs: Sequence[Metrics], key: str) -> float:
+    """Estimate the power-law exponent of CPU time as a function of ``key``."""
     x, y = (np.log([run[name] for run in runs]) for name in (key, "cpu"))
     return float(np.polyfit(x, y, 1)[0])
 
 
-def lines(runs: Sequence[Figures]) -> Iterator[tuple[str, ...]]:
+def lines(runs: Sequence[Metrics]) -> Iterator[tuple[str, ...]]:
     for run in runs:
         yield (
-            f"{run['clients']:,} × {run['rows']:,}",
-            f"{run['transfer']:,} × {run['labels']}",
+            f"{run['clients']:,} × {run['samples']:,}",
+            f"{run['transfer']:,} × {run['classes']}",
             f"{run['cpu']:.1f}",
             f"{run['memory']:.2f}",
             f"{run['disk']:.2f}",
@@ -163,14 +164,14 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--workers", type=int, default=1)
     parser.add_argument("--one", type=int, nargs=4, metavar="N")
-    parser.add_argument("--json", type=Path, help="goes on from the runs that this file holds")
+    parser.add_argument("--json", type=Path, help="results file to create or resume")
     arguments = parser.parse_args()
     if arguments.one:
         print(json.dumps(run_one(Size(*arguments.one), arguments.workers)))
         return
     file: Path | None = arguments.json
-    known = json.loads(file.read_text()) if file is not None and file.is_file() else {}
-    result: Figures = known | {"environment": environment()}
+    previous = json.loads(file.read_text()) if file is not None and file.is_file() else {}
+    result: Metrics = previous | {"environment": environment()}
     for name in arguments.only:
         runs = result.setdefault(name, {"runs": []})["runs"]
         for size in SERIES[name]:
@@ -179,11 +180,11 @@ def main() -> None:
             runs.append(measure(size, arguments.repeats))
             runs.sort(key=lambda run: [run[key] for key in asdict(size)])
             if len(runs) > 1:
-                result[name]["exponent"] = exponent(runs, {"rows": "transfer"}.get(name, name))
+                result[name]["exponent"] = exponent(runs, {"samples": "transfer"}.get(name, name))
             if file is not None:
                 file.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-        print(table(HEADS, list(lines(runs))))
-        print(f"processor seconds grow with {name}^{result[name]['exponent']:.2f}\n", flush=True)
+        print(table(HEADERS, list(lines(runs))))
+        print(f"CPU time scales as {name}^{result[name]['exponent']:.2f}\n", flush=True)
 
 
 if __name__ == "__main__":

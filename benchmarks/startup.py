@@ -1,10 +1,9 @@
-"""Processor seconds of commands that people wait for, beside the import of torch.
+"""Measure the CPU time of common CLI commands relative to ``import torch``.
 
     python benchmarks/startup.py --json benchmarks/results/startup.json
 
-The commands are run in turn in a folder of their own, each in a new process, after a first time
-that compiles and is not counted. Figures are medians. The aims were set on a machine on which the
-import of torch takes 1.2 seconds; elsewhere they stand in proportion to it.
+Each command runs in a new process. Times are medians, excluding one warm-up run. The targets were
+set on a machine that imports torch in 1.2 seconds, so times are normalized to that machine.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from benchmarks.problems import arguments, machine, report
-from benchmarks.scale import processor_seconds
+from benchmarks.scale import cpu_seconds
 
 FEDKD, TEXT = (sys.executable, "-m", "fedkd"), "Our flight was cancelled and everyone was furious."
 COMMANDS = {
@@ -28,35 +27,35 @@ COMMANDS = {
     "fedkd check quickstart": ((*FEDKD, "check", "quickstart"), 1.5),
     "fedkd predict RUN TEXT": ((*FEDKD, "predict", "runs/quickstart", TEXT), 2.0),
 }
-TURNS = 7
-YARDSTICK = 1.2  # seconds of the import of torch where the aims were set
+REPEATS = 7
+REFERENCE_IMPORT_SECONDS = 1.2  # `import torch` on the machine used to set the targets
 
 
-def seconds_of(command: Sequence[str], folder: str) -> float:
-    """Return what a new process takes of the processor, with all that it starts."""
-    before = processor_seconds()
+def time_command(command: Sequence[str], folder: str) -> float:
+    """Run a command and return its CPU seconds, including subprocesses."""
+    before = cpu_seconds()
     subprocess.run(command, cwd=folder, check=True, capture_output=True)
-    return processor_seconds() - before
+    return cpu_seconds() - before
 
 
 def main(command_line: Sequence[str] | None = None) -> None:
     options = arguments(__doc__).parse_args(command_line)
     with tempfile.TemporaryDirectory() as folder:
-        turns = [
-            {name: seconds_of(command, folder) for name, (command, _) in COMMANDS.items()}
-            for _ in range(1 + (3 if options.quick else TURNS))
+        timings = [
+            {name: time_command(command, folder) for name, (command, _) in COMMANDS.items()}
+            for _ in range(1 + (3 if options.quick else REPEATS))
         ]
-    seconds = {name: median(turn[name] for turn in turns[1:]) for name in COMMANDS}
+    seconds = {name: median(repeat[name] for repeat in timings[1:]) for name in COMMANDS}
     rows = []
-    for name, (_, aim) in COMMANDS.items():
-        there = seconds[name] / seconds["import torch"] * YARDSTICK
+    for name, (_, target) in COMMANDS.items():
+        normalized = seconds[name] / seconds["import torch"] * REFERENCE_IMPORT_SECONDS
         row = {
             "command": name,
             "seconds": round(seconds[name], 2),
-            "in_proportion": round(there, 2),
+            "normalized_seconds": round(normalized, 2),
         }
-        met = "met" if there <= (aim or there) else "MISSED"
-        rows.append({**row, "target": f"<= {aim:g} s: {met}" if aim else ""})
+        met = "met" if normalized <= (target or normalized) else "MISSED"
+        rows.append({**row, "target": f"<= {target:g} s: {met}" if target else ""})
     report(rows, machine(), options.json)
 
 

@@ -1,11 +1,11 @@
-"""Static embeddings as a student, beside a bag of words and a head on a frozen encoder.
+"""Compare static-embedding, bag-of-words and frozen-encoder students.
 
     FEDKD_DATA=… python -m benchmarks.static --json benchmarks/results/static.json
     python -m benchmarks.static --table benchmarks/results/static.json
 
-All three learn the same targets: what four bags of words, dealt private rows at random, say of
-2,000 transfer rows by the defaults of ``[aggregation]``. The frozen encoder is all-MiniLM-L6-v2, and
-the token vectors are those of its first layer. Whatever the json holds already is not run again.
+All students are distilled from four IID bag-of-words teachers on 2,000 transfer samples with the
+default ``[aggregation]``. The encoder is all-MiniLM-L6-v2, and the static embeddings come from its
+input layer. Cases already in the results file are skipped.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import numpy as np
 import torch
 
 from benchmarks import gap
-from benchmarks.evidence import write_intake
+from benchmarks.evidence import write_predictions
 from fedkd._utils.files import read_json, write_json
 from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
@@ -35,33 +35,35 @@ from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig
 from fedkd.transport.ground_cost import build_label_space
 
-ROWS = 2000
+NUM_TRANSFER = 2000
 CASES = {
-    name: gap.Case({"source": name, "max_samples": rows}, ROWS, gap.dealt("iid"))
+    name: gap.Case({"source": name, "max_samples": rows}, NUM_TRANSFER, gap.clients_config("iid"))
     for name, rows in {"sst2": 12000, "banking77": 9000, "ag_news": 12000}.items()
 }
 KINDS = {"bow": "bag of words", "static": "static embeddings", "minilm": "frozen encoder"}
 
 
 def run_seed(
-    case: gap.Case, rows: gap.PublicRows, kinds: dict[str, gap.Student], seed: int
+    case: gap.Case, splits: gap.DataSplits, kinds: dict[str, gap.Student], seed: int
 ) -> dict[str, Any]:
-    """Return the accuracy of the ensemble and of each kind of student, and seconds of training."""
-    transfer, test, sizes = gap.train_teachers(rows, case, seed)
-    space, method = build_label_space(LabelsConfig(), rows.labels), CrossEntropy()
+    """Return the ensemble accuracy and each student's accuracy and CPU time."""
+    transfer, test, sizes = gap.train_teachers(splits, case, seed)
+    space, method = build_label_space(LabelsConfig(), splits.labels), CrossEntropy()
     with tempfile.TemporaryDirectory() as name:
-        intake = apply_aggregation_config(
-            write_intake(Path(name) / "transfer", transfer, sizes), AggregationConfig()
+        store = apply_aggregation_config(
+            write_predictions(Path(name) / "transfer", transfer, sizes), AggregationConfig()
         )
-        alike = apply_same_aggregation(write_intake(Path(name) / "test", test, sizes), intake)
-        assert alike is not None
-        ensemble = method.ensemble(alike, space)
+        aggregated_test = apply_same_aggregation(
+            write_predictions(Path(name) / "test", test, sizes), store
+        )
+        assert aggregated_test is not None
+        ensemble = method.ensemble(aggregated_test, space)
         assert ensemble is not None
-        loss = partial(gap.loss_against, method, method.build_targets(intake, space))
-        record: dict[str, Any] = {"ensemble": gap.scores(ensemble, rows.test.label)["accuracy"]}
+        loss = partial(gap.distillation_loss, method, method.build_targets(store, space))
+        record: dict[str, Any] = {"ensemble": gap.scores(ensemble, splits.test.label)["accuracy"]}
         for key, student in kinds.items():
             begin = time.process_time()
-            scores = gap.train_student(student, rows, np.arange(len(rows.transfer)), loss, seed)
+            scores = gap.train_student(student, splits, np.arange(len(splits.transfer)), loss, seed)
             record[key] = scores["accuracy"]
             record[f"{key} seconds"] = time.process_time() - begin
     return record
@@ -71,36 +73,39 @@ def run(file: Path, seeds: int, cache: Path) -> None:
     results = read_json(file) if file.is_file() else {}
     torch.set_num_threads(1)
     for name, case in CASES.items():
-        rows = gap.public_rows(case)
-        rows = replace(rows, test=rows.test.select(np.arange(0, len(rows.test), 2)))
-        kinds = gap.students(rows, cache)
+        splits = gap.load_splits(case)
+        splits = replace(splits, test=splits.test.select(np.arange(0, len(splits.test), 2)))
+        kinds = gap.students(splits, cache)
         kinds["static"] = gap.Student(StaticEmbeddingModel(name=gap.MINILM))
         for seed in range(len(results.setdefault(name, [])), seeds):
-            results[name].append(run_seed(case, rows, kinds, seed))
+            results[name].append(run_seed(case, splits, kinds, seed))
             write_json(file, results)
             print(name, seed, results[name][-1], flush=True)
 
 
 def table(results: dict[str, list[dict[str, float]]]) -> Iterator[str]:
-    """Yield Markdown: accuracy by data set, and the mean processor seconds of each student."""
-    yield f"| accuracy | the teachers together | {' | '.join(KINDS.values())} |"
+    """Yield a Markdown table of accuracy by dataset and mean CPU time by student."""
+    yield f"| accuracy | ensemble | {' | '.join(KINDS.values())} |"
     yield "|---|---|" + "---|" * len(KINDS)
     for name, records in results.items():
         columns = ([record[key] for record in records] for key in ("ensemble", *KINDS))
-        yield f"| {name} | {' | '.join(format_interval(confidence_interval(column)) for column in columns)} |"
+        cells = (format_interval(confidence_interval(column)) for column in columns)
+        yield f"| {name} | {' | '.join(cells)} |"
     seconds = (
         np.mean([record[f"{key} seconds"] for records in results.values() for record in records])
         for key in KINDS
     )
-    yield f"| processor seconds | – | {' | '.join(f'{value:.1f}' for value in seconds)} |"
+    yield f"| CPU seconds | – | {' | '.join(f'{value:.1f}' for value in seconds)} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--json", type=Path, help="where results are and go")
+    parser.add_argument("--json", type=Path, help="results file to create or resume")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--cache", type=Path, default=Path.home() / ".cache/fedkd")
-    parser.add_argument("--table", type=Path, metavar="JSON", help="print the table of these")
+    parser.add_argument(
+        "--table", type=Path, metavar="JSON", help="print saved results as Markdown"
+    )
     arguments = parser.parse_args()
     if arguments.table:
         print("\n".join(table(json.loads(arguments.table.read_text(encoding="utf-8")))))

@@ -1,14 +1,13 @@
-"""Students of corrected against uncorrected targets, and how well the strength is chosen.
+"""Evaluate prior correction and the automatic selection of its strength.
 
     FEDKD_DATA=… python -m benchmarks.targets measure benchmarks/results/targets.json
     FEDKD_DATA=… python -m benchmarks.targets measure benchmarks/results/targets.json \\
-        --encoder FOLDER --cache FOLDER
+        --encoder DIR --cache DIR
     python -m benchmarks.targets tables benchmarks/results/targets.json
 
-Four clients train teachers of the same kind as the student. Their answers on 2,000 transfer rows
-make both students' targets, a mixture by size; nothing else differs between the two. A third one
-learns from the transfer set's true labels. All are measured on the same test rows. A case that the
-file holds already is not measured again.
+Four teachers with the student's architecture predict on 2,000 transfer samples. Two students train
+on the size-weighted mixture, with and without prior correction, and a third on the true labels. All
+use the same test set. Cases already in the results file are skipped.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ from torch import Tensor
 
 from benchmarks.evidence import (
     command_line,
-    difference_text,
+    format_difference,
     read_results,
     scores,
-    write_intake,
+    write_predictions,
     write_results,
 )
 from fedkd._utils.arrays import Float64Array, Int64Array
@@ -58,8 +57,8 @@ from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig, Model
 from fedkd.training import trainer
 from fedkd.transport.ground_cost import build_label_space
 
-CLIENTS, TRANSFER_ROWS = 4, 2000
-ROWS = {"train": 8000, "test": 2500}  # at most
+CLIENTS, NUM_TRANSFER = 4, 2000
+MAX_SAMPLES = {"train": 8000, "test": 2500}
 STRENGTHS = np.linspace(0, 1, 21)
 UNCORRECTED = AggregationConfig(prior_correction="none")
 DEFAULT = AggregationConfig()
@@ -67,19 +66,21 @@ DEFAULT = AggregationConfig()
 
 @dataclass(frozen=True)
 class Case:
-    """A data set, its labels and how it is dealt to the clients, as a scenario's tables."""
+    """The ``[data]`` and ``[labels]`` settings of one benchmark case."""
 
     data: dict[str, Any]
     labels: dict[str, Any] = field(default_factory=dict)
 
     @property
-    def dealt(self) -> dict[str, Any]:
-        """A client for each domain, or for a few, where there are any; else skewed label shares."""
-        return {"by": "domain"} if "domain" in self.data else {"by": "dirichlet", "alpha": 0.5}
+    def partition_config(self) -> dict[str, Any]:
+        """Partition by domain if the dataset has domains, otherwise with Dirichlet label skew."""
+        if "domain_column" in self.data:
+            return {"by": "domain"}
+        return {"by": "dirichlet", "alpha": 0.5}
 
 
 CASES = {
-    # The rule for the strength was chosen on these five,
+    # Used to design the strength selection rule.
     "sst5": Case({"source": "sst5"}),
     "amazon_stars": Case({"source": "amazon_stars", "domain_column": "domain"}),
     "emotion": Case(
@@ -91,7 +92,7 @@ CASES = {
     ),
     "moods": Case({"source": "generated:moods", "domain_column": "domain"}),
     "sick_nli": Case({"source": "sick_nli"}),
-    # with an eye on these,
+    # Monitored while designing the rule.
     "goemotions": Case({"source": "goemotions"}),
     "meld": Case({"source": "meld"}),
     "dailydialog": Case({"source": "dailydialog"}),
@@ -101,7 +102,7 @@ CASES = {
     "snips": Case({"source": "snips"}),
     "banking77": Case({"source": "banking77"}),
     "amazon_domains": Case({"source": "amazon_domains", "domain_column": "domain"}),
-    # and never on these.
+    # Held out.
     "clinc150": Case({"source": "clinc150"}),
     "clinc150, ten topics": Case({"source": "clinc150", "label_column": "domain"}),
     "20newsgroups": Case({"source": "20newsgroups"}),
@@ -118,16 +119,16 @@ CASES = {
 
 @dataclass(frozen=True)
 class Trial:
-    """Where teachers and students of one seed are trained and asked.
+    """Data and model configuration shared by the teachers and students of one seed.
 
     Attributes:
-        model: kind and settings of them all.
-        labels: names of the labels.
-        texts: of all rows.
-        inputs: these texts featurized, where that does not depend on what a model is trained on.
-        transfer: numbers and true labels of the transfer rows.
-        test: numbers and true labels of the test rows.
-        seed: of the run.
+        model: Model configuration.
+        labels: Class names.
+        texts: Texts of all samples.
+        inputs: Precomputed features, or None if featurization depends on the training data.
+        transfer: Indices and true labels of the transfer samples.
+        test: Indices and true labels of the test samples.
+        seed: Random seed.
     """
 
     model: TrainableModel
@@ -138,57 +139,61 @@ class Trial:
     test: tuple[Int64Array, Int64Array]
     seed: int
 
-    def answers(
-        self, rows: Int64Array, loss: trainer.LossFunction, seed: int
+    def fit_predict(
+        self, indices: Int64Array, loss: trainer.LossFunction, seed: int
     ) -> tuple[Float64Array, Float64Array]:
-        """Train a model on some rows; return its answers on the transfer and the test rows."""
-        texts = [self.texts[row] for row in rows]
-        built = self.model.build(len(self.labels), seed=seed, public_texts=texts, fit_texts=texts)
-        trainer.fit(built, self._featurized(rows), loss, self.model, seed=seed)
+        """Train a model on the given samples and return its transfer and test predictions."""
+        texts = [self.texts[row] for row in indices]
+        classifier = self.model.build(
+            len(self.labels), seed=seed, public_texts=texts, fit_texts=texts
+        )
+        trainer.fit(classifier, self._featurized(indices), loss, self.model, seed=seed)
         transfer, test = (
-            trainer.predict_proba(built, self._featurized(asked))
-            for asked in (self.transfer[0], self.test[0])
+            trainer.predict_proba(classifier, self._featurized(split))
+            for split in (self.transfer[0], self.test[0])
         )
         return transfer, test
 
     def student(self, targets: TeacherPredictions | Int64Array) -> list[float]:
-        """Return the test scores of a student of the teachers' answers or of true labels."""
+        """Train a student on teacher predictions or true labels and return its test scores."""
         if isinstance(targets, TeacherPredictions):
             method = CrossEntropy()
-            made = method.build_targets(targets, build_label_space(LabelsConfig(), self.labels))
+            soft_targets = method.build_targets(
+                targets, build_label_space(LabelsConfig(), self.labels)
+            )
 
-            def loss(logits: Tensor, rows: Tensor) -> Tensor:
-                return method.loss(logits, made, rows)
+            def loss(logits: Tensor, indices: Tensor) -> Tensor:
+                return method.loss(logits, soft_targets, indices)
         else:
             loss = trainer.hard_label_loss(targets)
         seed = derive_seed(self.seed, "server", 0, "student")
-        return scores(self.answers(self.transfer[0], loss, seed)[1], self.test[1])
+        return scores(self.fit_predict(self.transfer[0], loss, seed)[1], self.test[1])
 
-    def _featurized(self, rows: Int64Array) -> Inputs | list[str]:
+    def _featurized(self, indices: Int64Array) -> Inputs | list[str]:
         if self.inputs is None:
-            return [self.texts[row] for row in rows]
-        return Subset(self.inputs, rows)
+            return [self.texts[row] for row in indices]
+        return Subset(self.inputs, indices)
 
 
 def measure(name: str, spec: ModelSpec, seed: int, cache: Path | None) -> dict[str, Any]:
-    """Return the figures of one data set, kind of model and seed."""
-    trial, clients = _deal(CASES[name], parse_model(spec, "student"), seed, cache)
-    answers = [
-        trial.answers(
-            rows, trainer.hard_label_loss(label), derive_seed(seed, str(number), 0, "teacher")
+    """Return the ensemble and student metrics for one dataset, model and seed."""
+    trial, clients = _split_data(CASES[name], parse_model(spec, "student"), seed, cache)
+    predictions = [
+        trial.fit_predict(
+            indices, trainer.hard_label_loss(label), derive_seed(seed, str(client), 0, "teacher")
         )
-        for number, (rows, label) in enumerate(clients)
+        for client, (indices, label) in enumerate(clients)
     ]
-    sizes = np.array([len(rows) for rows, _ in clients], np.float64)
+    sizes = np.array([len(indices) for indices, _ in clients], np.float64)
     with tempfile.TemporaryDirectory() as folder:
         transfer, test = (
-            write_intake(Path(folder) / str(index), probs, sizes)
-            for index, probs in enumerate(zip(*answers, strict=True))
+            write_predictions(Path(folder) / str(index), probs, sizes)
+            for index, probs in enumerate(zip(*predictions, strict=True))
         )
         corrected = apply_aggregation_config(transfer, DEFAULT)
         test_corrected = apply_same_aggregation(test, corrected)
         assert test_corrected is not None
-        priors, truth = mean_predictions(transfer), trial.transfer[1]
+        priors, y_true = mean_predictions(transfer), trial.transfer[1]
         gains = [
             prior_correction_factors(priors, strength, transfer.num_samples)
             for strength in STRENGTHS
@@ -199,7 +204,7 @@ def measure(name: str, spec: ModelSpec, seed: int, cache: Path | None) -> dict[s
             "seed": seed,
             "strength": tune_prior_strength(transfer, priors),
             "curve": [
-                scores(mixture(replace(transfer, prior_factors=gain)), truth) for gain in gains
+                scores(mixture(replace(transfer, prior_factors=gain)), y_true) for gain in gains
             ],
             "ensemble": {
                 "uncorrected": scores(mixture(test), trial.test[1]),
@@ -208,44 +213,44 @@ def measure(name: str, spec: ModelSpec, seed: int, cache: Path | None) -> dict[s
             "student": {
                 "uncorrected": trial.student(apply_aggregation_config(transfer, UNCORRECTED)),
                 "default": trial.student(corrected),
-                "true labels": trial.student(truth),
+                "true labels": trial.student(y_true),
             },
         }
 
 
-def _deal(
+def _split_data(
     case: Case, model: TrainableModel, seed: int, cache: Path | None
 ) -> tuple[Trial, list[tuple[Int64Array, Int64Array]]]:
-    """Return the trial, and the numbers and labels of each client's rows."""
-    data = DataConfig(**case.data, transfer={"max_samples": TRANSFER_ROWS})
+    """Split the data and return the trial with each client's sample indices and labels."""
+    data = DataConfig(**case.data, transfer={"max_samples": NUM_TRANSFER})
     corpus = load_corpus(data, LabelsConfig(**case.labels), 0)
-    # The same rows for every seed, so that texts are embedded once.
-    train, test = (_some_rows(corpus.splits[split], most) for split, most in ROWS.items())
+    # Use the same subset for every seed so that texts are embedded only once.
+    train, test = (_subsample(corpus.splits[split], limit) for split, limit in MAX_SAMPLES.items())
     choice = split_transfer_set(replace(corpus, splits={"train": train, "test": test}), data, seed)
-    shares = partition(
-        choice.private, test, ClientsConfig(count=CLIENTS, partition=case.dealt), seed
+    shards = partition(
+        choice.private, test, ClientsConfig(count=CLIENTS, partition=case.partition_config), seed
     )
     texts = train.text + test.text
-    place = {text: row for row, text in enumerate(texts)}
+    index_of = {text: row for row, text in enumerate(texts)}
     inputs = None
     if model.model == "encoder":
         head = model.build(1, seed=0, public_texts=(), fit_texts=(), cache_dir=cache)
         inputs = head.featurize(texts)
     transfer, tested, *clients = (
-        (np.array([place[text] for text in rows.text]), rows.label)
-        for rows in (choice.transfer, test, *(choice.private.select(s.train) for s in shares))
+        (np.array([index_of[text] for text in dataset.text]), dataset.label)
+        for dataset in (choice.transfer, test, *(choice.private.select(s.train) for s in shards))
     )
     return Trial(model, corpus.class_names, texts, inputs, transfer, tested, seed), clients
 
 
-def _some_rows(rows: TextDataset, most: int) -> TextDataset:
-    return rows.select(np.sort(np.random.default_rng(0).permutation(len(rows))[:most]))
+def _subsample(dataset: TextDataset, limit: int) -> TextDataset:
+    return dataset.select(np.sort(np.random.default_rng(0).permutation(len(dataset))[:limit]))
 
 
 def student_table(results: list[dict[str, Any]]) -> list[str]:
-    """Return a row a data set: students, ensembles and paired differences over seeds."""
+    """Tabulate student scores, ensemble scores and paired differences per dataset."""
     lines = [
-        "| data | before | default | Δ accuracy | Δ macro-F1 | true labels | ensemble |",
+        "| data | uncorrected | default | Δ accuracy | Δ macro-F1 | true labels | ensemble |",
         "|---|---|---|---|---|---|---|",
     ]
     for name, runs in _by_data(results).items():
@@ -255,7 +260,7 @@ def student_table(results: list[dict[str, Any]]) -> list[str]:
             name,
             _means(students, "uncorrected"),
             _means(students, "default"),
-            *(_difference(students, measure) for measure in (0, 1)),
+            *(_difference(students, metric) for metric in (0, 1)),
             _means(students, "true labels"),
             f"{_means(ensembles, 'uncorrected')} → {_means(ensembles, 'default')}",
         ]
@@ -264,19 +269,20 @@ def student_table(results: list[dict[str, Any]]) -> list[str]:
 
 
 def strength_table(results: list[dict[str, Any]]) -> list[str]:
-    """Return a row a data set: the strength chosen, and how far it stays below the best ones.
+    """Tabulate the selected correction strength and its regret per dataset.
 
-    The best strengths are those of the mean over seeds, by the transfer set's true labels. The last
-    column allows only strengths whose accuracy is within 0.01 of the best.
+    Regret is the gap to the strength with the best mean score on the true transfer labels. The last
+    column is the macro-F1 regret among strengths whose accuracy is within 0.01 of the best.
     """
     lines = [
-        "| data | e | accuracy | below best (e) | macro-F1 | below best (e) | accuracy kept |",
+        "| data | strength | accuracy | regret (best strength) | macro-F1 "
+        "| regret (best strength) | constrained regret |",
         "|---|---|---|---|---|---|---|",
     ]
     for name, runs in _by_data(results).items():
-        curves = np.array([run["curve"] for run in runs])  # (seeds, strengths, measures)
+        curves = np.array([run["curve"] for run in runs])  # (seeds, strengths, metrics)
         mean = curves.mean(axis=0)
-        reached = np.mean(
+        achieved = np.mean(
             [
                 [np.interp(run["strength"], STRENGTHS, curve) for curve in run_curves.T]
                 for run, run_curves in zip(runs, curves, strict=True)
@@ -284,34 +290,34 @@ def strength_table(results: list[dict[str, Any]]) -> list[str]:
             axis=0,
         )
         cells = [name, f"{np.mean([run['strength'] for run in runs]):.2f}"]
-        for measure in (0, 1):
-            best = int(mean[:, measure].argmax())
-            below = mean[best, measure] - reached[measure]
-            cells += [f"{reached[measure]:.3f}", f"{below:.3f} ({STRENGTHS[best]:.2f})"]
-        kept = mean[:, 0] >= mean[:, 0].max() - 0.01
-        cells.append(f"{mean[kept, 1].max() - reached[1]:.3f}")
+        for metric in (0, 1):
+            best = int(mean[:, metric].argmax())
+            regret = mean[best, metric] - achieved[metric]
+            cells += [f"{achieved[metric]:.3f}", f"{regret:.3f} ({STRENGTHS[best]:.2f})"]
+        eligible = mean[:, 0] >= mean[:, 0].max() - 0.01
+        cells.append(f"{mean[eligible, 1].max() - achieved[1]:.3f}")
         lines.append(f"| {' | '.join(cells)} |")
     return lines
 
 
 def _by_data(results: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
-    found = {name: [run for run in results if run["data"] == name] for name in CASES}
-    return {name: runs for name, runs in found.items() if runs}
+    grouped = {name: [run for run in results if run["data"] == name] for name in CASES}
+    return {name: runs for name, runs in grouped.items() if runs}
 
 
 def _means(scores: list[dict[str, Any]], key: str) -> str:
     return " / ".join(f"{value:.3f}" for value in np.mean([s[key] for s in scores], axis=0))
 
 
-def _difference(students: list[dict[str, Any]], measure: int) -> str:
-    values = [[s[key][measure] for s in students] for key in ("default", "uncorrected")]
-    return difference_text(*values)
+def _difference(students: list[dict[str, Any]], metric: int) -> str:
+    values = [[s[key][metric] for s in students] for key in ("default", "uncorrected")]
+    return format_difference(*values)
 
 
 def main() -> None:
     parser = command_line(__doc__, "tables")
-    parser.add_argument("--encoder", help="sentence encoder of teachers and students, else bow")
-    parser.add_argument("--cache", type=Path, help="folder of its embeddings")
+    parser.add_argument("--encoder", help="sentence encoder for all models (default: bag of words)")
+    parser.add_argument("--cache", type=Path, help="embedding cache directory")
     parser.add_argument("--data", nargs="*", default=list(CASES))
     arguments = parser.parse_args()
     results = read_results(arguments.file)

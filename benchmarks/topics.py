@@ -1,12 +1,11 @@
-"""Training speed of topic models beside contextualized-topic-models, one process and thread.
+"""Compare topic model training throughput with contextualized-topic-models.
 
     FEDKD_DATA=… python -m benchmarks.topics --json benchmarks/results/topics.json
 
-Both train the same architecture on the same bags and vectors in batches of 64, with Adam; the two
-take turns and a figure is the median of its repeats, in documents per CPU-second. The peer gets
-its dataset made beforehand, a sparse matrix as its own tools make it or the dense one, and its
-progress bar is silenced. "collapsed" is the same CombinedTM with its two linear layers in a row
-made one, which the peer does not have; it is set beside the peer's CombinedTM.
+Both train the same architecture on the same inputs with Adam and batch size 64 on one thread.
+Results are documents per CPU second, the median of interleaved repeats. The baseline's dataset is
+built beforehand, either sparse (its default) or dense. "collapsed" is CombinedTM with its two
+consecutive linear layers merged; it is compared with the baseline's standard CombinedTM.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ import torch  # noqa: E402
 from contextualized_topic_models.datasets.dataset import CTMDataset  # noqa: E402
 from scipy.sparse import csr_array, csr_matrix  # noqa: E402
 
-from benchmarks.problems import machine, report, warmup_ratio  # noqa: E402
+from benchmarks.problems import machine, report, warm_up  # noqa: E402
 from fedkd._utils.progress import disable_progress  # noqa: E402
 from fedkd.topics.data.corpus import TopicCorpus, load_corpus  # noqa: E402
 from fedkd.topics.data.vocabulary import Vocabulary  # noqa: E402
@@ -36,12 +35,12 @@ from fedkd.topics.model.network import build_network  # noqa: E402
 from fedkd.topics.model.settings import TopicArchitecture, TrainingSettings  # noqa: E402
 from fedkd.topics.model.training import train_network  # noqa: E402
 
-WIDTH, TOPICS, HIDDEN, BATCH = 384, 20, (100, 100), 64
+EMBEDDING_DIM, TOPICS, HIDDEN, BATCH = 384, 20, (100, 100), 64
 PACKAGES = ("contextualized-topic-models",)
 
 
-class _Silence:
-    """Stands in for the peer's progress bar."""
+class _NullProgressBar:
+    """No-op replacement for tqdm."""
 
     def __init__(self, *_: Any, **__: Any) -> None: ...
     def update(self, *_: Any) -> None: ...
@@ -49,22 +48,22 @@ class _Silence:
     def close(self) -> None: ...
 
 
-def bags(corpus: TopicCorpus) -> csr_array:
+def to_bow(corpus: TopicCorpus) -> csr_array:
     return Vocabulary(corpus.vocabulary).to_bow(corpus.texts)
 
 
 def our_rate(corpus: TopicCorpus, vectors: np.ndarray[Any, Any], kind: str, epochs: int) -> float:
-    """Return documents per CPU-second."""
+    """Return fedkd's training throughput in documents per CPU second."""
     inputs = "zero-shot" if kind == "ZeroShotTM" else "combined"
-    shape = TopicArchitecture(
+    architecture = TopicArchitecture(
         inputs,
         len(corpus.vocabulary),
         TOPICS,
-        WIDTH,
+        EMBEDDING_DIM,
         HIDDEN,
         project_embeddings=kind == "CombinedTM",
     )
-    network, documents = build_network(shape, 0), DocumentInputs(bags(corpus), vectors)
+    network, documents = build_network(architecture, 0), DocumentInputs(to_bow(corpus), vectors)
     begin = time.process_time()
     train_network(network, documents, TrainingSettings(epochs, BATCH), seed=0)
     return _rate(corpus, epochs, begin)
@@ -73,18 +72,18 @@ def our_rate(corpus: TopicCorpus, vectors: np.ndarray[Any, Any], kind: str, epoc
 def peer_rate(
     corpus: TopicCorpus, vectors: np.ndarray[Any, Any], kind: str, *, dense: bool
 ) -> float:
-    """Return documents per CPU-second of one epoch."""
-    made = peer.ZeroShotTM if kind == "ZeroShotTM" else peer.CombinedTM
-    model = made(
+    """Return the throughput of contextualized-topic-models in documents per CPU second."""
+    model_class = peer.ZeroShotTM if kind == "ZeroShotTM" else peer.CombinedTM
+    model = model_class(
         bow_size=len(corpus.vocabulary),
-        contextual_size=WIDTH,
+        contextual_size=EMBEDDING_DIM,
         n_components=TOPICS,
         hidden_sizes=HIDDEN,
         batch_size=BATCH,
         num_epochs=1,
         num_data_loader_workers=0,
     )
-    counts = bags(corpus).toarray() if dense else csr_matrix(bags(corpus))
+    counts = to_bow(corpus).toarray() if dense else csr_matrix(to_bow(corpus))
     words = dict(enumerate(corpus.vocabulary))
     data = CTMDataset(X_contextual=vectors.astype(np.float32), X_bow=counts, idx2token=words)
     begin = time.process_time()
@@ -93,9 +92,9 @@ def peer_rate(
 
 
 def row(corpus: TopicCorpus, kind: str, repeats: int) -> dict[str, Any]:
-    vectors = np.random.default_rng(0).standard_normal((len(corpus), WIDTH))
+    vectors = np.random.default_rng(0).standard_normal((len(corpus), EMBEDDING_DIM))
     vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float16)
-    warmup_ratio(
+    warm_up(
         {
             "fedkd": lambda: our_rate(corpus, vectors, kind, 1),
             "sparse": lambda: peer_rate(corpus, vectors, kind, dense=False),
@@ -114,9 +113,9 @@ def row(corpus: TopicCorpus, kind: str, repeats: int) -> dict[str, Any]:
         "peer_sparse_docs_per_s": statistics.median(sparse),
         "peer_dense_docs_per_s": statistics.median(dense),
         "ours_docs_per_s": statistics.median(fedkd),
-        "times_sparse": statistics.median(a for a, _ in ratios),
-        "times_dense": statistics.median(b for _, b in ratios),
-        "smallest_times_sparse": min(a for a, _ in ratios),
+        "speedup_sparse": statistics.median(a for a, _ in ratios),
+        "speedup_dense": statistics.median(b for _, b in ratios),
+        "min_speedup_sparse": min(a for a, _ in ratios),
     }
 
 
@@ -124,10 +123,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--source", default="m10")
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the rows here as well")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also save the results as JSON")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    peer.tqdm = _Silence
+    peer.tqdm = _NullProgressBar
     corpus = load_corpus(arguments.source)
     with disable_progress():
         kinds = ("CombinedTM", "collapsed", "ZeroShotTM")

@@ -75,7 +75,7 @@ def _resolve_run_dir(run: int, config: tuple[tuple[str, object], ...]) -> Path:
 
 
 def gated(handler: Handler) -> Callable[[Message, Context], Message]:
-    """Route a handler through the privacy gate and turn errors into refusals that leak no data."""
+    """Wrap a request handler to enforce the privacy policy and redact private data from errors."""
 
     @wraps(handler)
     def handle(message: Message, context: Context) -> Message:
@@ -145,7 +145,7 @@ def train(client: Client, fields: Fields) -> RecordDict:
 @app.train("codistill")
 @gated
 def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Co-distill the teacher from consensus soft labels or from the student's topics (``beta``).
+    """Retrain the teacher on the clients' aggregated soft labels or the student's topics.
 
     Declining is not a failure: the client reports why and continues with its previous teacher.
     """
@@ -188,7 +188,7 @@ def release_density_ratios(client: Client, fields: Fields) -> Release:
 @app.query("send_consensus")
 @gated
 def receive_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of consensus soft labels for a follow-up query."""
+    """Store a chunk of aggregated soft labels, sent ahead of a subclass or embedding query."""
     return metrics_content(ClassifierClient(client).receive_consensus(fields))
 
 

@@ -45,7 +45,7 @@ class Client:
         return self.folder / ROUNDS_DIR / str(self.round) if self.round else self.folder
 
     def at_round(self, number: int) -> Client:
-        """Return the client at the latest round, up to ``number``, that has a trained teacher."""
+        """Return a copy of this client set to its latest trained round, at most ``number``."""
         if not (self.folder / "teacher.json").is_file():  # Later teachers depend on the first.
             return replace(self, round=0)
         last = 0 if self.config.rounds is None else self.config.rounds.count - 1
@@ -55,14 +55,14 @@ class Client:
 
     @property
     def last_trained(self) -> Client:
-        """The client at the last round that trained on private data and so had a privacy cost."""
+        """This client, set to the latest round in which its teacher trained on private data."""
         rounds = self.config.rounds
         retrains = rounds is not None and rounds.private_training == "every-round"
         return self if retrains else replace(self, round=0)
 
     @property
     def root(self) -> Path:
-        """Directory of the ledger, lock and noise key. A deployed client's runs all share it."""
+        """Directory of the privacy ledger, lock and noise secret, shared by all deployed runs."""
         return self.folder.resolve().parents[1] if self.config.deployed else self.folder
 
     @property
@@ -119,11 +119,15 @@ class Client:
 
     @property
     def tracks_noise_origins(self) -> bool:
-        """Whether ledger entries identify their noise stream. False in round 0 of a simulation."""
+        """Whether the privacy ledger records an ID for the DP noise behind each reply.
+
+        The ID distinguishes reused noise, which is already accounted for, from fresh noise. It is
+        omitted only in round 0 of a simulation.
+        """
         return self.config.deployed or self.round > 0
 
     def get_noise_origin(self, stream: NoiseStream) -> str:
-        """Return the ledger identifier of a noise stream, or "" if origins are not tracked."""
+        """Return the ID of a DP noise generator for the privacy ledger, or "" if not recorded."""
         return stream.name if self.tracks_noise_origins else ""
 
     @property
@@ -189,7 +193,7 @@ class Client:
     def check_public_set(
         self, name: str, public_id: str, row_range: RowRange | None = None
     ) -> list[str]:
-        """Validate a request's fingerprint and sample range, and return the entire public set."""
+        """Return the public texts that a request names, after checking its hash and index range."""
         texts = self.public_texts(name)
         local_id = public_fingerprint(self.folder, self.config, name)
         if local_id != public_id:

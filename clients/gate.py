@@ -106,7 +106,7 @@ class Gate:
         return content
 
     def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
-        """Build a release's message and ledger entry. A retry reuses the recorded privacy cost."""
+        """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""
         name = self.client.config.name
         self.budget.bind_dataset(self.client.folder / "private.jsonl")
         # Encoding after the mechanism is post-processing and has no privacy cost.
@@ -122,7 +122,7 @@ class Gate:
         return content, self.budget.tag_entry(entry, release.origin)
 
     def apply_mechanism(self, release: Release) -> Release:
-        """Return the release with the mechanism applied to its probabilities and bias vector."""
+        """Apply the privacy mechanism to outgoing class probabilities and bias vectors."""
         mechanism = get_mechanism(self.policy or permissive_policy())
         if not mechanism.perturbs_predictions:
             origin = release.origin or _teacher_origin(self.client.last_trained)
@@ -183,7 +183,7 @@ class Gate:
     def _event(
         self, release: Release, mechanism: Mechanism, *, repeated: bool
     ) -> PrivacyEvent | None:
-        """Return the privacy event to charge for a release, or None if it adds no cost."""
+        """Return the DP accounting event for outgoing predictions, or None if they cost nothing."""
         if not mechanism.spends_per_release:
             return self._unaccounted_training(mechanism)
         if repeated:
@@ -193,7 +193,7 @@ class Gate:
         return mechanism.event(num_queries, len(self.client.config.class_names))
 
     def _unaccounted_training(self, mechanism: Mechanism) -> PrivacyEvent | None:
-        """Return the training cost that is not yet in the ledger, or None.
+        """Return the teacher's DP training cost not yet charged to the privacy budget, or None.
 
         This includes teachers of earlier rounds that never released anything, since each round's
         teacher is initialized from the previous one.
@@ -229,7 +229,7 @@ class Gate:
             )
 
     def _check_repeats(self, release: Release, mechanism: Mechanism) -> None:
-        """Refuse samples already released in a different chunk or with a different mechanism."""
+        """Refuse to resend predictions for the same samples with other chunking or DP settings."""
         start, stop = release.row_range
         current = ((start, stop), mechanism.name, mechanism.parameters)
         public_set = (self.budget.run, release.kind, release.transfer_id)
@@ -303,7 +303,7 @@ def get_gate(client: Client) -> Gate:
 
 
 def _teacher_origin(client: Client) -> str:
-    """Return the identifier of the teacher's training noise, which changes on retraining."""
+    """Return an ID of the teacher's training run, so that its privacy cost is charged once."""
     if not client.tracks_noise_origins:
         return ""
     key = client.noise_key.bind(client.teacher_hash.encode())

@@ -26,7 +26,10 @@ _DISCLOSED_ERRORS = (PolicyError, ReleaseError, LedgerError, DeployError)
 
 
 def check_refusals(client: Client) -> None:
-    """Raise :class:`PolicyError` if a deployed client has reached its limit of redacted errors."""
+    """Raise :class:`PolicyError` to pause a deployed client after too many failed requests.
+
+    Only failures whose details were withheld from the server count toward the limit.
+    """
     if client.config.deployed:
         count = sum(1 for _ in read_jsonl(client.root / REFUSALS_FILE))
         if count >= MAX_REDACTED_REFUSALS:

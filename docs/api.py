@@ -1,4 +1,4 @@
-"""Writes ``docs/api.md`` from the docstrings of what fedkd offers."""
+"""Generate the API reference, ``docs/api.md``, from the public docstrings."""
 
 from __future__ import annotations
 
@@ -12,62 +12,70 @@ from fedkd.topics import merge_topics
 from fedkd.transport import sinkhorn_loss
 
 PAGE = Path(__file__).with_name("api.md")
-HEAD = """# Python interface
+INTRO = """# Python API
 
-Everything here is an attribute of `fedkd`, but for two functions at the end, which stand alone.
-The text is that of the docstrings.
+Import these functions and classes from `fedkd`, except for the standalone functions
+`fedkd.transport.sinkhorn_loss` and `fedkd.topics.merge_topics`. This page is generated from their
+docstrings.
 """
-WIDTH = 90
-ALONE = {"fedkd.transport": sinkhorn_loss, "fedkd.topics": merge_topics}
+MAX_LINE_LENGTH = 90
+STANDALONE = {"fedkd.transport": sinkhorn_loss, "fedkd.topics": merge_topics}
 
 
 def render() -> str:
-    """Return the whole page."""
+    """Return the page as Markdown."""
     values = {name: getattr(fedkd, name) for name in fedkd.__all__ if name != "__version__"}
     functions = {name: value for name, value in values.items() if inspect.isfunction(value)}
     classes = {name: value for name, value in values.items() if name not in functions}
-    lines = [HEAD]
+    lines = [INTRO]
     for name, function in functions.items():
-        lines += [f"## {name}", "", _signature(f"fedkd.{name}", function), "", _text(function), ""]
-    for name, kind in classes.items():
-        lines += [f"## {name}", "", _text(kind), "", *_members(kind), ""]
-    for package, function in ALONE.items():
+        lines += [
+            f"## {name}",
+            "",
+            _signature(f"fedkd.{name}", function),
+            "",
+            _docstring(function),
+            "",
+        ]
+    for name, cls in classes.items():
+        lines += [f"## {name}", "", _docstring(cls), "", *_members(cls), ""]
+    for package, function in STANDALONE.items():
         name = function.__name__
         lines += [f"## {name}", "", _signature(f"{package}.{name}", function)]
-        lines += ["", _text(function), ""]
+        lines += ["", _docstring(function), ""]
     return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)).rstrip() + "\n"
 
 
-def _members(kind: type) -> Iterator[str]:
-    """Yield a line for every public method and property of a class, and for each argument."""
-    for name, value in vars(kind).items():
+def _members(cls: type) -> Iterator[str]:
+    """Yield list items for a class's public methods, their arguments and its properties."""
+    for name, value in vars(cls).items():
         if name.startswith("_") or not (inspect.isfunction(value) or isinstance(value, property)):
             continue
-        text = _text(value)
-        called = ""
+        text = _docstring(value)
+        parameters = ""
         if inspect.isfunction(value):
-            called = f"({', '.join(list(inspect.signature(value).parameters)[1:])})"
-        yield f"- `{name}{called}`: {text}".partition("\n")[0]
+            parameters = f"({', '.join(list(inspect.signature(value).parameters)[1:])})"
+        yield f"- `{name}{parameters}`: {text}".partition("\n")[0]
         arguments = text.partition("**Args**")[2].partition("**")[0].strip()
         yield from (f"    {line}" for line in arguments.splitlines())
 
 
 def _signature(name: str, function: Callable[..., object]) -> str:
-    """Return how a function is called, with a line for each argument where one is too short."""
+    """Format a signature as a code block, with one parameter per line if it is too long."""
     signature = inspect.signature(function)
     text = f"{name}{signature}".replace("'", "")
-    if len(text) > WIDTH:
+    if len(text) > MAX_LINE_LENGTH:
         lines = [f"    {parameter},\n" for parameter in signature.parameters.values()]
-        named = [parameter.kind.name for parameter in signature.parameters.values()]
-        if "KEYWORD_ONLY" in named:
-            lines.insert(named.index("KEYWORD_ONLY"), "    *,\n")
-        returned = signature.return_annotation
-        text = f"{name}(\n{''.join(lines)}) -> {returned}".replace("'", "")
+        kinds = [parameter.kind.name for parameter in signature.parameters.values()]
+        if "KEYWORD_ONLY" in kinds:
+            lines.insert(kinds.index("KEYWORD_ONLY"), "    *,\n")
+        return_type = signature.return_annotation
+        text = f"{name}(\n{''.join(lines)}) -> {return_type}".replace("'", "")
     return f"```\n{text}\n```"
 
 
-def _text(value: object) -> str:
-    """Return a docstring in Markdown: sections as lists, names of code in single backticks."""
+def _docstring(value: object) -> str:
+    """Convert an object's Google-style docstring to Markdown."""
     text = inspect.getdoc(value) or ""
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", text).replace("``", "`")
     text = re.sub(r"^(Args|Attributes|Returns|Raises):$", r"**\1**\n", text, flags=re.MULTILINE)

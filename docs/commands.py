@@ -1,4 +1,4 @@
-"""Writes ``docs/commands.md``: every command with its arguments and options."""
+"""Generate the CLI reference, ``docs/commands.md``, from the Typer app."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ import typer
 from fedkd.cli.app import app
 
 PAGE = Path(__file__).with_name("commands.md")
-HEAD = """# Every command
+INTRO = """# CLI reference
 
-`fedkd COMMAND --help` says the same in a terminal. `fedkd --install-completion` lets the tab key
-complete commands and options.
+Run `fedkd COMMAND --help` to see this information in a terminal, `fedkd --verbose COMMAND` for
+diagnostic logs, and `fedkd --install-completion` to enable shell completion.
 """
-NOTE = re.compile(r"\\\[((?:default: (?!no-)|env var: )[^\]]+)\]")  # the usage tells the others
+# Extracts defaults and environment variables. The usage line already shows what is required.
+NOTE = re.compile(r"\\\[((?:default: (?!no-)|env var: )[^\]]+)\]")
 
 
 def render() -> str:
-    """Return the whole page."""
+    """Return the page as Markdown."""
     command = typer.main.get_command(app)
-    return "\n".join([HEAD, *_sections(command, typer.Context(command, info_name="fedkd"))])
+    return "\n".join([INTRO, *_sections(command, typer.Context(command, info_name="fedkd"))])
 
 
-def _sections(group: Any, above: typer.Context) -> Iterator[str]:
-    """Yield a section for every command of a group, and of the groups in it."""
+def _sections(group: Any, parent: typer.Context) -> Iterator[str]:
+    """Yield a section for each command in a group, including nested groups."""
     for name, command in group.commands.items():
-        context = typer.Context(command, info_name=name, parent=above)
+        context = typer.Context(command, info_name=name, parent=parent)
         if hasattr(command, "commands"):
             yield from _sections(command, context)
             continue
@@ -38,11 +39,12 @@ def _sections(group: Any, above: typer.Context) -> Iterator[str]:
         yield f"```text\n{context.command_path} {usage}\n```\n"
         rows = [_row(parameter, context) for parameter in command.params if parameter.help]
         if rows:
-            yield "\n".join(["| argument | |", "|---|---|", *rows, ""])
+            yield "\n".join(["| Argument | Description |", "|---|---|", *rows, ""])
 
 
 def _row(parameter: Any, context: typer.Context) -> str:
-    """Return what an argument or option is for, and its default."""
+    """Format an argument or option as a table row."""
     name, notes = parameter.get_help_record(context)
     name = name.partition(" / --no-")[0].replace("|", "\\|")
-    return f"| `{name}` | {'; '.join([parameter.help, *NOTE.findall(notes)])} |"
+    suffix = "".join(f" ({note})" for note in NOTE.findall(notes))
+    return f"| `{name}` | {parameter.help}{suffix} |"

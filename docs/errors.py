@@ -1,4 +1,7 @@
-"""Writes ``docs/errors.md``: every family of errors, with a message that it really gives."""
+"""Generate the error reference, ``docs/errors.md``, by raising one error of each class.
+
+That page is the only snapshot of error wording. Other generated pages must not quote errors.
+"""
 
 from __future__ import annotations
 
@@ -29,171 +32,183 @@ from fedkd.scenario.privacy import PrivacyPolicy
 from server.requests import require_quorum
 
 PAGE = Path(__file__).with_name("errors.md")
-HEAD = """# Errors
+INTRO = """# Errors
 
-A mistake that you can mend is one message: what was expected, what was found, and what to try.
-The command line then ends with status 2 and shows no traceback. In Python each family is a class in
-`fedkd.errors`, and all are a `FedkdError`. Anything else, with a traceback, is a fault of fedkd:
-please report it.
+Problems that you can fix raise a subclass of `fedkd.errors.FedkdError`. The CLI prints the message
+without a traceback and exits with status 2. If it does print a traceback, please report a bug.
+Library functions such as `sinkhorn_loss` raise `ValueError` for invalid arguments.
 
-The messages below are real ones.
+Messages may be reworded, so programs should use these attributes, which are `None` if not set:
+
+| Attribute | Description |
+|---|---|
+| `key` | The offending scenario key, argument, option or message field. |
+| `value` | The offending value. |
+| `code` | A stable identifier, such as `unknown_key`. |
+| `hint` | Advice on fixing the problem. |
+| `suggestion` | The key or value that was probably intended. |
+| `file`, `line` | The location of the problem. |
+
+If an exception reports several problems, `error.flatten()` returns them individually.
 """
-PROCESS = re.compile(r"process \d+: .*?(?=\. Try)")
+# The lock holder's process ID and command line vary between runs.
+PROCESS = re.compile(r"process \d+: .*", re.DOTALL)
 
 
 @dataclass(frozen=True)
-class Family:
-    """One class of errors.
+class ErrorExample:
+    """The documentation of one error class.
 
     Attributes:
-        kind: the class.
-        provoke: does what raises one, in an empty folder.
-        why: when one meets it.
-        remedy: what to do about it.
+        error_type: Exception class.
+        trigger: Function that raises the error when called in an empty directory.
+        causes: Typical causes.
+        fix: Recommended action.
     """
 
-    kind: type[errors.FedkdError]
-    provoke: Callable[[], object]
-    why: str
-    remedy: str
+    error_type: type[errors.FedkdError]
+    trigger: Callable[[], object]
+    causes: str
+    fix: str
 
 
 def render() -> str:
-    """Return the whole page."""
-    return "\n".join([HEAD, *map(_section, FAMILIES)])
+    """Return the page as Markdown."""
+    return "\n".join([INTRO, *map(_section, EXAMPLES)])
 
 
-def _section(family: Family) -> str:
-    meaning = str(family.kind.__doc__).strip()
+def _section(example: ErrorExample) -> str:
+    summary = str(example.error_type.__doc__).strip()
     return (
-        f"## {family.kind.__name__}\n\n{meaning}\n\n```text\n{_message(family)}\n```\n\n"
-        f"**When.** {family.why}\n\n**What to do.** {family.remedy}\n"
+        f"## {example.error_type.__name__}\n\n{summary}\n\n```text\n{_message(example)}\n```\n\n"
+        f"**Common causes:** {example.causes}\n\n**How to fix it:** {example.fix}\n"
     )
 
 
-def _message(family: Family) -> str:
+def _message(example: ErrorExample) -> str:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         try:
-            family.provoke()
-        except family.kind as error:
-            return PROCESS.sub("process 4711: fedkd run mine.toml", str(error))
-    raise AssertionError(f"nothing raised {family.kind.__name__}")
+            example.trigger()
+        except example.error_type as error:
+            error.message = PROCESS.sub("process 4711: fedkd run mine.toml.", error.message)
+            return str(error)
+    raise AssertionError(f"The example did not raise {example.error_type.__name__}.")
 
 
-def _misspell_a_key() -> None:
+def _parse_unknown_key() -> None:
     table: dict[str, object] = {"name": "mine", "data": {"source": "reviews.csv"}}
     table |= {"clients": {"count": 4}, "method": [{"name": "knot"}]}
     parse_scenario(table | {"run": {"backnd": "ray"}})
 
 
-def _name_a_missing_column() -> None:
+def _read_missing_column() -> None:
     Path("reviews.csv").write_text("review,stars\nfine,4\n", encoding="utf-8")
     read_table(Path("reviews.csv"), "reviews.csv", ColumnNames("text", "stars", None))
 
 
-def _change_a_ledger() -> None:
+def _read_tampered_ledger() -> None:
     Path("ledger.jsonl").write_text('{"number": 0, "client": "food"}\n', encoding="utf-8")
     read_ledger(Path("ledger.jsonl"))
 
 
-def _run_twice() -> None:
+def _lock_twice() -> None:
     with lock_run_directory(Path("0")), lock_run_directory(Path("0")):
         pass
 
 
-def _spend_too_much() -> None:
-    words = PrivacyCost("laplace-threshold", event=event(2.0, 1e-6).to_dict())
-    word_release_cost(words, (), PrivacyPolicy(vocabulary_epsilon=1.0), repeated=False)
+def _exceed_budget() -> None:
+    cost = PrivacyCost("laplace-threshold", event=event(2.0, 1e-6).to_dict())
+    word_release_cost(cost, (), PrivacyPolicy(vocabulary_epsilon=1.0), repeated=False)
 
 
-def _answer_with_no_distribution() -> None:
+def _release_unnormalized_probs() -> None:
     release = Release(
         "probabilities", {"probs": np.ones((2, 3), np.float32)}, "set", "labels", (0, 2)
     )
-    asked = {"transfer_id": "set", "label_id": "labels", "row_range": (0, 2), "num_classes": 3}
-    check_release(release, kind="probabilities", **asked)
+    request = {"transfer_id": "set", "label_id": "labels", "row_range": (0, 2), "num_classes": 3}
+    check_release(release, kind="probabilities", **request)
 
 
-def _break_a_promise() -> None:
+def _violate_guarantee() -> None:
     bounds = {"food": EpsilonBounds(lower=4.1, upper=3.0)}
     check_no_violations([AuditResult(0, False, {}, {}, {}, {}, {}, bounds, ())])
 
 
-FAMILIES = (
-    Family(
+EXAMPLES = (
+    ErrorExample(
         errors.ScenarioError,
-        _misspell_a_key,
-        "A key is misspelt, has a value that cannot be, or does not go together with another one.",
-        "Change the key that the message names; [every key](scenario.md) with its default. "
-        "`fedkd check FILE` finds such mistakes before anything runs.",
+        _parse_unknown_key,
+        "A misspelled key, an out-of-range value or incompatible settings.",
+        "Look up the key in the [configuration reference](scenario.md). `fedkd check FILE` "
+        "validates a scenario without running it.",
     ),
-    Family(
+    ErrorExample(
         errors.DataError,
-        _name_a_missing_column,
-        "A file is missing or damaged, a column has another name, a row has no label.",
-        'Name the column under `[data]`, or mend the file. `on_bad_rows = "drop"` leaves out rows '
-        "that cannot be used, and counts them.",
+        _read_missing_column,
+        "A missing or corrupt file, a wrong column name or an unlabeled sample.",
+        'Set the column names in `[data]` or repair the file. `on_bad_rows = "drop"` skips '
+        "malformed rows and reports their number.",
     ),
-    Family(
+    ErrorExample(
         errors.ModelError,
         lambda: read_metadata(Path("students/knot")),
-        "A folder is no model, an encoder is not on this machine, a package is missing.",
-        "Check the path. Without a network, name a folder on the disk, not a model on the hub.",
+        "A wrong model path, an encoder that is not downloaded or a missing optional dependency.",
+        "Check the path. When offline, use a local directory instead of a Hugging Face Hub ID.",
     ),
-    Family(
+    ErrorExample(
         errors.PolicyError,
         lambda: merge_policies(
             PrivacyPolicy(allowed_mechanisms=("none", "dp-sgd")),
             PrivacyPolicy.model_validate({"mechanism": {"name": "laplace"}}),
         ),
-        "A scenario asks a client for more than its `policy.toml` lets out.",
-        "Ask for less, or talk to the client's operator, who alone can change "
-        "[the policy](privacy.md#the-clients-policy).",
+        "The scenario requests something that a client's `policy.toml` does not allow.",
+        "Change the scenario, or ask the client's operator to change the "
+        "[privacy policy](privacy.md#client-policy).",
     ),
-    Family(
+    ErrorExample(
         errors.BudgetError,
-        _spend_too_much,
-        "The next release would cost more than the client's cap, over all that it has let out.",
-        "The run goes on without this client if a quorum is left. Plan with `fedkd check`, which "
-        "forecasts the price: fewer transfer rows, a cheaper mechanism, or a larger `epsilon`.",
+        _exceed_budget,
+        "The next release would push the client's cumulative privacy cost over its budget.",
+        "Use a smaller transfer set, another mechanism or a larger `epsilon`. `fedkd check` "
+        "estimates the cost. The run continues without this client if the quorum is still met.",
     ),
-    Family(
+    ErrorExample(
         errors.LedgerError,
-        _change_a_ledger,
-        "A line of a ledger was changed, cut off or exchanged, or server and client disagree.",
-        "Put back the ledger from a backup. Lost for good: `fedkd deploy new-budget`, "
-        "[with a reason](privacy.md#one-budget-a-client).",
+        _read_tampered_ledger,
+        "A ledger was edited, truncated or replaced.",
+        "Restore it from a backup. If that is impossible, start a new "
+        "[privacy budget](privacy.md#budgets-across-runs) with `fedkd deploy new-budget`.",
     ),
-    Family(
+    ErrorExample(
         errors.QuorumError,
         lambda: require_quorum("train", 2, 3),
-        "Clients were away, refused, or sent answers that were rejected.",
-        "`events.jsonl` in the folder of the results says what each of them did. The same command "
-        "asks again those that are missing, and goes on.",
+        "Clients were offline, refused a request or sent invalid replies.",
+        "Find the failures in the run's `events.jsonl`, then repeat the command. It only "
+        "requests the missing replies.",
     ),
-    Family(
+    ErrorExample(
         errors.ReleaseError,
-        _answer_with_no_distribution,
-        "The other side sent something else than it was asked for. It is a line in "
-        "`events.jsonl`, and ends no run while there is a quorum.",
-        "Nothing on this side. The client's operator checks that it has the same fedkd and data.",
+        _release_unnormalized_probs,
+        "A message has unexpected fields, shapes or values. The server logs invalid replies in "
+        "`events.jsonl` and continues if the quorum is still met.",
+        "Check that both sides use the same fedkd version and public data.",
     ),
-    Family(
+    ErrorExample(
         errors.EngineError,
-        _run_twice,
-        "Two commands work in one folder, or Ray does not start.",
-        "Wait for the other one, or run with `--backend inline`.",
+        _lock_twice,
+        "Another process is using the run directory, or Ray failed to start.",
+        "Wait for the other process to finish. To avoid Ray, use `--backend inline`.",
     ),
-    Family(
+    ErrorExample(
         errors.DeployError,
         lambda: read_client_settings(Path("made/clients/food")),
-        "A file of a deployment is missing, a certificate has ended, a port is taken.",
-        "Look the message up in [this table](deploy.md#when-something-goes-wrong).",
+        "A missing deployment file, an expired certificate or a port that is in use.",
+        "See [deployment troubleshooting](deploy.md#troubleshooting).",
     ),
-    Family(
+    ErrorExample(
         errors.AuditError,
-        _break_a_promise,
-        "`fedkd audit` ends with it after all results are written.",
-        "Do not rely on the guarantee. Report it: a mechanism or its accounting is wrong.",
+        _violate_guarantee,
+        "A bug in a privacy mechanism or accountant. `fedkd audit` saves its results first.",
+        "Do not rely on the guarantee. Report the problem as described in `SECURITY.md`.",
     ),
 )

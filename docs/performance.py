@@ -1,6 +1,6 @@
-"""Fills the tables of ``performance.md`` with the figures in ``benchmarks/results``.
+"""Generate the tables in ``performance.md`` from ``benchmarks/results``.
 
-The page has a pair of comments for each: ``<!-- results:NAME -->`` and ``<!-- end -->``.
+Each table is inserted between ``<!-- results:NAME -->`` and ``<!-- end -->``.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from typing import Any
 
 PAGE = Path(__file__).with_name("performance.md")
 RESULTS = Path(__file__).resolve().parents[1] / "benchmarks" / "results"
-_PLACE = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+_MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 Row = Mapping[str, Any]
 
 
 def render() -> str:
-    """Return the page as it should be."""
+    """Return the page text with all generated sections updated."""
 
     def fill(place: re.Match[str]) -> str:
         return f"{place[1]}{PARTS[place[2]]()}\n{place[3]}"
 
-    return _PLACE.sub(fill, PAGE.read_text(encoding="utf-8"))
+    return _MARKER.sub(fill, PAGE.read_text(encoding="utf-8"))
 
 
 def table(rows: Iterable[Row], columns: Sequence[str]) -> str:
-    """Return some columns of the rows as a Markdown table."""
+    """Format the selected columns as a Markdown table."""
     lines = [
         [column.replace("_", " ") for column in columns],
         ["---"] * len(columns),
@@ -55,20 +55,20 @@ def _rows(name: str) -> list[Row]:
 
 
 def _machine() -> str:
-    """Say what the transport losses were timed on."""
+    """Describe the hardware and package versions used for the transport benchmark."""
     machine = _read("transport")["machine"]
     versions = (f"{name} {version}" for name, version in machine["versions"].items() if version)
     speed = f"{machine['gemm_gflops_float32']:.0f} GFLOP/s"
     text = (
-        f"The transport losses were timed on one thread of {machine['processor']}, which has "
-        f"{machine['cores']} cores, is shared and multiplies float32 matrices at {speed}, with "
+        f"The transport benchmark ran on one thread of a shared {machine['cores']}-core "
+        f"{machine['processor']} machine (float32 matrix multiplication: {speed}) with "
         f"Python {machine['python']}, {', '.join(versions)}."
     )
     return textwrap.fill(text, 100)
 
 
 def _methods() -> str:
-    """Return what methods take before a student trains, beside an earlier commit."""
+    """Tabulate each method's target construction time, compared with an earlier commit."""
     before = {row["solver"]: row["milliseconds"] for row in _rows("aggregate_before")}
     rows = [
         {**row, "before": before.get(row["solver"])}
@@ -82,29 +82,29 @@ def _means() -> Iterator[Row]:
     return (row for row in _rows("aggregate") if "GB_per_s" in row)
 
 
-def _growth() -> str:
-    """Return how runs of many sizes went, and by which powers they grow."""
+def _scaling() -> str:
+    """Tabulate each scaling series with its fitted power-law exponent."""
     result = _read("scale")
     parts = []
-    for name in ("clients", "rows", "labels"):
+    for name in ("clients", "samples", "classes"):
         rows = [
             {
                 "clients": f"{run['clients']:,}",
-                "transfer rows": f"{run['transfer']:,}",
-                "labels": run["labels"],
-                "processor s": f"{run['cpu']:.0f}",
+                "transfer samples": f"{run['transfer']:,}",
+                "classes": run["classes"],
+                "CPU s": f"{run['cpu']:.0f}",
                 "GB of memory": f"{run['memory']:.1f}",
                 "GB on disk": f"{run['disk']:.2f}",
                 "files": f"{run['files']:,}",
             }
             for run in result[name]["runs"]
         ]
-        power = f"Processor seconds grow with {name}^{result[name]['exponent']:.2f}."
+        power = f"CPU time scales as {name}^{result[name]['exponent']:.2f}."
         parts += [table(rows, tuple(rows[0])), "", power, ""]
     return "\n".join(parts[:-1])
 
 
-_TIMES = ("cell", "solver", "milliseconds", "ratio")
+_TIMES = ("case", "solver", "milliseconds", "ratio")
 _ERRORS = ("gradient_error", "gradient_error_p99", "value_error")
 PARTS: dict[str, Callable[[], str]] = {
     "machine": _machine,
@@ -114,6 +114,8 @@ PARTS: dict[str, Callable[[], str]] = {
     "methods": _methods,
     "means": lambda: table(_means(), (*_TIMES, "GB_per_s", "resident_MB", "target")),
     "bow": lambda: table(_rows("bow"), tuple(_rows("bow")[0])),
-    "scale": _growth,
-    "startup": lambda: table(_rows("startup"), ("command", "seconds", "in_proportion", "target")),
+    "scale": _scaling,
+    "startup": lambda: table(
+        _rows("startup"), ("command", "seconds", "normalized_seconds", "target")
+    ),
 }

@@ -1,11 +1,11 @@
-"""Writes ``docs/scenario.md`` from the types that a scenario is read with."""
+"""Generate the configuration reference, ``docs/scenario.md``, from the config classes."""
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
@@ -19,126 +19,185 @@ from fedkd.topics.method import TopicMethod
 from fedkd.validation import nested_config_type
 
 PAGE = Path(__file__).with_name("scenario.md")
-HEAD = """# Every key of a scenario
+INTRO = """# Configuration
 
-A scenario is one TOML file. All keys can be left out but those marked as required; – is no default.
-`fedkd schema` prints the same in a terminal, `fedkd schema labels.geometry` one of them.
+A scenario is a TOML file that configures one experiment. Most need only the basic keys below, and
+the rest of this page is the full reference. A default of – means that the key is unset.
 
-Editors that read TOML schemas complete the keys, explain them and mark mistakes. `fedkd init`
-prepares that; for a scenario of yours write `fedkd schema --json > fedkd-schema.json` beside it
-and, as its first line, `#:schema ./fedkd-schema.json`.
+## Basic keys
+
+The dotted name `data.source` stands for the key `source` in the `[data]` table. Teachers and
+students accept the same training keys, shown here with the defaults of the `bow` model.
 """
-METHOD_KEYS = """
-A table `aggregation` in `[[method]]` may change any key of [`[aggregation]`](#aggregation)
-for this student alone.
+USAGE = """
+Override a key for one run with `--set KEY=VALUE`, or look it up with `fedkd schema KEY`.
+
+For completion and validation in your editor, run `fedkd schema --json > fedkd-schema.json` and
+start the scenario with the line `#:schema ./fedkd-schema.json`. `fedkd init` does both for you.
 """
-COLUMNS = ["", "| key | default | |", "|---|---|---|"]
-Rows = dict[str, str]  # a line of a table by its key
+BASIC_KEYS = {
+    "": "name seeds",
+    "data.": "source text_column label_column domain_column test_size max_samples",
+    "data.transfer.": "from source max_samples",
+    "labels.": "geometry values",
+    "clients.": "count quorum partition.by partition.alpha",
+    "teacher.": "model epochs learning_rate",
+    "student.": "model epochs learning_rate batch_size hidden_size validation_fraction",
+    "method.": "name",
+    "aggregation.": "prior_correction robust",
+    "privacy.": "mechanism.name epsilon delta secure_aggregation",
+    "rounds.": "count client_fraction",
+    "run.": "backend output_dir num_workers baselines",
+    "sweep.": "grid",
+}
+BASIC_NOTES = {
+    "teacher.model": "See [models](#models) and [pretrained teachers](#pretrained-teachers).",
+    "student.model": "See [models](#models).",
+    "method.name": "See [methods](#methods).",
+    "privacy.mechanism.name": "See [mechanisms](#mechanisms).",
+    "rounds.count": "The default applies only if there is a `[rounds]` table.",
+}
+# Tables whose keys are documented under another table.
+SHARED_WITH = {
+    "teacher.override": "teacher",
+    "topics.teacher.override": "topics.teacher",
+    "topics.student": "topics.teacher",
+    "privacy.override": "privacy",
+    "privacy.override.mechanism": "privacy.mechanism",
+}
+ConfigClasses = Mapping[str, type[BaseModel]]
+
+
+class Row(NamedTuple):
+    """The Markdown cells that document one key."""
+
+    default: str
+    description: str
 
 
 def render() -> str:
-    """Return the whole page."""
-    models = MODELS.built_in()
-    trained = {name: kind for name, kind in models.items() if not is_pretrained(name)}
-    finished = {name: kind for name, kind in models.items() if is_pretrained(name)}
-    lines = [HEAD, "## The file itself", *_table(_rows(Scenario)), *_tables(Scenario)]
-    lines += [*_kinds("Methods", "[[method]]", METHODS.built_in(), "name"), METHOD_KEYS]
-    lines += _kinds("Methods for topic models", "[[method]]", {"topics": TopicMethod}, "name")
-    mechanisms = MECHANISMS.built_in()
-    perturbations = {n: kind for n, kind in mechanisms.items() if kind.protection == "heuristic"}
-    private = {n: kind for n, kind in mechanisms.items() if n not in perturbations}
-    lines += _kinds("Mechanisms", "mechanism", private, "name")
-    lines += _kinds("Output perturbations without a guarantee", "mechanism", perturbations, "name")
-    lines += _kinds("Models of teachers and students", "[teacher]", trained, "model")
-    lines += _kinds("Teachers that exist already", "[teacher]", finished, "model")
-    return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)) + "\n"
+    """Return the page as Markdown."""
+    models, mechanisms = MODELS.built_in(), MECHANISMS.built_in()
+    pretrained = {name: cls for name, cls in models.items() if is_pretrained(name)}
+    trainable = {name: cls for name, cls in models.items() if name not in pretrained}
+    heuristics = {name: cls for name, cls in mechanisms.items() if cls.protection == "heuristic"}
+    mechanisms = {name: cls for name, cls in mechanisms.items() if name not in heuristics}
+    sections = [
+        INTRO,
+        _table(_basic_rows()),
+        USAGE,
+        "## Top-level keys",
+        _table(_rows(Scenario)),
+        *_table_sections(),
+        "## Methods",
+        "Keys of `[[method]]`. A nested `aggregation` table overrides "
+        "[`[aggregation]`](#aggregation) for one method.",
+        *_variant_sections(METHODS.built_in(), "name"),
+        "## Topic model methods",
+        "Keys of `[[method]]` in a scenario with a `[topics]` table.",
+        *_variant_sections({"topics": TopicMethod}, "name"),
+        "## Mechanisms",
+        "Keys of `[privacy.mechanism]`.",
+        *_variant_sections(mechanisms, "name"),
+        "## Output post-processing",
+        "These are also selected in `[privacy.mechanism]`, but give no privacy guarantee.",
+        *_variant_sections(heuristics, "name"),
+        "## Models",
+        "Keys of `[teacher]` and `[student]`.",
+        *_variant_sections(trainable, "model"),
+        "## Pretrained teachers",
+        "Keys of `[teacher]` for models that fedkd queries without training them.",
+        *_variant_sections(pretrained, "model"),
+    ]
+    return "\n\n".join(section.strip() for section in sections if section) + "\n"
 
 
-def _tables(model: type[BaseModel]) -> Iterator[str]:
-    """Yield a section for every table of a scenario, and for those in it."""
-    written: dict[str, Rows] = {}
-    for path, table, field in _walk(model):
-        rows = _rows(table)
-        heading = f"[[{path}]]" if is_list(field.annotation) else f"[{path}]"
-        yield from ("", f"## `{heading}`", "", field.description or _first_line(table))
-        alike = (name for name, others in written.items() if others.items() <= rows.items())
-        same = next(alike, None)
-        if same is not None:
-            rows = {key: row for key, row in rows.items() if key not in written[same]}
-            link = f"[`{same}`](#{re.sub(r'[^a-z_]', '', same)})"
-            yield from ("", f"It has the keys of {link}{', and:' if rows else '.'}")
-        elif len(rows) > 3:
-            written[heading] = rows
-        yield from _table(rows)
+def _basic_rows() -> dict[str, Row]:
+    rows = _rows(Scenario)
+    for role in ("teacher", "student"):
+        rows |= _rows(MODELS.built_in()["bow"], f"{role}.")
+    for path, cls, _ in _walk(Scenario):
+        rows |= _rows(cls, f"{path}.")
+    for key, note in BASIC_NOTES.items():
+        rows[key] = Row(rows[key].default, f"{rows[key].description} {note}")
+    keys = [prefix + name for prefix, names in BASIC_KEYS.items() for name in names.split()]
+    return {key: rows[key] for key in keys}
+
+
+def _table_sections() -> Iterator[str]:
+    """Yield a section for each TOML table of a scenario."""
+    rows_by_path = {path: _rows(cls) for path, cls, _ in _walk(Scenario)}
+    for path, cls, field in _walk(Scenario):
+        rows = rows_by_path[path]
+        yield f"## `[[{path}]]`" if is_list(field.annotation) else f"## `[{path}]`"
+        yield field.description or _summary(cls)
+        if source := SHARED_WITH.get(path):
+            shared = [key for key in rows if key in rows_by_path[source]]
+            yield f"See [`[{source}]`](#{source.replace('.', '')}) for {_code_list(shared)}."
+            rows = {key: row for key, row in rows.items() if key not in shared}
+        yield _table(rows)
+
+
+def _variant_sections(classes: ConfigClasses, selector: str) -> Iterator[str]:
+    """Yield one table of the keys that several classes share, then a section per class."""
+    variants = {name: _rows(cls) for name, cls in classes.items()}
+    defaults: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
+    for name, rows in variants.items():
+        del rows[selector]
+        for key, row in rows.items():
+            defaults[key, row.description][name] = row.default
+    shared: dict[str, Row] = {}
+    for (key, description), by_variant in defaults.items():
+        if len(by_variant) > 1 and key not in shared:
+            shared[key] = Row(Counter(by_variant.values()).most_common(1)[0][0], description)
+    if shared:
+        yield "The following keys are shared. Each subsection lists the ones that it accepts."
+        yield _table(shared)
+    for name, rows in variants.items():
+        yield f'### `{selector} = "{name}"`'
+        yield _summary(classes[name])
+        inherited = {
+            key: f"`{key}`" if row == shared[key] else f"`{key}` (default {row.default})"
+            for key, row in rows.items()
+            if key in shared and row.description == shared[key].description
+        }
+        if inherited:
+            yield f"Shared keys: {', '.join(inherited.values())}."
+        yield _table({key: row for key, row in rows.items() if key not in inherited})
 
 
 def _walk(
-    model: type[BaseModel], prefix: str = ""
+    cls: type[BaseModel], prefix: str = ""
 ) -> Iterator[tuple[str, type[BaseModel], FieldInfo]]:
-    """Yield path, type and field of every table below one, each before those in it."""
-    for name, field in model.model_fields.items():
-        table = nested_config_type(field.annotation)
-        if table is not None:
+    """Yield the path, config class and field of every nested table, parents first."""
+    for name, field in cls.model_fields.items():
+        if (nested := nested_config_type(field.annotation)) is not None:
             path = f"{prefix}{field.alias or name}"
-            yield path, table, field
-            yield from _walk(table, f"{path}.")
+            yield path, nested, field
+            yield from _walk(nested, f"{path}.")
 
 
-def _kinds(
-    title: str, table: str, classes: Mapping[str, type[BaseModel]], key: str
-) -> Iterator[str]:
-    """Yield what all kinds of something have in common, then a section for each."""
-    kinds = {name: _rows(kind, {key, "aggregation"}, nested=True) for name, kind in classes.items()}
-    common = _common(list(kinds.values()))
-    yield from ("", f"## {title}", "", f"Keys of `{table}` besides `{key}`.")
-    if common:
-        yield "All kinds have these; one is repeated below where its default differs."
-        yield from _table(common)
-    for name, rows in kinds.items():
-        yield from ("", f'### `{key} = "{name}"`', "", _first_line(classes[name]))
-        yield from _table({k: row for k, row in rows.items() if common.get(k) != row})
-
-
-def _common(kinds: list[Rows]) -> Rows:
-    """Return the keys that all kinds have, each with the line that most of them share."""
-    common = {}
-    for key in kinds[0]:
-        line, times = Counter(rows.get(key, "") for rows in kinds).most_common(1)[0]
-        if 2 * times > len(kinds) > 1 and all(key in rows for rows in kinds):
-            common[key] = line
-    return common
-
-
-def _first_line(kind: type[BaseModel]) -> str:
-    return (kind.__doc__ or "").strip().splitlines()[0]
-
-
-def _table(rows: Rows) -> list[str]:
-    return [*COLUMNS, *rows.values()] if rows else []
-
-
-def _rows(
-    model: type[BaseModel],
-    without: set[str] | frozenset[str] = frozenset(),
-    prefix: str = "",
-    *,
-    nested: bool = False,
-) -> Rows:
-    """Return the keys of a table, with those of tables in it where ``nested``."""
-    rows: Rows = {}
-    for name, field in model.model_fields.items():
-        key, table = field.alias or name, nested_config_type(field.annotation)
-        if key in without:
-            continue
-        if table is None:
-            rows[f"{prefix}{key}"] = _row(f"{prefix}{key}", field)
-        elif nested:
-            rows |= _rows(table, without, f"{prefix}{key}.", nested=True)
+def _rows(cls: type[BaseModel], prefix: str = "") -> dict[str, Row]:
+    """Document the fields of a config class, except for its nested tables."""
+    rows = {}
+    for name, field in cls.model_fields.items():
+        if nested_config_type(field.annotation) is None:
+            default = "required" if field.is_required() else f"`{format_default(field)}`"
+            types = type_name(field.annotation).replace(" | ", ", ")
+            description = f"*{types}*: {field.description}".replace("|", "\\|")
+            key = prefix + (field.alias or name)
+            rows[key] = Row("–" if field.default is None else default, description)
     return rows
 
 
-def _row(key: str, field: FieldInfo) -> str:
-    default = "required" if field.is_required() else f"`{format_default(field)}`"
-    kinds = type_name(field.annotation).replace(" | ", ", ")
-    meaning = f"*{kinds}*: {field.description or key}".replace("|", "\\|")
-    return f"| `{key}` | {default.replace('`(absent)`', '–')} | {meaning} |"
+def _table(rows: Mapping[str, Row]) -> str:
+    lines = [f"| `{key}` | {row.default} | {row.description} |" for key, row in rows.items()]
+    return "\n".join(["| Key | Default | Description |", "|---|---|---|", *lines]) if rows else ""
+
+
+def _code_list(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def _summary(cls: type[BaseModel]) -> str:
+    return (cls.__doc__ or "").strip().splitlines()[0].replace("``", "`")

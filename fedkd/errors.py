@@ -46,8 +46,6 @@ class StructuredError(Exception):
         line: int | None = None,
         errors: Iterable[StructuredError] = (),
     ) -> None:
-        if isinstance(message, _LegacyMessage):
-            message, key, value, hint = message.fields
         super().__init__(message)
         self.message = message
         self.key = key
@@ -61,7 +59,7 @@ class StructuredError(Exception):
 
     @classmethod
     def from_errors(cls, errors: Iterable[StructuredError]) -> Self:
-        """Combine errors into one of this class, without duplicates. A single one is converted."""
+        """Combine errors into a single exception of this class, dropping duplicates."""
         unique = list({str(leaf): leaf for error in errors for leaf in error.flatten()}.values())
         if len(unique) != 1:
             return cls(errors=unique)
@@ -74,7 +72,7 @@ class StructuredError(Exception):
         return [leaf for error in self.errors for leaf in error.flatten()] or [self]
 
     def add_hint(self, sentence: str) -> None:
-        """Append a sentence to the hint."""
+        """Append a sentence to the error's hint on how to fix the problem."""
         self.hint = f"{self.hint} {sentence}" if self.hint else sentence
 
     def __str__(self) -> str:
@@ -84,7 +82,6 @@ class StructuredError(Exception):
         elif self.line:
             location = f"{self.file}:{self.line}" if self.file else f"Line {self.line}"
         fields = {"$key": f"`{self.key}`", "$value": _short_repr(self.value)}
-        fields["$legacy_key"] = str(self.key)
         sentences = (
             location and f"{location}:",
             re.sub(r"\$\w+", lambda match: fields.get(match[0], match[0]), message),
@@ -109,6 +106,10 @@ class ArgumentError(StructuredError, ValueError):
     This is a bug in the calling code rather than a :class:`FedkdError`: the command line shows its
     traceback, and a client never sends its message to the server.
     """
+
+
+class ArgumentTypeError(StructuredError, TypeError):
+    """A library function received an argument of an unsupported type."""
 
 
 class FedkdError(StructuredError):
@@ -171,7 +172,7 @@ class Notice(str):
     details: dict[str, Any]
 
     def __new__(cls, text: str, code: str = "", **details: Any) -> Self:
-        """Attach the code and the details to the text."""
+        """Create a warning string that also carries a machine-readable code and details."""
         notice = super().__new__(cls, text)
         notice.code, notice.details = code, details
         return notice
@@ -179,7 +180,7 @@ class Notice(str):
 
 @contextmanager
 def rescope_error_key(old: str, new: str) -> Iterator[None]:
-    """Replace the key prefix ``old`` with ``new`` in errors raised inside the block.
+    """Replace the config key prefix ``old`` with ``new`` in errors raised in a ``with`` block.
 
     For example, a model reports ``model.name``, and only its caller knows it as ``student.name``.
     """
@@ -208,40 +209,3 @@ def closest(name: str, names: Iterable[str]) -> str | None:
     matches = get_close_matches(name.lower(), by_lowercase, n=1, cutoff=0.65)
     matches += [other for other in by_lowercase if name and other.startswith(name.lower())]
     return by_lowercase[matches[0]] if matches else None
-
-
-# Temporary support for call sites that still use the "Expected ... Try ..." template. Once they
-# are converted, delete everything below and the lines that mention "legacy" in the callers.
-
-
-class _LegacyMessage(str):
-    """A rendered message that also carries the template, key, value and hint."""
-
-    fields: tuple[str, str, object, str | None]
-
-
-def expected(name: str, value: object, relation: str, hint: str) -> str:
-    """Return ``Expected name=value to relation. Try remedy.`` with its fields attached."""
-    template, hint_ = f"Expected $legacy_key=$value to {relation}.", f"Try {hint.rstrip('.')}."
-    message = _LegacyMessage(StructuredError(template, key=name, value=value, hint=hint_))
-    message.fields = (template, name, value, hint_)
-    return message
-
-
-def rejected(name: str, value: object, relation: str) -> ReleaseError:
-    """Return the error ``Expected name=value to relation.`` for a protocol violation."""
-    return ReleaseError(f"Expected $legacy_key=$value to {relation}.", key=name, value=value)
-
-
-def one_of(name: str, names: Iterable[str]) -> str:
-    """Return the remedy for an unknown name: the closest valid name, then all of them."""
-    names = tuple(names)
-    matches = closest(name, names)
-    listed = ", ".join(names) or "none"
-    return f"{matches!r}, or one of {listed}" if matches else f"one of {listed}"
-
-
-def upgrade_legacy_error(error: object) -> object:
-    """Convert ``ValueError(expected(...))`` to a structured error; return others unchanged."""
-    message = next(iter(getattr(error, "args", ())), None)
-    return ArgumentError(message) if isinstance(message, _LegacyMessage) else error

@@ -71,7 +71,7 @@ class Registry(Generic[ConfigT]):
         return parse_config(self._class_for(table, path), table, path)
 
     def check(self, table: Mapping[str, Any], path: str) -> None:
-        """Validate a partial table, ignoring missing keys and constraints between keys."""
+        """Validate a partial config table, ignoring missing keys and constraints between keys."""
         kind = self._class_for(table, path)
         try:
             kind(**table)

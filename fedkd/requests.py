@@ -172,5 +172,5 @@ _KINDS: dict[tuple[str, bool], RequestKind] = {
 
 
 def request_kind(message_type: str, set_name: object = None) -> RequestKind:
-    """Return the request kind for a message type and public set. Raises KeyError if unknown."""
+    """Look up the server request kind by message type and public dataset, or raise KeyError."""
     return _KINDS.get((message_type, set_name == "test")) or _KINDS[message_type, False]

@@ -70,7 +70,7 @@ def lock_run_directory(folder: Path, *, timeout: float = 0.0) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Manifest:
-    """The contents of ``federation.json``.
+    """Metadata of a prepared run, stored in ``federation.json``.
 
     Attributes:
         class_names: Class names, in order.
@@ -155,7 +155,7 @@ class RunDirectory:
 
     @property
     def checkpoint(self) -> Path:
-        """File of responding clients and prediction hashes, written once all were queried."""
+        """Path of the round's checkpoint, which lists responding clients and prediction hashes."""
         return self.round_dir / "round.json"
 
     @property

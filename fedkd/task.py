@@ -43,7 +43,7 @@ class Deployment(Protocol):
         """Load a client's private dataset and data quality warnings, or raise ``DataError``."""
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Restrict a client's policy to the scenario's requests and calibrate its noise.
+        """Restrict a client's privacy policy to the necessary requests and calibrate its DP noise.
 
         Raises :class:`~fedkd.errors.PolicyError` if the privacy mechanism is incompatible.
         """
@@ -134,7 +134,7 @@ class Task(Protocol):
         """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""
 
     def headline(self, summary: Summary) -> Sequence[str]:
-        """Return the main findings as sentences."""
+        """Summarize a run's results in a few sentences for the top of its report."""
 
     def load_student(self, folder: Path) -> Student:
         """Load a saved student for inference."""

@@ -12,7 +12,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import BaseModel
 from pydantic_core import ErrorDetails
 
-from fedkd.errors import ScenarioError, StructuredError, closest, upgrade_legacy_error
+from fedkd.errors import ScenarioError, StructuredError, closest
 
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 _LIST, _TABLE = "a list", "a table"
@@ -119,17 +119,17 @@ def _literal_values(annotation: Any) -> list[str]:
 def _translate(
     group: Sequence[ErrorDetails], model: type[BaseModel], location: Sequence[str], path: str
 ) -> StructuredError:
-    """Translate the errors at one location. A union type reports one for each of its members."""
+    """Translate the pydantic errors of one config key (several if its type is a union)."""
     key = ".".join([path, *location] if path else location)
     detail = next((detail for detail in group if detail["type"] not in _REQUIREMENTS), None)
     if detail is None:
         return _invalid_value(group, key, _annotation_at(model, location))
     if detail["type"] == "missing":
-        return ScenarioError("The required key $key is missing.", key=key, code="missing_key")
+        table = nested_config_type(_annotation_at(model, location[:-1]))
+        return _missing_key(key, detail["input"], table)
     if detail["type"] == "extra_forbidden":
         return _unknown_key(key, detail["input"], valid_keys_at(model, location[:-1]))
     cause = detail.get("ctx", {}).get("error")
-    cause = upgrade_legacy_error(cause)
     if isinstance(cause, StructuredError):
         for error in cause.flatten():
             error.key = _join_keys(key, error.key)
@@ -137,6 +137,16 @@ def _translate(
     reason = str(cause or detail["msg"]).rstrip(".")
     message = f"$key is invalid: {reason}." if key else f"{reason}."
     return ScenarioError(message, key=key or None, value=detail["input"], code="invalid_value")
+
+
+def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> ScenarioError:
+    # pydantic does not report a misspelled required key if the table allows extra keys.
+    if table and table.model_config.get("extra") == "allow" and isinstance(values, dict):
+        required, valid_keys = key.rpartition(".")[2], list(_annotations(table))
+        for name, value in values.items():
+            if name not in valid_keys and suggest(name, valid_keys) == required:
+                return _unknown_key(key.removesuffix(required) + name, value, valid_keys)
+    return ScenarioError("The required key $key is missing.", key=key, code="missing_key")
 
 
 def _unknown_key(key: str, value: object, valid_keys: Sequence[str]) -> ScenarioError:
@@ -195,7 +205,7 @@ def _wrap_scalar(value: object, table: type[BaseModel] | None, *, as_list: bool)
 
 
 def _join_keys(table: str, key: str | None) -> str | None:
-    """Append a validator's relative key to the path of its table, merging any overlap."""
+    """Join a config table's dotted path and a key relative to it, merging any overlap."""
     if not table or not key:
         return table or key
     outer, inner = table.split("."), key.split(".")

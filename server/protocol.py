@@ -125,7 +125,7 @@ def collect_chunks(
     quorum: int = 0,
     skip: Collection[str] = (),
 ) -> None:
-    """Request every chunk that a store is missing. A failed chunk does not exclude the client.
+    """Request all prediction chunks not yet stored. A failed chunk does not exclude its client.
 
     Args:
         dispatcher: Sends the requests.
@@ -199,7 +199,7 @@ def offer_consensus(
 
 
 def accept_metrics(request: Request, content: RecordDict) -> None:
-    """Accept a reply if it contains only metrics, and discard their values."""
+    """Check that a client's reply is a valid metrics message, ignoring the values."""
     parse_metrics(content)
 
 

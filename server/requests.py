@@ -179,7 +179,7 @@ class RequestDispatcher:
         return rules.spends_budget and request.client in self._out_of_budget
 
     def _is_final(self, request: Request, failure: Failure) -> bool:
-        """Return whether a failure rules out retries, and record exhausted privacy budgets."""
+        """Return whether a request failed permanently (policy or budget); log exhausted budgets."""
         if failure.error == BudgetError.__name__ and request.client not in self._out_of_budget:
             self._out_of_budget.add(request.client)
             self.folder.log(
@@ -247,7 +247,10 @@ class RequestDispatcher:
     def _accept(
         self, request: Request, content: RecordDict, accept: ReplyHandler
     ) -> Failure | None:
-        """Validate, record and store a reply. Return a refusal; raise on a protocol violation."""
+        """Validate, log and store a client's reply; return the failure if the client refused.
+
+        A reply that violates the protocol raises an error.
+        """
         size = content_bytes(content)
         self._log_traffic(request, "up", size)
         if size > request.max_reply_bytes:

@@ -49,7 +49,7 @@ class PublicSet:
 
     @cached_property
     def id(self) -> str:
-        """Order-dependent fingerprint of the texts."""
+        """Hash that identifies the public dataset by its texts and their order."""
         return fingerprint(self.texts)
 
     @cached_property
@@ -80,7 +80,7 @@ class ReleaseStore(ABC):
 
     @property
     def chunks(self) -> tuple[RowRange, ...]:
-        """The chunks expected from each client, in order."""
+        """Sample index ranges for which each client must send predictions, in order."""
         return self.public.chunks
 
     def received_chunks(self, client: str) -> set[RowRange]:
@@ -96,7 +96,7 @@ class ReleaseStore(ABC):
         return tuple(chunk for chunk in self.chunks if chunk not in delivered)
 
     def check(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise ``ReleaseError`` unless the release is valid and its chunk is still missing."""
+        """Raise ``ReleaseError`` if a chunk sent by a client is invalid or was already received."""
         if row_range not in self.missing_chunks(client):
             message = "Chunk $value was not requested or has already been received."
             raise ReleaseError(message, key="row_range", value=row_range)
@@ -115,7 +115,7 @@ class ReleaseStore(ABC):
 
     @abstractmethod
     def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise ``ReleaseError`` unless the release matches the request."""
+        """Raise ``ReleaseError`` unless the arrays sent by a client match the request."""
 
     @abstractmethod
     def write(self, client: str, release: Release, row_range: RowRange) -> None:

@@ -21,7 +21,7 @@ OutcomeT = TypeVar("OutcomeT")
 
 
 class RunContext:
-    """The settings, public datasets and client connection of one seed."""
+    """The settings, public datasets and client connection of a run with one random seed."""
 
     def __init__(self, grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         run, rounds = scenario.run, scenario.rounds

@@ -16,7 +16,7 @@ jobs:
         with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
       - run: python dev.py fast
 
-  whole:
+  full:
     if: github.event_name == 'schedule' || github.ref == 'refs/heads/main'
     runs-on: ubuntu-latest
     timeout-minutes: 60

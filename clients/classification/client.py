@@ -212,7 +212,7 @@ class ClassifierClient:
         )
 
     def receive_consensus(self, fields: Fields) -> Metrics:
-        """Store a chunk of consensus soft labels for a follow-up query, and report its size."""
+        """Store a chunk of soft labels for a subclass or embedding query; report its length."""
         return {"num_samples": store_consensus(self.client, fields)}
 
     def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
@@ -331,7 +331,7 @@ class ClassifierClient:
         return self._cached(f"{name}-{dtype}", self._cache_key(), compute)
 
     def _follow_up_values(self, query: FollowUpQuery, texts: Sequence[str]) -> GenericArray:
-        """Return the cached result of a follow-up query on the entire transfer set."""
+        """Return the teacher's subclass probabilities or embeddings on the transfer set, cached."""
         dtype = value_dtype(self.client.config.encoding)
 
         def compute() -> GenericArray:
@@ -369,7 +369,7 @@ class ClassifierClient:
         return repr((teacher_hash, mechanism.name, mechanism.parameters))
 
     def _cached(self, name: str, source: str, compute: Callable[[], GenericArray]) -> GenericArray:
-        """Compute an array once per name and source, and return it memory-mapped from disk."""
+        """Return an array memory-mapped from the disk cache, computing it on a cache miss."""
         source_hash = hashlib.sha256(source.encode()).hexdigest()[:16]
         path = self.client.folder / "predictions" / f"{name}-{source_hash}.npy"
         if not path.is_file():

@@ -111,7 +111,7 @@ def train_on_consensus(
 
 
 def select_personalized_model(client: Client) -> None:
-    """Make the new teacher the personalized model unless the previous one validates clearly better.
+    """Choose the client's personalized model: the new teacher, unless it validates clearly worse.
 
     As in McNemar's test, only validation samples that exactly one model gets right are counted. The
     previous model is kept if it leads by more than one standard deviation. The ``personal`` symlink

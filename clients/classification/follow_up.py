@@ -30,7 +30,7 @@ MAX_CONSENSUS_VERSIONS = 3  # Per query in a deployment. Client dropouts change 
 def compute_follow_up(
     teacher: Classifier, texts: Sequence[str], query: FollowUpQuery, config: ClientConfig
 ) -> Float64Array:
-    """Compute the result of a follow-up query. Output layer weights are used but not returned.
+    """Compute a teacher's subclass probabilities or embeddings, without returning its weights.
 
     Returns:
         Subclass probabilities of shape (num_samples, num_classes, num_subclasses), or embeddings
@@ -47,7 +47,7 @@ def compute_follow_up(
 
 
 def store_consensus(client: Client, fields: Fields) -> int:
-    """Store a chunk of a follow-up query's consensus soft labels and return its length.
+    """Store a chunk of soft labels for a subclass or embedding query and return its length.
 
     Raises:
         PolicyError: If a deployed client has received too many versions of the consensus.

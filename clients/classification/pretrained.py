@@ -55,7 +55,7 @@ def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
 
 
 def teacher_context(client: Client, teacher: PretrainedTeacher) -> TeacherContext:
-    """Build a pretrained teacher's context. Its only private data are the few-shot examples."""
+    """Bundle the class names, private few-shot examples and cache path for a pretrained teacher."""
     examples = tuple((text, label) for _, text, label in few_shot_examples(client, teacher))
     return TeacherContext(client.config.class_names, examples, client.cache_dir)
 

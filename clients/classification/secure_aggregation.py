@@ -193,7 +193,7 @@ class SecureAggregationClient:
     def _check_members(
         self, field: str, names: Sequence[str], eligible: Collection[str], roster_size: int
     ) -> None:
-        """Check that ``names`` is a valid group, large enough to hide each client's input."""
+        """Check that the participant list is valid and long enough to hide each client's input."""
         minimum = max(
             masking.reconstruction_threshold(roster_size), self.client.policy.min_clients or 0
         )
@@ -207,12 +207,14 @@ class SecureAggregationClient:
             )
 
     def _check_signatures(self, keys: Mapping[str, Mapping[str, str]]) -> None:
-        """Check that the roster is collusion-resistant and that known peers signed all its keys."""
+        """Check that enough clients take part to resist collusion and that each signed its keys."""
         folder = self.client.root.parent / PEERS_DIR
         peers = {file.name.removesuffix(".pub"): file for file in folder.glob("*.pub")}
         if not masking.is_collusion_resistant(len(keys), len(peers)):
             raise ReleaseError(
-                f"$key lists too few of the {len(peers)} clients to resist collusion.", key="keys"
+                f"$key lists too few of the {len(peers)} clients to resist collusion.",
+                key="keys",
+                code="collusion_risk",
             )
         for name, advertised in keys.items():
             text = self._signed_text(name, {key: advertised[key] for key in ("mask", "seal")})
@@ -283,7 +285,7 @@ class SecureAggregationClient:
         return dict(read_json(file))
 
     def _pin(self, name: str, values: dict[str, Any]) -> None:
-        """Store values on first use, and reject any later request that changes them."""
+        """Save session parameters on first use, and reject later requests that change them."""
         if self._load_or_create(name, lambda: values) != values:
             raise ReleaseError("Secure aggregation state $key cannot change once set.", key=name)
 

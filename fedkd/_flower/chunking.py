@@ -1,4 +1,4 @@
-"""Send small messages inline and large messages in chunks.
+"""Transfer small Flower messages in a single request and large ones in chunks.
 
 Flower transfers each record and array in a separate HTTP request, which dominates latency.
 An inline message needs only one request.

@@ -58,7 +58,7 @@ def allow_key_reregistration() -> None:
 
 
 def serve_superlink(middleware: Callable[[ASGIApp], ASGIApp]) -> None:
-    """Serve behind ``middleware``, with the options of ``flower-superlink`` from ``sys.argv``."""
+    """Run Flower's SuperLink server behind ASGI ``middleware``, with options from ``sys.argv``."""
     from flwr.supercore.http_logging import get_uvicorn_log_config  # noqa: PLC0415
     from flwr.superlink.cli.flower_superlink import (  # noqa: PLC0415
         SuperLinkLifespan,

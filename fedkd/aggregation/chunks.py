@@ -41,7 +41,7 @@ def chunk_slices(predictions: TeacherPredictions, num_teachers: int = 1) -> Iter
 
 
 def read_teachers(predictions: TeacherPredictions, rows: slice) -> Iterator[Float32Array]:
-    """Yield the result of :func:`read_teacher` for each teacher."""
+    """Yield each teacher's smoothed, prior-corrected probabilities for a chunk of samples."""
     return (read_teacher(predictions, index, rows) for index in range(len(predictions.clients)))
 
 

@@ -69,7 +69,7 @@ def apply_aggregation_config(
 def apply_same_aggregation(
     predictions: TeacherPredictions, reference: TeacherPredictions
 ) -> TeacherPredictions | None:
-    """Apply the weights and corrections fitted on ``reference`` to another dataset's predictions.
+    """Apply the teacher weights and prior corrections fitted on ``reference`` to new samples.
 
     Returns None if a teacher of ``reference`` is missing, since the ensemble would differ.
     """
@@ -161,7 +161,7 @@ def tune_prior_strength(predictions: TeacherPredictions, priors: Float64Array) -
 
 
 def cap_client_sizes(sizes: Float64Array, max_weight: float) -> Float64Array:
-    """Cap each client's size at the fraction ``max_weight`` of the total.
+    """Cap the sample counts used as client weights at the fraction ``max_weight`` of the total.
 
     The excess is redistributed proportionally. If the cap is infeasible, all sizes become equal.
     """

@@ -18,7 +18,7 @@ ClientResults = dict[str, dict[str, AttackResult]]
 
 @dataclass(frozen=True)
 class AttackInputs:
-    """The data available to an attacker for one client's challenge set.
+    """Inputs to the membership inference attacks on one client.
 
     Attributes:
         num_members: Number of members, which precede the non-members.

@@ -49,7 +49,7 @@ def collect_attack_inputs(
     num_classes: int,
     secure_aggregation: bool,
 ) -> dict[str, AttackInputs]:
-    """Query the teachers on all challenge sets and save their predictions under ``audit/``.
+    """Query the teachers on known members and non-members; save the outputs under ``audit/``.
 
     Args:
         folder: Run directory of one seed.

@@ -1,4 +1,4 @@
-"""Attack the releases of completed runs and write the results to ``audit.json``.
+"""Run privacy attacks on the data that clients sent in completed runs; write ``audit.json``.
 
 Evaluating membership inference requires ground truth, so it is only available for simulations.
 Each teacher is queried on private and held-out samples through the normal release path, as if the

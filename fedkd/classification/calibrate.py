@@ -133,6 +133,6 @@ def _evaluate(probs: Float64Array, label: Int64Array, temperature: float) -> Cal
 
 
 def _is_calibrated(folder: Path) -> bool:
-    """Check for an earlier calibration output, the only kind of model that may be overwritten."""
+    """Return whether a model was written by ``fedkd calibrate`` and may thus be overwritten."""
     history = read_json_or_none(folder / HISTORY_FILE) or ()
     return (folder / METADATA_FILE).is_file() and set(history) == {"temperature"}

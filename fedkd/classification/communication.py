@@ -44,7 +44,7 @@ def follow_up_bytes(
     *,
     feature_dim: int | None,
 ) -> int:
-    """Return an upper bound on the size of a client's replies to all distinct follow-up queries.
+    """Return an upper bound on the bytes a client uploads for subclass and embedding queries.
 
     ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
     """
@@ -67,7 +67,7 @@ def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
 
 
 def _chunk_sizes(num_samples: int, chunk_size: int) -> Counter[int]:
-    """Count the chunks of each size, so that each size is serialized only once."""
+    """Split ``num_samples`` into upload chunks and return the number of chunks of each size."""
     return Counter(
         min(chunk_size, num_samples - start) for start in range(0, num_samples, chunk_size)
     )

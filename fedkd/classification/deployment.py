@@ -84,7 +84,7 @@ class ClassifierDeployment:
         return dataset.select(private), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Calibrate the noise for all seeds, and allow only the requests the scenario needs."""
+        """Calibrate a client's DP noise for all seeds, and allow only necessary server requests."""
         queries = len(self.scenario.seeds) * count_queries(self.scenario, len(self.public.transfer))
         policy = calibrate_policy(policy, queries, len(self.public.class_names))
         return restrict_policy(policy, self.scenario)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from fedkd.classification.communication import prediction_bytes
 from fedkd.data.federation import Federation
-from fedkd.errors import PolicyError
+from fedkd.errors import Notice, PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.models import is_pretrained
 from fedkd.privacy.accountant import PrivacyEvent
@@ -131,7 +131,7 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
-    """Count the predictions that a client releases per seed; a bias vector counts as one."""
+    """Count the predictions a client sends per seed; a teacher bias estimate counts as one."""
     biased = needs_bias(parse_methods(scenario.method), scenario.aggregation)
     rounds = scenario.rounds or RoundsConfig(count=1)
     return rounds.count * (rounds.num_queries(num_transfer) + biased)
@@ -145,7 +145,7 @@ def seeds_per_budget(scenario: Scenario) -> int:
 def describe_privacy_cost(
     scenario: Scenario, federation: Federation, policy: PrivacyPolicy, event: PrivacyEvent | None
 ) -> Iterator[str]:
-    """Describe the epsilon and utility loss of a calibrated policy, given one seed's ``event``."""
+    """Describe a privacy policy's epsilon and utility loss, given one seed's DP ``event``."""
     if event is None:
         return
     mechanism, delta = get_mechanism(policy), policy.delta
@@ -153,19 +153,24 @@ def describe_privacy_cost(
     rounds = scenario.rounds or RoundsConfig(count=1)
     num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
-    spent = f"epsilon {compute_epsilon(event, delta):.3g}{cap}"
+    per_seed = compute_epsilon(event, delta)
+    spent = f"epsilon {per_seed:.3g}{cap}"
     if mechanism.spends_per_release:
         single = mechanism.event(1, num_classes)
         assert single is not None
-        yield (
+        yield Notice(
             f"{describe_noise(event)}; one prediction costs epsilon "
-            f"{compute_epsilon(single, delta):.2g}, and all {event.count:,} of a seed cost {spent}"
+            f"{compute_epsilon(single, delta):.2g}, and all {event.count:,} of a seed cost {spent}",
+            code="seed_cost",
+            count=event.count,
+            epsilon=per_seed,
         )
         if policy.epsilon is not None:
             max_queries = max_queries_within_budget(
                 lambda count: mechanism.event(count, num_classes) or single, policy.epsilon, delta
             )
-            yield f"at this noise level, the budget covers {max_queries:,} predictions"
+            text = f"at this noise level, the budget covers {max_queries:,} predictions"
+            yield Notice(text, code="max_queries", count=max_queries)
         accuracy = expected_vote_accuracy(
             mechanism, len(federation.clients), num_samples, num_classes
         )
@@ -185,18 +190,21 @@ def describe_privacy_cost(
     if covered < num_rounds:
         yield f"the budget is exhausted after {covered} of {num_rounds} rounds"
     seeds = len(scenario.seeds)
+    total = compute_epsilon(event, delta, seeds)
     if seeds > 1 and seeds_per_budget(scenario) == 1:
-        yield (
+        yield Notice(
             f"each of the {seeds} seeds has a separate budget; in a deployment they would share "
-            f"one and cost epsilon {compute_epsilon(event, delta, seeds):.3g} in total"
+            f"one and cost epsilon {total:.3g} in total",
+            code="separate_budgets",
+            epsilon=total,
         )
     elif seeds > 1:
-        total = compute_epsilon(event, delta, seeds)
-        yield f"the {seeds} seeds share the budget and cost epsilon {total:.3g} in total"
+        text = f"the {seeds} seeds share the budget and cost epsilon {total:.3g} in total"
+        yield Notice(text, code="shared_budget", epsilon=total)
 
 
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
-    """Restrict a policy to the request kinds that the scenario uses."""
+    """Restrict a client's privacy policy to the server requests that the scenario needs."""
     required = _required_requests(scenario, parse_methods(scenario.method))
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
     if scenario.clients.evaluate_student:
@@ -233,7 +241,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
 
 
 def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federation) -> None:
-    """Check that ``max_queries`` and ``max_bytes`` cover all seeds that share the budget."""
+    """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
     seeds, num_transfer = seeds_per_budget(scenario), len(federation.transfer)
     methods = parse_methods(scenario.method)
     follow_ups = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
@@ -266,7 +274,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
 def event_for_first_rounds(
     event: PrivacyEvent, num_completed: int, num_rounds: int
 ) -> PrivacyEvent:
-    """Scale a privacy event for ``num_rounds`` rounds down to the first ``num_completed``."""
+    """Return the DP accounting event for the first ``num_completed`` of ``num_rounds`` rounds."""
     return replace(event, count=-(-event.count * num_completed // num_rounds))
 
 

@@ -138,7 +138,7 @@ def _compare(student: Float64Array, teachers: Float64Array) -> dict[str, float]:
 def _score(
     probs: Float64Array, y_true: Int64Array, labels: Mapping[str, Any]
 ) -> dict[str, float | None]:
-    """Compute the ``server/*`` metrics; ``labels`` is the content of ``labels.json``."""
+    """Score predictions on the server's labeled data; ``labels`` is the parsed ``labels.json``."""
     points = labels["coordinates"]
     coordinates = None if points is None else np.asarray(points, np.float64)
     scores = compute_scores(probs, y_true, np.asarray(labels["cost"], np.float64), coordinates)

@@ -68,6 +68,7 @@ def check_server_model(
     if names != tuple(class_names):
         raise mismatch(
             f"The model at $key has classes {list(names)}, but the data has {list(class_names)}.",
+            code="class_mismatch",
             hint="Select and order the classes with `labels.keep`, or use another model.",
         )
     if not server.warm_start:
@@ -75,6 +76,7 @@ def check_server_model(
     if saved.kind != student.model:
         raise mismatch(
             f"The {saved.kind!r} model at $key cannot initialize a {student.model!r} student.",
+            code="model_type_mismatch",
             hint="Set `server.warm_start = false`.",
         )
     settings = student.model_dump(mode="json")
@@ -83,6 +85,7 @@ def check_server_model(
             raise mismatch(
                 f"The model at $key has {key} = {value}, but clients would build the student for "
                 f"evaluation with {key} = {settings[key]}.",
+                code="architecture_mismatch",
                 hint=f"Set `student.{key}` to {value!r}.",
             )
 

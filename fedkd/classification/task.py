@@ -101,7 +101,7 @@ class ClassificationTask:
         return summarize(load_results(folder))
 
     def headline(self, summary: Summary) -> Sequence[str]:
-        """Return the main findings as sentences."""
+        """Summarize a run's results in a few sentences for the top of its report."""
         return headline(summary)
 
     def load_student(self, folder: Path) -> SavedClassifier:

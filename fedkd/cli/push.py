@@ -105,7 +105,8 @@ def _upload(files: dict[str, Path], name: str, *, private: bool) -> str:
         url = api.create_repo(name, private=private, exist_ok=True)
         if private and not api.model_info(name).private:
             message = "The repository $value already exists and is public."
-            raise FedkdError(message, key="hub", value=name, hint="Pass --public or another name.")
+            hint = "Pass --public or another name."
+            raise FedkdError(message, key="hub", value=name, code="public_repository", hint=hint)
         api.create_commit(name, operations, commit_message="Student distilled by fedkd")
     except (HfHubHTTPError, LocalTokenNotFoundError) as error:
         message = f"The Hub rejected the upload to $value ({str(error).strip().splitlines()[0]})."

@@ -41,7 +41,7 @@ def scenario_lines() -> Iterator[str]:
     for tables, key, classes in (
         ("[[method]]", "name", _methods()),
         ("a mechanism", "name", _mechanisms(private=True)),
-        ("an output perturbation (no guarantee)", "name", _mechanisms(private=False)),
+        ("post-processing (no guarantee)", "name", _mechanisms(private=False)),
         ("[teacher] and [student]", "model", _models(pretrained=False)),
         ("[teacher]", "model", _models(pretrained=True)),
     ):
@@ -137,7 +137,7 @@ def json_schema() -> dict[str, Any]:
 def _tagged_union(
     schema: dict[str, Any], table: dict[str, Any], key: str, kinds: Mapping[str, type[BaseModel]]
 ) -> dict[str, Any]:
-    """Build a schema for ``table`` in which the value of ``key`` selects one of ``kinds``.
+    """Build the JSON Schema of a tagged union, in which ``key`` selects one of ``kinds``.
 
     Nested definitions are added to ``schema``. Unknown names, such as plugins, allow any keys.
     """

@@ -50,7 +50,7 @@ def get_class_names(source: Source) -> tuple[str, ...]:
 
 
 def merge_class_names(sources: Sequence[EncodedSource]) -> tuple[str, ...]:
-    """Return the union of the class names: in the first source's order if equal, else sorted."""
+    """Return the union of the sources' class names, sorted unless all have the same classes."""
     if _have_same_classes(sources):
         return sources[0].class_names
     return sort_class_names(name for source in sources for name in source.class_names)
@@ -87,7 +87,7 @@ def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> 
 def merge_coordinates(
     sources: Sequence[Source], kind: str, rename: Mapping[str, str], names: Sequence[str]
 ) -> tuple[Points | None, tuple[str, ...]]:
-    """Merge the class positions that the sources declare as ``kind``, "values" or "coordinates".
+    """Merge the ordinal "values" or "coordinates" (``kind``) that data sources assign to classes.
 
     Returns:
         The position of each class in ``names``, or None unless each has exactly one after

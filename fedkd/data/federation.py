@@ -190,7 +190,9 @@ def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: in
     )
     return [
         Notice(
-            f"{len(names)} of {len(clients)} clients have {text}: {format_truncated(names)}.", code
+            f"{len(names)} of {len(clients)} clients have {text}: {format_truncated(names)}.",
+            code,
+            clients=names,
         )
         for code, text, names in problems
         if names

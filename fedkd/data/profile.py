@@ -44,7 +44,7 @@ class AllColumns(ColumnNames):
 
     @property
     def required(self) -> frozenset[str]:
-        """An impossible column name, so that delimiter detection maximizes the column count."""
+        """A dummy required column that makes the CSV reader pick the delimiter by column count."""
         return frozenset("\0")
 
 
@@ -114,7 +114,7 @@ def _lacks_header(columns: Columns) -> bool:
 
 
 def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
-    """Infer the roles not set in ``known`` from the column names and values.
+    """Guess the text, label and domain columns that ``known`` leaves unset.
 
     ``known.domain == ""`` means that there is no domain column.
     """
@@ -140,6 +140,7 @@ def profile_source(
     for option, name in options.items():
         if name is not None and name not in columns:
             raise unknown_name_error(f"column in {source.spec}", option, name, columns)
+    hint: str | None
     if roles.text is None or roles.label is None:
         role = "text" if roles.text is None else "label"
         message = f"Cannot detect the {role} column of {source.spec} among: {', '.join(columns)}."
@@ -174,7 +175,7 @@ def _count_values(columns: Columns) -> dict[str, Counter[str]]:
 
 
 def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
-    """Pick a mostly non-empty column with a typical name, or else the one with the most words.
+    """Guess the text column among the mostly non-empty ones: by name, or else by word count.
 
     Words are counted rather than characters, since URLs can be longer than the texts.
     """
@@ -194,7 +195,7 @@ def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
 
 
 def _find_label(candidates: Mapping[str, Counter[str]]) -> str | None:
-    """Pick a column with a typical name, or else the only categorical column.
+    """Guess the label column: one with a typical name, or else the only categorical column.
 
     If there are several, pick the only one with a typical suffix, such as ``star_rating``.
     """
@@ -223,7 +224,7 @@ def _is_domain_name(name: str) -> bool:
 
 
 def _find_domain(candidates: Mapping[str, Counter[str]]) -> str | None:
-    """Pick a column with a typical domain name, few distinct values and no missing values."""
+    """Guess the domain column: one with a typical name, few distinct values and none missing."""
     for typical in _DOMAIN_NAMES:
         for name, count in candidates.items():
             if _base_name(name) == typical and not count[""] and 2 <= len(count) <= _MAX_DOMAINS:

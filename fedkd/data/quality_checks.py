@@ -70,7 +70,7 @@ def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
 
 
 def find_rare_labels(sources: Sequence[EncodedSource], names: Sequence[str]) -> list[str]:
-    """Warn about classes with no training samples, or very few while two others have more."""
+    """Warn about classes with no training samples, or with very few compared to other classes."""
     counts = Counter(
         source.class_names[label] for source in sources for label in source.labels["train"].tolist()
     )

@@ -119,10 +119,9 @@ def find_server_only_classes(
     """Warn if the server's data has classes that no client has."""
     labels = {*dataset.train.label.tolist(), *dataset.validation.label.tolist()}
     exclusive = sorted(labels.difference(*(client.label.tolist() for client in private)))
-    message = (
-        f"Only the server has these classes: {format_truncated([names[i] for i in exclusive])}."
-    )
-    return [Notice(message, code="server_only_classes")] if exclusive else []
+    classes = [names[i] for i in exclusive]
+    message = f"Only the server has these classes: {format_truncated(classes)}."
+    return [Notice(message, code="server_only_classes", classes=classes)] if exclusive else []
 
 
 def _select_domain(dataset: TextDataset, domain: str) -> TextDataset:

@@ -97,7 +97,7 @@ def unique_indices(
     excluded: set[str],
     purpose: str = "transfer",
 ) -> list[int]:
-    """Return one sample index per distinct key not in ``excluded``, ordered by salted text hash.
+    """Return indices of deduplicated samples not in ``excluded``, in seeded pseudorandom order.
 
     ``keys`` are the normalized texts of ``dataset``.
     """

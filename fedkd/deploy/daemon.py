@@ -51,7 +51,7 @@ class Daemon:
             return None
 
     def start(self, script: Path, ready: Callable[[], bool], timeout: float) -> None:
-        """Start ``script`` in an already checked directory and wait until ``ready()`` is true.
+        """Launch ``script`` as a background process and wait until ``ready()`` is true.
 
         Raises:
             DeployError: If the process exits or times out. Its whole process tree is stopped.
@@ -103,7 +103,7 @@ class Daemon:
         return min(start_times, key=start_times.__getitem__, default=None)
 
     def _find_orphans(self) -> list[psutil.Process]:
-        """Return the remaining members of the process group that refer to this directory."""
+        """Return leftover processes of the daemon's group that use this deployment directory."""
         try:
             group = int(read_json(self.pid_file)["pid"])
         except (OSError, ValueError, KeyError):

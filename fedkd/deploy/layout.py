@@ -186,11 +186,16 @@ def _prepare_client_seed(
         f"seed {config.seed}: {len(private)} private samples, {len(test)} local test samples; "
         f"transfer set {len(public.transfer)} samples, "
         f"fingerprint {fingerprint(public.transfer.text)[:16]}",
-        *(f"  note: {note}" for note in notes),
+        *map(_format_note, notes),
         f"  privacy: {describe_guarantee(policy)}",
         *_describe_opt_ins(config, policy),
         f"  {budget.describe_budget(folder / STATE_DIR, policy)}",
     ]
+
+
+def _format_note(note: str) -> str:
+    text = f"  note: {note}"
+    return Notice(text, note.code, **note.details) if isinstance(note, Notice) else text
 
 
 def _describe_opt_ins(config: ClientConfig, policy: PrivacyPolicy) -> Iterator[str]:
@@ -247,7 +252,7 @@ def _read_private(
 
 
 def _replace_files(staging_dir: Path, run_dir: Path) -> None:
-    """Move the staged files into place, unless that would change a trained teacher's inputs."""
+    """Install a client's new data and settings; raise if they changed after teacher training."""
     names = sorted(f.relative_to(staging_dir) for f in staging_dir.rglob("*") if f.is_file())
     trained = (run_dir / "teacher.json").is_file() or any(run_dir.glob("topics/*/metrics.json"))
     changed = [

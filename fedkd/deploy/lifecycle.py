@@ -48,7 +48,7 @@ def check(folder: Path, log: LogFunction) -> None:
 
 
 def check_script(folder: Path) -> None:
-    """Restore the start script and raise :class:`DeployError` if it is missing or modified.
+    """Verify the start script; if missing or modified, restore it and raise :class:`DeployError`.
 
     A script that starts Flower's stock executables would run arbitrary code from app bundles.
     """

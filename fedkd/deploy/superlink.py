@@ -77,7 +77,7 @@ class AccessControl:
         return None if valid else "This request requires the deployment's control token."
 
     def _is_client(self, keys: list[str]) -> bool:
-        """Check that exactly one key is given and authorized. Flower verifies the signature."""
+        """Check that a request names exactly one authorized public key (Flower verifies it)."""
         if time.monotonic() - self._read_at > _KEY_CACHE_SECONDS:
             files = sorted(self.nodes.glob("*.pub"))
             self._keys = _readable_keys(tuple((file, file.stat().st_mtime_ns) for file in files))

@@ -18,7 +18,7 @@ from fedkd._utils.files import BUNDLED_DIR, bundled_path
 
 
 def app_module_name(name: str) -> str:
-    """Map an app module's name in a checkout to its importable name in this installation."""
+    """Return the installed import path of a ``clients`` or ``server`` module."""
     return f"fedkd.{BUNDLED_DIR.name}.{name}" if BUNDLED_DIR.is_dir() else name
 
 

@@ -119,7 +119,7 @@ def open_cluster(resources: ResourcesConfig, slots: int | None) -> Iterator[Clus
 
 
 def client_resources(resources: ResourcesConfig) -> dict[str, float]:
-    """Return the resources to reserve per actor. On a private instance, one CPU is one slot."""
+    """Return the Ray resources per client actor. On local Ray, each counts as one CPU."""
     if resources.address is None:
         return {"num_cpus": 1, "num_gpus": resources.num_gpus}
     amounts: dict[str, float] = {"num_cpus": resources.num_cpus, "num_gpus": resources.num_gpus}

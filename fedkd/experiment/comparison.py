@@ -21,7 +21,7 @@ from fedkd.task import task_from_results
 
 
 def load_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
-    """Load completed runs as A, B, C, etc. A scenario directory selects its newest run.
+    """Load the runs to compare, named A, B, C, etc. A scenario directory selects its newest run.
 
     Raises:
         DataError: If there are fewer than two runs, a run has no completed seed, or the test sets
@@ -66,7 +66,7 @@ def _check_same_data(first: ComparedRun, other: ComparedRun, paths: tuple[str, s
     fallback = "the data files changed" if common else f"the seeds {seeds} do not overlap"
     message = f"The runs $value were evaluated on different test sets ({details or fallback})."
     hint = "Compare runs with the same [data] and [labels], or view each with `fedkd show`."
-    raise DataError(message, key="runs", value=paths, hint=hint)
+    raise DataError(message, key="runs", value=paths, code="test_set_mismatch", hint=hint)
 
 
 def _test_set(result: SeedResult) -> object:

@@ -44,7 +44,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
 
 
 def find_config_dir(run: Path) -> Path:
-    """Return the configuration directory for a seed, configuration or scenario (newest run)."""
+    """Resolve a results path to the parent of its seed directories, preferring the newest run."""
     return completed_seeds(run)[0].root.parent
 
 

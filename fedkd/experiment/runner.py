@@ -101,7 +101,7 @@ def _run_seeds(
 
 
 def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
-    """Run the ServerApp for one seed in this thread, with the clients on the given grid."""
+    """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
     folder = prepare_run(scenario, seed)
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
@@ -112,7 +112,7 @@ def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDir
 def open_engine(
     scenario: Scenario, on_message: MessageHook | None = None, client_app: ClientApp | None = None
 ) -> Iterator[GridFactory]:
-    """Start the scenario's simulation engine and yield a factory for each seed's grid."""
+    """Start the simulation backend and yield a factory for each seed's Flower ``Grid``."""
     if scenario.run.backend == "ray":
         from fedkd.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
 

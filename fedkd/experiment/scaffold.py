@@ -63,7 +63,7 @@ def describe_labels(profile: DataProfile) -> str:
 
 
 def default_num_clients(profile: DataProfile) -> int:
-    """Return the number of domains, or else two to four depending on the dataset size."""
+    """Suggest a client count: one per data domain, or else two to four based on dataset size."""
     private = profile.num_samples - _transfer_size(profile)
     max_clients = max(2, private // (5 * len(profile.class_counts)))
     return len(profile.domain_counts) or min(DEFAULT_NUM_CLIENTS, max_clients)

@@ -54,7 +54,7 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
 
 
 def aggregation_key_path(method: Method, index: int, key: str) -> str:
-    """Return the path of the aggregation key in effect for a method, for error messages."""
+    """Return the dotted config path (per-method or global) that sets an aggregation option."""
     overridden = method.aggregation is not None and key in method.aggregation.model_fields_set
     return f"method.{index}.aggregation.{key}" if overridden else f"aggregation.{key}"
 

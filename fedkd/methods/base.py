@@ -153,7 +153,7 @@ class Method(BaseConfig):
     def iter_chunks(
         self, predictions: TeacherPredictions
     ) -> Iterator[tuple[Float32Array, Float32Array]]:
-        """Yield ``(probs, weights)`` chunks. See :func:`fedkd.aggregation.chunks.iter_chunks`."""
+        """Yield the teachers' probabilities and weights for consecutive chunks of samples."""
         return iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
 
     @property
@@ -211,7 +211,7 @@ class Method(BaseConfig):
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """Kind and settings of each of the :meth:`follow_up_queries`, known before the run."""
+        """Kind and settings of each extra teacher query (for subclasses or embeddings)."""
         return ()
 
     def follow_up_queries(

@@ -26,7 +26,7 @@ class CrossEntropy(Method):
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """Always None, because the weighted mean of the teachers suffices."""
+        """Always None: secure aggregation provides the teacher mean that this method needs."""
         return None
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
@@ -61,7 +61,7 @@ class SymmetricKL(Method):
 
     @property
     def uses_teacher_mean(self) -> bool:
-        """Always False, because the loss compares the student with each teacher."""
+        """Always False: the loss uses each teacher's predictions instead of their mean."""
         return False
 
     def build_targets(
@@ -145,7 +145,7 @@ class SharpenedAverage(AveragingMethod):
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """Always None, because the weighted mean of the teachers suffices."""
+        """Always None: secure aggregation provides the teacher mean that this method needs."""
         return None
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:

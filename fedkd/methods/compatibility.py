@@ -27,7 +27,7 @@ _SETTINGS: Mapping[Setting, str] = {
 
 @dataclass(frozen=True)
 class CompatibilityRule:
-    """The settings that conflict with certain values of a key.
+    """A rule that lists the settings with which an aggregation option cannot be combined.
 
     Attributes:
         key: A key of ``[aggregation]``, or "adversary".
@@ -108,7 +108,7 @@ def check_compatibility(
 
 
 def _enabled_options(table: AggregationConfig) -> dict[str, Any]:
-    """Return the explicitly set options, except those set to "none", 0 or 1."""
+    """Return the explicitly set aggregation options, except disabled ones ("none", 0 or 1)."""
     values = table.model_dump(exclude_unset=True)
     return {key: value for key, value in values.items() if value not in ("none", 0, 1)}
 
@@ -116,7 +116,7 @@ def _enabled_options(table: AggregationConfig) -> dict[str, Any]:
 def _check_rules(
     options: Mapping[str, Any], settings: set[Setting], table: str, override: str | None = None
 ) -> None:
-    """Raise on the first conflict, suggesting an opt-out in the table ``override`` if given."""
+    """Raise :class:`ScenarioError` if an aggregation option conflicts with one of ``settings``."""
     for rule in COMPATIBILITY_RULES:
         value = options.get(rule.key)
         if value is None or (rule.values and value not in rule.values):

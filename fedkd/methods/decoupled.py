@@ -1,4 +1,4 @@
-"""LELP's targets and its decoupled objective."""
+"""Subclass targets and a distillation loss with separate class and subclass terms (LELP)."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def decoupled_loss(
 def label_head_loss(
     logits: Tensor, outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
 ) -> Tensor:
-    """Compute :func:`decoupled_loss` with the class ``logits`` of a separate output head."""
+    """Compute the class plus subclass distillation loss for a model with a separate class head."""
     q = targets.subclasses[indices].to(outputs)
     within = -(q * torch.log_softmax(outputs, dim=3)).sum() / len(outputs)
     return soft_cross_entropy(logits, targets, indices, temperature) + targets.weight * within

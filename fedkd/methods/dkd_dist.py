@@ -21,7 +21,7 @@ MIN_VARIANCE = 1e-6
 
 
 class TemperatureMethod(ConsensusMethod):
-    """Base class for methods that distill from the consensus at a fixed temperature."""
+    """Base class for methods that distill the teachers' average at a fixed softmax temperature."""
 
     temperature: PositiveFloat = Field(4.0, description="Softmax temperature for distillation.")
 

@@ -43,13 +43,13 @@ class FeatureMethod(TemperatureMethod):
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """A single query for embeddings without null-space projection."""
+        """One extra query that asks each teacher for its unprojected embeddings."""
         return (("embeddings", FULL_EMBEDDINGS),)
 
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Return the embedding query. Its class memberships are unused, so they are uniform."""
+        """Return the query that asks each teacher for its embeddings of the transfer set."""
         shape = (predictions.num_samples, predictions.num_classes)
         uniform = np.full(shape, 1 / predictions.num_classes, np.float16)
         return (FollowUpQuery("embeddings", FULL_EMBEDDINGS, uniform),)
@@ -99,7 +99,7 @@ class FitNet(FeatureMethod):
 
     @property
     def pretrain_auxiliary(self) -> bool:
-        """Always True, because hint training precedes distillation."""
+        """Always True: FitNet trains on the feature loss first, then on the distillation loss."""
         return True
 
 

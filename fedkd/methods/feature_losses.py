@@ -27,7 +27,7 @@ class MeanOverTeachers(nn.Module):
         self.weight = weight
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return the scaled mean loss, or 0 if there are no teachers."""
+        """Return ``weight`` times the mean per-teacher feature loss, or 0 without teachers."""
         total = sum((term(hidden, indices) for term in self.terms), hidden.new_zeros(()))
         return total * (self.weight / max(1, len(self.terms)))
 

@@ -23,7 +23,7 @@ TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)
 
 @dataclass(frozen=True, kw_only=True)
 class SoftTargets(Targets):
-    """Targets that add ``soft_probs``, the consensus p̄ at temperature τ: softmax(log p̄ / τ)."""
+    """Distillation targets with ``soft_probs``, the teachers' average softened by a temperature."""
 
     soft_probs: Tensor
 
@@ -44,13 +44,13 @@ class ConsensusMethod(AveragingMethod):
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """None if the method averages probabilities and sends no follow-up queries."""
+        """The reason this method cannot use secure aggregation, or None if it can."""
         if self.class_targets != "mean":
             return f"`class_targets = {self.class_targets!r}` needs each teacher's predictions"
         return "it needs additional outputs from each teacher" if self.planned_follow_ups else None
 
     def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array:
-        """Return the consensus, which does not depend on follow-up queries."""
+        """Return the teachers' averaged class probabilities as the ensemble prediction."""
         return self.consensus(predictions)
 
     def consensus(self, predictions: TeacherPredictions) -> Float32Array:

@@ -42,7 +42,7 @@ class TransportTargets(Targets):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """The notes, plus a warning if any Sinkhorn solve did not converge during training."""
+        """Warnings from building the targets, plus one if Sinkhorn ever failed to converge."""
         stats = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
         if stats is None or not stats.unconverged:
             return self.notes
@@ -121,7 +121,7 @@ class KNOT(Method):
 
     @property
     def secure_aggregation_conflict(self) -> str | None:
-        """None for the mixture objective, the only one that just needs the weighted mean."""
+        """The reason KNOT cannot use secure aggregation, or None for the mixture objective."""
         if self.objective == "mixture":
             return None
         return f"`objective = {self.objective!r}` needs each teacher's predictions"
@@ -171,7 +171,7 @@ class KNOT(Method):
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the batch mean of the objective.
+        """Return the KNOT distillation loss, averaged over the batch.
 
         The gradient with respect to the student's probabilities is the dual potential (envelope
         theorem, Cuturi and Doucet, 2014), so solver iterations are not unrolled.
@@ -188,7 +188,7 @@ class KNOT(Method):
     def _prepare_teachers(
         self, predictions: TeacherPredictions, transport: Transport
     ) -> tuple[Tensor, Tensor]:
-        """Return the prepared distributions and their weights, indexed as [sample, teacher]."""
+        """Return solver-format teacher probabilities and weights, indexed [sample, teacher]."""
         prepared: Float32Array | None = None
         weights = np.empty((predictions.num_samples, len(predictions.clients)), np.float32)
         start = 0

@@ -131,7 +131,7 @@ class LELP(ConsensusMethod):
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
-        """The grid over ``subclass_weight`` and ``label_head``, if they are set to "tuned"."""
+        """Method variants for a grid search over the hyperparameters that are set to "tuned"."""
         grid = SUBCLASS_WEIGHT_GRID if self.subclass_weight == "tuned" else (self.subclass_weight,)
         heads = ("none", "separate") if self.label_head == "tuned" else (self.label_head,)
         choices = [{"subclass_weight": w, "label_head": head} for head in heads for w in grid]
@@ -149,7 +149,7 @@ class LELP(ConsensusMethod):
 
     @property
     def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """One query for subclasses or embeddings. The oracle splitter needs none."""
+        """The extra teacher query for subclasses or embeddings (none with oracle subclasses)."""
         if self.splitter == "oracle":
             return ()
         if self.split_at == "server":  # clients only apply the null projection
@@ -164,7 +164,7 @@ class LELP(ConsensusMethod):
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Return the follow-up query, which sends the consensus as soft class memberships."""
+        """Request subclasses or embeddings from teachers, sending them their mean prediction."""
         if not self.planned_follow_ups:
             return ()
         membership = self.consensus(predictions).astype(np.float16)
@@ -173,7 +173,7 @@ class LELP(ConsensusMethod):
         )
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SubclassTargets:
-        """Compute the consensus and split each class's probability among its subclasses."""
+        """Average the teachers' predictions and split each class probability among subclasses."""
         consensus = self.consensus(predictions).astype(np.float64)
         conditional, notes = self._conditionals(predictions, space, consensus)
         flat = conditional.reshape(*conditional.shape[:2], -1)
@@ -209,7 +209,7 @@ class LELP(ConsensusMethod):
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the mean loss, with cross-entropy in place of KL (they differ by a constant)."""
+        """Return the mean LELP loss, using cross-entropy for KL (they differ by a constant)."""
         assert isinstance(targets, SubclassTargets)
         check_logits(logits, targets)
         if not len(logits):
@@ -238,7 +238,7 @@ class LELP(ConsensusMethod):
 
     @property
     def _tempers_subclasses(self) -> bool:
-        """Whether τ softens classes and subclasses together, as in subclass distillation."""
+        """Whether the distillation temperature softens classes and subclasses jointly."""
         return self.objective == "joint" and self.splitter == "learned"
 
     @property

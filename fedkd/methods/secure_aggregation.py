@@ -107,7 +107,7 @@ def _client_strength(aggregation: AggregationConfig) -> float:
 def adapt_to_secure_aggregation(
     methods: Sequence[Method], config: AggregationConfig, plan: SecureAggregationPlan
 ) -> tuple[Method, ...]:
-    """Return copies of the methods without the weighting and correction that clients applied."""
+    """Copy the methods, disabling the weighting and prior correction already done by clients."""
     update = {"prior_correction": "none"} if plan.prior_strength else {}
     return tuple(
         method.model_copy(

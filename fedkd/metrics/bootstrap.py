@@ -119,7 +119,7 @@ def paired_bootstrap_errors(values: Replicates, baseline: Replicates) -> dict[st
 
 
 def _unpaired_errors(replicates: Replicates, num_samples: int) -> dict[str, float]:
-    """Return each metric's interval half-width; only accuracy and F1 for a single sample.
+    """Return each metric's confidence interval half-width (only accuracy and F1 if n = 1).
 
     The bootstrap gives zero width if there are no errors, so accuracy and F1 are floored by the
     rule of three, 1 − 0.05^(1/n) ≈ 3/n (Hanley and Lippman-Hand, JAMA 249(13), 1983).

@@ -1,4 +1,4 @@
-"""The entropy-matched control, which isolates gains that are only due to higher confidence.
+"""Sharpen a baseline to a method's entropy, to isolate gains due only to higher confidence.
 
 Optimal transport losses train more confident students than cross-entropy, and some metrics reward
 confidence itself. The control raises the cross-entropy student's probabilities to the power γ that

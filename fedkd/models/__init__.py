@@ -49,7 +49,7 @@ MODELS = Registry(
 
 
 def parse_teacher(spec: ModelSpec, path: str) -> ModelConfig:
-    """Validate a model table and fill in its defaults.
+    """Validate the config of a teacher or student model and fill in its defaults.
 
     Keys that only apply to other model types are ignored, because an override that switches the
     model type inherits them from ``[teacher]``.
@@ -65,7 +65,7 @@ def parse_teacher(spec: ModelSpec, path: str) -> ModelConfig:
 
 
 def parse_model(spec: ModelSpec, path: str) -> TrainableModel:
-    """Validate a model table like :func:`parse_teacher`, but require a trainable model."""
+    """Validate a model config and fill in its defaults, rejecting inference-only models."""
     model = parse_teacher(spec, path)
     if not isinstance(model, TrainableModel):
         message = "$key must be a trainable model such as 'bow', but $value is inference-only."
@@ -111,7 +111,7 @@ def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:
 
 
 def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> None:
-    """Raise :class:`ScenarioError` for a key that only applies to model types not in ``kinds``."""
+    """Raise :class:`ScenarioError` if a config option belongs only to models not in ``kinds``."""
     classes = filter(None, map(MODELS.find, sorted(kinds)))
     keys = {key: None for kind in classes for key in kind.model_fields}
     for key in table.keys() - keys:
@@ -128,7 +128,7 @@ def check_keys(table: Mapping[str, Any], path: str, kinds: Collection[str]) -> N
 
 
 def filter_settings(table: dict[str, Any]) -> dict[str, Any]:
-    """Drop the keys that only apply to model types other than ``table["model"]``."""
+    """Drop the config options that only apply to model types other than ``table["model"]``."""
     kind = MODELS.find(table["model"])
     if kind is None or table.keys() <= kind.model_fields.keys():
         return table

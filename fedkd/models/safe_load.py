@@ -65,14 +65,18 @@ def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequen
         weights: dict[str, Tensor] = safetensors.torch.load(data)
     except _LOAD_ERRORS as error:
         message = "The received weights are not a valid safetensors file ($value)."
-        raise ReleaseError(message, key="weights", value=type(error).__name__) from error
+        raise ReleaseError(
+            message, key="weights", value=type(error).__name__, code="invalid_safetensors"
+        ) from error
     _check_weights(weights, read_weights(folder), vocab_weight_names)
     write_weights(folder, weights)
     try:
         classifier.load_classifier(folder)
     except (ModelError, *_LOAD_ERRORS) as error:
         message = "The received weights do not form a valid classifier ($value)."
-        raise ReleaseError(message, key="weights", value=type(error).__name__) from error
+        raise ReleaseError(
+            message, key="weights", value=type(error).__name__, code="invalid_classifier"
+        ) from error
 
 
 def _check_weights(
@@ -92,4 +96,6 @@ def _check_weights(
             message = f"The received tensor $key must be {reference.dtype} {shape}, but is $value."
             raise ReleaseError(message, key=name, value=actual, code="tensor_shape")
         if tensor.is_floating_point() and not tensor.isfinite().all():
-            raise ReleaseError("The received tensor $key contains NaN or infinity.", key=name)
+            raise ReleaseError(
+                "The received tensor $key contains NaN or infinity.", key=name, code="not_finite"
+            )

@@ -115,7 +115,7 @@ def epsilon_pld(events: Iterable[PrivacyEvent], delta: float) -> float | None:
 
 
 def threshold_delta(events: Iterable[PrivacyEvent]) -> float:
-    """Return the total delta spent by the thresholding events (a union bound)."""
+    """Return the total DP delta spent on noisy-threshold vocabulary selection (a union bound)."""
     return math.fsum(event.count * event.delta for event in events)
 
 
@@ -181,7 +181,7 @@ def _compose(
     delta: float,
     account: Callable[[tuple[PrivacyEvent, ...], float], float],
 ) -> float:
-    """Sum epsilon over neighboring relations (usually one), splitting delta evenly among them.
+    """Compose DP events: sum epsilon over dataset adjacency definitions, splitting delta evenly.
 
     Thresholding events use basic composition, and the other events share the remaining delta.
     Epsilon is infinite if no delta remains for them.

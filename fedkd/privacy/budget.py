@@ -77,13 +77,13 @@ class Budget:
     run: str | None = None
 
     def tag_entry(self, entry: LedgerEntry, origin: str = "") -> LedgerEntry:
-        """Add the run name and noise origin to a ledger entry, if they are tracked."""
+        """Add the run name and the ID of the DP noise to a privacy ledger entry, if tracked."""
         if self.run is not None:
             return {**entry, "run": self.run, "origin": origin}
         return {**entry, "origin": origin} if origin else entry
 
     def is_accounted(self, event: PrivacyEvent, origin: str) -> bool:
-        """Return whether this event, ignoring its count, was already charged for a noise origin."""
+        """Return whether a DP event (of any count) with noise ID ``origin`` was already charged."""
         return (replace(event, count=1), origin or None) in self.ledger.accounted
 
     def record(self, entry: LedgerEntry, sign: EntrySigner | None = None) -> LedgerEntry:
@@ -95,7 +95,10 @@ class Budget:
         return stored
 
     def check_witness(self, witness: str, number: int, entry_hash: str) -> None:
-        """Raise :class:`LedgerError` if the ledger lacks an entry that ``witness`` has recorded."""
+        """Detect a rolled-back privacy ledger by looking up an entry recorded elsewhere.
+
+        Raise :class:`LedgerError` if it is missing. ``witness`` names the source of the record.
+        """
         ledger = self.ledger
         if ledger.hashes.get(number) == entry_hash or number < ledger.budget_start:
             return
@@ -112,7 +115,8 @@ class Budget:
         """Raise :class:`LedgerError` if the ledger lacks an entry that the server has seen."""
         try:
             self.check_witness("the server", number, entry_hash)
-        except LedgerError:
+        except LedgerError as error:
+            error.key = "ledger_number"
             if number < _MAX_ENTRIES:  # start_new_budget continues numbering from here.
                 write_json(self.ledger.path.with_name(SEEN_FILE), number)
             raise
@@ -176,7 +180,7 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
 
 
 def is_ledger_lost(root: Path) -> bool:
-    """Return whether the server has seen releases of which the client has no record left."""
+    """Return whether a client's privacy ledger is gone although the server has received replies."""
     return (root / SEEN_FILE).is_file() and not _used_hashes(root)
 
 
@@ -250,7 +254,7 @@ def _hash_samples(root: Path, texts: Iterable[str]) -> set[str]:
 
 
 def _used_hashes(root: Path, skip: str = "-") -> set[str]:
-    """Return the sample hashes of all budgets, except for files with the prefix ``skip``."""
+    """Return hashes of the samples covered by any privacy budget, ignoring ``skip*`` files."""
     files = [file for file in (root / _HASH_DIR).glob("*.txt") if not file.name.startswith(skip)]
     return {value for file in files for value in file.read_text(encoding="utf-8").split()}
 

@@ -52,7 +52,7 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
 
 
 def mechanism_label(name: str) -> str:
-    """Return a mechanism's display name, marking non-DP post-processing and negative baselines."""
+    """Return a privacy mechanism's display name, flagging non-DP and comparison-only mechanisms."""
     kind = MECHANISMS.find(name)
     if kind is not None and kind.protection == "heuristic":
         return f"none (post-processing: {name})"

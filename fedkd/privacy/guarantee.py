@@ -47,7 +47,7 @@ class Guarantee:
 
     @property
     def epsilon(self) -> float | None:
-        """The tighter of the two epsilons, or None if there is no guarantee."""
+        """Total epsilon from PLD accounting, or else from Rényi DP; None without a DP guarantee."""
         return self.epsilon_rdp if self.epsilon_pld is None else self.epsilon_pld
 
 
@@ -94,7 +94,7 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
 
 
 def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
-    """Return a ledger entry's privacy unit, or None if the reply reveals no private data."""
+    """Return the unit of data that DP protects in a reply, or None if it has no private data."""
     if entry["row_range"] is not None:
         bounded = entry["epsilon_rdp"] is not None and entry["unit"] in PRIVACY_UNITS
         return str(entry["unit"]) if bounded else UNPROTECTED

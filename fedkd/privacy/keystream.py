@@ -39,7 +39,7 @@ class NoiseKey:
     secret: bytes = b""
 
     def bind(self, *values: bytes) -> NoiseKey:
-        """Derive a key that is specific to the values being protected.
+        """Derive a DP noise key tied to the protected values, so new values get fresh noise.
 
         Reusing noise on different values would reveal their difference. Simulation keys are
         returned unchanged, since a simulated client never replaces its teacher or policy.
@@ -67,7 +67,7 @@ class NoiseStream:
 
     @property
     def name(self) -> str:
-        """An identifier for this stream that does not reveal its values."""
+        """Public identifier of this noise generator, from which the noise cannot be recovered."""
         return hashlib.sha256(b"name\x1f" + self.key).hexdigest()[:32]
 
     def uniform(self, shape: tuple[int, ...]) -> Float64Array:

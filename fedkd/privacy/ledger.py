@@ -282,7 +282,7 @@ class Ledger:
         return self._entries.get(_identity(entry))
 
     def has_released(self, entry: LedgerEntry) -> bool:
-        """Return whether any run has released the same values for the same samples and noise."""
+        """Return whether any run already sent these arrays for the same samples and DP noise."""
         return _release_identity(entry) in self._releases
 
     @property

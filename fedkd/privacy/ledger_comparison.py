@@ -9,7 +9,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from fedkd._utils.files import read_jsonl
-from fedkd.errors import LedgerError
+from fedkd.errors import LedgerError, Notice
 from fedkd.privacy.budget import SPENT_FILE
 from fedkd.privacy.description import mechanism_label
 from fedkd.privacy.guarantee import Guarantee, compose_guarantee, guarantees_by_client
@@ -190,12 +190,14 @@ def _differences(
     lines, lost = [], 0
     for key, entry in server_entries.items():
         if key not in client_entries:
-            lines.append(f"{_name(entry)}: recorded by the server but not by the client")
+            text = f"{_name(entry)}: recorded by the server but not by the client"
+            lines.append(Notice(text, "missing_at_client", request=entry["request"]))
             continue
         sent, received = comparable_fields(client_entries[key]), comparable_fields(entry)
         if sent != received:
             names = [name for name in received if received[name] != sent.get(name)]
-            lines.append(f"{_name(entry)}: the entries differ in {', '.join(names)}")
+            text = f"{_name(entry)}: the entries differ in {', '.join(names)}"
+            lines.append(Notice(text, "entries_differ", request=entry["request"], fields=names))
     finished = (run / "DONE").is_file()
     for key, entry in client_entries.items():
         if key in server_entries:
@@ -203,7 +205,8 @@ def _differences(
         if not finished or entry["request"] in failed:
             lost += 1
         else:
-            lines.append(f"{_name(entry)}: recorded by the client but not by the server")
+            text = f"{_name(entry)}: recorded by the client but not by the server"
+            lines.append(Notice(text, "missing_at_server", request=entry["request"]))
     return lost, tuple(lines)
 
 

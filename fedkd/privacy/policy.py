@@ -67,7 +67,7 @@ def parse_policy(values: dict[str, Any], text: str = "") -> PrivacyPolicy:
 
 @contextmanager
 def scenario_error_paths(privacy: PrivacyConfig, index: int, name: str) -> Iterator[None]:
-    """Rewrite the keys of one client's policy errors to their paths under ``[privacy]``."""
+    """Make a client's policy errors name the matching setting in the scenario's ``[privacy]``."""
     try:
         yield
     except PolicyError as error:
@@ -156,7 +156,7 @@ def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
 
 
 def require_local_texts(policy: PrivacyPolicy, *, delivered: bool) -> None:
-    """Reject near-duplicate detection on public texts that the server supplies.
+    """Raise if a policy enables near-duplicate detection while the server sends the public texts.
 
     The server could otherwise submit candidate texts and infer membership from the refusals.
     """
@@ -172,7 +172,10 @@ def require_local_texts(policy: PrivacyPolicy, *, delivered: bool) -> None:
 def _merge_requests(
     client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy, mechanism: MechanismSpec
 ) -> tuple[RequestKind, ...] | None:
-    """Intersect both allowlists with the requests the mechanism covers; None if neither is set."""
+    """Return the request types that both policies allow and the privacy mechanism protects.
+
+    Return None if neither policy sets ``allowed_requests``.
+    """
     policies = scenario_policy, client_policy
     lists = [policy.allowed_requests for policy in policies if policy.allowed_requests is not None]
     if not lists:
@@ -216,7 +219,10 @@ def restrict_requests(policy: PrivacyPolicy, requested: Collection[RequestKind])
 
 
 def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> None:
-    """Check a consent setting, which defaults to false in deployments and true in simulations."""
+    """Raise :class:`PolicyError` unless the client's policy enables the opt-in setting ``key``.
+
+    An unset value counts as disabled in deployments and as enabled in simulations.
+    """
     allowed: bool | None = getattr(policy, key)
     if allowed is False or (allowed is None and deployed):
         raise PolicyError(

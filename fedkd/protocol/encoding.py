@@ -87,7 +87,7 @@ def max_quantization_error(num_classes: int) -> float:
 
 
 def describe_encoding(mechanism: str, encoding: Encoding, top_k: int, num_classes: int) -> str:
-    """Append a description of the encoding, if it quantizes, to that of the privacy mechanism."""
+    """Extend a privacy mechanism's description with the quantization of predictions, if any."""
     if encoding not in _DESCRIPTIONS:
         return mechanism
     loss = _DESCRIPTIONS[encoding].format(top=top_k, error=max_quantization_error(num_classes))

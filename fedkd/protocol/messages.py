@@ -171,7 +171,7 @@ def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
 
 
 def release_content(release: Release, request_id: str) -> RecordDict:
-    """Convert a release to Flower records."""
+    """Pack a client's outgoing arrays and their metadata into Flower records."""
     metadata = release_metadata(release, request_id)
     arrays = {name: Array(array) for name, array in release.arrays.items()}
     return RecordDict({ARRAYS: ArrayRecord(arrays), METADATA: ConfigRecord(dict(metadata))})
@@ -230,7 +230,7 @@ def description_content(fields: Fields) -> RecordDict:
 
 
 def parse_description(content: RecordDict) -> dict[str, Scalar]:
-    """Return the fields of a description reply, or an empty dict for any other reply."""
+    """Return a reply's scalar fields, such as the client's name; empty for other reply types."""
     return _scalars(content.config_records.get(DESCRIPTION, ConfigRecord()))
 
 
@@ -252,8 +252,8 @@ def parse_metrics(content: RecordDict) -> Metrics:
 
 def get_metric_names(content: RecordDict) -> list[str]:
     """Return the sorted field names of a metrics or description reply."""
-    records = (*content.metric_records.values(), *content.config_records.values())
-    return sorted(name for record in records for name in record)
+    names = [name for record in content.metric_records.values() for name in record]
+    return sorted(names + [name for record in content.config_records.values() for name in record])
 
 
 def _scalars(record: ConfigRecord) -> dict[str, Scalar]:

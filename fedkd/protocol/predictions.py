@@ -19,9 +19,9 @@ PROB_FLOOR = 1e-6  # added to every probability, so that logarithms are finite
 
 
 def smooth_probs(probs: GenericArray, prior_factors: Float64Array | None = None) -> Float64Array:
-    """Smooth one teacher's probabilities p to (p + 1e-6) g and renormalize each row.
+    """Add 1e-6 to a teacher's probabilities, apply any class prior correction and renormalize.
 
-    ``probs`` has shape (num_samples, num_classes) and ``prior_factors`` g has shape (num_classes,).
+    ``probs`` has shape (num_samples, num_classes) and ``prior_factors`` has shape (num_classes,).
     The server computes the same values in float32 in :func:`fedkd.aggregation.chunks.read_teacher`.
     """
     floored = np.asarray(probs, np.float64) + PROB_FLOOR

@@ -47,7 +47,7 @@ class Receipt(BaseConfig):
 
 
 def receipt_signer(folder: Path, root: Path) -> EntrySigner:
-    """Create a ledger signer for the run in ``folder``, using the node key next to ``root``."""
+    """Return a function that signs a run's privacy ledger entries with the client's private key."""
     run, key = run_name(folder), root.resolve().parent / NODE_KEY_FILE
 
     def sign_entry(fields: EntryFields, number: int, entry_hash: str) -> dict[str, Any]:

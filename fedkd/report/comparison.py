@@ -29,7 +29,7 @@ class ComparedRun:
 
 @dataclass(frozen=True)
 class ComparedStudent:
-    """A student and its paired differences from its counterpart in the first run.
+    """A student's metrics and their differences from the matching student of the reference run.
 
     Attributes:
         compared_to: Name of the counterpart. Empty for students of the first run.
@@ -46,7 +46,7 @@ class ComparedStudent:
     p_values: Mapping[str, float]
 
     def is_better(self, name: str, metric: Metric) -> bool | None:
-        """Return whether a metric improved on the first run, or None if that is not significant."""
+        """Return whether a metric improved on the reference run, or None if not significant."""
         difference = self.differences.get(name)
         if difference is None or self.p_values[name] > 1 - CONFIDENCE_LEVEL:
             return None
@@ -123,7 +123,7 @@ def _add_p_values(students: Sequence[ComparedStudent]) -> tuple[ComparedStudent,
 def _bootstrap_errors(
     first: Sequence[SeedResult], other: Sequence[SeedResult], pairs: Mapping[str, str]
 ) -> dict[str, dict[str, float]]:
-    """Bootstrap the test set for each pair of students, given as {other's name: first's name}.
+    """Bootstrap two runs' metric differences; ``pairs`` maps ``other``'s students to ``first``'s.
 
     Returns:
         Half-widths of the 95 % intervals of the differences, by student and metric, averaged over

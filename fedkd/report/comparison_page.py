@@ -8,6 +8,7 @@ from pathlib import Path
 
 from rich.text import Text
 
+from fedkd.errors import Notice
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL
 from fedkd.metrics.scores import GAP_METRICS
 from fedkd.report.charts.html import LegendEntry, StripChart, StripRow, interval_marks
@@ -29,10 +30,11 @@ def describe_comparison(
     name, metric = summary.primary_metric, summary.titles[summary.primary_metric]
     compared = [student for student in students if name in student.differences]
     if not compared:
-        return (
+        text = (
             f"No paired comparison is possible: the runs share no seed with {runs[0].name}. "
-            "Rerun with matching seeds (--set seeds=…).",
+            "Rerun with matching seeds (--set seeds=…)."
         )
+        return (Notice(text, code="no_common_seed"),)
     noun = metric.noun or metric.title
     sentences = []
     for run in runs[1:]:
@@ -44,7 +46,8 @@ def describe_comparison(
                 subject = _name_students(names, len(in_run), run.name)
                 sentences.append(f"{subject} {verb} a {direction} {noun} than in {runs[0].name}.")
     if not sentences:
-        sentences = [f"No student differs significantly from {runs[0].name} in {noun}."]
+        text = f"No student differs significantly from {runs[0].name} in {noun}."
+        sentences = [Notice(text, code="no_significant_difference")]
     note = "Differences are paired by seed, with 95 % confidence intervals."
     if len(compared) > 1:
         note = f"Differences are paired by seed and Holm-corrected for {len(compared)} comparisons."

@@ -39,7 +39,7 @@ class Metric:
         return f"{self.title}\N{NO-BREAK SPACE}{self.arrow}".rstrip()
 
     def improves(self, difference: PairedDifference) -> bool | None:
-        """Return whether a difference is an improvement, or None if its interval contains zero."""
+        """Return whether a change in this metric is an improvement, or None if not significant."""
         if self.higher_is_better is None or not difference.excludes_zero:
             return None
         return (difference.interval.mean > 0) == self.higher_is_better
@@ -101,7 +101,7 @@ def aggregate_seeds(
 def compare_to_baseline(
     stats: MetricStats, baseline: MetricStats, bootstrap_error: float | None = None
 ) -> PairedDifference | None:
-    """Return the paired difference over the seeds that have both values, or None if none do."""
+    """Return a metric's difference from the baseline, paired by seed; None without common seeds."""
     pairs = [
         (value, reference)
         for value, reference in zip(stats.values, baseline.values, strict=True)
@@ -150,7 +150,7 @@ def score_cell(
 def bootstrap_error_cell(
     metric: Metric, stats: Sequence[MetricStats], differences: Sequence[PairedDifference]
 ) -> ScoreCell:
-    """Format the largest test-set bootstrap half-widths of a metric and of its differences."""
+    """Format the widest bootstrap error (±) of a metric and of its differences from a baseline."""
     errors = [max_bootstrap_error(stats), max_bootstrap_error(differences)]
     value, difference = (
         "" if e is None else f"± {format_number(e, metric.decimals)}" for e in errors
@@ -159,7 +159,7 @@ def bootstrap_error_cell(
 
 
 def max_bootstrap_error(items: Iterable[MetricStats | PairedDifference]) -> float | None:
-    """Return the largest test-set bootstrap half-width, or None if there is none."""
+    """Return the half-width of the widest test-set bootstrap confidence interval, or None."""
     errors = (item.interval.bootstrap_error for item in items if item.interval)
     return max((error for error in errors if error is not None), default=None)
 

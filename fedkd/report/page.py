@@ -154,7 +154,7 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
 
 
 def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
-    """Tabulate each student's distillation gap, or return None if it was not evaluated."""
+    """Tabulate how far each student scores below the teacher ensemble; None if not evaluated."""
     rows = summary.students
     if all(row.metrics[gap].interval is None for row in rows for gap in GAP_METRICS):
         return None
@@ -166,7 +166,7 @@ def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
 
 
 def _teachers(summary: Summary) -> ScoreGroup | None:
-    """Tabulate all teachers if there are too many for the main table."""
+    """Build a separate table of teacher metrics if the main table cannot fit all teachers."""
     teachers = [row for row in summary.baselines if row.name.startswith(TEACHER_PREFIX)]
     if len(teachers) <= MAX_TEACHERS:
         return None
@@ -210,7 +210,7 @@ def _clients(summary: Summary) -> list[ScoreGroup]:
 
 
 def _control_group(control: SharpnessControl) -> ScoreGroup:
-    """Compare a method with its entropy-matched control and the baseline."""
+    """Tabulate a method against the baseline, before and after matching prediction entropy."""
 
     def plain(name: str, kind: str, metrics: Mapping[str, MetricStats]) -> ScoreRow:
         cells = (ScoreCell(format_interval(metrics[m].interval)) for m in _CONTROL_METRICS)

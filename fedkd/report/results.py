@@ -23,7 +23,7 @@ from fedkd.run_directory import RunDirectory, completed_seeds
 
 @dataclass(frozen=True)
 class SeedResult:
-    """The result of one seed, for either task. All fields but ``folder`` form ``result.json``.
+    """The metrics and metadata of one seed. All fields but ``folder`` form ``result.json``.
 
     Attributes:
         methods: Test metrics of each student; the "clients" entry breaks them down by client.
@@ -69,7 +69,7 @@ class SeedResult:
 
     @property
     def fingerprints(self) -> dict[str, str]:
-        """All hashes as a flat mapping, for display."""
+        """This seed's reproducibility hashes, including one per student, flattened for display."""
         hashes = dict(self.hashes)
         students = hashes.pop("student", {})
         return hashes | {f"student {name}": value for name, value in students.items()}
@@ -112,7 +112,7 @@ def load_results(run: Path) -> tuple[SeedResult, ...]:
 
 
 def load_labels(results: Iterable[SeedResult]) -> LabelGeometry | None:
-    """Load the label geometry from the first seed with a valid ``labels.json``."""
+    """Load class names, costs and coordinates from the first seed with a valid ``labels.json``."""
     return next(filter(None, (_read_labels(result.folder) for result in results)), None)
 
 

@@ -62,7 +62,7 @@ class SummaryRow:
 
 @dataclass(frozen=True)
 class Summary:
-    """The metrics of every model over all seeds, for either task.
+    """The metrics of every classifier or topic model of a run, aggregated over seeds.
 
     ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
     metrics, and ``primary_metric`` is the one that ranks methods.
@@ -87,7 +87,7 @@ class Summary:
 
     @property
     def students(self) -> list[SummaryRow]:
-        """The methods, excluding entropy-matched controls."""
+        """Summary rows of the trained students, excluding sharpened copies of the baseline."""
         return [row for row in self.methods if row.is_method]
 
     @property
@@ -105,7 +105,7 @@ class Summary:
 
     @property
     def methods_in_order(self) -> tuple[SummaryRow, ...]:
-        """The methods, each followed by its entropy-matched control."""
+        """Summary rows of the methods, each followed by the baseline sharpened to its entropy."""
         ordered: list[SummaryRow] = []
         for row in self.methods:
             if not row.is_control:
@@ -114,7 +114,7 @@ class Summary:
         return (*ordered, *(row for row in self.methods if row not in ordered))
 
     def select_baselines(self, max_teachers: int) -> tuple[SummaryRow, ...]:
-        """Return the teachers (only the best if over ``max_teachers``), then other baselines."""
+        """Return the baseline rows to display, with only the best teacher if there are too many."""
         teachers = [row for row in self.baselines if row.name.startswith(TEACHER_PREFIX)]
         others = [row for row in self.baselines if row not in teachers]
         if len(teachers) > max_teachers:

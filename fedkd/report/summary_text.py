@@ -40,7 +40,8 @@ def headline(summary: Summary) -> tuple[str, ...]:
         first = f"{best.name} has a {noun} of {value} {seeds}."
     gap = _gap_sentence(best)
     if best.name == summary.baseline:
-        return (first, *(["No other method improves on it."] if len(ranked) > 1 else []), *gap)
+        verdict = Notice("No other method improves on it.", code="baseline_is_best")
+        return (first, *([verdict] if len(ranked) > 1 else []), *gap)
     difference = best.paired.get(metric)
     if difference is None:
         return (first, *gap)
@@ -97,13 +98,14 @@ def print_results(config_folder: Path) -> None:
     essential = [1 + _COLUMNS.index(m) for m in ("accuracy", summary.primary_metric)]
     cells = [_cells(row, summary) for row in rows]
     if not print_table(header, cells, essential=[*essential, len(header) - 1]):
-        print_notes("Some columns are hidden. Widen the terminal or see the HTML report.")
+        text = "Some columns are hidden. Widen the terminal or see the HTML report."
+        print_notes(Notice(text, code="columns_hidden"))
     print_notes(*_interval_sentence(summary), *_calibration_warning(summary))
     print_notes(*describe_outliers(results))
 
 
 def _interval_sentence(summary: Summary) -> tuple[str, ...]:
-    """Describe the widest test-set bootstrap interval of each column, if available."""
+    """Describe each metric's widest test-set bootstrap confidence interval, if available."""
     metric = summary.primary_metric
     errors = {
         METRIC_SPECS[m].short_name: max_bootstrap_error(row.metrics[m] for row in summary.methods)
@@ -146,7 +148,8 @@ def _gap_sentence(best: SummaryRow) -> tuple[str, ...]:
         return ()
     direction = "below" if gap.mean > 0 else "above"
     size = format_interval(replace(gap, mean=abs(gap.mean)))
-    return (f"The accuracy of {best.name} is {size} {direction} that of its teacher ensemble.",)
+    text = f"The accuracy of {best.name} is {size} {direction} that of its teacher ensemble."
+    return (Notice(text, code="accuracy_gap", gap=gap.mean),)
 
 
 def _difference_sentence(
@@ -165,11 +168,13 @@ def _difference_sentence(
         seeds += f"; test-set CI ±{_NBSP}{format_number(interval.bootstrap_error)}"
     text = f"That is {size} {direction} than {baseline} ({seeds})"
     if not difference.excludes_zero:
-        return f"{text}, which is not significant."
+        return Notice(f"{text}, which is not significant.", code="not_significant")
+    significant = num_tests == 1 or p_value <= 1 - CONFIDENCE_LEVEL
     if num_tests > 1:
-        verdict = "significant" if p_value <= 1 - CONFIDENCE_LEVEL else "not significant"
+        verdict = "significant" if significant else "not significant"
         text += f", {verdict} after Holm correction for {num_tests} tests (p = {p_value:.2g})"
-    return f"{text}."
+    code = "significant" if significant else "not_significant_after_correction"
+    return Notice(f"{text}.", code=code, num_tests=num_tests)
 
 
 def _accuracy_sentence(best: SummaryRow, baseline: str) -> tuple[str, ...]:

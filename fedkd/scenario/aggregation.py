@@ -42,6 +42,6 @@ class AggregationConfig(BaseConfig):
     )
 
     def for_method(self, aggregation: AggregationConfig | None) -> AggregationConfig:
-        """Return these settings with a method's overrides applied."""
+        """Return the aggregation settings with a distillation method's overrides applied."""
         changes = {} if aggregation is None else aggregation.model_dump(exclude_unset=True)
         return AggregationConfig(**(self.model_dump() | changes))

@@ -69,7 +69,7 @@ def client_key_path(
     keys: Sequence[str],
     client: tuple[int, str],
 ) -> str:
-    """Return the full path of the key that takes effect for a client, for error messages.
+    """Return the dotted config key (shared or override) that sets a client's value, for errors.
 
     Args:
         path: Key path of the shared table, such as "teacher".

@@ -29,7 +29,7 @@ class MechanismSpec(ExtensibleConfig):
     """The privacy mechanism applied to a teacher's training or to its predictions."""
 
     name: str = Field(
-        "none", description="Differential privacy mechanism, or an output perturbation without DP."
+        "none", description="Differential privacy mechanism, or post-processing without DP."
     )
 
     @model_validator(mode="after")
@@ -159,13 +159,13 @@ class PrivacyPolicy(BaseConfig):
 
     @property
     def covered_requests(self) -> tuple[RequestKind, ...]:
-        """The request kinds that can be served without breaking the mechanism's guarantee."""
+        """The kinds of server request that the privacy mechanism's guarantee covers."""
         protection = self.mechanism.resolve().protection
         return tuple(kind for kind, r in REQUESTS.items() if protection not in r.not_covered_by)
 
     @property
     def effective_requests(self) -> tuple[RequestKind, ...]:
-        """The request kinds that the client serves."""
+        """The server requests a client accepts: ``allowed_requests`` or ``covered_requests``."""
         return self.covered_requests if self.allowed_requests is None else self.allowed_requests
 
 
@@ -211,7 +211,7 @@ class PrivacyConfig(PrivacyPolicy):
         return self
 
     def for_client(self, index: int, name: str) -> PrivacyPolicy:
-        """Return the policy of one client.
+        """Return one client's privacy policy, with its overrides applied.
 
         If an override changes the mechanism, the shared ``allowed_requests`` are restricted to
         those it covers, and the shared ``epsilon`` is dropped if it has no DP guarantee.

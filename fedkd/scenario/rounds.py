@@ -104,7 +104,7 @@ class RoundsConfig(BaseConfig):
         return max(1, round((self.client_fraction or 1.0) * num_clients))
 
     def check_quorum(self, num_clients: int, quorum: int | None) -> None:
-        """Raise :class:`ScenarioError` if the quorum exceeds the clients sampled per round."""
+        """Raise :class:`ScenarioError` if a round requires more replies than it samples clients."""
         num_sampled = self.num_sampled(num_clients)
         if quorum is not None and quorum > num_sampled:
             message = f"$key is $value, but only {num_sampled} clients are sampled per round."

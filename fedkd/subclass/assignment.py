@@ -116,7 +116,7 @@ def subclass_scores(
     split: SubclassConfig,
     teacher: str,
 ) -> Float64Array:
-    """Return the unscaled logits of :func:`subclass_conditionals`, −∞ for unused subclasses."""
+    """Compute unscaled subclass logits from a teacher's embeddings, −∞ for unused subclasses."""
     features = project_embeddings(embeddings, head, split)
     scores = np.full((*membership.shape, split.subclasses), -np.inf)
     class_sizes = membership.sum(axis=0)
@@ -187,7 +187,7 @@ def _basis(
     split: SubclassConfig,
     generator: np.random.Generator,
 ) -> Basis:
-    """Fit the basis of one class. ``moments`` is None if exact PCA would be too expensive."""
+    """Fit the PCA or random axes that split a class. Without ``moments``, use randomized PCA."""
     if split.splitter == "random-projection" and moments is not None:
         return random_basis(moments, split.subclasses, generator)
     if moments is not None:

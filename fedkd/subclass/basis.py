@@ -19,7 +19,7 @@ RANK_TOLERANCE = 1e-10
 
 
 def head_directions(weights: FloatArray) -> Float64Array:
-    """Return an orthonormal basis, shape (rank, dim), of the directions a linear head uses.
+    """Return an orthonormal basis, shape (rank, dim), of the span of a linear head's weights.
 
     The (num_classes, dim) weights are centered first because softmax is shift-invariant, so the
     rank is at most num_classes − 1. A single-logit head w is treated as the two rows (0, w).

@@ -1,4 +1,4 @@
-"""Follow-up queries for subclasses or embeddings, sent once the consensus is known."""
+"""Queries for teachers' subclasses or embeddings, sent after their predictions are averaged."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class FollowUpQuery:
 
 
 def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
-    """Describe the reply to a follow-up query for the privacy ledger."""
+    """Describe the subclasses or embeddings that a client releases, for its privacy ledger."""
     if kind == "subclasses" and split.splitter == "learned":
         return f"{split.subclasses} subclasses learned during teacher training"
     subject = f"{kind}, null projection {'on' if split.null_projection else 'off'}"

@@ -106,7 +106,7 @@ def _evaluate_seed(job: TrialJob, seed: int) -> StudentMetrics:
 
 
 def _costs(folder: RunDirectory, names: Collection[str]) -> dict[str, float]:
-    """Return the requested costs of a seed. Epsilon requires a DP guarantee for every client."""
+    """Return a run's upload bytes, duration and epsilon (if all clients use DP), as requested."""
     costs: dict[str, float] = {}
     if "bytes" in names:
         traffic = read_result(folder).bytes.values()

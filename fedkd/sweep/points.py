@@ -139,6 +139,7 @@ def check_unique(trials: Sequence[Trial]) -> None:
                 key="sweep.grid",
                 value=trial.name,
                 hint="Remove the key that has no effect, or enable the feature that uses it.",
+                code="duplicate_trials",
             )
 
 

@@ -42,7 +42,7 @@ class PrivacyUtility:
     metrics: Mapping[str, Interval | None]
 
     def cells(self) -> list[str]:
-        """Format the unit and the metrics as table cells."""
+        """Format the trial's unit of privacy, epsilon and other metrics as table cells."""
         cells = {name: format_interval(interval) for name, interval in self.metrics.items()}
         for name in ("epsilon_rdp", "epsilon_pld"):
             if self.unit is None:
@@ -53,7 +53,7 @@ class PrivacyUtility:
 
 
 def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUtility:
-    """Summarize the seeds of one trial for the student of the method at index ``method``."""
+    """Compute a trial's utility, epsilon and leakage over seeds; ``method`` indexes its methods."""
     guarantees = [seed_guarantee(result.folder) for result in results]
     unit = weakest_guarantee(guarantees).unit
     seeds = [
@@ -67,7 +67,7 @@ def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUt
 
 
 def privacy_section(results: SweepResults) -> dict[str, Any] | None:
-    """Build the report section, or return None unless classifiers differ in privacy settings."""
+    """Build the privacy-utility section; None for topic models or identical privacy settings."""
     scenarios = {n + 1: results.trials[n].trial.scenario for n in sorted(results.ranking)}
     first = next(iter(scenarios.values()))
     if first.topics or all(other.privacy == first.privacy for other in scenarios.values()):
@@ -116,7 +116,7 @@ def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> 
 
 
 def _leakage(result: SeedResult) -> dict[str, float | None]:
-    """Average label inference and the strongest membership attack over clients, if audited."""
+    """Return the client-averaged label inference error and best membership inference AUC."""
     members = list((result.audit.get("membership") or {}).values())
     attacks = {attack for client in members for attack in client}
     aucs = (_mean("auc", [client.get(attack) for client in members]) for attack in attacks)

@@ -53,7 +53,7 @@ class SweepResults:
 
     @cached_property
     def cost_metric(self) -> str:
-        """The first trade-off metric that varies between trials, or the last one if none does."""
+        """The Pareto front's cost metric: the first that varies across trials, or else the last."""
         _, *costs = self.metrics
         return next(filter(self.varies, costs), costs[-1])
 
@@ -121,7 +121,7 @@ class SweepResults:
 
     @cached_property
     def method_names(self) -> list[str]:
-        """The student name of each method, or the method name if it varies between trials."""
+        """Each method's display name: its student's name, unless that varies across trials."""
         keys = [tuple(seed) for entry in self.trials for seed in entry.result.seeds.values()]
         methods = self.trials[0].trial.scenario.method
         return [

@@ -61,7 +61,7 @@ class OptunaSearch:
         trials: dict[int, optuna.Trial],
         evaluate: Evaluate,
     ) -> None:
-        """Evaluate a batch one seed at a time, pruning trials that fall below the median."""
+        """Evaluate a batch of trials one seed at a time, pruning those worse than the median."""
         from optuna.trial import TrialState  # noqa: PLC0415  # optional dependency
 
         running = {number: self._decode_params(trial.params) for number, trial in trials.items()}

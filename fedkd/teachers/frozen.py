@@ -72,13 +72,19 @@ def _locate(name: str) -> Path:
     if path.suffix in _LOADERS:
         if path.is_file():
             return path
-        raise ModelError("The file $value in $key does not exist.", key="teacher.name", value=name)
+        raise ModelError(
+            "The file $value in $key does not exist.",
+            key="teacher.name",
+            value=name,
+            code="missing_file",
+        )
     if path.is_file():
         raise ModelError(
             "$key is $value, but only .onnx and .skops files are loaded: pickles can run any code.",
             key="teacher.name",
             value=name,
             hint="Save the model with `skops.io.dump(model, 'model.skops')` or export it to ONNX.",
+            code="unsupported_format",
         )
     return path if (path / METADATA_FILE).is_file() else resolve_model_dir(name)
 
@@ -105,6 +111,7 @@ def _open_transformer(folder: Path, name: str, max_tokens: int) -> PredictFuncti
             key="teacher.name",
             value=name,
             hint="Set `model` to 'encoder' or 'transformer' to train a classification head.",
+            code="not_a_classifier",
         )
     config.pad_token_id = tokenizer.pad_token_id
     module = load_model(transformer_network.AUTO_CLASS, folder, name, config).to(default_device())

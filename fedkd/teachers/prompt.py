@@ -176,7 +176,12 @@ def _locate(name: str) -> Path:
     if path.suffix != GGUF_SUFFIX:
         return resolve_model_dir(name)
     if not path.is_file():
-        raise ModelError("The file $value in $key does not exist.", key="teacher.name", value=name)
+        raise ModelError(
+            "The file $value in $key does not exist.",
+            key="teacher.name",
+            value=name,
+            code="missing_file",
+        )
     for package in ("gguf", "accelerate"):
         import_optional(package, "gguf")
     return path
@@ -196,6 +201,7 @@ def load_causal_lm(path: Path, mtime: int, name: str) -> CausalLM:
             key="teacher.name",
             value=name,
             hint="Try HuggingFaceTB/SmolLM2-135M-Instruct, or `model = 'frozen'` for a classifier.",
+            code="not_causal_lm",
         )
     module = load_model("AutoModelForCausalLM", path, name, config).to(default_device())
     return CausalLM(load_tokenizer(path, name), module, name)

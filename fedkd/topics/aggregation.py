@@ -34,7 +34,7 @@ class TopicConsensus:
     covered: BoolArray
 
     def standardized(self) -> TopicConsensus:
-        """Return a copy with each topic's means standardized and log deviations centered.
+        """Return a copy with posterior means standardized and log stds centered per topic.
 
         Averaging shrinks the variance of the latents, which the student's batch norm cannot
         reproduce. The irreducible part of the W₂² loss would then distort the student's topics.
@@ -47,7 +47,7 @@ class TopicConsensus:
         )
 
     def proportions(self, temperature: float, seed: int) -> Float64Array:
-        """Estimate E[softmax(z/T)] under the barycenter, shape (num_docs, num_topics)."""
+        """Estimate topic proportions from the averaged posterior, shape (num_docs, num_topics)."""
         generator = np.random.default_rng(seed)
         noise = (generator.standard_normal(self.mean.shape) for _ in range(NUM_DRAWS))
         log_variance = 2 * np.log(np.maximum(self.std, EPS) / temperature)
@@ -75,7 +75,7 @@ class TopicAggregator:
         std: Float64Array | None = None,
         covered: BoolArray | None = None,
     ) -> None:
-        """Add one teacher's predictions.
+        """Add one teacher's predictions to the running weighted sums.
 
         Args:
             weight: Non-negative weight of the teacher for each document, shape (num_docs,).
@@ -95,7 +95,7 @@ class TopicAggregator:
         self._std += w * np.where(present, std, 0)
 
     def consensus(self) -> TopicConsensus:
-        """Return the weighted means, or raise ``QuorumError`` if a document has no prediction."""
+        """Average the teachers' predictions, or raise ``QuorumError`` if a document has none."""
         if missing := int((self._weight <= 0).sum()):
             raise QuorumError(
                 f"No teacher sent a prediction for {missing} public documents.",

@@ -192,7 +192,7 @@ def _average(
     client_weights: Float64Array,
     previous: TopicFeatures,
 ) -> TopicFeatures:
-    """Average the aligned features. Topics that no client matches keep their previous values."""
+    """Average matched topics' features across clients. Unmatched topics keep their old values."""
     weight = np.stack([s * m.sum(axis=0) for s, m in zip(client_weights, maps, strict=True)])
     total = weight.sum(axis=0)
     weight = weight / np.maximum(total, EPS)

@@ -126,7 +126,7 @@ class BaselineTrainer:
         objective: Objective = negative_elbo,
         network_class: type[TopicNetwork] = TopicNetwork,
     ) -> TopicNetwork:
-        """Train a model on one split, with a seed derived from ``purpose``."""
+        """Train a baseline topic model on a data split, with a seed derived from ``purpose``."""
         documents = self._documents(settings, split)
         network, _ = train_model(
             settings,

@@ -112,6 +112,7 @@ class TopicDeployment:
                         f"Dropped {len(empty)} documents with no words from {file.raw_path} "
                         f"(rows {format_truncated(empty)}).",
                         code="short_documents",
+                        count=len(empty),
                     )
                 )
         if not texts:
@@ -122,7 +123,7 @@ class TopicDeployment:
             )
         if count := self._count_public_duplicates(texts):
             message = f"Kept {count} documents in {file.raw_path} that duplicate a public document."
-            notices.append(Notice(message, code="public_duplicates"))
+            notices.append(Notice(message, code="public_duplicates", count=count))
         return TextDataset(
             tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)
         ), notices

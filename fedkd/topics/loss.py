@@ -87,7 +87,7 @@ class TopicDistillationLoss:
         return F.cross_entropy(logits / self.temperature, probs.to(logits.dtype), reduction="sum")
 
     def _latent_distance(self, output: ForwardOutput, mean: Tensor, std: Tensor) -> Tensor:
-        """Return the student-teacher posterior distance on covered topics, shape (batch_size,)."""
+        """Return each document's student-teacher posterior distance over the matched topics."""
         covered = slice(None) if self.targets.covered is None else self.targets.covered
         mean, std = (x[:, covered].to(output.mean.dtype) for x in (mean, std))
         student_mean, log_variance = output.mean[:, covered], output.log_variance[:, covered]

@@ -126,7 +126,7 @@ def _as_word_list(vocabulary: Iterable[str]) -> tuple[str, ...]:
 
 
 def _match(topics: Float64Array, merged: Float64Array, limit: float) -> Int64Array:
-    """Return each topic's merged index, assigning a new one if no match is within ``limit``."""
+    """Match each topic to a merged topic within Hellinger distance ``limit``, or to a new index."""
     indices = np.full(len(topics), -1)
     if len(merged):
         distances = hellinger(topics, merged)

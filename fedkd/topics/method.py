@@ -142,7 +142,7 @@ def distinct_queries(methods: Sequence[TopicMethod]) -> tuple[TopicQuery, ...]:
 
 
 def check_topic_policy(policy: PrivacyPolicy) -> None:
-    """Reject privacy mechanisms, which would leave a topic model's predictions unprotected."""
+    """Raise :class:`PolicyError` if a privacy mechanism is set, as topic models support none."""
     if policy.mechanism.name != "none":
         raise PolicyError(
             "$key is $value, but topic models do not support privacy mechanisms.",

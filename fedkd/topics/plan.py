@@ -56,7 +56,7 @@ _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word 
 
 
 def plan(scenario: Scenario) -> Plan:
-    """Summarize the first seed of a run, raising any error that is detectable before training."""
+    """Validate a topic scenario without training and describe the run for its first random seed."""
     topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
     seed, *other_seeds = scenario.seeds
     methods = parse_topic_methods(scenario.method)
@@ -118,7 +118,7 @@ def plan(scenario: Scenario) -> Plan:
 def _check_seed(
     scenario: Scenario, corpus: TopicCorpus, seed: int
 ) -> tuple[Federation, list[TopicModelSettings], tuple[str, ...]]:
-    """Partition and validate one seed. Return its clients, teacher settings and warnings."""
+    """Validate one random seed's data partition; return clients, teacher settings and warnings."""
     topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
     federation = build_topic_federation(scenario, corpus, seed)
     check_encoders(topics, federation)
@@ -186,7 +186,7 @@ def _plan_clients(
     teachers: list[TopicModelSettings],
     query_counts: Sequence[int],
 ) -> Iterator[PlannedClient]:
-    """Summarize each client, given the number of queries it receives over all rounds."""
+    """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
     top_k = None if topics.upload.encoding == "dense" else topics.upload.top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
         release = ExpectedRelease("", "", len(corpus.vocabulary), teacher.num_topics, top_k)
@@ -226,17 +226,19 @@ def _check_clients(
     federation: Federation, teachers: list[TopicModelSettings], words: frozenset[str], quorum: int
 ) -> list[str]:
     """Warn about clients with too little data, or raise ``QuorumError`` if too few remain."""
-    errors = []
+    errors = {}
     for client, teacher in zip(federation.clients, teachers, strict=True):
         try:
             _check_dataset(client.train, teacher, words, "topics.teacher.num_topics", DataError)
         except DataError as error:
             error.message = f"{client.name} would be excluded: {error.message}"
             error.hint = "Use fewer topics in `topics.teacher.override` or lower `clients.quorum`."
-            errors.append(error)
+            errors[client.name] = error
     if len(federation.clients) - len(errors) < quorum:
-        raise QuorumError.from_errors(errors)
-    return [Notice(str(error), code="client_excluded") for error in errors]
+        raise QuorumError.from_errors(errors.values())
+    return [
+        Notice(str(error), code="client_excluded", client=name) for name, error in errors.items()
+    ]
 
 
 def _estimate_vocabulary(

@@ -131,7 +131,11 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
         )
     public = np.sort(generator.permutation(train)[:public_size])
     duplicates = len(non_test) - len(train)
-    warning = Notice(f"Dropped {duplicates} duplicates of test documents.", code="test_duplicates")
+    warning = Notice(
+        f"Dropped {duplicates} duplicates of test documents.",
+        code="test_duplicates",
+        count=duplicates,
+    )
     return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
 
 

@@ -88,7 +88,7 @@ class TopicTask:
         return summarize_topics(load_results(folder))
 
     def headline(self, summary: Summary) -> Sequence[str]:
-        """Return the main findings as sentences."""
+        """Summarize the main results of a topic modeling run in sentences."""
         return (headline(summary),)
 
     def load_student(self, folder: Path) -> SavedTopicModel:
@@ -100,7 +100,7 @@ class TopicTask:
         return predict.format_predictions(predict.predict_topics(student, texts), texts)
 
     def export_student(self, student: Path, file: Path) -> str:
-        """Raise :class:`ModelError`, since the network does not include text preprocessing."""
+        """Raise :class:`ModelError`, because topic models cannot be exported to ONNX."""
         raise ModelError(
             "$value is a topic model, but only classifiers can be exported.",
             key="student",

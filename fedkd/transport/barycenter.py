@@ -82,7 +82,7 @@ def barycenter(
 
 @dataclass(frozen=True)
 class Scalings:
-    """State of the barycenter iteration.
+    """Sinkhorn scaling vectors of the Wasserstein barycenter iteration.
 
     Attributes:
         self_scaling: Scaling d of the plan from q to itself, shape (num_samples, num_classes).

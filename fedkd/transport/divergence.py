@@ -69,7 +69,7 @@ class SinkhornDivergence:
         return weighted_total(student, gradient, value, weights[indices])
 
     def _solve(self, a: Tensor, b: Tensor) -> Gradients:
-        """Return OT(a, b) and its gradients, pairing the rows as :func:`solve` does."""
+        """Return the entropic transport cost OT(a, b) and its gradients, before debiasing."""
         if self.reach is None:
             solution = solve(a, b, self.gibbs, iterations=self.iterations, tolerance=self.tolerance)
             return solution.value, solution.f, solution.g

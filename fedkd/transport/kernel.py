@@ -41,7 +41,7 @@ class PackedKernel:
 
     @cached_property
     def arrays(self) -> tuple[FloatArray, ...]:
-        """The four tensor fields as NumPy arrays."""
+        """The packed Gibbs kernel's tensors as NumPy arrays, for the Numba solver."""
         tensors = (self.entries, self.transposed, self.padding, self.log_diagonal)
         return tuple(tensor.numpy() for tensor in tensors)
 
@@ -63,7 +63,7 @@ class GibbsKernel:
     kernel64: Tensor | None
 
     def kernel(self, dtype: torch.dtype, tolerance: float) -> Tensor | None:
-        """Return the lowest-precision kernel that suffices, or None to use the log domain."""
+        """Return exp(−C/ε) in the lowest sufficient precision, or None to use the log domain."""
         coarse = dtype == torch.float32 and tolerance >= MIN_FLOAT32_TOLERANCE
         return self.kernel32 if coarse and self.kernel32 is not None else self.kernel64
 

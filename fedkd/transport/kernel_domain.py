@@ -12,7 +12,7 @@ ROW_CHUNK_SIZE = 4096
 def solve_kernel_domain(
     a: Tensor, b: Tensor, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Run the algorithm of :mod:`fedkd.transport._kernels.sinkhorn` without over-relaxation.
+    """Solve a batch of transport problems by Sinkhorn matrix scaling, without over-relaxation.
 
     The arguments are as in :func:`~fedkd.transport.sinkhorn.sinkhorn`, with the kernel matrix G.
 
@@ -34,7 +34,7 @@ def solve_kernel_domain(
 def _solve_chunk(
     a: Tensor, b: Tensor, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Iterate on one chunk, removing pairs from the batch as they converge."""
+    """Run Sinkhorn on a chunk of transport problems, dropping each one as it converges."""
     diagonal = kernel.diagonal()
     off_diagonal = kernel - torch.diag(diagonal)
     transposed = off_diagonal.T

@@ -128,7 +128,7 @@ def weighted_total(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -
 
 
 def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:
-    """Return the dual objective <a, f> + <b, g>, pairing the rows as :func:`solve` does."""
+    """Return the optimal transport dual objective <a, f> + <b, g> for each pair of marginals."""
     shared = a[:, None] * f.view(len(a), -1, f.shape[1]) if len(a) else f[:, None]
     return shared.sum(dim=2).view(-1) + (b * g).sum(dim=1)
 
@@ -147,7 +147,7 @@ def _solve_closed_form(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> SinkhornOutp
 
 
 def _solve_two_classes(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tuple[Tensor, Tensor]:
-    """Compute the exact float64 potentials f and g for two classes.
+    """Compute the dual potentials of two-class entropic transport in closed form, in float64.
 
     A plan P with marginals a, b is optimal if P_00 P_11 / (P_01 P_10) = e^{Δ/ε}, assuming
     Δ = C_01 + C_10 − C_00 − C_11 ≥ 0. This is quadratic in one entry of P. To avoid cancellation,
@@ -196,7 +196,7 @@ def _solve_stable(
 def _centered(
     a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype
 ) -> SinkhornOutput:
-    """Fix the free constant of (f + c, g − c) so that f has mean 0."""
+    """Shift the dual potentials to (f + c, g − c) so that f has mean 0."""
     f, g, steps, error = parts
     mean = f.mean(dim=1, keepdim=True)
     f, g = f - mean, g + mean

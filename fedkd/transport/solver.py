@@ -50,7 +50,7 @@ class ClosedFormTransport:
     matrix: Tensor
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Multiply the targets by the L1 embedding matrix."""
+        """Embed teacher probabilities in a space where L1 distance equals transport cost."""
         return (targets.double() @ self.matrix.to(targets.device)).to(targets.dtype)
 
     def total_cost(
@@ -133,7 +133,7 @@ class GeomlossCompat:
     schedule: tuple[float, ...]
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Return the targets unchanged."""
+        """Return the teacher probabilities unchanged; this solver needs no preprocessing."""
         return targets
 
     def total_cost(

@@ -41,7 +41,7 @@ def build_consensus(
     consensus: Float32Array,
     row_range: RowRange,
 ) -> Consensus:
-    """Combine the shared ``consensus`` with personalized teacher mixtures, if configured."""
+    """Build the soft labels to send to clients: one shared set, or a teacher mixture per client."""
     if rounds.consensus == "shared":
         return Consensus(row_range, consensus)
     weights = knowledge_coefficients(read_predictions(predictions), rounds.uniformity_weight)

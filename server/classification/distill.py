@@ -158,7 +158,7 @@ class StudentTrainer:
         return probs
 
     def _calibrate(self, method: Method, student: Classifier) -> tuple[Classifier, float]:
-        """Return the student and its temperature, scaled if there is a calibration set."""
+        """Apply temperature scaling if there is calibration data; return (student, temperature)."""
         if self.calibration_set is None:
             return student, 1.0
         inputs = self._featurize(student, "validation", self.calibration_set.text)
@@ -281,7 +281,7 @@ class StudentTrainer:
     def _score_candidate(
         self, method: Method, targets: Targets, inputs: Inputs, split: tuple[Int64Array, Int64Array]
     ) -> float:
-        """Train a candidate on a (train, validation) split; return its validation cross-entropy."""
+        """Train a student with candidate hyperparameters; return its validation cross-entropy."""
         train_indices, val_indices = split
         index = torch.from_numpy(train_indices)
         with single_thread():

@@ -19,7 +19,7 @@ def request_follow_ups(
     clients: Sequence[str],
     quorum: int,
 ) -> None:
-    """For each distinct query, send the consensus and store the replies next to ``predictions``.
+    """Request the subclass probabilities or embeddings that the methods need, and store them.
 
     Raises:
         QuorumError: If too few clients deliver a chunk. Resuming requests only the missing chunks.

@@ -109,7 +109,7 @@ class ClientReplies:
         vectors: Collection[VectorName],
         teacher_metrics: dict[str, Metrics],
     ) -> Self:
-        """Load the stored predictions and the named ``vectors`` of the clients in ``sizes``."""
+        """Load the stored predictions and statistics (``vectors``) of the clients in ``sizes``."""
         per_sample = [name for name in vectors if name == "domain"]
         return cls(
             transfer.load_predictions(sizes, vectors),

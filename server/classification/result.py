@@ -167,7 +167,7 @@ def _epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | Non
 
 
 def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float | bool]]:
-    """Score each client's agreement with the others; empty under secure aggregation.
+    """Score how well each client's predictions match the others'; empty with secure aggregation.
 
     See :class:`~fedkd.aggregation.robust.AgreementScores`. ``influence`` is the leave-one-out
     change of the main method's teacher ensemble.
@@ -244,7 +244,7 @@ def ensemble_predictions(
 
 
 def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
-    """Return an entropy-matched cross-entropy control (CE^γ) for each KNOT student.
+    """Return baselines that rescale the cross-entropy student to each KNOT student's entropy.
 
     The exponent γ matches the KNOT student's mean entropy on the test inputs, without using labels,
     so confidence cannot explain any remaining difference. The cross-entropy student with the same
@@ -268,7 +268,10 @@ def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
 
 
 def _scored_clients(key: str, clients: list[str]) -> list[str]:
-    """Return the clients to score a model on, with "" for those skipped to avoid quadratic cost."""
+    """Return the clients on whose test samples to evaluate a model, with "" for skipped ones.
+
+    With many clients, each teacher is evaluated only on its own client, to avoid quadratic cost.
+    """
     kind, _, teacher = key.partition("/")
     if kind != "teacher" or len(clients) <= MAX_PAIRWISE_CLIENTS:
         return clients

@@ -51,7 +51,7 @@ def method_views(
     *,
     agreement_scores: AgreementScores,
 ) -> dict[str, TeacherPredictions]:
-    """Apply each method's aggregation settings to the predictions; return views by method key.
+    """Return the teacher predictions with each distillation method's aggregation settings.
 
     ``all_teachers`` also includes the server teacher, if any. Methods with follow-up queries use
     ``clients`` instead, because only clients receive those queries.
@@ -76,7 +76,7 @@ def method_ensembles(
     views: Mapping[str, TeacherPredictions],
     spaces: Mapping[str, LabelSpace],
 ) -> dict[str, Float32Array]:
-    """Aggregate the teachers' test predictions as each method does, by method key."""
+    """Return the teacher ensemble's test predictions for each distillation method."""
     ensembles = {}
     for method in methods:
         view = apply_same_aggregation(test, views[method.key])
@@ -89,7 +89,7 @@ def method_ensembles(
 def with_true_subclasses(
     predictions: TeacherPredictions, folder: RunDirectory, rows: slice
 ) -> TeacherPredictions:
-    """Attach the true subclasses for oracle splitters. Only simulations have these labels."""
+    """Attach ground-truth subclass labels for oracle baselines. Only simulations have them."""
     arrays = read_arrays(folder.test_labels) if folder.test_labels.is_file() else {}
     if "fine" not in arrays:
         return predictions

@@ -82,7 +82,7 @@ class ClassificationServer:
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
 
     def score(self, outcome: RoundOutcome) -> float:
-        """Return the teachers' agreement, or the main student's score on the server's data."""
+        """Return the early-stopping metric: teacher agreement or validation log-likelihood."""
         if (self.context.rounds.early_stopping or EarlyStoppingConfig()).metric == "agreement":
             return mean_agreement(outcome.replies.transfer)
         assert self.teacher is not None, "ensured by scenario validation"
@@ -132,7 +132,7 @@ class ClassificationServer:
     def _collect(
         self, settings: ProtocolSettings, folder: RunDirectory, last: RoundOutcome | None
     ) -> tuple[ClientReplies, dict[str, TeacherPredictions], AgreementScores]:
-        """Collect or restore the replies; also return per-method views and agreement scores."""
+        """Collect or reload client replies, with per-method predictions and agreement scores."""
         methods, teacher, dispatcher = self.methods, self.teacher, self.context.dispatcher
         checkpoint = read_checkpoint(folder, settings)
         if checkpoint is not None:
@@ -163,7 +163,7 @@ class ClassificationServer:
 
 
 def protocol_settings(context: RunContext, methods: Sequence[Method]) -> ProtocolSettings:
-    """Return the protocol settings that cover the needs of all methods."""
+    """Determine the data to request from clients so that every distillation method can run."""
     scenario = context.scenario
     pretrains = scenario.server is not None and scenario.server.pretrain_teachers
     biased = needs_bias(methods, scenario.aggregation)

@@ -146,7 +146,7 @@ class SecureAggregationServer:
 
     @property
     def folder(self) -> Path:
-        """Directory of the stage checkpoints."""
+        """Directory with a checkpoint for each completed step of secure aggregation."""
         return self.dispatcher.folder.root / "secure" / self.session
 
     def run(self) -> dict[str, int]:
@@ -164,7 +164,7 @@ class SecureAggregationServer:
         return {client: self.sizes[client] for client in opened["clients"]}
 
     def _stage(self, name: str, compute: Callable[[], Any]) -> Any:
-        """Return a stage's checkpointed result, computing it first if necessary."""
+        """Run one step of secure aggregation, or load its result from a checkpoint."""
         file = self.folder / f"{name}.json"
         if not file.is_file():
             write_json(file, compute())

@@ -14,7 +14,7 @@ _MARKER = "stale"  # marks a client directory whose predictions are from an earl
 
 
 def clear_stale_predictions(folder: RunDirectory) -> None:
-    """Remove reused predictions from an interrupted round before querying its clients again."""
+    """Delete predictions carried over from an earlier round, before resuming an interrupted one."""
     for store in (folder.transfer_predictions, folder.test_predictions):
         for marker in store.glob(f"*/{_MARKER}"):
             _clear(marker.parent)
@@ -59,7 +59,7 @@ def _link(source: Path, target: Path) -> None:
 
 
 def _clear(folder: Path) -> None:
-    """Delete all files except the marker, which must outlive them in case of a crash."""
+    """Delete a client's reused predictions, keeping the marker file for crash recovery."""
     for file in folder.iterdir():
         if file.name != _MARKER:
             file.unlink()

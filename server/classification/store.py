@@ -27,7 +27,7 @@ VectorName = Literal["bias", "domain"]
 
 @dataclass(frozen=True)
 class ClassificationStore(ReleaseStore):
-    """Base class of the stores for classification releases."""
+    """Base class for on-disk storage of the classifier outputs that clients send."""
 
     num_classes: int
 

@@ -116,5 +116,5 @@ def choose_examples(
 
 
 def _class_members(probs: Float64Array) -> Int64Array:
-    """Return the indices with a class probability of at least 0.5, or else those of the maximum."""
+    """Return the indices of samples with class probability >= 0.5, or else the most probable."""
     return np.flatnonzero(probs >= min(0.5, float(probs.max())))

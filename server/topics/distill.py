@@ -202,7 +202,7 @@ class TopicStudentTrainer:
         )
 
     def _apply_control(self, method: TopicMethod, words: Float64Array) -> Float64Array:
-        """Apply the ablation, if any, that separates teacher knowledge from label smoothing."""
+        """Make the teachers' word distributions uniform or shuffled for ablation methods."""
         if method.control == "uniform":
             return np.full_like(words, 1 / words.shape[1])
         if method.control == "shuffled":

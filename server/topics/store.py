@@ -22,7 +22,7 @@ from ..store import PublicSet, ReleaseStore
 
 @dataclass(frozen=True)
 class TopicReleaseStore(ReleaseStore):
-    """Stores each release in its own ``.npz`` file, whose existence marks it as delivered.
+    """Storage for clients' topic model outputs, with one ``.npz`` file per received chunk.
 
     Attributes:
         files: File name, without suffix, of each expected chunk.
@@ -40,7 +40,7 @@ class TopicReleaseStore(ReleaseStore):
         return tuple(self.files)
 
     def received_chunks(self, client: str) -> set[RowRange]:
-        """Return the chunks whose files exist."""
+        """Return the index ranges of the chunks already saved for a client."""
         return {chunk for chunk in self.files if self.path(client, chunk).is_file()}
 
     def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
@@ -56,7 +56,7 @@ class TopicReleaseStore(ReleaseStore):
         write_arrays(self.path(client, row_range), release.arrays)
 
     def path(self, client: str, row_range: RowRange) -> Path:
-        """Return the file of one chunk."""
+        """Return the path of the ``.npz`` file for one chunk of a client's outputs."""
         return self.folder / client / f"{self.files[row_range]}.npz"
 
 
@@ -96,7 +96,7 @@ class TopicTeacherPredictions:
     queries: tuple[TopicQuery, ...]
 
     def query(self, method: TopicMethod) -> TopicQuery:
-        """Return the method's teacher query, or the first available one if it was not sent."""
+        """Return the teacher query to read predictions from: the method's, or the first sent."""
         return method.query if method.query in self.queries else self.queries[0]
 
     def read(self, client: str, method: TopicMethod) -> TopicTeacherOutput:

@@ -76,7 +76,7 @@ def prediction_signatures(probs: Float64Array) -> Float64Array:
 
 
 def _match_rate(cost: Float64Array, rng: np.random.Generator) -> float:
-    """Return the fraction of the minimum-cost assignment that is on the diagonal.
+    """Return the fraction of clients correctly re-identified by minimum-cost matching.
 
     The solver breaks ties in input order, which is the correct matching. Averaging over random
     permutations makes ties score at chance level.

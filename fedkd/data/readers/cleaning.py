@@ -48,7 +48,7 @@ def clean_tables(
     names = match_class_names({label for column in labels.values() for label in column}, declared)
     if not columns.label_required:
         names[""] = ""
-    tables, problems = {}, []
+    tables, problems, warnings = {}, [], []
     for split, raw_table in raw.items():
         tables[split], invalid = _clean(
             _with_context(raw_table, origins[split], columns.context),
@@ -59,20 +59,21 @@ def clean_tables(
         )
         for reason, rows in invalid.items():
             noun, numbers = "row" if len(rows) == 1 else "rows", format_truncated(rows)
-            problems.append(
-                f"{len(rows)} {noun} of {origins[split]} with {reason} ({noun} {numbers})"
-            )
+            problem = f"{len(rows)} {noun} of {origins[split]} with {reason} ({noun} {numbers})"
+            problems.append(problem)
+            warnings.append(Notice(f"Dropped {problem}.", code="bad_rows", rows=rows[:MAX_LISTED]))
     if problems and columns.on_bad_rows == "error":
         more = f"; and {len(problems) - MAX_LISTED} more" if len(problems) > MAX_LISTED else ""
         message = f"Found {'; '.join(problems[:MAX_LISTED])}{more}."
-        hint = "Fix the data, or set `data.on_bad_rows = 'drop'`."
-        raise DataError(message, code="bad_rows", hint=hint)
+        hint: str | None = "Fix the data, or set `data.on_bad_rows = 'drop'`."
+        listed = [row for warning in warnings[:MAX_LISTED] for row in warning.details["rows"]]
+        raise DataError(message, code="bad_rows", value=listed, hint=hint)
     for split, table in tables.items():
         if not table.text:
             message = f"There are no valid rows: {'; '.join(problems) or 'the file is empty'}."
             hint = HOLD_OUT_HINT if split == "test" else None
             raise DataError(message, file=origins[split], code="empty_file", hint=hint)
-    return tables, tuple(Notice(f"Dropped {problem}.", code="bad_rows") for problem in problems)
+    return tables, tuple(warnings)
 
 
 def match_class_names(labels: Iterable[str], declared: Sequence[str] | None) -> dict[str, str]:

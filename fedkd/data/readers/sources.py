@@ -142,7 +142,7 @@ def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[Resol
 def read_source(
     resolved: ResolvedSource, columns: ColumnNames, splits: Sequence[str], seed: int = 0
 ) -> Source:
-    """Read those of ``splits`` that the source has; they must include "train".
+    """Read the available ``splits`` of a data source. ``splits`` must include "train".
 
     ``seed`` only affects the synthetic vector datasets.
 
@@ -200,7 +200,10 @@ def _source_error(message: str, value: object, hint: str | None = None) -> DataE
 def _resolve_source(spec: str) -> ResolvedSource:
     if not spec.isprintable():  # TOML reads the \n in "C:\new" as a newline
         hint = "Put paths with backslashes in 'single quotes', or use forward slashes."
-        raise _source_error("$key contains control characters: $value.", spec, hint)
+        message = "$key contains control characters: $value."
+        raise DataError(
+            message, key="data.source", value=spec, code="control_characters", hint=hint
+        )
     if spec.startswith("generated:"):
         name = spec.removeprefix("generated:")
         if name not in ("moods", *DATASET_NAMES):

@@ -57,7 +57,7 @@ class ColumnNames:
                 raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, [key])
 
     def check_no_context(self, origin: str) -> None:
-        """Raise :class:`DataError` if dialogue context is requested; ``origin`` has none."""
+        """Raise :class:`DataError` if ``data.context_turns`` is set for non-dialogue data."""
         if self.context:
             message = f"$key must be 0 because {origin} contains no dialogues."
             raise DataError(message, key="data.context_turns", value=self.context)
@@ -115,7 +115,7 @@ class RawTable:
 
 @dataclass(frozen=True)
 class Table:
-    """The valid rows of one split.
+    """One dataset split after cleaning, with invalid rows removed.
 
     Attributes:
         origin: Name of the file or split to show in messages.

@@ -95,7 +95,7 @@ def _hash_prefixes(keys: Sequence[bytes]) -> Int64Array:
 def _read(
     file: Path, keys: Sequence[bytes], indices: Int64Array, vectors: Float32Array
 ) -> Int64Array:
-    """Fill ``vectors`` from a database and return the missing indices. Delete it if corrupt."""
+    """Read cached embeddings into ``vectors`` and return the misses. Delete a corrupt cache."""
     if not len(indices) or not file.is_file():
         return indices
     query, missing = "SELECT vector FROM vectors WHERE text = ?", []

@@ -27,7 +27,7 @@ from fedkd.models.serialization import (
 
 
 def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> EncoderClassifier:
-    """Load a saved head, with the encoder in ``folder/encoder`` or else the one it names.
+    """Load a saved classification head and its sentence encoder, preferring a bundled copy.
 
     Raises:
         ModelError: If the encoder is missing or differs from the one used in training.

@@ -47,10 +47,11 @@ def download_model(name: str) -> Path:
         unknown = refused or isinstance(error, HFValidationError)
         reason = "it does not exist or is private" if unknown else "the Hub is unreachable"
         detail = " ".join(str(error).split())[:160]
-        raise model_load_error(name, f"{reason} ({detail})") from error
+        code = "model_not_found" if unknown else "hub_unreachable"
+        raise model_load_error(name, f"{reason} ({detail})", code=code) from error
 
 
-def model_load_error(name: str, reason: str) -> ModelError:
+def model_load_error(name: str, reason: str, *, code: str) -> ModelError:
     """Return an error for a model that cannot be loaded, with instructions for a local copy."""
     folder = Path(name).name or "model"
     hint = (
@@ -59,7 +60,7 @@ def model_load_error(name: str, reason: str) -> ModelError:
         f"It must contain {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
     )
     message = f"Cannot load the model $value given by $key: {reason}."
-    return ModelError(message, key="model.name", value=name, hint=hint)
+    return ModelError(message, key="model.name", value=name, hint=hint, code=code)
 
 
 def _fetch_needed(name: str) -> Path:

@@ -43,7 +43,7 @@ def resolve_model_dir(name: str) -> Path:
     if path.is_dir():
         folder = path
     elif path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
-        raise model_load_error(name, "the directory does not exist")
+        raise model_load_error(name, "the directory does not exist", code="missing_directory")
     else:
         folder = download_model(name)
     if (folder / STATIC_EMBEDDING_DIR).is_dir():
@@ -52,7 +52,7 @@ def resolve_model_dir(name: str) -> Path:
     for files in (*config, TOKENIZER_FILES, WEIGHTS):
         if not any((folder / file).is_file() for file in files):
             names = f"{files[0]} (or {' or '.join(files[1:])})" if files[1:] else files[0]
-            raise model_load_error(name, f"{names} is missing")
+            raise model_load_error(name, f"{names} is missing", code="missing_file")
     return folder
 
 
@@ -108,6 +108,7 @@ def check_memory(folder: Path, name: str) -> None:
             f"{memory / 1e9:.1f} GB. Set $key to a smaller model.",
             key="model.name",
             value=name,
+            code="insufficient_memory",
         )
 
 
@@ -165,4 +166,6 @@ def wrap_load_errors(name: str, file: str) -> Iterator[None]:
         yield
     except Exception as error:
         reason = " ".join(str(error).split())[:160]
-        raise model_load_error(name, f"its {file} is unreadable ({reason})") from error
+        raise model_load_error(
+            name, f"its {file} is unreadable ({reason})", code="unreadable_file"
+        ) from error

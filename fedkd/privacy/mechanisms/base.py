@@ -244,7 +244,7 @@ def require_calibrated(setting: float | None, key: str) -> float:
 
 
 def require_epsilon(epsilon: float | None, mechanism: str) -> float:
-    """Return the budget to calibrate a mechanism to, raising :class:`PolicyError` if unset."""
+    """Return the target epsilon for noise calibration, raising :class:`PolicyError` if unset."""
     if epsilon is None:
         raise PolicyError(
             f"$key is required to calibrate the noise of {mechanism!r}.",

@@ -17,7 +17,7 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Gaussian(AdditiveNoise):
-    """Negative baseline: add Gaussian noise to every predicted probability."""
+    """Add Gaussian noise to every predicted probability (a low-utility DP baseline)."""
 
     name: Literal["gaussian"] = "gaussian"
 

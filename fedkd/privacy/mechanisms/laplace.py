@@ -16,7 +16,7 @@ from fedkd.privacy.mechanisms.additive_noise import AdditiveNoise
 
 
 class Laplace(AdditiveNoise):
-    """Negative baseline: add Laplace noise to every predicted probability."""
+    """Add Laplace noise to every predicted probability (a low-utility DP baseline)."""
 
     name: Literal["laplace"] = "laplace"
 

@@ -20,7 +20,7 @@ from fedkd.scenario.base import PositiveFloat
 
 
 class RandomizedResponse(Mechanism):
-    """Negative baseline: apply randomized response to the predicted class."""
+    """Apply randomized response to the predicted class (a low-utility DP baseline)."""
 
     name: Literal["randomized-response"] = "randomized-response"
     epsilon_per_query: PositiveFloat | None = Field(

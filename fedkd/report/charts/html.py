@@ -27,7 +27,7 @@ class LegendEntry:
 
 @dataclass(frozen=True)
 class Mark:
-    """A point in a strip chart.
+    """A point in a dot plot (:class:`StripChart`), with an optional error bar.
 
     Attributes:
         css_class: "blue", "orange", "purple" or "grey", optionally followed by "hollow".
@@ -44,7 +44,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class StripRow:
-    """A row of a strip chart, with one tuple of marks per column."""
+    """A row of a dot plot, with one tuple of plotted points per column."""
 
     name: str
     cells: tuple[tuple[Mark, ...], ...]
@@ -52,7 +52,7 @@ class StripRow:
 
 @dataclass(frozen=True)
 class Scale:
-    """The linear axis of one strip chart column."""
+    """The linear x-axis of one column of a dot plot."""
 
     low: float
     high: float
@@ -94,7 +94,7 @@ class StripChart:
 
     @property
     def scales(self) -> list[Scale]:
-        """One axis per column, scaled to include all of its marks."""
+        """The x-axis of each chart column, with a range that covers all points plotted in it."""
         ticks = 3 if len(self.columns) > 2 else 6
         return [_scale([*self._values(column)], ticks) for column in range(len(self.columns))]
 
@@ -168,7 +168,7 @@ class Curve:
 
 
 def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
-    """Return a mark with the mean, interval and per-seed values, or no mark if there is no data."""
+    """Return a chart point with a metric's mean, error bar and per-seed values, if it has data."""
     interval = stats.interval
     if interval is None:
         return ()

@@ -49,7 +49,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
 
 
 def data_section(scenario: Mapping[str, Any], result: SeedResult) -> str:
-    """Describe the data sources and sizes without revealing any content."""
+    """Build the model card section on data sources and sizes, without revealing any samples."""
     sizes = [client.get("num_samples") for client in result.clients.values()]
     private = f"{sum(filter(None, sizes)):,} private samples" if any(sizes) else "private samples"
     return (
@@ -98,7 +98,7 @@ def metrics_section(metrics: Mapping[str, MetricStats], seed: int) -> str:
 
 
 def privacy_section(folder: RunDirectory) -> str:
-    """Tabulate each client's releases and differential privacy guarantee from the ledger."""
+    """Build the model card section on the data each client sent and its privacy guarantee."""
     try:
         totals = compare_ledgers(folder.root).totals
     except LedgerError:

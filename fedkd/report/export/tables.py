@@ -119,7 +119,7 @@ def latex_table(metrics: Summary) -> str:
 
 
 def _best(methods: list[SummaryRow], name: str, metric: Metric) -> float | None:
-    """Return the best mean after rounding, so that all displayed ties are bold."""
+    """Return a metric's best mean after rounding, so that ties are all bold in the LaTeX table."""
     intervals = [model.metrics[name].interval for model in methods]
     means = [round(i.mean, metric.decimals) for i in intervals if i is not None]
     if metric.higher_is_better is None or len(means) < 2:

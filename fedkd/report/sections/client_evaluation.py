@@ -13,7 +13,7 @@ _METRICS = ("accuracy", "macro_f1", "nll")
 
 
 def client_evaluation_section(results: Sequence[SeedResult]) -> str:
-    """Render the section, or return an empty string if the run had no federated evaluation."""
+    """Render the report section on federated evaluation, or "" if the run had none."""
     results = [result for result in results if result.client_evaluation]
     if not results:
         return ""

@@ -19,7 +19,7 @@ _MAX_INTENSITY = 62  # In percent. Darker cells would make their text hard to re
 
 @dataclass(frozen=True)
 class ConfusionSection:
-    """Confusion ``matrices`` for few classes, or a table of confused ``pairs`` for many."""
+    """Report data: confusion ``matrices`` or, with many classes, a table of confused ``pairs``."""
 
     note: str
     matrices: tuple[Matrix, ...] = ()
@@ -30,7 +30,7 @@ class ConfusionSection:
 def build_confusion_section(
     predictions: Mapping[str, Predictions], labels: LabelGeometry | None
 ) -> ConfusionSection:
-    """Build the section, omitting entropy-matched controls since sharpening keeps the argmax."""
+    """Build the report's confusion matrices, skipping sharpened baselines (same argmax)."""
     shown = {
         name: pooled for name, pooled in predictions.items() if not name.startswith(CONTROL_PREFIX)
     }

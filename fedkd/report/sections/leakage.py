@@ -29,7 +29,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
 
 
 def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Summarize the strongest attacks. The result is empty if no seed was audited."""
+    """Summarize the privacy audit's strongest attacks. Empty if no seed was audited."""
     audits = [result.audit for result in results if result.audit]
     best = max((_membership(audit) for audit in audits), default=None, key=lambda pair: pair[0])
     sentences = []

@@ -22,7 +22,7 @@ CLIENT_MODELS_LABEL = "client models"
 
 
 def rounds_section(results: Sequence[SeedResult]) -> str:
-    """Render the section, or return an empty string for one-shot runs."""
+    """Render the report section on multi-round training, or "" for single-round runs."""
     results = [result for result in results if result.rounds]
     if not results:
         return ""
@@ -88,7 +88,7 @@ def _local_accuracy(metrics: Mapping[str, float]) -> float:
 def by_round(
     results: Sequence[SeedResult], read: Callable[[Mapping[str, Any]], Sequence[Any]]
 ) -> Iterator[list[Any]]:
-    """Apply ``read`` to each round that all seeds completed, and yield the pooled values."""
+    """Yield, for each round that all seeds completed, every seed's ``read(round_metrics)``."""
     for rounds in zip(*(result.rounds for result in results), strict=False):
         yield [value for metrics in rounds for value in read(metrics)]
 

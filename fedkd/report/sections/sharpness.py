@@ -29,7 +29,7 @@ class SharpnessControl:
 
 
 def find_sharpness_controls(summary: Summary) -> tuple[SharpnessControl, ...]:
-    """Pair each method with its entropy-matched control, if it has one."""
+    """Pair each method with the baseline sharpened to the same prediction entropy, if any."""
     baseline = summary.row(summary.baseline)
     pairs = [
         (row, control)

@@ -24,7 +24,7 @@ _COLORS = colormaps["tab10"].colors  # type: ignore[attr-defined]  # only listed
 
 
 def subclass_section(results: Sequence[SeedResult]) -> str:
-    """Render the section for the first seed and method with a ``subclasses/*.json``, if any."""
+    """Render the report's subclass section from the first ``subclasses/*.json`` file, if any."""
     for result in results:
         files = sorted((result.folder.root / "subclasses").glob("*.json"))
         contents = [read_json_or_none(file) for file in files]

@@ -1,4 +1,4 @@
-"""Terminal output of ``fedkd ledger``: each client's releases and privacy cost."""
+"""Terminal output of ``fedkd ledger``: the data each client sent and its privacy cost."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _HEADER = ("", "replies", "releases", "samples", "bytes", "mechanism", "epsilon"
 
 
 def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None:
-    """Print per-client totals and optionally all entries. Piped output has one line per client."""
+    """Print each client's privacy ledger totals (one line if piped) and optionally all entries."""
     if entries:
         for entry in comparison.entries:
             parts = [entry["client"], entry["request"], f"{entry['wire_bytes']} bytes"]

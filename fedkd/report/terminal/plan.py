@@ -21,7 +21,7 @@ PlanItem = tuple[str, str]
 
 @dataclass(frozen=True)
 class PlannedClient:
-    """A simulated client, as partitioned with the first seed.
+    """Dry-run summary of one simulated client, based on the first seed's data partition.
 
     Attributes:
         teacher: Description of the client's teacher model.

@@ -158,7 +158,8 @@ def build_corpus(
         )
     warnings = [*documents.warnings, *_drop_warnings(documents, indices, min_words)]
     if unused := len(words.difference(*(tokens[index] for index in indices))):
-        warnings.append(Notice(f"{unused} vocabulary words never occur.", code="unused_words"))
+        message = f"{unused} vocabulary words never occur."
+        warnings.append(Notice(message, code="unused_words", count=unused))
     return TopicCorpus(
         texts=tuple(" ".join(tokens[index]) for index in indices),
         labels=None if documents.labels is None else documents.labels[indices],
@@ -207,16 +208,18 @@ def _read_raw(
     try:
         vectorizer.fit(texts["train"])
     except ValueError as error:
+        code = None
         key, hint = "min_df", "Lower `topics.preprocessing.min_df` or increase `max_df`."
         if not any(map(vectorizer.build_analyzer(), texts["train"])):
             key, hint = "min_word_length", "Lower `topics.preprocessing.min_word_length`."
         elif "pruning" in str(error) and not any(" " in text.strip() for text in texts["train"]):
-            hint = "Separate the words in each text with spaces."
+            code, hint = "unsegmented_text", "Separate the words in each text with spaces."
         raise DataError(
             f"The vocabulary of {resolved.name} is empty after preprocessing ({error}).",
             key=f"topics.preprocessing.{key}",
             value=getattr(settings, key),
             hint=hint,
+            code=code,
         ) from error
     tokenize = vectorizer.build_analyzer()
     tokens = tuple(tuple(tokenize(text)) for rows in texts.values() for text in rows)
@@ -238,4 +241,6 @@ def _drop_warnings(
             f"Dropped {len(dropped)} documents with {amount} in-vocabulary words from {file} "
             f"(rows {format_truncated(dropped)}).",
             code="short_documents",
+            count=len(dropped),
+            first_row=dropped[0],
         )

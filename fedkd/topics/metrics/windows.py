@@ -74,7 +74,7 @@ def count_cooccurrences(
 def _enter(
     word: int, step: int, size: int, since: Int64Array, slot: Int64Array, present: Int64Array
 ) -> int:
-    """Add a word to the window unless it is present; return the new size."""
+    """Add a word to the sliding window's set of distinct words and return the set's size."""
     if slot[word] >= 0:
         return size
     since[word], slot[word], present[size] = step, size, word

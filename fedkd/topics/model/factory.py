@@ -66,7 +66,7 @@ def load_embeddings(
 def count_parameters(
     settings: TopicModelSettings, config: TopicArchitecture, public: Sequence[str]
 ) -> dict[str, int]:
-    """Return :func:`parameter_counts`, plus ``with_encoder`` if the text encoder is available."""
+    """Count a topic network's parameters without and, if available, with its text encoder."""
     counts = parameter_counts(config)
     try:
         encoder = (

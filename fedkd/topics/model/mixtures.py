@@ -27,7 +27,7 @@ class NeuralLDA(TopicNetwork):
         return torch.log_softmax(self._batch_norm("word", self.beta), dim=1)
 
     def decode(self, theta: Tensor) -> Tensor:
-        """Return word log probabilities, up to an additive constant if θ went through dropout."""
+        """Map topic proportions θ to word log probabilities (unnormalized if θ had dropout)."""
         return torch.log(theta @ self.topic_scores().exp() + MIN_PROB)
 
 

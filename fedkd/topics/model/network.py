@@ -89,7 +89,7 @@ class TopicNetwork(nn.Module):
         self.masked = False
 
     def restrict_vocabulary(self, support: Tensor) -> None:
-        """Restrict predictions to a mask of shape (vocab_size,) in training and inference."""
+        """Restrict the predicted words to a vocabulary mask, in both training and inference."""
         self.support.copy_(support)
         self.masked = not bool(support.all())
 
@@ -182,7 +182,7 @@ def reconstruction_loss(logits: Tensor, bags: SparseBowBatch) -> Tensor:
 
 
 def parameter_counts(config: TopicArchitecture) -> dict[str, int]:
-    """Count the parameters of three variants of a topic network.
+    """Count a topic network's parameters as configured, with merged layers and as published.
 
     ``built`` is the network as configured, ``collapsed`` merges consecutive linear layers, and
     ``published`` is the original implementation, including an unused layer in CombinedTM.

@@ -135,7 +135,7 @@ def check_num_topics(
     key: str = "num_topics",
     error_class: type[FedkdError] = DataError,
 ) -> None:
-    """Check that ``num_topics`` is at least 2 and exceeds no size, such as ``{"words": 50}``."""
+    """Check that ``num_topics`` is at least 2 and at most each word or document count given."""
     if num_topics < 2:
         raise error_class("$key must be at least 2, got $value.", key=key, value=num_topics)
     for noun, size in sizes.items():

@@ -42,7 +42,7 @@ class TopWords:
 
 
 def mean_distribution(words: FloatArray) -> Float32Array:
-    """Average word distributions over documents to get the background, shape (vocab_size,)."""
+    """Return the mean (background) word distribution of the documents, shape (vocab_size,)."""
     background: Float32Array = np.asarray(words, np.float64).mean(axis=0).astype(np.float32)
     return background
 

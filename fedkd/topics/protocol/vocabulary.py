@@ -42,7 +42,7 @@ class WordNoise:
 
     @property
     def stream_id(self) -> str:
-        """Identifier of these parameters in the noise stream; changing it changes the noise."""
+        """The DP parameters as a string that seeds the noise; reformatting it changes the noise."""
         return (
             f"WordNoise(epsilon={self.epsilon}, delta={self.delta}, cap={self.max_words_per_doc})"
         )

@@ -44,7 +44,7 @@ def init_scalings(
     at: Any,
     width: Any,
 ) -> tuple[Any, Callable[..., Any]]:
-    """Initialize one scaling and the off-diagonal sums of the other.
+    """Initialize one Sinkhorn scaling vector and the off-diagonal kernel sums of the other.
 
     The guess assumes equidistant classes, with sums of √(mean_entry · (moved mass + mean_entry)).
     """
@@ -63,7 +63,7 @@ def init_scalings(
 
 
 def _half_step(*, with_error: bool) -> Any:
-    """Build the intrinsic that updates one scaling in place.
+    """Build the Numba intrinsic that updates one of the two Sinkhorn scaling vectors in place.
 
     To update u, ``sums``, ``other_sums``, ``other_scaling`` and ``marginal`` are s, q, v and a. To
     update v, they are q, s, u and b. A positive ``relaxation`` multiplies the scaling by about
@@ -129,7 +129,7 @@ def write_potentials(
     g: Any,
     g_at: Any,
 ) -> tuple[Any, Callable[..., Any]]:
-    """Write the dual potentials of one pair and return <a, f> + <b, g>.
+    """Write the Sinkhorn dual potentials f and g and return the transport cost <a, f> + <b, g>.
 
     f = −ε log(s + v) and g = −ε (log(b/v) + log D), shifted so that f has mean 0, where D is the
     Gibbs kernel's diagonal. If b is 0, q + u replaces b/v. Overflow or underflow results in NaN.
@@ -164,7 +164,7 @@ class _EliminationCode(SimdBuilder):
         relaxation: Any,
         width: Any,
     ) -> Any:
-        """Emit a half-step, with separate loops for relaxed, unrelaxed and standard updates."""
+        """Emit LLVM code that updates one Sinkhorn scaling vector, optionally over-relaxed."""
         b, zero = self.builder, ir.Constant(self.scalar_type, 0.0)
         error = cgutils.alloca_once(b, self.vector_type)
         b.store(self.full(0.0), error)
@@ -228,7 +228,7 @@ class _EliminationCode(SimdBuilder):
         at: Any,
         width: Any,
     ) -> None:
-        """Emit the code of :func:`init_scalings`."""
+        """Emit LLVM code that computes the initial guess for the Sinkhorn scaling vectors."""
         b = self.builder
         distance = cgutils.alloca_once(b, self.vector_type)
         b.store(self.full(0.0), distance)
@@ -263,7 +263,7 @@ class _EliminationCode(SimdBuilder):
         f_row: Any,
         g_row: Any,
     ) -> Any:
-        """Emit the code of :func:`write_potentials`."""
+        """Emit LLVM code that converts Sinkhorn scalings to dual potentials and their cost."""
         b = self.builder
         s, q, u, v, padding, log_diagonal = rows
         scale = b.fneg(self.splat(epsilon))

@@ -26,7 +26,7 @@ ROW_CHUNK_SIZE, PANEL_CHUNK_SIZE = (8, 3) if AVX512 else (6, 1)
 
 
 def _multiply(vectors: int) -> Any:
-    """Build an intrinsic that multiplies ``ROW_CHUNK_SIZE`` rows by ``vectors`` matrix panels.
+    """Build a Numba intrinsic for one tile of a matrix product, ``vectors`` SIMD vectors wide.
 
     ``rows`` and the output ``sums`` are flattened from shape (num_slots, width), and ``matrix``
     from (num_panels, num_classes, num_lanes). The tile starts at ``slots[first]`` and ``panel``.

@@ -112,12 +112,12 @@ class SimdBuilder:
         return self.builder.gep(base, [offset], source_etype=self.scalar_type)
 
     def full(self, value: float) -> Any:
-        """Return a constant vector."""
+        """Return an LLVM vector constant with the same value in every SIMD lane."""
         return ir.Constant(self.vector_type, [value] * self.num_lanes)
 
     @staticmethod
     def const_index(value: int) -> Any:
-        """Return a constant index."""
+        """Return an LLVM integer constant for use as an array index."""
         return ir.Constant(INDEX_TYPE, value)
 
     @property

@@ -53,7 +53,7 @@ ROW_CHUNK_SIZE, PANEL_CHUNK_SIZE = products.ROW_CHUNK_SIZE, products.PANEL_CHUNK
 def solve_compiled(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, kernel: Tensor, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-    """Run the compiled backend of :func:`fedkd.transport.sinkhorn.solve`.
+    """Solve a batch of entropic optimal transport problems with Numba-compiled Sinkhorn.
 
     ``kernel`` is the kernel of ``gibbs`` in the dtype of the marginals. Returns the fields of
     :class:`~fedkd.transport.sinkhorn.SinkhornOutput`, with NaN for pairs that overflow.
@@ -106,7 +106,7 @@ def total_cost_compiled(
     iterations: int,
     tolerance: float,
 ) -> tuple[float, Tensor, int] | None:
-    """Run the compiled backend of :meth:`fedkd.transport.solver.Transport.total_cost`.
+    """Compute a batch's weighted student-teacher transport cost with Numba-compiled Sinkhorn.
 
     The student probabilities ``a``, the padded ``targets`` and ``weights`` must be float32, and the
     last two contiguous. Returns the total cost, its gradient in ``a`` and the number of converged
@@ -157,7 +157,7 @@ def _multiply(
     width: int,
     panels: int,
 ) -> None:
-    """Multiply a chunk of rows by a packed matrix, up to three panels at a time."""
+    """Multiply a chunk of rows by a matrix that is stored as SIMD-width column blocks."""
     panel = 0
     while PANEL_CHUNK_SIZE > 1 and panels - panel > 1:
         if panels - panel in (2, 4):
@@ -186,7 +186,7 @@ def _optimal_relaxation(relaxation: float, rate: float, cap: float) -> float:
 def _next_relaxation(
     relaxation: float, cap: float, error: float, last_error: float, step: int, cutoff: float
 ) -> float:
-    """Return the next relaxation, or −1 (standard updates) once the error is below ``cutoff``."""
+    """Return Sinkhorn's next over-relaxation, or −1 (plain updates) if ``error < cutoff``."""
     if error < cutoff or relaxation < 0:
         return -1.0
     # Early iterations do not reflect the asymptotic rate. Each relaxation is used for two.
@@ -216,7 +216,7 @@ def _solve(
     steps: Int64Array,
     errors: FloatArray,
 ) -> None:
-    """Solve all pairs, writing to ``f``, ``g``, ``values``, ``steps`` and ``errors``.
+    """Run Sinkhorn on all pairs of marginals, writing the results to the output arrays.
 
     Marginals and potentials are flattened from padded rows. Pair k uses row ``k // num_teachers``
     of ``a`` and row ``b_rows[k]`` of ``b``. If ``g`` is not needed, it can be a single scratch row.
@@ -313,7 +313,7 @@ def _total(
     min_mass: float,
     gradient: FloatArray,
 ) -> tuple[float, int]:
-    """Return the weighted cost and the number of converged pairs, and accumulate ``gradient``.
+    """Return the weighted transport cost and converged problem count; accumulate ``gradient``.
 
     Teachers are summed in a fixed order, so a sample's result does not depend on the batch.
     """

@@ -58,7 +58,7 @@ def _solve(
     steps: Int64Array,
     errors: Float64Array,
 ) -> None:
-    """Solve each pair along the ε schedule ``levels``, writing to the last four arguments."""
+    """Run stabilized Sinkhorn on each pair of marginals, writing to the last four arguments."""
     n = len(cost)
     kernel, transposed = np.empty((n, n)), np.empty((n, n))
     x, y, sums = np.empty(n), np.empty(n), np.empty(n)
@@ -143,7 +143,7 @@ def _absorb(
     cost: Float64Array,
     epsilon: float,
 ) -> float:
-    """Absorb the scaling x into u, run one log-domain iteration and return the previous error."""
+    """Fold Sinkhorn scaling x into potential u, iterate once and return the old marginal error."""
     previous = u + epsilon * np.log(x)
     _softmin(p, previous, cost.T, epsilon, v)
     _softmin(q, v, cost, epsilon, u)
