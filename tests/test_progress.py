@@ -56,7 +56,7 @@ def test_progress_ignores_a_full_disk():
     ProgressDisplay(FullDisk()).write_persistent("a stage")
 
 
-def test_unlabeled_task_prints_no_progress():
+def test_progress_bar_without_title_prints_nothing():
     assert printed(None, 1.0, io.StringIO()) == ""
 
 

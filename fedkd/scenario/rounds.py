@@ -72,7 +72,7 @@ class RoundsConfig(BaseConfig):
     )
     uniformity_weight: PositiveFloat = Field(
         0.7,
-        description="Regularization ρ that pulls personalized consensus weights toward uniform.",
+        description="Regularization ρ that pulls each client's teacher weights toward uniform.",
     )
 
     @model_validator(mode="after")

@@ -34,7 +34,9 @@ class ServerConfig(BaseConfig):
         None, description="Directory of a saved student to use as a pretrained server model."
     )
     use_as_teacher: bool = Field(True, description="Use the server model as an additional teacher.")
-    warm_start: bool = Field(True, description="Initialize students from the server model.")
+    warm_start: bool = Field(
+        True, description="Initialize students from the model trained on server data."
+    )
     pretrain_teachers: bool = Field(
         False,
         description="Send the server's training set to the clients, which pretrain their teachers "

@@ -220,7 +220,7 @@ def test_kd_tuning_logs_candidate_with_lowest_loss(tmp_path):
     assert len(scores) == 4 and scores[chosen["candidate"]] == min(scores)
 
 
-def test_plan_estimates_upload_size_with_follow_up_queries(traffic, tmp_path):
+def test_plan_estimates_upload_size_of_subclass_queries(traffic, tmp_path):
     _, messages = traffic
     plan = make_plan(lelp_scenario(tmp_path))
     for node, planned in zip(
