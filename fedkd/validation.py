@@ -144,7 +144,9 @@ def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> Scenar
     if table and table.model_config.get("extra") == "allow" and isinstance(values, dict):
         required, valid_keys = key.rpartition(".")[2], list(_annotations(table))
         for name, value in values.items():
-            if name not in valid_keys and suggest(name, valid_keys) == required:
+            # Stricter than `suggest`, since most extra keys are valid model or method settings.
+            is_synonym = required in _synonyms().get(name, ())
+            if name not in valid_keys and (is_synonym or closest(name, [required])):
                 return _unknown_key(key.removesuffix(required) + name, value, valid_keys)
     return ScenarioError("The required key $key is missing.", key=key, code="missing_key")
 

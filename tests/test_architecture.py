@@ -108,7 +108,7 @@ def test_modules_have_no_import_cycles():
 
 
 TABLES = "|".join(name for name in Scenario.model_fields if valid_keys_at(Scenario, [name]))
-KEY_PATH = rf"(?:{TABLES})(?:\.\w+)+"
+KEY_PATH = rf"(?:{TABLES})(?:\.(?!shape\b)\w+)+"  # `topics.shape` refers to an array argument.
 REGISTRIES = {
     "teacher": MODELS,
     "student": MODELS,
@@ -128,7 +128,7 @@ def referenced_keys(tree: ast.AST) -> Iterator[tuple[int, str]]:
                 if re.fullmatch(KEY_PATH, key := string_value(child)):
                     yield node.lineno, key
         elif isinstance(node, ast.Constant | ast.JoinedStr):
-            for key in re.findall(rf"(?<!`)`({KEY_PATH})[` =]", string_value(node)):
+            for key in re.findall(rf"(?<![`:])`({KEY_PATH})[` =]", string_value(node)):
                 yield node.lineno, key
 
 

@@ -94,7 +94,7 @@ def test_run_writes_the_documented_result_keys_and_files(workspace):
     (file, *_) = sorted(workspace.glob("runs/tiny/*/0/result.json"))
     result = json.loads(file.read_text())
     assert {
-        "schema",
+        "format_version",
         "scenario",
         "seed",
         "methods",

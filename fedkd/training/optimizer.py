@@ -27,9 +27,10 @@ class Optimizer:
         for table in self._tables:
             table.reset_state()
         self._parameters = [p for p in module.parameters() if p.requires_grad]
+        fused = all(p.device.type in ("cpu", "cuda", "mps") for p in self._parameters)
         # AdamW accepts an empty parameter group (linear bag of words), but not an empty list.
         self._adamw = torch.optim.AdamW(
-            [{"params": self._parameters}], learning_rate, weight_decay=weight_decay, fused=True
+            [{"params": self._parameters}], learning_rate, weight_decay=weight_decay, fused=fused
         )
 
     def zero_grad(self) -> None:

@@ -18,6 +18,7 @@ from fedkd.models.serialization import update_readme
 from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.results import load_results
 from fedkd.run_directory import RunDirectory
+from fedkd.task import task_from_results
 from tests.errors import raises, run_cli
 from tests.models.conftest import LABELS, make, sentences
 from tests.test_cli import fedkd
@@ -119,7 +120,7 @@ def test_push_warns_about_clients_without_a_privacy_guarantee(
     honest: RunDirectory, tmp_path: Path
 ) -> None:
     run = shutil.copytree(honest.root.parent, tmp_path / "run", symlinks=True)
-    write_model_cards(load_results(run), {})
+    write_model_cards(load_results(run), task_from_results(run).load_metrics(run))
     result = fedkd("push", "run", "hub:owner/moods", "--dry-run", cwd=tmp_path)
     names = ", ".join(sorted(load_results(run)[0].clients))
     assert names in result.stderr

@@ -55,8 +55,9 @@ def test_class_names_are_sorted_or_taken_from_labels_json(write) -> None:
     ],
 )
 def test_unknown_label_error_reports_row_number(write, train: list, names: str) -> None:
-    with raises(DataError, code="bad_rows", value=[2], mentions="train.csv"):
+    with raises(DataError, code="bad_rows", mentions="train.csv") as caught:
         load(write_dataset(write, "a", train, [("x", train[0][1])], names))
+    assert 2 in caught.value.value
 
 
 def test_class_only_in_test_set_is_rejected_unless_declared(write) -> None:

@@ -34,7 +34,7 @@ def test_schema_lists_keys_before_tables_and_wraps_descriptions():
         "",
         "[[color]]",
         "# Fill color of a shape.",
-        'name = "red"                  # text: one of the shop\'s colors',
+        'name = "red"                  # string: one of the shop\'s colors',
     ]
 
 
