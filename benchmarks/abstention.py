@@ -32,8 +32,8 @@ from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json, read_rows
-from fedkd.aggregation.priors import apply_aggregation_config
 from fedkd.experiment.prepare import prepare_run
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread

@@ -24,10 +24,11 @@ from clients.adversary import poison_probabilities
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.files import read_rows
-from fedkd.aggregation.priors import apply_aggregation_config, mean_predictions
+from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import compute_agreement_scores
 from fedkd.data.federation import split_federation
 from fedkd.experiment.prepare import prepare_run, with_attack
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.metrics.intervals import paired_difference
 from fedkd.models import parse_model

@@ -30,11 +30,11 @@ import torch
 from benchmarks.evidence import write_predictions
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_json, write_json
-from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import partition
 from fedkd.data.samples import TextDataset, hash_order
 from fedkd.data.transfer import split_transfer_set
+from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.base import Method, Targets
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.metrics.intervals import confidence_interval

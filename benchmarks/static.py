@@ -26,7 +26,7 @@ import torch
 from benchmarks import gap
 from benchmarks.evidence import write_predictions
 from fedkd._utils.files import read_json, write_json
-from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
+from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.models.hf.static import StaticEmbeddingModel

@@ -36,17 +36,12 @@ from benchmarks.evidence import (
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import (
-    apply_aggregation_config,
-    apply_same_aggregation,
-    mean_predictions,
-    prior_correction_factors,
-    tune_prior_strength,
-)
+from fedkd.aggregation.priors import mean_predictions, prior_correction_factors, tune_prior_strength
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import partition
 from fedkd.data.samples import TextDataset
 from fedkd.data.transfer import split_transfer_set
+from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.models import TrainableModel, parse_model
 from fedkd.models.determinism import single_thread

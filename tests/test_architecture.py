@@ -27,9 +27,10 @@ format_version
 registry run_directory
 _flower
 scenario
-protocol
 transport
-aggregation models data
+aggregation
+protocol
+models data
 training
 teachers
 onnx_export

@@ -11,6 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import read_json, read_json_or_none, write_array, write_json
+from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.transfer import random_inputs
@@ -25,7 +26,6 @@ from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.protocol.messages import Fields, Metrics
-from fedkd.protocol.predictions import smooth_probs
 from fedkd.protocol.release import PrivacyCost, Release, RowRange, fingerprint
 from fedkd.run_directory import ROUNDS_DIR
 from fedkd.subclass.assignment import SubclassConfig

@@ -8,31 +8,29 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 import numpy as np
-import torch
 
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd.aggregation.weights import WeightingScheme, teacher_weights
-from fedkd.protocol.encoding import decode
-from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions, correct_bias
+from fedkd.aggregation.ensemble import PROB_FLOOR, Ensemble, correct_bias
+from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 
 MAX_CHUNK_FLOATS = 2**22  # 16 MiB per chunk across all teachers
 CPU_CACHE_FLOATS = 2**18  # 1 MiB per chunk for one teacher
 
 
 def iter_chunks(
-    predictions: TeacherPredictions, weighting: WeightingScheme, *, normalize: bool = True
+    predictions: Ensemble, weighting: WeightingScheme, *, normalize: bool = True
 ) -> Iterator[tuple[Float32Array, Float32Array]]:
     """Yield the teachers' probabilities and weights for consecutive chunks of samples.
 
     The shapes are (num_teachers, chunk_size, num_classes) and (num_teachers, chunk_size). A missing
     prediction is uniform and has weight 0.
     """
-    for rows in chunk_slices(predictions, len(predictions.clients)):
+    for rows in chunk_slices(predictions, predictions.num_teachers):
         probs = np.stack(list(read_teachers(predictions, rows)))
         yield probs, compute_weights(predictions, rows, probs, weighting, normalize=normalize)
 
 
-def chunk_slices(predictions: TeacherPredictions, num_teachers: int = 1) -> Iterator[slice]:
+def chunk_slices(predictions: Ensemble, num_teachers: int = 1) -> Iterator[slice]:
     """Yield sample slices small enough to load for ``num_teachers`` teachers at once."""
     max_floats = min(CPU_CACHE_FLOATS, MAX_CHUNK_FLOATS // num_teachers)
     step = max(1, max_floats // predictions.num_classes)
@@ -40,17 +38,14 @@ def chunk_slices(predictions: TeacherPredictions, num_teachers: int = 1) -> Iter
         yield slice(start, min(start + step, predictions.num_samples))
 
 
-def read_teachers(predictions: TeacherPredictions, rows: slice) -> Iterator[Float32Array]:
+def read_teachers(predictions: Ensemble, rows: slice) -> Iterator[Float32Array]:
     """Yield each teacher's smoothed, prior-corrected probabilities for a chunk of samples."""
-    return (read_teacher(predictions, index, rows) for index in range(len(predictions.clients)))
+    return (read_teacher(predictions, index, rows) for index in range(predictions.num_teachers))
 
 
-def read_teacher(predictions: TeacherPredictions, teacher_index: int, rows: slice) -> Float32Array:
+def read_teacher(predictions: Ensemble, teacher_index: int, rows: slice) -> Float32Array:
     """Read a teacher's smoothed, prior-corrected probabilities, shape (chunk_size, num_classes)."""
-    stored = predictions.read_raw(predictions.clients[teacher_index], rows)
-    if stored.dtype == np.float16:  # torch converts half precision faster than NumPy
-        stored = torch.from_numpy(stored).float().numpy()
-    probs = decode(stored, predictions.num_classes)
+    probs = predictions.read(teacher_index, rows)
     probs += np.float32(PROB_FLOOR)
     if predictions.prior_factors is not None:
         probs *= predictions.prior_factors[teacher_index].astype(np.float32)
@@ -61,7 +56,7 @@ def read_teacher(predictions: TeacherPredictions, teacher_index: int, rows: slic
 
 
 def compute_weights(
-    predictions: TeacherPredictions,
+    predictions: Ensemble,
     rows: slice,
     teacher_probs: Iterable[Float32Array],
     weighting: WeightingScheme,
@@ -70,30 +65,30 @@ def compute_weights(
 ) -> Float32Array:
     """Compute the teacher weights of a chunk, shape (num_teachers, chunk_size).
 
-    Calls :func:`~fedkd.aggregation.weights.teacher_weights` with the stored mask and trust weights.
+    Calls :func:`~fedkd.aggregation.weights.scheme_weights` with the stored mask and trust weights.
     """
-    factors = np.ones((len(predictions.clients), 1))  # broadcast over samples
+    factors = np.ones((predictions.num_teachers, 1))  # broadcast over samples
     if predictions.mask is not None:
         factors = factors * predictions.mask[:, rows]
     if (trust := predictions.trust_weights) is not None:
         factors = factors * (trust[:, None] if trust.ndim == 1 else trust[:, rows])
     sizes = predictions.client_sizes
     bias = correct_bias(predictions.bias, predictions.prior_factors)
-    weights = teacher_weights(
+    weights = scheme_weights(
         weighting, teacher_probs, sizes, bias, normalize=normalize, factors=factors
     )
     shape = (len(weights), rows.stop - rows.start)
     return np.ascontiguousarray(np.broadcast_to(weights, shape), np.float32)
 
 
-def weighted_sum(weights: Float32Array, values: Iterable[AnyArray]) -> Float32Array:
+def weighted_sum(weights: AnyArray, values: Iterable[AnyArray]) -> AnyArray:
     """Sum per-teacher (num_samples, num_classes) arrays with (num_teachers, num_samples) weights.
 
-    Teachers are added sequentially, so that the result is bitwise reproducible.
+    Teachers are added sequentially in the dtype of ``weights``, for bitwise reproducibility.
     """
-    total: Float32Array | None = None
+    total: AnyArray | None = None
     for weight, value in zip(weights, values, strict=True):
-        total = np.zeros(value.shape, np.float32) if total is None else total
-        total += weight[:, None] * value.astype(np.float32, copy=False)
+        total = np.zeros(value.shape, weights.dtype) if total is None else total
+        total += weight[:, None] * value.astype(weights.dtype, copy=False)
     assert total is not None
     return total

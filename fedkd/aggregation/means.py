@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 import numpy as np
 import torch
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.chunks import (
     chunk_slices,
     compute_weights,
@@ -18,32 +18,31 @@ from fedkd.aggregation.chunks import (
     read_teachers,
     weighted_sum,
 )
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.robust import robust_aggregate
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.protocol.predictions import TeacherPredictions
 
 
 def mixture(
-    predictions: TeacherPredictions, weighting: WeightingScheme = "size", *, normalize: bool = True
+    predictions: Ensemble, weighting: WeightingScheme = "size", *, normalize: bool = True
 ) -> Float32Array:
     """Return the teachers' weighted mean Σ_k w_k p_k, shape (num_samples, num_classes)."""
     return _mean(predictions, weighting, normalize, weighted_sum)
 
 
-def geometric_mean(
-    predictions: TeacherPredictions, weighting: WeightingScheme = "size"
-) -> Float32Array:
+def geometric_mean(predictions: Ensemble, weighting: WeightingScheme = "size") -> Float32Array:
     """Return the normalized geometric mean softmax(Σ_k w_k log p_k) of each sample."""
-    return _mean(predictions, weighting, True, _geometric_mean)
+    return _mean(predictions, weighting, True, weighted_geometric_mean)
 
 
-def _geometric_mean(weights: Float32Array, teachers: Iterable[Float32Array]) -> Float32Array:
+def weighted_geometric_mean(weights: AnyArray, teachers: Iterable[AnyArray]) -> AnyArray:
+    """Return the normalized geometric mean of one chunk, overwriting ``teachers``."""
     logs = (np.log(probs, out=probs) for probs in teachers)
     return torch.softmax(torch.from_numpy(weighted_sum(weights, logs)), dim=1).numpy()
 
 
 def _mean(
-    predictions: TeacherPredictions,
+    predictions: Ensemble,
     weighting: WeightingScheme,
     normalize: bool,
     mean: Callable[[Float32Array, Iterable[Float32Array]], Float32Array],

@@ -8,8 +8,8 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import read_teachers
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
-from fedkd.protocol.predictions import TeacherPredictions
 
 MAX_SAMPLES = 2000  # used to fit the mixture weights
 _NUM_STEPS = 500
@@ -38,7 +38,7 @@ def knowledge_coefficients(probs: Float64Array, uniformity: float) -> Float64Arr
     return weights
 
 
-def mean_agreement(predictions: TeacherPredictions) -> float:
+def mean_agreement(predictions: Ensemble) -> float:
     """Return the fraction of teacher predictions whose argmax matches that of the ensemble."""
     consensus = mixture(predictions, "uniform").argmax(axis=1)
     rows = slice(0, predictions.num_samples)
@@ -47,12 +47,12 @@ def mean_agreement(predictions: TeacherPredictions) -> float:
     return float((np.stack(matches) * mask).sum() / mask.sum())
 
 
-def read_predictions(predictions: TeacherPredictions) -> Float64Array:
+def read_predictions(predictions: Ensemble) -> Float64Array:
     """Load up to ``MAX_SAMPLES`` predictions, shape (num_teachers, num_samples, num_classes)."""
     rows = slice(0, min(predictions.num_samples, MAX_SAMPLES))
     return np.stack(list(read_teachers(predictions, rows))).astype(np.float64)
 
 
-def mix_predictions(predictions: TeacherPredictions, weights: Float64Array) -> Float32Array:
+def mix_predictions(predictions: Ensemble, weights: Float64Array) -> Float32Array:
     """Average the predictions with one weight per teacher, skipping missing predictions."""
     return mixture(replace(predictions, client_sizes=weights), "size")

@@ -1,4 +1,4 @@
-"""Class prior correction of teacher predictions, and application of ``[aggregation]`` settings.
+"""Class prior correction of teacher predictions, and fitting of an ensemble.
 
 Weak teachers and teachers trained on non-IID data are biased toward their local class distribution.
 Prior correction with strength e divides it out: p'_k(c|x) ∝ p_k(c|x) / π_k(c)^e. The prior π_k is
@@ -9,38 +9,45 @@ the teacher's mean prediction on the transfer set, or its prediction on content-
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Literal, TypeVar
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.aggregation.robust import AgreementScores, RobustRule, compute_agreement_scores
 
 PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class
 MIN_PSEUDO_COUNT = 0.25  # for classes that a teacher almost never predicts
 MAX_ACCURACY_DROP = 0.0025  # tolerated loss of estimated accuracy when tuning the strength
 MIN_STRENGTH_STEP = 1 / 32
 
+EnsembleT = TypeVar("EnsembleT", bound=Ensemble)
 
-def apply_aggregation_config(
-    predictions: TeacherPredictions,
-    aggregation: AggregationConfig,
+
+def fit_ensemble(
+    predictions: EnsembleT,
+    *,
+    prior_correction: Literal["none", "mean-prediction", "bias"] = "mean-prediction",
+    prior_strength: float | Literal["tuned"],
+    abstain: Literal["none", "density-ratio"] = "none",
+    robust: RobustRule,
+    max_client_weight: float,
     agreement_scores: AgreementScores | None = None,
-) -> TeacherPredictions:
+) -> EnsembleT:
     """Apply abstention, robust aggregation, weight capping and prior correction to predictions.
 
     Returns a view of ``predictions``. ``agreement_scores`` are computed if needed and not given.
     """
-    if aggregation.abstain == "density-ratio":
+    if abstain == "density-ratio":
         ratios = predictions.density_ratios
         assert ratios is not None
         # Normalize to mean 1, so that a client cannot gain weight by inflating its ratios.
         ratios = ratios / ratios.mean(axis=1, keepdims=True)
         predictions = replace(predictions, trust_weights=ratios)
-    match aggregation.robust:
+    match robust:
         case "agreement" | "expguard" as rule:
             agreement_scores = agreement_scores or compute_agreement_scores(
                 predictions, mean_predictions(predictions)
@@ -51,11 +58,11 @@ def apply_aggregation_config(
             predictions = replace(predictions, trust_weights=trust)
         case estimator:
             predictions = replace(predictions, robust=estimator)
-    sizes = cap_client_sizes(predictions.client_sizes, aggregation.max_client_weight)
+    sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
     predictions = replace(predictions, client_sizes=sizes)
-    strength = aggregation.prior_strength
-    if aggregation.prior_correction != "none" and strength:
-        use_bias = aggregation.prior_correction == "bias"
+    strength = prior_strength
+    if prior_correction != "none" and strength:
+        use_bias = prior_correction == "bias"
         priors = predictions.bias if use_bias else mean_predictions(predictions)
         assert priors is not None
         if strength == "tuned":
@@ -66,36 +73,9 @@ def apply_aggregation_config(
     return predictions
 
 
-def apply_same_aggregation(
-    predictions: TeacherPredictions, reference: TeacherPredictions
-) -> TeacherPredictions | None:
-    """Apply the teacher weights and prior corrections fitted on ``reference`` to new samples.
-
-    Returns None if a teacher of ``reference`` is missing, since the ensemble would differ.
-    """
-    if not set(reference.clients) <= set(predictions.clients):
-        return None
-    order = [predictions.clients.index(client) for client in reference.clients]
-    trust = reference.trust_weights
-    if trust is not None and trust.ndim == 2:  # density ratios times a factor for each teacher
-        assert reference.density_ratios is not None and predictions.density_ratios is not None
-        factors = trust.max(axis=1) / reference.density_ratios.max(axis=1)
-        trust = factors[:, None] * predictions.density_ratios[order]
-    return replace(
-        predictions,
-        clients=reference.clients,
-        client_sizes=reference.client_sizes,
-        bias=reference.bias,
-        mask=None if predictions.mask is None else predictions.mask[order],
-        prior_factors=reference.prior_factors,
-        trust_weights=trust,
-        robust=reference.robust,
-    )
-
-
-def mean_predictions(predictions: TeacherPredictions) -> Float64Array:
+def mean_predictions(predictions: Ensemble) -> Float64Array:
     """Average each teacher's available predictions, shape (num_teachers, num_classes)."""
-    sums = np.zeros((len(predictions.clients), predictions.num_classes))
+    sums = np.zeros((predictions.num_teachers, predictions.num_classes))
     for rows in chunk_slices(predictions):
         mask = predictions.read_mask(rows)
         for index, probs in enumerate(read_teachers(predictions, rows)):
@@ -123,7 +103,9 @@ def prior_correction_factors(
     )
 
 
-def tune_prior_strength(predictions: TeacherPredictions, priors: Float64Array) -> float:
+def tune_prior_strength(
+    predictions: Ensemble, priors: Float64Array, *, smooth: bool = True
+) -> float:
     """Find the strongest prior correction that preserves the estimated accuracy, without labels.
 
     Accuracy is estimated against the mixture of p_k(c|x) ρ(c) / π_k(c), in which each teacher's
@@ -134,12 +116,18 @@ def tune_prior_strength(predictions: TeacherPredictions, priors: Float64Array) -
     Args:
         predictions: Uncorrected teacher predictions on the transfer set.
         priors: Class priors π, shape (num_teachers, num_classes).
+        smooth: Whether the priors are estimates that need pseudo-counts.
     """
+
+    def factors(strength: float) -> Float64Array:
+        if smooth:
+            return prior_correction_factors(priors, strength, predictions.num_samples)
+        return priors**-strength
+
     rows = np.arange(predictions.num_samples)
     uncorrected = mixture(predictions)
     ensemble_prior = uncorrected.mean(axis=0, dtype=np.float64)
-    full = prior_correction_factors(priors, 1.0, predictions.num_samples)
-    posterior = mixture(replace(predictions, prior_factors=full * ensemble_prior))
+    posterior = mixture(replace(predictions, prior_factors=factors(1.0) * ensemble_prior))
 
     def expected_accuracy(probs: Float32Array) -> float:
         return float(posterior[rows, probs.argmax(axis=1)].mean(dtype=np.float64))
@@ -147,8 +135,8 @@ def tune_prior_strength(predictions: TeacherPredictions, priors: Float64Array) -
     threshold = expected_accuracy(uncorrected) - MAX_ACCURACY_DROP
 
     def is_safe(strength: float) -> bool:
-        factors = prior_correction_factors(priors, strength, predictions.num_samples)
-        return expected_accuracy(mixture(replace(predictions, prior_factors=factors))) >= threshold
+        corrected = replace(predictions, prior_factors=factors(strength))
+        return expected_accuracy(mixture(corrected)) >= threshold
 
     if is_safe(1.0):
         return 1.0

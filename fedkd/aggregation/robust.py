@@ -18,10 +18,11 @@ import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, read_teachers
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.protocol.predictions import TeacherPredictions
 
 RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
+RobustRule = Literal["none", RobustEstimator, "expguard", "agreement"]
 TRIM_FRACTION = 0.2  # fraction of the total weight trimmed from each end
 TOLERANCE = 1e-3  # maximum suboptimality of the geometric median's mean distance
 OUTLIER_THRESHOLD = 5.0  # robust standard deviations below the median agreement
@@ -54,7 +55,7 @@ def robust_aggregate(rule: RobustEstimator, weights: FloatArray, probs: FloatArr
 
 def _trimmed_mean(weights: Float64Array, probs: FloatArray, trim: float) -> Float64Array:
     """Return the per-class mean after trimming the fraction ``trim`` of weight from each end."""
-    values = np.ascontiguousarray(probs.transpose(1, 2, 0), np.float32)
+    values = np.ascontiguousarray(probs.transpose(1, 2, 0))
     ranked = np.ascontiguousarray(weights.T)[:, None]
     if (weights != weights[0]).any():  # equal weights need no argsort, which dominates the cost
         ranked = np.take_along_axis(ranked, values.argsort(axis=2), axis=2)
@@ -125,15 +126,13 @@ class AgreementScores:
         )
 
 
-def leave_one_out_influence(
-    predictions: TeacherPredictions, weighting: WeightingScheme
-) -> Float64Array:
+def leave_one_out_influence(predictions: Ensemble, weighting: WeightingScheme) -> Float64Array:
     """Return each teacher's leave-one-out influence on the ensemble, from 0 to 1.
 
     This is the mean total variation distance between the weighted means with and without the
     teacher. If no other teacher predicted a sample, the mean without it is uniform.
     """
-    influence = np.zeros(len(predictions.clients))
+    influence = np.zeros(predictions.num_teachers)
     for probs, weights in iter_chunks(predictions, weighting):
         center = np.einsum("kn,knc->nc", weights, probs)
         distances = np.abs(probs - center).sum(axis=2) / 2
@@ -145,16 +144,14 @@ def leave_one_out_influence(
     return np.asarray(influence / predictions.num_samples, np.float64)
 
 
-def compute_agreement_scores(
-    predictions: TeacherPredictions, means: Float64Array
-) -> AgreementScores:
+def compute_agreement_scores(predictions: Ensemble, means: Float64Array) -> AgreementScores:
     """Compare each teacher with up to ``MAX_PEERS`` others on the samples that both predicted.
 
     Args:
         predictions: Uncorrected teacher predictions.
         means: Each teacher's mean prediction, shape (num_teachers, num_classes).
     """
-    teachers = len(predictions.clients)
+    teachers = predictions.num_teachers
     peers = np.unique(np.linspace(0, teachers - 1, min(teachers, MAX_PEERS)).astype(np.int64))
     all_peers = len(peers) == teachers
     products, squares, peer_squares = (np.zeros((teachers, len(peers))) for _ in range(3))

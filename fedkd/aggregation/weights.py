@@ -14,7 +14,7 @@ from fedkd.errors import ScenarioError
 WeightingScheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance"]
 
 
-def teacher_weights(
+def scheme_weights(
     weighting: WeightingScheme,
     predictions: Iterable[FloatArray],
     sizes: Float64Array,
@@ -25,15 +25,7 @@ def teacher_weights(
 ) -> Float64Array:
     """Compute the teacher weights w_k(x), shape (num_teachers, num_samples).
 
-    The schemes are, with their letters in KNOT's reference implementation:
-
-    - ``uniform`` (A): 1
-    - ``size`` (D): n_k / Σ_j n_j
-    - ``norm`` (U): ‖p_k(x) − 1/C‖₂
-    - ``bias`` (W): ‖p_k(x) − b_k‖₂, where b_k is teacher k's prediction on random inputs
-    - ``confidence``: max_c p_kc(x)
-    - ``entropy``: 1 − H(p_k(x)) / log C
-    - ``variance``: Var_c log p_kc(x) (Cho et al., IJCAI 2022)
+    See :func:`fedkd.aggregation.teacher_weights` for the formulas.
 
     Args:
         weighting: Name of the scheme.

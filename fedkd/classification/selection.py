@@ -16,8 +16,8 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import apply_aggregation_config
 from fedkd.data.server_data import ServerDataset
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread

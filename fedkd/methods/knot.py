@@ -14,9 +14,9 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
-from fedkd.aggregation import barycenter
 from fedkd.aggregation.means import mixture
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
+from fedkd.methods.aggregation import cached_barycenters
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
@@ -205,7 +205,7 @@ class KNOT(Method):
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):
-            probs, count = barycenter.cached_barycenters(predictions, self.weights, cost, epsilon)
+            probs, count = cached_barycenters(predictions, self.weights, cost, epsilon)
         text = f"{count} of {predictions.num_samples} Wasserstein barycenters did not converge."
         notice = Notice(text, code="barycenter_not_converged", count=count)
         return Targets(probs, notes=(notice,) if count else ())

@@ -9,8 +9,8 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import read_arrays
-from fedkd.aggregation.priors import apply_aggregation_config, apply_same_aggregation
 from fedkd.aggregation.robust import AgreementScores
+from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.base import Method
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory

@@ -22,13 +22,13 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.files import append_jsonl, read_json, write_array, write_json
+from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.errors import Notice, QuorumError, ReleaseError
 from fedkd.methods.secure_aggregation import SecureAggregationPlan
 from fedkd.privacy.secure_aggregation import masking
 from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.privacy.secure_aggregation.shamir import reconstruct_secret
 from fedkd.protocol.messages import Scalar, parse_description
-from fedkd.protocol.predictions import PROB_FLOOR
 from fedkd.protocol.release import Release, RowRange, check_field
 from fedkd.run_directory import RunDirectory
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.aggregation import barycenter as aggregation
+from fedkd.methods import aggregation
 from fedkd.methods.knot import KNOT
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import LabelsConfig

@@ -12,11 +12,13 @@ import pytest
 from fedkd._utils.arrays import softmax
 from fedkd.aggregation import chunks
 from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import geometric_mean, mixture
-from fedkd.aggregation.priors import apply_aggregation_config, mean_predictions
-from fedkd.aggregation.weights import WeightingScheme, teacher_weights
+from fedkd.aggregation.priors import mean_predictions
+from fedkd.aggregation.weights import WeightingScheme, scheme_weights
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.protocol.encoding import decode, encode_top_k, quantize_sqrt
-from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions
+from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from tests.oracles import reference_probs
 
@@ -89,7 +91,7 @@ def test_mixture_applies_prior_factors_trust_weights_and_mask(
     probs = reference_probs(predictions)
     bias = (predictions.bias + PROB_FLOOR) * predictions.prior_factors
     bias /= bias.sum(axis=1, keepdims=True)
-    weights = teacher_weights(scheme, probs, SIZES, bias, factors=present * trust)
+    weights = scheme_weights(scheme, probs, SIZES, bias, factors=present * trust)
     assert (weights[:, 3] == 0.2).all()
     expected = np.einsum("tr,trc->rc", weights, probs)
     np.testing.assert_allclose(mixture(predictions, scheme), expected, atol=1e-6)

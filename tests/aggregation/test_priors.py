@@ -10,13 +10,12 @@ import pytest
 from fedkd.aggregation.priors import (
     MAX_ACCURACY_DROP,
     MIN_STRENGTH_STEP,
-    apply_aggregation_config,
-    apply_same_aggregation,
     cap_client_sizes,
     mean_predictions,
     prior_correction_factors,
     tune_prior_strength,
 )
+from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig

@@ -12,7 +12,7 @@ from scipy.optimize import minimize
 from fedkd._utils.arrays import softmax
 from fedkd.aggregation import robust
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import apply_aggregation_config, mean_predictions
+from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import (
     AgreementScores,
     RobustEstimator,
@@ -20,6 +20,7 @@ from fedkd.aggregation.robust import (
     leave_one_out_influence,
     robust_aggregate,
 )
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.scenario.aggregation import AggregationConfig
 
 ESTIMATORS = get_args(RobustEstimator)

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.aggregation.weights import WeightingScheme, teacher_weights
+from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.errors import ScenarioError
 from tests.errors import raises
 
@@ -42,8 +42,8 @@ def random_inputs(
 )
 def test_weighting_scheme_matches_its_formula(scheme: WeightingScheme, formula: object) -> None:
     probs, sizes, bias = random_inputs(1)
-    raw = teacher_weights(scheme, probs, sizes, bias, normalize=False)
-    weights = teacher_weights(scheme, probs, sizes, bias)
+    raw = scheme_weights(scheme, probs, sizes, bias, normalize=False)
+    weights = scheme_weights(scheme, probs, sizes, bias)
     assert raw.dtype == np.float64
     for row in range(6):
         expected = np.array([formula(probs[k, row], sizes[k], bias[k]) for k in range(4)])  # type: ignore[operator]
@@ -59,11 +59,11 @@ def test_weights_are_normalized_and_equivariant_to_teacher_order(
     scheme: WeightingScheme, seed: int, order: list[int]
 ) -> None:
     probs, sizes, bias = random_inputs(seed)
-    weights = teacher_weights(scheme, probs, sizes, bias)
+    weights = scheme_weights(scheme, probs, sizes, bias)
     assert weights.shape == (4, 6)
     assert (weights >= 0).all()
     np.testing.assert_allclose(weights.sum(axis=0), 1)
-    moved = teacher_weights(scheme, probs[order], sizes[order], bias[order])
+    moved = scheme_weights(scheme, probs[order], sizes[order], bias[order])
     np.testing.assert_allclose(moved, weights[order])
 
 
@@ -73,16 +73,16 @@ def test_weights_are_invariant_to_class_order(
     scheme: WeightingScheme, seed: int, order: list[int]
 ) -> None:
     probs, sizes, bias = random_inputs(seed)
-    weights = teacher_weights(scheme, probs, sizes, bias)
+    weights = scheme_weights(scheme, probs, sizes, bias)
     np.testing.assert_allclose(
-        teacher_weights(scheme, probs[..., order], sizes, bias[:, order]), weights, rtol=1e-9
+        scheme_weights(scheme, probs[..., order], sizes, bias[:, order]), weights, rtol=1e-9
     )
 
 
 @pytest.mark.parametrize("scheme", ["norm", "bias", "entropy", "variance", "size"])
 def test_all_zero_weights_fall_back_to_uniform(scheme: WeightingScheme) -> None:
     uniform = np.full((3, 2, 4), 0.25)
-    weights = teacher_weights(scheme, uniform, np.zeros(3), np.full((3, 4), 0.25))
+    weights = scheme_weights(scheme, uniform, np.zeros(3), np.full((3, 4), 0.25))
     np.testing.assert_allclose(weights, 1 / 3)
 
 
@@ -91,28 +91,28 @@ def test_fully_masked_sample_gets_uniform_weights(scheme: WeightingScheme) -> No
     probs, sizes, bias = random_inputs(3)
     delivered = np.ones((4, 6))
     delivered[:, 2] = 0
-    weights = teacher_weights(scheme, probs, sizes, bias, factors=delivered)
+    weights = scheme_weights(scheme, probs, sizes, bias, factors=delivered)
     np.testing.assert_allclose(weights[:, 2], 1 / 4)
 
 
 def test_confident_teacher_gets_larger_weight() -> None:
     probs = np.array([[[0.97, 0.01, 0.01, 0.01]], [[0.3, 0.3, 0.2, 0.2]]])
     for scheme in ("confidence", "norm", "entropy", "variance"):
-        weights = teacher_weights(scheme, probs, np.ones(2))
+        weights = scheme_weights(scheme, probs, np.ones(2))
         assert weights[0, 0] > weights[1, 0]
 
 
 def test_bias_weights_require_one_bias_vector_per_teacher() -> None:
     probs, sizes, bias = random_inputs(2)
     with raises(ScenarioError, key="weights", value="bias"):
-        teacher_weights("bias", probs, sizes)
+        scheme_weights("bias", probs, sizes)
     with raises(ScenarioError, key="weights", value="bias"):
-        teacher_weights("bias", probs, sizes, bias[:2])
+        scheme_weights("bias", probs, sizes, bias[:2])
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_weights_are_finite_for_a_single_class(scheme: WeightingScheme) -> None:
-    weights = teacher_weights(scheme, np.ones((3, 2, 1)), np.ones(3), np.ones((3, 1)))
+    weights = scheme_weights(scheme, np.ones((3, 2, 1)), np.ones(3), np.ones((3, 1)))
     np.testing.assert_allclose(weights, 1 / 3)
 
 
@@ -124,9 +124,9 @@ def test_weights_are_renormalized_without_missing_teacher(
     probs, sizes, bias = random_inputs(seed)
     present = np.ones(probs.shape[:2])
     present[missing, ::2] = 0
-    weights = teacher_weights(scheme, probs, sizes, bias, factors=present)
+    weights = scheme_weights(scheme, probs, sizes, bias, factors=present)
     kept = np.delete(np.arange(4), missing)
-    single = teacher_weights(scheme, probs[kept], sizes[kept], bias[kept])
+    single = scheme_weights(scheme, probs[kept], sizes[kept], bias[kept])
     assert (weights[missing, ::2] == 0).all()
     np.testing.assert_allclose(weights.sum(axis=0), 1)
     np.testing.assert_allclose(weights[kept][:, ::2], single[:, ::2], atol=1e-12)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.aggregation.weights import teacher_weights
+from fedkd.aggregation.weights import scheme_weights
 from fedkd.methods.base import Method
 from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
 from fedkd.methods.knot import KNOT
@@ -164,7 +164,7 @@ def test_sum_objective_learns_median_and_mixture_objective_learns_mean(
 
 def test_size_weights_match_published_code() -> None:
     sizes = np.array([133574.0, 194740.0, 116666.0, 397917.0])
-    weights = teacher_weights("size", dirichlet(6, 4, 3, 5), sizes)
+    weights = scheme_weights("size", dirichlet(6, 4, 3, 5), sizes)
     assert weights.shape == (4, 3)
     for row in weights.T:
         np.testing.assert_allclose(row, (0.158, 0.231, 0.138, 0.472), atol=5e-4)

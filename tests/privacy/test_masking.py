@@ -7,11 +7,11 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from fedkd.aggregation.weights import teacher_weights
+from fedkd.aggregation.ensemble import PROB_FLOOR
+from fedkd.aggregation.weights import scheme_weights
 from fedkd.errors import QuorumError, ReleaseError
 from fedkd.privacy.secure_aggregation import masking
 from fedkd.privacy.secure_aggregation.shamir import reconstruct_secret, split_secret
-from fedkd.protocol.predictions import PROB_FLOOR
 from tests.errors import raises
 
 NAMES = [f"client-{index}" for index in range(10)]
@@ -121,7 +121,7 @@ def test_client_side_weighting_matches_server_side_weighting(scheme):
     probs /= probs.sum(axis=-1, keepdims=True)
     corrected = (bias + PROB_FLOOR) * prior_factors
     corrected /= corrected.sum(axis=1, keepdims=True)
-    weights = teacher_weights(scheme, probs, sizes.astype(float), corrected)
+    weights = scheme_weights(scheme, probs, sizes.astype(float), corrected)
     expected = np.einsum("tr,trc->rc", weights, probs)
     scale = masking.quantization_scale(10, scheme)
     total = np.zeros((200, 6), np.uint32)

@@ -14,18 +14,19 @@ from clients.client import load_client
 from clients.faults import ClientCrashError
 from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_json, read_jsonl
+from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import apply_aggregation_config
-from fedkd.aggregation.weights import teacher_weights
+from fedkd.aggregation.weights import scheme_weights
 from fedkd.audit.run import audit_seed
 from fedkd.errors import QuorumError, ReleaseError, ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.methods import parse_methods
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.protocol.messages import parse_request
-from fedkd.protocol.predictions import PROB_FLOOR, TeacherPredictions
+from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.task import make_plan
 from tests.errors import codes, events, raises
@@ -91,7 +92,7 @@ def mixture_of(folder, names):
     ]
     probs = np.stack(raw) + PROB_FLOOR
     probs /= probs.sum(axis=-1, keepdims=True)
-    weights = teacher_weights(WEIGHTS, probs, np.ones(len(names)))
+    weights = scheme_weights(WEIGHTS, probs, np.ones(len(names)))
     return np.einsum("tr,trc->rc", weights, probs)
 
 

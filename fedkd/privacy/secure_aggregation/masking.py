@@ -47,9 +47,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fedkd._utils.arrays import Float64Array, UInt32Array
-from fedkd.aggregation.weights import WeightingScheme, teacher_weights
+from fedkd.aggregation.ensemble import PROB_FLOOR, correct_bias, smooth_probs
+from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.errors import ReleaseError
-from fedkd.protocol.predictions import PROB_FLOOR, correct_bias, smooth_probs
 
 MODULUS = 2**32
 AGGREGATE_NAME = "sum"
@@ -123,7 +123,7 @@ def weighted_contribution(
 ) -> Float64Array:
     """Compute a client's term of the sum: weighted probabilities w_u(x) p_u(x) and weight w_u(x).
 
-    The weights are unnormalized :func:`~fedkd.aggregation.weights.teacher_weights`.
+    The weights are unnormalized :func:`~fedkd.aggregation.weights.scheme_weights`.
 
     Args:
         probs: Class probabilities before smoothing, shape (num_samples, num_classes). All-zero rows
@@ -142,9 +142,7 @@ def weighted_contribution(
     else:
         vector = correct_bias(bias, prior_factors)
         vectors = None if vector is None else vector[None]
-        weights = teacher_weights(weighting, smoothed[None], np.ones(1), vectors, normalize=False)[
-            0
-        ]
+        weights = scheme_weights(weighting, smoothed[None], np.ones(1), vectors, normalize=False)[0]
     weights = np.where(np.any(probs, axis=1), weights, 0.0)
     return np.concatenate([weights[:, None] * smoothed, weights[:, None]], axis=1)
 

@@ -1,8 +1,9 @@
-"""Wasserstein barycenters of teacher predictions, cached on disk."""
+"""Aggregation of stored predictions: a scenario's settings and the barycenter cache."""
 
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -10,12 +11,51 @@ from torch import Tensor
 
 from fedkd._utils.files import write_arrays
 from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.priors import fit_ensemble
+from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.transport.barycenter import barycenter
 
 CACHE_DIR = ".barycenters"
 CACHE_VERSION = 4  # increment when the solver changes, to invalidate cached results
+
+
+def apply_aggregation_config(
+    predictions: TeacherPredictions,
+    aggregation: AggregationConfig,
+    agreement_scores: AgreementScores | None = None,
+) -> TeacherPredictions:
+    """Return a view of the predictions with the ``[aggregation]`` settings applied."""
+    return fit_ensemble(predictions, **aggregation.model_dump(), agreement_scores=agreement_scores)
+
+
+def apply_same_aggregation(
+    predictions: TeacherPredictions, reference: TeacherPredictions
+) -> TeacherPredictions | None:
+    """Apply the teacher weights and prior corrections fitted on ``reference`` to new samples.
+
+    Returns None if a teacher of ``reference`` is missing, since the ensemble would differ.
+    """
+    if not set(reference.clients) <= set(predictions.clients):
+        return None
+    order = [predictions.clients.index(client) for client in reference.clients]
+    trust = reference.trust_weights
+    if trust is not None and trust.ndim == 2:  # density ratios times a factor for each teacher
+        assert reference.density_ratios is not None and predictions.density_ratios is not None
+        factors = trust.max(axis=1) / reference.density_ratios.max(axis=1)
+        trust = factors[:, None] * predictions.density_ratios[order]
+    return replace(
+        predictions,
+        clients=reference.clients,
+        client_sizes=reference.client_sizes,
+        bias=reference.bias,
+        mask=None if predictions.mask is None else predictions.mask[order],
+        prior_factors=reference.prior_factors,
+        trust_weights=trust,
+        robust=reference.robust,
+    )
 
 
 def cached_barycenters(
