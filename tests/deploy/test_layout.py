@@ -44,7 +44,7 @@ from fedkd.scenario.privacy import PrivacyPolicy
 from tests.deploy.conftest import CLIENTS, notice_counts
 from tests.deploy.topic_deployment import seed_dir, set_data
 from tests.errors import raises
-from tests.system.small import own_rows, small, write_scenario
+from tests.system.small import small, write_scenario, write_server_csv
 
 
 @pytest.fixture
@@ -230,7 +230,7 @@ def test_repeated_preparation_keeps_teacher_and_rejects_changed_data(deployment:
 
 
 def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path) -> None:
-    with own_rows(tmp_path / "public.csv").open(newline="") as file:
+    with write_server_csv(tmp_path / "public.csv").open(newline="") as file:
         names = {row["label"] for row in csv.DictReader(file)}
     np.save(tmp_path / "cost.npy", 1 - np.eye(len(names)))
     scenario = small(

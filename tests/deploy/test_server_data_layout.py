@@ -14,12 +14,12 @@ from fedkd.run_directory import RunDirectory
 from server.run import run_seed
 from tests.deploy.conftest import CLIENTS, deployed_client_app
 from tests.deploy.topic_deployment import set_data
-from tests.system.small import own_rows, run, small, write_scenario
+from tests.system.small import run, small, write_scenario, write_server_csv
 
 
 @pytest.mark.slow
 def test_deployment_matches_simulation_without_sharing_server_data(tmp_path: Path) -> None:
-    file = own_rows(tmp_path / "local.csv")
+    file = write_server_csv(tmp_path / "local.csv")
     model = {"model": "bow", "epochs": 1}
     scenario = small(
         tmp_path / "runs",

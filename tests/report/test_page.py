@@ -173,7 +173,7 @@ def test_report_truncates_charts_with_many_clients_and_methods(tmp_path: Path) -
     html = write_report(folder).read_text(encoding="utf-8")
     results = load_results(folder)
     partition = draw_partition(results[0], load_labels(results))
-    assert len(partition.rows) == 40
+    assert sum(name.startswith("client-") for name, *_ in partition.rows) == 40
     assert "41" in partition.caption and partition.caption in Page(html).text
     assert html.count('class="curve"') == 12  # The teacher ensemble and 11 of the 12 methods.
     assert all(f'data-row="teacher/client-{i}"' in html for i in range(41))

@@ -19,7 +19,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import dump_scenario, parse_scenario
 
-UNLIKE_TEACHERS = {
+MIXED_TEACHERS = {
     "model": "bow",
     "epochs": 4,
     "override": [
@@ -68,7 +68,7 @@ def run(
         return run_seed(scenario, scenario.seeds[0], grid_for)
 
 
-def own_rows(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
+def write_server_csv(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
     """Write a labeled server dataset that is disjoint from the small scenario's data."""
     tables, _, _ = generate_moods(ColumnNames("text", "label", None))
     table = tables["train"]

@@ -15,14 +15,14 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.task import make_plan
 from tests.errors import events, raises
-from tests.system.small import PowerCutError, own_rows, run, same_result, small
+from tests.system.small import PowerCutError, run, same_result, small, write_server_csv
 
 SERVER: dict[str, Any] = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
 
 
 def pretraining_scenario(out: Path, **changes: Any) -> Scenario:
     """Return a scenario in which all clients but the last pretrain on 225 server samples."""
-    server = SERVER | {"source": str(own_rows(out.parent / "server.csv"))}
+    server = SERVER | {"source": str(write_server_csv(out.parent / "server.csv"))}
     privacy = {"override": [{"clients": ["work"], "allow_pretraining": False}]}
     method = [{"name": "cross-entropy"}]
     return small(out, **{"server": server, "privacy": privacy, "method": method} | changes)

@@ -16,7 +16,7 @@ from fedkd.cli.app import app
 from fedkd.errors import LedgerError, PolicyError
 from fedkd.experiment.runner import run_scenario
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
-from fedkd.privacy.description import describe_guarantee, disclaimers
+from fedkd.privacy.description import describe_guarantee, disclaimers, mechanism_label
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.protocol.messages import parse_release
@@ -160,13 +160,8 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(mechani
     comparison = compare_ledgers(folder.root)
     check_ledgers_match(comparison)
     bounded = {total.mechanism for total in comparison.totals if total.guarantee.unit}
-    assert bounded == {spec["name"] for spec in mechanisms} & {
-        "dp-sgd",
-        "pate",
-        "randomized-response",
-        "laplace",
-        "gaussian",
-    }
+    private = {"dp-sgd", "pate", "randomized-response", "laplace", "gaussian"}
+    assert bounded == set(map(mechanism_label, {spec["name"] for spec in mechanisms} & private))
 
 
 def assert_no_weights_sent(folder: RunDirectory, stream: bytes) -> None:
@@ -197,7 +192,7 @@ def test_check_command_prints_guarantees_and_rejects_large_delta(tmp_path):
     transfer_bytes = prediction_bytes(scenario.release, 150, 7, 64, masked=False)
     assert {client.sent_bytes for client in make_plan(scenario).clients} == {transfer_bytes}
     file.write_text(file.read_text().replace("epsilon = 3", "delta = 0.2\nepsilon = 3"))
-    with raises(PolicyError, key="delta", value=0.2):
+    with raises(PolicyError, key="privacy.delta", value=0.2):
         run_cli("check", file)
 
 

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,7 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from tests.errors import raises
-from tests.system.small import COMMAND, UNLIKE_TEACHERS, small, write_scenario
+from tests.system.small import COMMAND, MIXED_TEACHERS, small, write_scenario
 
 SERVER = {"max_samples": 100, "select_on_validation": True}
 RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
@@ -40,7 +41,7 @@ def ray_scenario(out: Path, *, actors: int = 2, **changes: object) -> Scenario:
         "backend": "ray",
         "resources": {"num_cpus": cpus},
     }
-    return small(out, teacher=UNLIKE_TEACHERS, server=SERVER, run=run, **changes)
+    return small(out, teacher=MIXED_TEACHERS, server=SERVER, run=run, **changes)
 
 
 def ray_processes(processes: list[psutil.Process]) -> list[str]:
@@ -69,6 +70,7 @@ def environment_snapshot() -> dict[str, str]:
 @pytest.fixture
 def no_leaks(monkeypatch):
     """Assert that a test leaks no Ray process, temporary directory or environment variable."""
+    import_module("flwr.simulation")  # Flower sets an environment variable on first import.
     with tempfile.TemporaryDirectory(prefix="r") as temp_dir:  # Other tests may start Ray too.
         monkeypatch.setattr(tempfile, "tempdir", temp_dir)
         environment = environment_snapshot()
@@ -81,7 +83,7 @@ def no_leaks(monkeypatch):
 @pytest.fixture(scope="module")
 def inline(tmp_path_factory) -> RunDirectory:
     out = tmp_path_factory.mktemp("inline")
-    return run_scenario(small(out, teacher=UNLIKE_TEACHERS, server=SERVER)).seeds[0]
+    return run_scenario(small(out, teacher=MIXED_TEACHERS, server=SERVER)).seeds[0]
 
 
 def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:

@@ -44,7 +44,7 @@ from tests.system.deployment import (
     free_ports,
     processes_of,
 )
-from tests.system.small import COMMAND, UNLIKE_TEACHERS, own_rows, small, write_scenario
+from tests.system.small import COMMAND, MIXED_TEACHERS, small, write_scenario, write_server_csv
 
 pytestmark = pytest.mark.slow
 REFUSED_SECONDS = 15
@@ -57,8 +57,8 @@ assert command_line.registered_groups, "the CLI must include `fedkd deploy`"
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     base = tmp_path_factory.mktemp("remote")
     run = {"output_dir": str(base / "runs"), "chunk_size": 4096}
-    server = {"source": str(own_rows(base / "own.csv"))}
-    scenario = small(base / "runs", teacher=UNLIKE_TEACHERS, server=server, run=run)
+    server = {"source": str(write_server_csv(base / "own.csv"))}
+    scenario = small(base / "runs", teacher=MIXED_TEACHERS, server=server, run=run)
     with deployed(base, scenario) as running:
         yield running
 

@@ -243,7 +243,7 @@ def test_client_repeats_replies_and_rejects_changed_requests_within_session(secu
 def test_run_stops_below_reconstruction_threshold_and_resumes(plain, tmp_path):
     scenario = ten_clients(tmp_path, privacy=SECURE)
     reply_limits = {(index, "query.secagg_unmask"): 0 for index in range(5)}
-    with raises(QuorumError, key="clients.quorum", value=5):
+    with raises(QuorumError, code="too_few_shares", value=5):
         run_scenario(scenario, client_app=DropoutClients(reply_limits))
     folder = run(scenario)
     names = sorted(read_json(plain.result)["clients"])

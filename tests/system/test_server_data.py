@@ -16,14 +16,17 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.load import load_scenario
 from fedkd.task import make_plan
 from tests.errors import events, raises
-from tests.system.small import Recorder, own_rows, run, same_result, small
+from tests.system.small import Recorder, run, same_result, small, write_server_csv
 
 pytestmark = pytest.mark.slow
 
 
 def run_with_validation(folder: Path, extra: Sequence[tuple[str, str]] = ()) -> RunDirectory:
     """Run with model selection on the server's dataset, with ``extra`` samples appended to it."""
-    server = {"source": str(own_rows(folder / "server.csv", extra)), "select_on_validation": True}
+    server = {
+        "source": str(write_server_csv(folder / "server.csv", extra)),
+        "select_on_validation": True,
+    }
     method = [{"name": "knot"}, {"name": "kd"}]
     return run(small(folder / "runs", server=server, method=method))
 
@@ -38,7 +41,7 @@ def validated_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 def pretrained(tmp_path_factory: pytest.TempPathFactory) -> tuple[RunDirectory, Recorder]:
     """A run that uses the server model as a teacher and warm start, and its messages."""
     folder, recorder = tmp_path_factory.mktemp("server"), Recorder()
-    server = {"source": str(own_rows(folder / "server.csv")), "select_on_validation": True}
+    server = {"source": str(write_server_csv(folder / "server.csv")), "select_on_validation": True}
     method = [{"name": "kd"}]
     return run(small(folder / "runs", server=server, method=method), tap=recorder), recorder
 
@@ -60,7 +63,10 @@ def test_test_samples_in_server_data_do_not_affect_results(validated_run, tmp_pa
 
 
 def test_calibration_on_server_data_lowers_nll_and_ece(tmp_path):
-    server_data, method = str(own_rows(tmp_path / "server.csv")), [{"name": "kd"}, {"name": "knot"}]
+    server_data, method = (
+        str(write_server_csv(tmp_path / "server.csv")),
+        [{"name": "kd"}, {"name": "knot"}],
+    )
     before, after = (
         run(small(tmp_path / str(calibrate), server=server, method=method))
         for calibrate in (False, True)
@@ -79,13 +85,13 @@ def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
         raise ModelError("The student has no linear output layer.")
 
     monkeypatch.setattr("server.classification.distill.calibrate", fail)
-    server = {"source": str(own_rows(tmp_path / "server.csv")), "use_as_teacher": False}
+    server = {"source": str(write_server_csv(tmp_path / "server.csv")), "use_as_teacher": False}
     folder = run(small(tmp_path / "runs", server=server, method=[{"name": "kd"}]))
     assert events(folder, code="calibration_failed", method="kd")
 
 
 def test_calibration_does_not_affect_accuracy_in_later_rounds(tmp_path):
-    server_data = str(own_rows(tmp_path / "server.csv"))
+    server_data = str(write_server_csv(tmp_path / "server.csv"))
     accuracies = []
     for calibrate in (False, True):
         server = {

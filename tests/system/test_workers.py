@@ -6,7 +6,7 @@ import pytest
 
 from fedkd._utils.files import read_json
 from fedkd.experiment.runner import run_scenario
-from tests.system.small import UNLIKE_TEACHERS, same_result, small
+from tests.system.small import MIXED_TEACHERS, same_result, small
 
 
 @pytest.mark.slow
@@ -15,7 +15,7 @@ def test_results_are_independent_of_worker_count(tmp_path):
         run_scenario(
             small(
                 tmp_path / str(workers),
-                teacher=UNLIKE_TEACHERS,
+                teacher=MIXED_TEACHERS,
                 run={
                     "output_dir": str(tmp_path / str(workers)),
                     "chunk_size": 64,
