@@ -26,6 +26,7 @@ nav:
       - Training with differential privacy: private-run.md
       - Deployment: deploy.md
   - Guides:
+      - Running scenarios from Python: python.md
       - Choosing models and settings: choosing.md
       - Hyperparameter sweeps: sweep.md
       - Pretrained teachers: teachers.md

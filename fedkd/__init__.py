@@ -13,7 +13,7 @@ import lazy_loader
 
 if TYPE_CHECKING:
     from fedkd.api import load_student, plan, run
-    from fedkd.experiment.runner import RunResults
+    from fedkd.experiment.results import RunResults
     from fedkd.methods.base import Method
     from fedkd.privacy.mechanisms.base import Mechanism
     from fedkd.report.terminal.plan import Plan
@@ -41,7 +41,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "api": ["load_student", "plan", "run"],
-        "experiment.runner": ["RunResults"],
+        "experiment.results": ["RunResults"],
         "methods.base": ["Method"],
         "privacy.mechanisms.base": ["Mechanism"],
         "report.terminal.plan": ["Plan"],

@@ -2,53 +2,80 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from fedkd.errors import ScenarioError
 from fedkd.experiment import runner
-from fedkd.experiment.results import find_student_dir
-from fedkd.experiment.runner import RunResults
+from fedkd.experiment.python_inputs import ScenarioLike, open_scenario
+from fedkd.experiment.results import RunResults, find_student_dir
 from fedkd.registry import load_plugins
 from fedkd.report.terminal.plan import Plan
-from fedkd.scenario.config import Scenario
 from fedkd.student import Student
 from fedkd.task import make_plan, task_from_student
 
 
-def plan(scenario: Scenario) -> Plan:
+def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> Plan:
     """Validate a scenario and describe the run without training anything.
 
-    ``print(fedkd.plan(scenario))`` shows each client's dataset size, uploads and privacy
-    guarantee, like ``fedkd check``.
+    The arguments and errors are those of :func:`run`. Printing the plan shows each client's dataset
+    size, uploads and privacy guarantee, like ``fedkd check``.
 
-    Raises:
-        FedkdError: If the data, models or settings are invalid.
+    Example:
+        >>> len(plan("quickstart", {"clients.count": 3}).clients)
+        3
     """
-    return make_plan(scenario)
+    with open_scenario(scenario, overrides) as resolved:
+        return make_plan(resolved)
 
 
-def run(scenario: Scenario, *, fresh: bool = False) -> RunResults:
-    """Simulate a scenario on this machine, resuming an interrupted run if there is one.
+def run(
+    scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None, *, fresh: bool = False
+) -> RunResults:
+    """Simulate a scenario on this machine, once per seed.
+
+    Earlier results for the same settings and data are reused, with a message on standard error. A
+    scenario with a teacher function, method class or partitioner is recomputed on every call.
 
     Args:
-        scenario: Scenario to run, once per seed.
+        scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``. In a dict,
+            data sources may be DataFrames or Datasets, ``teacher`` a function, ``method`` a list
+            of ``Method`` classes or instances, and ``clients.partition`` a flwr-datasets
+            ``Partitioner``.
+        overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
         fresh: Whether to first delete earlier results of the same configuration.
 
     Returns:
-        Paths of the results directory, each seed's run directory and the HTML report.
+        The metrics as a DataFrame, the student, and the paths of the results and the HTML report.
 
     Raises:
+        ValueError: If a setting or an in-memory dataset is invalid.
+        TypeError: If an object is not supported, such as an ``nn.Module`` as the student.
         FedkdError: If the run fails. Fix the cause and call again to resume.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> small = {"data.max_samples": 300, "data.transfer.max_samples": 100, "method": "kd"}
+        >>> with TemporaryDirectory() as folder:
+        ...     result = run("quickstart", {**small, "run.output_dir": folder})
+        ...     "accuracy" in result.metrics
+        True
     """
-    if scenario.run.backend == "remote":
-        raise ScenarioError(
-            "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
-            key="run.backend",
-            value="remote",
-            hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
-        )
-    return runner.run_scenario(scenario, fresh=fresh)
+    with open_scenario(scenario, overrides) as resolved:
+        if resolved.run.backend == "remote":
+            raise ScenarioError(
+                "$key is $value, but `fedkd.run` only supports 'inline' and 'ray'.",
+                key="run.backend",
+                value="remote",
+                hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
+            )
+        results = runner.run_scenario(resolved, fresh=fresh)
+    if seeds := list(results.reused_seeds):
+        message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to recompute them."
+        print(message, file=sys.stderr)
+    return results
 
 
 def load_student(

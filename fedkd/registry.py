@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from fedkd._utils.session import current_session
 from fedkd.errors import ScenarioError
 from fedkd.validation import suggest, translate_errors
 
@@ -114,7 +115,8 @@ class Registry(Generic[ConfigT]):
         return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
 
     def _plugin_classes(self) -> dict[str, type[ConfigT]]:
-        return {
+        in_memory = current_session().classes.items()
+        return {name: kind for name, kind in in_memory if issubclass(kind, self.base)} | {
             str(name): value
             for plugin in _plugins.values()
             for value in vars(plugin.module).values()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import tomllib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from pathlib import Path
+from typing import Any, Protocol
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ModelError
+from fedkd._utils.files import read_text_or_none
+from fedkd.errors import ArgumentError, ArgumentTypeError
 
 
 @dataclass(frozen=True)
@@ -33,15 +36,31 @@ class Prediction:
         )
 
 
-def check_texts(texts: Sequence[str]) -> list[str]:
-    """Return ``texts`` as a list, raising :class:`ModelError` unless it is a list of strings."""
-    if isinstance(texts, str):
-        hint = "Wrap it in a list: `predict([text])`."
-        raise ModelError("$key must be a list, not a string.", key="texts", value=texts, hint=hint)
+def find_text_column(student: Path) -> str:
+    """Return ``data.text_column`` of the run that contains a student, or else "text"."""
+    for folder in student.resolve().parents:
+        is_run = (folder / "federation.json").is_file()
+        if is_run and (text := read_text_or_none(folder / "scenario.toml")):
+            return str(tomllib.loads(text).get("data", {}).get("text_column", "text"))
+    return "text"
+
+
+def check_texts(texts: Any, column: str = "text") -> list[str]:
+    """Return a list of strings from an iterable, or from ``column`` of a DataFrame or Dataset."""
+    names = getattr(texts, "column_names", getattr(texts, "columns", None))
+    if (names := texts if isinstance(texts, Mapping) else names) is not None:
+        if list(names).count(column) != 1:
+            message = f"$key must have one column named {column!r}, but its columns are $value."
+            hint = "Select the text column: `predict(df[name])`."
+            raise ArgumentError(message, key="texts", value=list(names), hint=hint)
+        texts = texts[column]
+    if isinstance(texts, str | Mapping) or not isinstance(texts, Iterable):
+        message, hint = "$key must be a list, got $value.", "For one text, use `predict([text])`."
+        raise ArgumentTypeError(message, key="texts", value=texts, hint=hint)
     items = list(texts)  # a generator can only be consumed once
     for index, text in enumerate(items):
         if not isinstance(text, str):
-            raise ModelError(
+            raise ArgumentTypeError(
                 "$key must be a string, got $value.", key=f"texts[{index}]", value=text
             )
     return items
@@ -50,8 +69,13 @@ def check_texts(texts: Sequence[str]) -> list[str]:
 class Student(Protocol):
     """A trained student model loaded from disk."""
 
-    def predict(self, texts: Sequence[str]) -> Prediction:
+    def predict(self, texts: Iterable[Any]) -> Prediction:
         """Predict class probabilities or topic proportions for each text.
 
-        Raises :class:`~fedkd.errors.ModelError` if ``texts`` is not a list of strings.
+        Args:
+            texts: Strings, or a DataFrame or Dataset with the run's ``data.text_column``.
+
+        Raises:
+            ValueError: If the text column is missing.
+            TypeError: If a text is not a string.
         """

@@ -192,7 +192,7 @@ def check_resumable(scenario: Scenario) -> None:
                 f"The inputs $value have changed since the run in {file.parent} was started.",
                 value=changed,
                 code="inputs_changed",
-                hint="Use `fedkd run --fresh` to discard those results and start over.",
+                hint="Use `fedkd run --fresh` (in Python, `fresh=True`) to discard those results.",
             )
 
 

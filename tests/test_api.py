@@ -55,7 +55,7 @@ def test_loaded_student_predicts_labels_and_probabilities(honest: RunDirectory):
     ("texts", "key"), [("so glad", "texts"), ([None], "texts[0]"), (["so glad", 1.0], "texts[1]")]
 )
 def test_predict_requires_a_list_of_strings(honest: RunDirectory, texts, key):
-    with raises(ModelError, key=key):
+    with raises(TypeError, key=key):
         fedkd.load_student(honest.root).predict(texts)
 
 

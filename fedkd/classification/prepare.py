@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import lru_cache
 from heapq import nlargest
@@ -36,6 +36,7 @@ from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.teachers.base import PretrainedTeacher, TeacherContext, sample_few_shot
+from fedkd.teachers.callable import CallableTeacher
 from fedkd.training import trainer
 
 MAX_OVERLAP_TEXTS = 5000
@@ -92,6 +93,9 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
     locations = [model.settings.get(key) for model in models for key in ("name", "path")]
     names = [labels.matrix, labels.encoder, *locations, saved]
+    for function in filter(None, (model.settings.get("function") for model in models)):
+        with suppress(ModelError):  # reported when the teacher is checked
+            files |= list_files(CallableTeacher(function=function).files())
     return hash_files(files | list_files(name for name in names if name)) | commits
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines
 from fedkd.classification.deployment import open_deployment
@@ -27,7 +28,7 @@ from fedkd.report.summary import Summary, summarize
 from fedkd.report.summary_text import headline, print_results
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ModelSpec, Scenario
-from fedkd.student import Prediction, check_texts
+from fedkd.student import Prediction, check_texts, find_text_column
 from fedkd.teachers.base import LOCATION_KEYS
 from fedkd.training import trainer
 
@@ -107,7 +108,9 @@ class ClassificationTask:
     def load_student(self, folder: Path) -> SavedClassifier:
         """Load a saved classifier and its class names."""
         return SavedClassifier(
-            classifier.load_classifier(folder), classifier.load_class_names(folder)
+            classifier.load_classifier(folder),
+            classifier.load_class_names(folder),
+            find_text_column(folder),
         )
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
@@ -138,10 +141,12 @@ class SavedClassifier:
 
     model: Classifier
     class_names: tuple[str, ...]
+    text_column: str = "text"
 
-    def predict(self, texts: Sequence[str]) -> Prediction:
+    def predict(self, texts: Iterable[Any]) -> Prediction:
         """Return the class probabilities of each text."""
         with single_thread():
             return Prediction(
-                self.class_names, trainer.predict_proba(self.model, check_texts(texts))
+                self.class_names,
+                trainer.predict_proba(self.model, check_texts(texts, self.text_column)),
             )

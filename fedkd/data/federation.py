@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd._utils.session import current_session
 from fedkd.data.catalog import DATA_ENV_VAR
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import ClientPartition, partition
@@ -93,7 +94,12 @@ def split_federation(
         with rescope_error_key("data.source", key):
             sources += () if other is None else resolve_sources(other)
     files = tuple(source.file_stats() for source in sources)
-    environment = (str(Path.cwd()), os.environ.get(DATA_ENV_VAR), files)
+    environment = (
+        str(Path.cwd()),
+        os.environ.get(DATA_ENV_VAR),
+        files,
+        current_session().partition,
+    )
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
     return _split(texts, seed, environment)

@@ -5,12 +5,17 @@ They are reimplemented because that library is slow to import and copies a table
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import Any
+
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
+from fedkd._utils.session import current_session
 from fedkd.data.samples import TextDataset, hash_order
-from fedkd.errors import DataError
+from fedkd.errors import ArgumentError, DataError
 from fedkd.scenario.config import ClientsConfig
 
 MAX_ATTEMPTS = 11
@@ -25,6 +30,7 @@ def partition_indices(private: TextDataset, clients: ClientsConfig, seed: int) -
     - ``shards``: Samples are sorted by label and cut into shards, which are assigned at random
       (McMahan et al., AISTATS 2017).
     - ``quantity``: Random partitions with sizes in the ratio 1 : 2 : 3 and so on.
+    - ``custom``: The flwr-datasets partitioner that was passed to ``fedkd.run``.
 
     Raises:
         DataError: If a client would have no samples.
@@ -41,6 +47,11 @@ def partition_indices(private: TextDataset, clients: ClientsConfig, seed: int) -
         case "quantity":
             fractions = np.arange(1, count + 1) / (count * (count + 1) / 2)
             owner = _assign_ranges(len(label), (fractions * len(label)).astype(np.int64))
+        case "custom":
+            if (assign := current_session().partition) is None:
+                message = "$key is $value, which requires passing a partitioner to `fedkd.run`."
+                raise DataError(message, key="clients.partition.by", value=by)
+            owner = assign(private.select(order), count)
         case _:
             size, remainder = divmod(len(label), count)
             owner = _assign_ranges(len(label), size + (np.arange(count) < remainder))
@@ -54,6 +65,39 @@ def partition_indices(private: TextDataset, clients: ClientsConfig, seed: int) -
         raise DataError(message, key="clients.partition.by", value=by, hint=hint)
     by_owner = np.lexsort((order, owner))
     return np.split(order[by_owner], np.cumsum(sizes)[:-1])[1:]
+
+
+def apply_partitioner(
+    partitioner: Any, columns: Mapping[str, str], samples: TextDataset, count: int
+) -> Int64Array:
+    """Return each sample's client index (-1 if none) under a flwr-datasets ``Partitioner``.
+
+    ``columns`` gives the names under which it sees the "text", "label" and "domain" of ``samples``.
+    """
+    from datasets import Dataset  # noqa: PLC0415  # slow import
+
+    fields: dict[str, Any] = vars(samples).copy()
+    try:
+        if type(partitioner).__name__ == "ContinuousPartitioner" and all(samples.domain):
+            fields["domain"] = np.array(samples.domain, np.float64)  # domains are read as strings
+        table = {name: fields[role] for role, name in columns.items() if role in fields}
+        partitioner = deepcopy(partitioner)  # each instance accepts only one dataset
+        partitioner.dataset = Dataset.from_dict(table | {"__index__": np.arange(len(samples))})
+        parts = [
+            partitioner.load_partition(i)["__index__"][:] for i in range(partitioner.num_partitions)
+        ]
+    except (ValueError, KeyError, TypeError) as error:
+        message = f"The partitioner in $key failed: {error!r}."
+        raise ArgumentError(message, key="clients.partition") from error
+    if len(parts) != count:
+        message = f"$key is $value, but the partitioner creates {len(parts)} partitions."
+        raise ArgumentError(message, key="clients.count", value=count)
+    owner = np.full(len(samples), -1)
+    for client, indices in enumerate(parts):
+        owner[indices] = client
+    if (owner >= 0).sum() != sum(map(len, parts)):
+        raise ArgumentError("The partitions of $key must be disjoint.", key="clients.partition")
+    return owner
 
 
 def _assign_ranges(num_samples: int, sizes: Int64Array) -> Int64Array:

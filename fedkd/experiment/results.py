@@ -1,17 +1,81 @@
-"""Locate the students, reports and ledgers in a results directory."""
+"""The results of a run, and the lookup of students, reports and ledgers in its directory."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from html import escape
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.errors import ModelError, closest
 from fedkd.models.serialization import check_model_format
 from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
-from fedkd.task import task_from_student
+from fedkd.student import Student
+from fedkd.task import task_from_results, task_from_student
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 MAX_WARNINGS = 20
+
+
+@dataclass(frozen=True)
+class RunResults:
+    """The metrics, student and output locations of a run. Notebooks display it as a table.
+
+    Attributes:
+        folder: Configuration directory, which contains ``summary.json``.
+        seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
+        report: Path of ``report.html``.
+        reused_seeds: Seeds whose students come from an earlier run of the same configuration.
+        student: The student of the first method and seed. ``load_student`` loads the others.
+    """
+
+    folder: Path
+    seeds: tuple[RunDirectory, ...]
+    report: Path
+    reused_seeds: tuple[int, ...] = ()
+
+    @cached_property
+    def student(self) -> Student:
+        """The student of the first method and seed."""
+        folder = find_student_dir(self.seeds[0].root, None)
+        return task_from_student(folder).load_student(folder)
+
+    @property
+    def seed_metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row per (model, seed) and one column per metric."""
+        import pandas as pd  # noqa: PLC0415  # the CLI does not need it
+
+        summary = task_from_results(self.folder).load_metrics(self.folder)
+        seeds = {int(seed.root.name) for seed in self.seeds}  # the directory may contain others
+        rows = {
+            (row.name, seed): {name: stats.values[index] for name, stats in row.metrics.items()}
+            for row in summary.models
+            for index, seed in enumerate(summary.seeds)
+            if seed in seeds
+        }
+        frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
+        return frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
+
+    @property
+    def metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row per method, teacher and baseline, averaged over the seeds."""
+        return self.seed_metrics.groupby("model", sort=False).mean()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Warnings about the data and the clients."""
+        return run_warnings(self.seeds)
+
+    def _repr_html_(self) -> str:
+        table: str = self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40)
+        reused = [f"Reused seeds: {list(self.reused_seeds)}"] if self.reused_seeds else []
+        notes = (*self.warnings, *reused, f"Report: {self.report}")
+        return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
 
 
 def predict_texts(run: Path, texts: Sequence[str], method: str | None = None) -> list[str]:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from pathlib import Path
 
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
@@ -17,25 +15,11 @@ from fedkd.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfi
 from fedkd.engines.placement import plan_placement
 from fedkd.engines.workers import worker_pool
 from fedkd.experiment.prepare import prepare_run
+from fedkd.experiment.results import RunResults
 from fedkd.experiment.settings import read_scenario_values
 from fedkd.run_directory import RunDirectory, lock_run_directory
 from fedkd.scenario.config import Scenario
 from fedkd.task import check_output_dir, check_resumable, get_task
-
-
-@dataclass(frozen=True)
-class RunResults:
-    """The output locations of a completed run.
-
-    Attributes:
-        folder: Configuration directory, which contains ``summary.json``.
-        seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
-        report: Path of ``report.html``.
-    """
-
-    folder: Path
-    seeds: tuple[RunDirectory, ...]
-    report: Path
 
 
 def run_scenario(
@@ -78,6 +62,7 @@ def _run_seeds(
 ) -> RunResults:
     task, base = get_task(scenario), scenario.folder()
     folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
+    reused = tuple(int(folder.root.name) for folder in folders if folder.done)
     with ExitStack() as engines:
         grid_for: GridFactory | None = None
         for seed, folder in zip(scenario.seeds, folders, strict=True):
@@ -97,7 +82,7 @@ def _run_seeds(
             if scenario.run.baselines:
                 with folder.stage("baselines"):
                     task.add_baselines(scenario, seed, folder)
-    return RunResults(base, tuple(folders), task.write_report(base))
+    return RunResults(base, tuple(folders), task.write_report(base), reused)
 
 
 def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:

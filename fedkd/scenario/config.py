@@ -139,10 +139,11 @@ class LabelsConfig(BaseConfig):
 class PartitionConfig(BaseConfig):
     """The IID or non-IID partitioning of the private data across clients."""
 
-    by: Literal["domain", "iid", "dirichlet", "shards", "quantity"] = Field(
+    by: Literal["domain", "iid", "dirichlet", "shards", "quantity", "custom"] = Field(
         "iid",
         description="Partitioning scheme: one client per domain, IID, Dirichlet label skew, a few "
-        "classes per client (shards), or dataset sizes in the ratio 1:2:3:... (quantity).",
+        "classes per client (shards), or dataset sizes in the ratio 1:2:3:... (quantity). "
+        "`fedkd.run` sets 'custom' when it is given a flwr-datasets partitioner.",
     )
     alpha: PositiveFloat | None = Field(
         None,
@@ -306,6 +307,11 @@ class ExecutionConfig(BaseConfig):
         description="Number of processes that train teachers and students in parallel with the "
         "inline backend. It does not affect the results.",
     )
+    code_version: str | None = Field(
+        None,
+        description="Version of your teacher functions, method classes and partitioner. Results "
+        "are only reused for the same version. By default, `fedkd.run` assumes they have changed.",
+    )
     resources: ResourcesConfig = ResourcesConfig()
 
     @model_validator(mode="after")
@@ -432,6 +438,8 @@ class Scenario(BaseConfig):
         """Return every setting that can change a result, defaults included, as JSON values."""
         config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
         config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
+        if self.run.code_version is not None:
+            config["code_version"] = self.run.code_version
         config["plugins"] = [plugin_hash(file) for file in self.plugins]
         privacy = config["privacy"]
         for policy in (privacy, *privacy["override"]) if privacy else ():

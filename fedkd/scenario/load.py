@@ -15,7 +15,7 @@ import tomli_w
 from pydantic import BaseModel, ValidationError
 
 from fedkd._utils.files import bundled_path, suggest_path
-from fedkd.errors import FedkdError, ScenarioError, closest
+from fedkd.errors import FedkdError, ScenarioError, closest, rescope_error_key
 from fedkd.registry import load_plugins, plugin_hash
 from fedkd.scenario.config import Scenario
 from fedkd.validation import translate_errors
@@ -66,6 +66,15 @@ def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
 
 
 def _load(path: str | Path, overrides: Sequence[str], *, import_plugins: bool) -> Scenario:
+    values, text = read_values(path)
+    for override in overrides:
+        _apply_override(values, override)
+    resolve_plugins(values, import_plugins)
+    return parse_scenario(values, str(scenario_path(path)), text, overrides)
+
+
+def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
+    """Return the unvalidated contents of a scenario file, and its TOML source."""
     file = scenario_path(path)
     try:
         text = file.read_text(encoding="utf-8-sig")
@@ -80,10 +89,7 @@ def _load(path: str | Path, overrides: Sequence[str], *, import_plugins: bool) -
             hint = f"If this is a data file, run `fedkd init {file}` to create a scenario for it."
         message = f"Invalid TOML: {error}."
         raise ScenarioError(message, file=str(file), code="invalid_toml", hint=hint) from error
-    for override in overrides:
-        _apply_override(values, override)
-    _resolve_plugins(values, import_plugins)
-    return parse_scenario(values, str(file), text, overrides)
+    return values, text
 
 
 def scenario_path(path: str | Path) -> Path:
@@ -124,7 +130,7 @@ def add_error_locations(path: str | Path, overrides: Sequence[str] = ()) -> Iter
         raise
 
 
-def _resolve_plugins(values: dict[str, Any], import_plugins: bool) -> None:
+def resolve_plugins(values: dict[str, Any], import_plugins: bool) -> None:
     """Import the ``plugins`` files before validating the tables that refer to their classes."""
     files, run = values.get("plugins"), values.get("run")
     if not isinstance(files, list) or not all(isinstance(file, str) for file in files):
@@ -197,6 +203,29 @@ def _apply_override(values: dict[str, Any], override: str) -> None:
         node[_list_index(node, last, override)] = value
     else:
         node[last] = value
+
+
+def set_value(values: dict[str, Any], key: str, value: Any) -> None:
+    """Set a dotted key. Dicts other than a ``source`` are merged, and None removes a key."""
+    *path, last = key.split(".")
+    node: Any = values
+    with rescope_error_key("--set", "overrides"):
+        for part in path:
+            node = _child(node, part, key)
+        if isinstance(node, list):
+            node[_list_index(node, last, key)] = value
+        else:
+            _merge_value(node, last, value)
+
+
+def _merge_value(table: dict[str, Any], key: str, value: Any) -> None:
+    if value is None:
+        table.pop(key, None)
+    elif isinstance(value, dict) and isinstance(table.get(key), dict) and key != "source":
+        for name, item in value.items():
+            _merge_value(table[key], name, item)
+    else:
+        table[key] = value
 
 
 def _child(node: Any, part: str, override: str) -> Any:

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.errors import ModelError
 from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 
@@ -29,15 +30,30 @@ class CallableTeacher(LabelMappedTeacher):
 
     def files(self) -> Iterable[Path]:
         """Return the file that defines the function."""
-        source = inspect.getsourcefile(inspect.unwrap(self._function()))
+        if self.function.startswith(f"{SESSION_MODULE}:"):
+            return ()
+        function = inspect.unwrap(self._function())
+        module = import_module(self.function.partition(":")[0])
+        source = inspect.getsourcefile(function if inspect.isfunction(function) else module)
         return () if source is None else (Path(source),)
 
     def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
         """Call the function and return its class names, if any, and probabilities."""
-        return parse_predictions(self._function()(list(texts)))
+        function = self._function()
+        names, probs = parse_predictions(function(list(texts)))
+        if probs.ndim != 2:
+            message = "$key must return an array of shape (num_texts, num_classes), got $value."
+            raise ModelError(message, key="teacher.function", value=probs.shape)
+        classes = getattr(getattr(function, "__self__", None), "classes_", ())  # scikit-learn
+        return names or tuple(map(str, classes)) or None, probs
 
     def _function(self) -> Callable[..., Any]:
         module, _, name = self.function.partition(":")
+        if module == SESSION_MODULE:
+            if name not in current_session().functions:
+                message = "$key was passed to `fedkd.run` as an object and is no longer available."
+                raise ModelError(message, key="teacher.function", value=self.function)
+            return current_session().functions[name]
         try:
             function: Callable[..., Any] = getattr(import_module(module), name)
         except Exception as error:  # importing runs arbitrary user code

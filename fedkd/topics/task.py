@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from fedkd.errors import DeployError, ModelError, ScenarioError
 from fedkd.methods.compatibility import check_compatibility
@@ -15,7 +16,7 @@ from fedkd.report.summary import Summary
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyConfig
 from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
-from fedkd.student import Prediction, check_texts
+from fedkd.student import Prediction, check_texts, find_text_column
 from fedkd.topics import baselines, deployment, selection
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
@@ -93,7 +94,7 @@ class TopicTask:
 
     def load_student(self, folder: Path) -> SavedTopicModel:
         """Load a saved topic model for inference."""
-        return SavedTopicModel(predict.load_predictor(folder))
+        return SavedTopicModel(predict.load_predictor(folder), find_text_column(folder))
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Format the largest topics of each text for the terminal."""
@@ -159,9 +160,10 @@ class SavedTopicModel:
     """A distilled topic model, as returned by :func:`fedkd.load_student`."""
 
     predictor: predict.TopicPredictor
+    text_column: str = "text"
 
-    def predict(self, texts: Sequence[str]) -> Prediction:
+    def predict(self, texts: Iterable[Any]) -> Prediction:
         """Return the topic proportions of each text. Topics are named after their top words."""
-        prediction = self.predictor.predict(check_texts(texts))
+        prediction = self.predictor.predict(check_texts(texts, self.text_column))
         topics = tuple(" ".join(words) for words in prediction.top_words)
         return Prediction(topics, prediction.proportions)

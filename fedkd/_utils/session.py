@@ -1,0 +1,38 @@
+"""The Python objects of the current ``fedkd.run`` call, which a scenario refers to by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
+
+
+@dataclass
+class Session:
+    """Teacher functions, method classes and a partition function that exist only in memory."""
+
+    functions: dict[str, Callable[..., Any]] = field(default_factory=dict)
+    classes: dict[str, type] = field(default_factory=dict)
+    partition: Callable[..., Any] | None = None
+
+
+_current: ContextVar[Session | None] = ContextVar("session", default=None)
+
+
+def current_session() -> Session:
+    """Return the active session, or an empty one."""
+    return _current.get() or Session()
+
+
+@contextmanager
+def open_session() -> Iterator[Session]:
+    """Activate a new session for the duration of a ``with`` block."""
+    token = _current.set(Session())
+    try:
+        yield current_session()
+    finally:
+        _current.reset(token)

@@ -1,0 +1,93 @@
+"""Snapshots of in-memory datasets as Parquet files, which every backend can read."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from fedkd._utils.files import write_secret
+from fedkd.errors import ArgumentError, ArgumentTypeError
+
+
+def is_frame(value: Any) -> bool:
+    """Return whether ``value`` is a pandas DataFrame or a Hugging Face Dataset."""
+    is_dataset = hasattr(value, "features") and hasattr(value, "num_rows")  # avoids a slow import
+    return is_dataset or isinstance(value, pd.DataFrame)
+
+
+def client_frames(source: Any) -> dict[str, Any]:
+    """Return the in-memory datasets by client name, or nothing if ``source`` is not per client."""
+    if isinstance(source, list):
+        width = len(str(len(source) - 1))
+        source = {f"client-{index:0{width}d}": part for index, part in enumerate(source)}
+    if not isinstance(source, dict) or source.keys() & {"train", "validation", "test"}:
+        return {}
+    in_memory = any(is_frame(part) or isinstance(part, dict) for part in source.values())
+    return {str(name): part for name, part in source.items()} if in_memory else {}
+
+
+@dataclass
+class FrameWriter:
+    """Saves datasets under a hash of their content, so that changed data start a new run.
+
+    Attributes:
+        root: Directory of all snapshots.
+        columns: The columns that the scenario reads. Of the others, only the names are saved.
+        keys: The scenario key of each saved file, for error messages.
+    """
+
+    root: Path
+    columns: Collection[str]
+    keys: dict[str, str] = field(default_factory=dict)
+
+    def save(self, source: Any, key: str, name: str = "data") -> str:
+        """Save a dataset or a dict of splits in a directory called ``name`` and return its path."""
+        has_splits = isinstance(source, Mapping)
+        splits = source if has_splits else {"train": source}
+        keys = {split: f"{key}.{split}" if has_splits else key for split in splits}
+        files = {split: self._to_parquet(part, keys[split]) for split, part in splits.items()}
+        if "train" not in files:
+            raise ArgumentError("$key has no 'train' split, only $value.", key=key, value=[*files])
+        for part in (name, *files):
+            if not re.fullmatch(r"\w[^\\/\x00-\x1f]{0,99}", str(part)):
+                raise ArgumentError("$value in $key is not a valid file name.", key=key, value=part)
+        hashes = sorted((split, hashlib.sha256(data).hexdigest()) for split, data in files.items())
+        folder = self.root / hashlib.sha256(repr(hashes).encode()).hexdigest()[:16] / name
+        folder.mkdir(parents=True, exist_ok=True)
+        for split, data in files.items():
+            file = folder / f"{split}.parquet"
+            self.keys[str(file)] = keys[split]
+            write_secret(file, data)
+        return str(folder)
+
+    def _to_parquet(self, frame: Any, key: str) -> bytes:
+        if not is_frame(frame):
+            message = "$key must be a pandas DataFrame or a Hugging Face Dataset, not $value."
+            raise ArgumentTypeError(message, key=key, value=type(frame).__name__)
+        if isinstance(frame, pd.DataFrame):
+            columns, metadata = list(frame.items()), None
+        else:
+            table = frame.with_format("arrow")[:]
+            columns = list(zip(table.column_names, table.columns, strict=True))
+            metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
+        names = [str(name) for name, _ in columns]
+        try:
+            arrays = [
+                column if str(name) in self.columns else pa.nulls(len(frame))
+                for name, column in columns
+            ]
+            table = pa.table(arrays, names=names, metadata=metadata)
+        except pa.ArrowException as error:
+            message = f"Each column of $key must have a single type: {error}."
+            raise ArgumentError(message, key=key) from error
+        buffer = pa.BufferOutputStream()
+        pq.write_table(table.combine_chunks(), buffer)
+        return bytes(buffer.getvalue())

@@ -1,0 +1,189 @@
+"""``fedkd.run`` and ``fedkd.plan`` with dicts, in-memory data and code."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from datasets import ClassLabel, Dataset, DatasetDict
+from flwr_datasets import partitioner as flwr
+from sklearn.feature_extraction.text import CountVectorizer
+from sklearn.naive_bayes import MultinomialNB
+from sklearn.pipeline import make_pipeline
+
+import fedkd
+from fedkd._utils.files import read_json
+from fedkd.classification.prepare import build_federation, input_hashes
+from fedkd.experiment.python_inputs import open_scenario
+from fedkd.methods import METHODS
+from fedkd.methods.baselines import CrossEntropy
+from tests.errors import raises
+
+LABELS = ["bad", "good"] * 40
+FRAME = pd.DataFrame(
+    {
+        "review": [f"item {i} is {label}" for i, label in enumerate(LABELS)],
+        "label": LABELS,
+        "age": [20] * 40 + [100] * 40,
+        "unused": [object()] * 80,
+    }
+)
+BASE = {
+    "data": {"source": FRAME, "text_column": "review"},
+    "data.transfer": [f"thing {i} is {label}" for i, label in enumerate(LABELS)],
+    "clients.count": 2,
+    "method": "cross-entropy",
+    "run.baselines": False,
+}
+
+
+class Signed(CrossEntropy):
+    sign: float = 1.0
+
+    def loss(self, logits, targets, indices):
+        return super().loss(self.sign * logits, targets, indices)
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def resolve(source, overrides=None):
+    with open_scenario(source, overrides) as scenario:
+        return scenario
+
+
+def federation(overrides):
+    with open_scenario(BASE, overrides) as scenario:
+        return build_federation(scenario, 0)
+
+
+def test_dotted_and_nested_overrides_match_the_command_line():
+    expected = fedkd.load_scenario("quickstart", ["data.transfer.max_samples=9"])
+    assert resolve("quickstart", {"data.transfer.max_samples": np.int64(9)}) == expected
+    assert resolve("quickstart", {"data": {"transfer": {"max_samples": 9}}}) == expected
+    assert resolve(expected) == expected
+    assert resolve(expected, {"data.transfer.max_samples": None}).data.transfer.max_samples is None
+
+
+def test_results_are_reused_only_for_equal_data(capsys):
+    first = fedkd.run(BASE, {"seeds": [0, 1]})
+    capsys.readouterr()
+    again = fedkd.run(BASE, {"data.source": FRAME.copy(), "seeds": [1]})
+    assert (first.reused_seeds, again.reused_seeds) == ((), (1,))
+    assert str(first.folder) in capsys.readouterr().err
+    nll = [read_json(seed.result)["methods"]["cross-entropy"]["nll"] for seed in first.seeds]
+    assert first.metrics.nll["cross-entropy"] == pytest.approx(np.mean(nll))
+    assert again.metrics.nll["cross-entropy"] == nll[1]
+    assert f"{nll[1]:.3f}" in again._repr_html_()
+    assert resolve(BASE, {"data.source": FRAME.assign(label=LABELS[::-1])}).folder() != first.folder
+    for table in (FRAME.assign(text="bad"), FRAME.review, Dataset.from_pandas(FRAME[["review"]])):
+        assert list(first.student.predict(table).labels) == LABELS
+    with raises(ValueError, key="texts"):
+        first.student.predict(FRAME[["label"]])
+
+
+def test_dataset_dict_keeps_splits_selection_and_class_order():
+    dataset = Dataset.from_dict({"review": list(FRAME.review), "label": [1, 0] * 40})
+    dataset = dataset.cast_column("label", ClassLabel(names=["good", "bad"]))
+    splits = DatasetDict(train=dataset.select(range(60)), test=dataset.select([79, 70]))
+    result = federation({"data.source": splits})
+    assert result.class_names == ("good", "bad")
+    assert {t for c in result.clients for t in c.test.text} == set(FRAME.review[[70, 79]])
+
+
+def test_one_frame_per_client():
+    frames = {"south": FRAME[:30], "north": {"train": FRAME[30:70], "test": FRAME[70:]}}
+    south, north = federation({"data.source": frames, "clients": None}).clients
+    assert (south.name, north.name) == ("south", "north")
+    assert {*south.train.text, *south.test.text} == set(FRAME.review[:30])
+    assert set(north.test.text) == set(FRAME.review[70:])
+
+
+@pytest.mark.parametrize(
+    ("partitioner", "column"),
+    [
+        (flwr.PathologicalPartitioner(2, "label", 1, "deterministic"), "label"),
+        (flwr.NaturalIdPartitioner("age"), "age"),
+    ],
+)
+def test_partitioner_separates_clients_by_its_column(partitioner, column):
+    for client in federation({"clients.partition": partitioner}).clients:
+        assert FRAME[FRAME.review.isin(client.train.text)][column].nunique() == 1
+    assert not partitioner.is_dataset_assigned()
+
+
+def test_changed_partitioner_is_not_cached():
+    for sizes in ([24, 40], [44, 20]):
+        clients = federation({"clients.partition": flwr.SizePartitioner(sizes)}).clients
+        assert [len(client.train) for client in clients] == sizes
+
+
+def test_continuous_partitioner_orders_values_numerically():
+    young, old = federation({"clients.partition": flwr.ContinuousPartitioner(2, "age", 1)}).clients
+    assert max(map(int, young.train.domain)) <= min(map(int, old.train.domain))
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_student_follows_a_mutated_teacher(by_name, monkeypatch):
+    model = make_pipeline(CountVectorizer(), MultinomialNB())
+    monkeypatch.setattr(sys.modules["__main__"], "teach", model.predict_proba, raising=False)
+    teacher = {"model": "callable", "function": "__main__:teach"}
+    for labels in (LABELS, LABELS[::-1]):
+        model.fit(FRAME.review, labels)
+        result = fedkd.run(BASE, {"teacher": teacher if by_name else model.predict_proba})
+        assert list(result.student.predict(FRAME).labels) == labels
+
+
+def test_code_version_enables_reuse():
+    pinned = {"method": Signed, "run.code_version": "1"}
+    assert resolve(BASE, pinned).folder() == resolve(BASE, pinned).folder()
+    assert resolve(BASE, {"method": Signed}).folder() != resolve(BASE, {"method": Signed}).folder()
+
+
+def test_source_file_of_a_teacher_function_is_a_run_input():
+    teacher = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
+    files = input_hashes(resolve(BASE, {"teacher": teacher}))
+    assert "custom_teacher.py" in {Path(file).name for file in files}
+
+
+def test_method_subclass_does_not_resolve_to_its_built_in_parent():
+    methods = [Signed, Signed(sign=-1, display_name="flipped"), CrossEntropy()]
+    accuracy = fedkd.run(BASE, {"method": methods}).metrics.accuracy
+    assert accuracy["Signed"] == accuracy["cross-entropy"] > accuracy["flipped"]
+    assert METHODS.find("Signed") is None
+
+
+@pytest.mark.parametrize("function", [fedkd.plan, fedkd.run])
+@pytest.mark.parametrize(
+    ("overrides", "error", "key"),
+    [
+        (["seeds=[1]"], TypeError, "overrides"),
+        ({"method.3.name": "kd"}, ValueError, "overrides"),
+        ({"student": torch.nn.Linear(1, 1)}, TypeError, "student"),
+        ({"data.source": FRAME[["label"]]}, ValueError, "data.source"),
+        ({"data.source": FRAME.assign(label=[np.nan, *LABELS[1:]])}, ValueError, "data.source"),
+        ({"data.source": FRAME.assign(label=[1, *LABELS[1:]])}, ValueError, "data.source"),
+        ({"data.source": {"test": FRAME}}, ValueError, "data.source"),
+        ({"data.source": {"../a": FRAME}}, ValueError, "data.source.../a"),
+        ({"data.source": iter([])}, TypeError, "data.source"),
+        ({"data.transfer": FRAME[["label"]]}, ValueError, "data.transfer.source"),
+        ({"clients.partition": flwr.IidPartitioner(3)}, ValueError, "clients.count"),
+        ({"teacher": len, "run.backend": "ray"}, ValueError, "teacher.function"),
+        ({"method": Signed, "run.num_workers": 2}, ValueError, "method"),
+    ],
+)
+def test_invalid_inputs_name_the_argument(function, overrides, error, key):
+    with raises(error, key=key):
+        function(BASE, overrides)
+
+
+def test_dataframe_example():
+    new = runpy.run_path(str(Path(__file__).parents[2] / "examples/dataframe.py"))["new"]
+    assert list(new.predicted) == list(new.sentiment)
