@@ -16,11 +16,13 @@ import pandas as pd
 from pydantic import BaseModel, create_model
 from torch import nn
 
+from fedkd._utils.files import hash_file
 from fedkd._utils.session import SESSION_MODULE, Session, open_session
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partitioners import apply_partitioner
-from fedkd.errors import ArgumentError, ArgumentTypeError, DataError
+from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method
+from fedkd.registry import plugin_hash
 from fedkd.scenario.config import DataConfig, ExecutionConfig, Scenario
 from fedkd.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.task import check_output_dir
@@ -44,8 +46,16 @@ def open_scenario(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> 
         files = _save_frames(values)
         scenario = parse_scenario(values)
         _check_backend(scenario.run, session)
+        for plugin in scenario.plugins:
+            if plugin_hash(plugin) != hash_file(Path(plugin)):
+                message = "$value in $key has changed since it was imported. Restart Python."
+                raise ArgumentError(message, key="plugins", value=plugin)
         try:
             yield scenario
+        except ModelError as error:
+            if session.functions and error.code == "invalid_predictions":
+                raise ArgumentError(f"$key is invalid. {error}", key="teacher") from None
+            raise
         except DataError as error:
             for file, key in files.items():
                 if file in str(error):  # name the argument rather than its snapshot

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
+from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.session import SESSION_MODULE, current_session
@@ -40,10 +41,15 @@ class CallableTeacher(LabelMappedTeacher):
     def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
         """Call the function and return its class names, if any, and probabilities."""
         function = self._function()
-        names, probs = parse_predictions(function(list(texts)))
+        output = function(list(texts))
+        if hasattr(output, "columns"):  # a DataFrame with one column per class
+            output = output.to_dict("records")
+        names, probs = parse_predictions(output.tolist() if isinstance(output, Tensor) else output)
         if probs.ndim != 2:
             message = "$key must return an array of shape (num_texts, num_classes), got $value."
-            raise ModelError(message, key="teacher.function", value=probs.shape)
+            raise ModelError(
+                message, key="teacher.function", value=probs.shape, code="invalid_predictions"
+            )
         classes = getattr(getattr(function, "__self__", None), "classes_", ())  # scikit-learn
         return names or tuple(map(str, classes)) or None, probs
 

@@ -141,6 +141,14 @@ def test_student_follows_a_mutated_teacher(by_name, monkeypatch):
         assert list(result.student.predict(FRAME).labels) == labels
 
 
+def test_plugin_edited_after_import_is_refused():
+    Path("plugin.py").write_text("")
+    resolve(BASE, {"plugins": ["plugin.py"]})
+    Path("plugin.py").write_text("edited = True")
+    with raises(ValueError, key="plugins"):
+        resolve(BASE, {"plugins": ["plugin.py"]})
+
+
 def test_code_version_enables_reuse():
     pinned = {"method": Signed, "run.code_version": "1"}
     assert resolve(BASE, pinned).folder() == resolve(BASE, pinned).folder()
@@ -175,6 +183,8 @@ def test_method_subclass_does_not_resolve_to_its_built_in_parent():
         ({"data.source": iter([])}, TypeError, "data.source"),
         ({"data.transfer": FRAME[["label"]]}, ValueError, "data.transfer.source"),
         ({"clients.partition": flwr.IidPartitioner(3)}, ValueError, "clients.count"),
+        ({"teacher": lambda x: pd.DataFrame({"good": [3.0] * len(x)})}, ValueError, "teacher"),
+        ({"teacher": lambda x: torch.ones(len(x), requires_grad=True)}, ValueError, "teacher"),
         ({"teacher": len, "run.backend": "ray"}, ValueError, "teacher.function"),
         ({"method": Signed, "run.num_workers": 2}, ValueError, "method"),
     ],
