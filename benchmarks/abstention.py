@@ -41,10 +41,10 @@ from fedkd.privacy.policy import write_policy
 from fedkd.protocol.release import fingerprint
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.labels import build_label_space
 from fedkd.scenario.load import parse_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.training.trainer import predict_proba
-from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
 CLIENTS = 5

@@ -37,9 +37,9 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.aggregation import AggregationConfig, RobustRule
 from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.labels import build_label_space
 from fedkd.scenario.load import parse_scenario
 from fedkd.training.trainer import predict_proba
-from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
 CLIENTS, ADVERSARIES = 10, 3

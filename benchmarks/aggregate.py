@@ -33,7 +33,7 @@ from fedkd.methods.knot import KNOT  # noqa: E402
 from fedkd.protocol.encoding import encode_top_k, quantize_sqrt  # noqa: E402
 from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
 from fedkd.scenario.config import LabelsConfig  # noqa: E402
-from fedkd.transport.ground_cost import build_label_space  # noqa: E402
+from fedkd.scenario.labels import build_label_space  # noqa: E402
 
 SIZES = {
     "full": (200_000, 77, 100),

@@ -34,8 +34,9 @@ from fedkd.methods.knot import KNOT  # noqa: E402
 from fedkd.models.bow.config import BagOfWords  # noqa: E402
 from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
 from fedkd.scenario.config import LabelsConfig  # noqa: E402
+from fedkd.scenario.labels import build_label_space  # noqa: E402
 from fedkd.training import trainer  # noqa: E402
-from fedkd.transport.ground_cost import LabelSpace, build_label_space  # noqa: E402
+from fedkd.transport.ground_cost import LabelSpace  # noqa: E402
 
 NUM_SAMPLES, TEACHERS, EPOCHS, REPEATS = 4000, 10, 3, 5
 NOISE, PEAK, MAX_RATIO = 1.5, 4.0, 1.5

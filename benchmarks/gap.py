@@ -47,9 +47,9 @@ from fedkd.models.inputs import Inputs, VectorInputs
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from fedkd.scenario.labels import build_label_space
 from fedkd.training import trainer
 from fedkd.training.trainer import LossFunction
-from fedkd.transport.ground_cost import build_label_space
 
 SIZES = (500, 2000, 8000)
 ABLATION_SIZE = 2000  # transfer set size at which the non-default targets are also evaluated

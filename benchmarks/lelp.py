@@ -161,8 +161,8 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     from fedkd.methods.lelp import LELP
     from fedkd.protocol.predictions import TeacherPredictions
     from fedkd.scenario.config import LabelsConfig
+    from fedkd.scenario.labels import build_label_space
     from fedkd.training import trainer
-    from fedkd.transport.ground_cost import build_label_space
 
     torch.set_num_threads(1)
     rng, num_samples = np.random.default_rng(0), len(texts)

@@ -25,10 +25,10 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import LabelsConfig, MethodSpec, ModelSpec
+from fedkd.scenario.labels import build_label_space
 from fedkd.subclass.assignment import subclass_conditionals
 from fedkd.training.embeddings import embed, head_weights
 from fedkd.training.trainer import fit, hard_label_loss, predict_proba
-from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
 TEACHERS, NUM_TRAIN, POOL, TRANSFER, SEEDS = 2, 1500, 1500, 500, 5

@@ -33,7 +33,7 @@ from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import build_label_space
+from fedkd.scenario.labels import build_label_space
 
 NUM_TRANSFER = 2000
 CASES = {

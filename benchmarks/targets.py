@@ -49,8 +49,8 @@ from fedkd.models.inputs import Inputs, Subset
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig, ModelSpec
+from fedkd.scenario.labels import build_label_space
 from fedkd.training import trainer
-from fedkd.transport.ground_cost import build_label_space
 
 CLIENTS, NUM_TRANSFER = 4, 2000
 MAX_SAMPLES = {"train": 8000, "test": 2500}

@@ -8,18 +8,18 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import fedkd
+from fedkd.losses import knot_loss
 from fedkd.topics import merge_topics
-from fedkd.transport import sinkhorn_loss
 
 PAGE = Path(__file__).with_name("api.md")
 INTRO = """# Python API
 
 Import these functions and classes from `fedkd`, except for the standalone functions
-`fedkd.transport.sinkhorn_loss` and `fedkd.topics.merge_topics`. This page is generated from their
+`fedkd.losses.knot_loss` and `fedkd.topics.merge_topics`. This page is generated from their
 docstrings.
 """
 MAX_LINE_LENGTH = 90
-STANDALONE = {"fedkd.transport": sinkhorn_loss, "fedkd.topics": merge_topics}
+STANDALONE = {"fedkd.losses": knot_loss, "fedkd.topics": merge_topics}
 
 
 def render() -> str:

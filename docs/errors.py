@@ -36,7 +36,7 @@ INTRO = """# Errors
 
 Problems that you can fix raise a subclass of `fedkd.errors.FedkdError`. The CLI prints the message
 without a traceback and exits with status 2. If it does print a traceback, please report a bug.
-Library functions such as `sinkhorn_loss` raise `ValueError` for invalid arguments.
+Library functions such as `knot_loss` raise `ValueError` for invalid arguments.
 
 Messages may be reworded, so programs should use these attributes, which are `None` if not set:
 

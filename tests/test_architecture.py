@@ -26,8 +26,8 @@ validation requests student
 format_version
 registry run_directory
 _flower
-scenario
 transport
+scenario
 aggregation
 protocol
 models data
@@ -35,6 +35,7 @@ training
 teachers
 onnx_export
 subclass
+losses
 privacy metrics
 methods
 engines

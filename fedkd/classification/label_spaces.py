@@ -13,7 +13,8 @@ from fedkd.methods.base import Method
 from fedkd.models.hf.sentence_encoder import embed_texts
 from fedkd.run_directory import Manifest
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.scenario.labels import build_label_space
+from fedkd.transport.ground_cost import LabelSpace
 
 
 def build_label_spaces(

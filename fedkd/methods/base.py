@@ -63,10 +63,9 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.protocol.release import ReleaseKind
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.base import BaseConfig
-from fedkd.scenario.config import Geometry
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import FollowUpKind, FollowUpQuery
-from fedkd.transport.ground_cost import LabelSpace
+from fedkd.transport.ground_cost import Geometry, LabelSpace
 
 WEIGHTS_DESCRIPTION = (
     "Weighting of the teachers' predictions: equal (`uniform`), by training set size (`size`), "

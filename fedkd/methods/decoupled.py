@@ -52,27 +52,6 @@ def entropy(masses: Tensor) -> Tensor:
     return -torch.xlogy(masses, masses).sum()
 
 
-def decoupled_loss(
-    outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
-) -> Tensor:
-    """Compute the sum of a class distillation loss and a within-class subclass loss.
-
-    This is the batch mean of τ² CE(p, softmax(a/τ)) − λ Σ_hcs q_hcs log softmax_s(f_hc), where the
-    class logits a are logsumexp_s f averaged over heads.
-
-    Args:
-        outputs: Student logits f, shape (batch_size, num_heads, num_classes, num_subclasses).
-        targets: Class targets p, subclass targets q and loss weight λ.
-        indices: Transfer set indices of the batch, shape (batch_size,).
-        temperature: Distillation temperature τ.
-    """
-    p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
-    class_logits = outputs.logsumexp(dim=3)
-    within = (q * (class_logits.unsqueeze(3) - outputs)).sum()
-    log_probs = torch.log_softmax(class_logits.mean(dim=1) / temperature, dim=1)
-    return (targets.weight * within - temperature**2 * (p * log_probs).sum()) / len(outputs)
-
-
 def label_head_loss(
     logits: Tensor, outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
 ) -> Tensor:

@@ -12,7 +12,8 @@ from torch import Tensor
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.methods.base import WEIGHTS_DESCRIPTION, Method, Targets, check_logits, cross_entropy
+from fedkd.losses.kd import soften, tempered_cross_entropy
+from fedkd.methods.base import WEIGHTS_DESCRIPTION, Method, Targets, check_logits
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -31,7 +32,7 @@ class SoftTargets(Targets):
     def from_consensus(cls, consensus: FloatArray, temperature: float) -> SoftTargets:
         """Build targets from consensus probabilities of shape (num_samples, num_classes)."""
         probs = torch.from_numpy(consensus).float()
-        return SoftTargets(probs=probs, soft_probs=torch.softmax(probs.log() / temperature, dim=1))
+        return SoftTargets(probs=probs, soft_probs=soften(probs, temperature))
 
 
 class ConsensusMethod(AveragingMethod):
@@ -101,4 +102,4 @@ def soft_cross_entropy(
 ) -> Tensor:
     """Return τ² times the cross-entropy of softmax(logits / τ) to the batch's soft targets."""
     assert isinstance(targets, SoftTargets)
-    return temperature**2 * cross_entropy(logits / temperature, targets.soft_probs[indices])
+    return temperature**2 * tempered_cross_entropy(logits, targets.soft_probs[indices], temperature)

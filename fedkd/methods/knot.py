@@ -20,9 +20,9 @@ from fedkd.methods.aggregation import cached_barycenters
 from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
-from fedkd.scenario.config import Geometry, Solver
-from fedkd.transport.ground_cost import LabelSpace
-from fedkd.transport.solver import EntropicTransport, Transport, build_transport
+from fedkd.transport.base import Transport
+from fedkd.transport.ground_cost import Geometry, LabelSpace
+from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
 
@@ -80,7 +80,9 @@ class KNOT(Method):
         1e-2, description="Sinkhorn stops when the L1 error of the marginals is below this value."
     )
     solver: Solver = Field(
-        "auto", description="Transport solver. `auto` uses a closed form if any, else Sinkhorn."
+        "auto",
+        description="Transport solver. `auto` uses a closed form if any, else Sinkhorn. `pot` "
+        "solves the unregularized problem exactly with POT, which is slower.",
     )
     debias: bool = Field(
         False, description="Use the Sinkhorn divergence, which removes the entropic bias."
@@ -103,8 +105,8 @@ class KNOT(Method):
             message = "$key must be 'auto' with `objective = 'barycenter'`, but it is $value."
             raise ScenarioError(message, key="solver", value=self.solver)
         key = "debias" if self.debias else "reach" if self.reach is not None else None
-        if key and (self.objective == "barycenter" or self.solver == "geomloss_compat"):
-            message = "$key cannot be used with the barycenter objective or geomloss_compat solver."
+        if key and (self.objective == "barycenter" or self.solver not in ("auto", "sinkhorn")):
+            message = "$key needs the `auto` or `sinkhorn` solver and a non-barycenter objective."
             raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
         return self
 
@@ -114,6 +116,7 @@ class KNOT(Method):
         extras = (
             self.geometry,
             "geomloss" if self.solver == "geomloss_compat" else None,
+            "pot" if self.solver == "pot" else None,
             "debiased" if self.debias else None,
             None if self.reach is None else f"reach-{self.reach:g}",
         )
@@ -152,7 +155,8 @@ class KNOT(Method):
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
         transport = build_transport(
-            space,
+            space.cost,
+            points=space.points,
             solver=self.solver,
             epsilon=self.relative_reg,
             iterations=self.max_iter,

@@ -5,19 +5,14 @@ from __future__ import annotations
 from typing import Annotated, Any, Literal, Self
 
 import numpy as np
-import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd.errors import Notice, ScenarioError
+from fedkd.losses.lelp import decoupled_cross_entropy, joint_cross_entropy
 from fedkd.methods.base import Method, Targets, check_logits, concat_chunks
-from fedkd.methods.decoupled import (
-    SubclassTargets,
-    decoupled_loss,
-    label_head_loss,
-    subclass_balance,
-)
+from fedkd.methods.decoupled import SubclassTargets, label_head_loss, subclass_balance
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
@@ -218,11 +213,10 @@ class LELP(ConsensusMethod):
         if targets.layout.label_head:
             class_logits = targets.layout.class_logits(logits)
             return label_head_loss(class_logits, outputs, targets, indices, temperature)
-        if self.objective == "decoupled":
-            return decoupled_loss(outputs, targets, indices, temperature)
-        log_student = torch.log_softmax((outputs / temperature).flatten(2), dim=2)
-        q = targets.subclasses[indices].to(outputs).flatten(2)
-        return -(temperature**2) * (q * log_student).sum() / len(logits)
+        p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
+        if self.objective == "joint":
+            return joint_cross_entropy(outputs, q, temperature).mean()
+        return decoupled_cross_entropy(outputs, p, q, temperature, targets.weight).mean()
 
     def _conditionals(
         self, predictions: TeacherPredictions, space: LabelSpace, consensus: Float64Array

@@ -30,10 +30,9 @@ from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.server import ServerConfig
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.scenario.topics import TopicsConfig
+from fedkd.transport.ground_cost import Geometry
 
 Encoding = Literal["float16", "float32", "uint8", "top-k"]
-Geometry = Literal["onehot", "ordinal", "coordinates", "hybrid", "embedding", "matrix"]
-Solver = Literal["auto", "sinkhorn", "geomloss_compat"]
 Backend = Literal["inline", "ray", "remote"]
 LabelName = Annotated[str, Field(coerce_numbers_to_str=True, min_length=1)]
 

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
@@ -118,21 +119,43 @@ def subclass_scores(
 ) -> Float64Array:
     """Compute unscaled subclass logits from a teacher's embeddings, −∞ for unused subclasses."""
     features = project_embeddings(embeddings, head, split)
-    scores = np.full((*membership.shape, split.subclasses), -np.inf)
-    class_sizes = membership.sum(axis=0)
+    if split.splitter != "k-means":
+        scores = [
+            basis.scores(features) for basis in fit_bases(features, membership, split, teacher)
+        ]
+    else:
+        scores = [kmeans_scores(features, *args) for args in _per_class(membership, split, teacher)]
+    return stack_scores(scores, split.subclasses)
+
+
+def fit_bases(
+    features: Float64Array, membership: Float64Array, split: SubclassConfig, teacher: str
+) -> list[Basis]:
+    """Fit the axes that split each class, given embeddings after the null-space projection."""
     moments: tuple[Moments | None, ...] = (None,) * membership.shape[1]
     if features.shape[1] <= MAX_EXACT_PCA_DIM:
         moments = class_moments(features, membership)
-    for label, weights in enumerate(membership.T):
-        count = supported_subclasses(split.subclasses, float(class_sizes[label]))
+    return [
+        _basis(features, weights, moments[label], replace(split, subclasses=count), generator)
+        for label, (weights, count, generator) in enumerate(_per_class(membership, split, teacher))
+    ]
+
+
+def stack_scores(scores: list[Float64Array], num_subclasses: int) -> Float64Array:
+    """Stack per-class scores to (num_samples, num_classes, num_subclasses), padding with −∞."""
+    stacked = np.full((len(scores[0]), len(scores), num_subclasses), -np.inf)
+    for label, values in enumerate(scores):
+        stacked[:, label, : values.shape[1]] = values
+    return stacked
+
+
+def _per_class(
+    membership: Float64Array, split: SubclassConfig, teacher: str
+) -> Iterator[tuple[Float64Array, int, np.random.Generator]]:
+    """Yield each class's sample weights, number of subclasses and random generator."""
+    for label, size in enumerate(membership.sum(axis=0)):
         generator = make_rng(split.seed, teacher, 0, f"subclasses of label {label}")
-        if split.splitter == "k-means":
-            values = kmeans_scores(features, weights, count, generator)
-        else:
-            config = replace(split, subclasses=count)
-            values = _basis(features, weights, moments[label], config, generator).scores(features)
-        scores[:, label, : values.shape[1]] = values
-    return scores
+        yield membership[:, label], supported_subclasses(split.subclasses, float(size)), generator
 
 
 def project_embeddings(

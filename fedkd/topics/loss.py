@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
+from fedkd.losses.kd import tempered_cross_entropy
+from fedkd.losses.topics import squared_w2
 from fedkd.topics.method import LatentLoss
 from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import ForwardOutput, TopicNetwork
@@ -84,7 +85,7 @@ class TopicDistillationLoss:
         return (1 - self.alpha) * elbo_loss + self.alpha * distillation, terms
 
     def _cross_entropy(self, logits: Tensor, probs: Tensor) -> Tensor:
-        return F.cross_entropy(logits / self.temperature, probs.to(logits.dtype), reduction="sum")
+        return tempered_cross_entropy(logits, probs, self.temperature, "sum")
 
     def _latent_distance(self, output: ForwardOutput, mean: Tensor, std: Tensor) -> Tensor:
         """Return each document's student-teacher posterior distance over the matched topics."""
@@ -94,7 +95,7 @@ class TopicDistillationLoss:
         if self.latent_loss == "squared-error":
             errors = student_mean - mean, log_variance - 2 * torch.log(std)
             return (errors[0] ** 2 + errors[1] ** 2).mean(dim=1)
-        return gaussian_w2(student_mean, torch.exp(0.5 * log_variance), mean, std)
+        return squared_w2(student_mean, torch.exp(0.5 * log_variance), mean, std)
 
 
 @dataclass
@@ -118,11 +119,3 @@ class DistillationSchedule:
     def on_epoch_start(self, epoch: int, network: TopicNetwork) -> None:
         """Select the objective for the epoch that is about to start."""
         self._finished = epoch >= self.epochs
-
-
-def gaussian_w2(mean: Tensor, std: Tensor, other_mean: Tensor, other_std: Tensor) -> Tensor:
-    """Return the squared 2-Wasserstein distance ‖m − m′‖² + ‖σ − σ′‖² between diagonal Gaussians.
-
-    All arguments have shape (..., num_topics), and the last dimension is reduced.
-    """
-    return ((mean - other_mean) ** 2).sum(dim=-1) + ((std - other_std) ** 2).sum(dim=-1)

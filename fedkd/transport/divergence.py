@@ -21,16 +21,17 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from fedkd.transport.base import Transport
 from fedkd.transport.kernel import GibbsKernel
 from fedkd.transport.log_domain import softmin
-from fedkd.transport.sinkhorn import solve, weighted_total
+from fedkd.transport.sinkhorn import solve, weighted_costs
 
 Gradients = tuple[Tensor, Tensor, Tensor]  # OT(a, b) and its gradients in a and b
 MIN_MASS = 1e-30
 
 
 @dataclass(frozen=True)
-class SinkhornDivergence:
+class SinkhornDivergence(Transport):
     """Entropic optimal transport that is debiased, unbalanced or both.
 
     Attributes:
@@ -53,7 +54,7 @@ class SinkhornDivergence:
         bias = self._solve(flat, flat)[0] / 2 if self.debias else flat.new_zeros(len(flat))
         return torch.cat([targets, bias.view(*targets.shape[:-1], 1).to(targets.dtype)], dim=-1)
 
-    def total_cost(
+    def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
         """Return the weighted sum of the divergences between the student and each teacher."""
@@ -66,7 +67,7 @@ class SinkhornDivergence:
             bias, grad_a, grad_b = self._solve(probs, probs)
             value = value - bias.repeat_interleave(num_teachers) / 2
             gradient = gradient - (grad_a + grad_b).repeat_interleave(num_teachers, dim=0) / 2
-        return weighted_total(student, gradient, value, weights[indices])
+        return weighted_costs(student, gradient, value, weights[indices])
 
     def _solve(self, a: Tensor, b: Tensor) -> Gradients:
         """Return the entropic transport cost OT(a, b) and its gradients, before debiasing."""

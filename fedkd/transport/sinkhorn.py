@@ -113,8 +113,8 @@ def attach_gradient(a: Tensor, value: Tensor | float, gradient: Tensor) -> Tenso
     return surrogate + (value - surrogate.detach())
 
 
-def weighted_total(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -> Tensor:
-    """Return the weighted sum of transport costs, with the gradient Σ_k w_k f_k in ``student``.
+def weighted_costs(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -> Tensor:
+    """Return each sample's weighted transport cost, with the gradient Σ_k w_k f_k in ``student``.
 
     Args:
         student: Student probabilities, shape (batch_size, num_classes).
@@ -124,7 +124,8 @@ def weighted_total(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -
     """
     weights = weights.to(f)
     gradient = torch.einsum("bt,btk->bk", weights, f.reshape(*weights.shape, f.shape[1]))
-    return attach_gradient(student, (weights * value.view(weights.shape)).sum(), gradient)
+    surrogate = (student * gradient).sum(dim=1)
+    return (weights * value.view(weights.shape)).sum(dim=1) + (surrogate - surrogate.detach())
 
 
 def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:

@@ -12,7 +12,8 @@ from fedkd.methods import aggregation
 from fedkd.methods.knot import KNOT
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.scenario.labels import build_label_space
+from fedkd.transport.ground_cost import LabelSpace
 
 
 def write_predictions(folder: Path, seed: int = 0) -> TeacherPredictions:

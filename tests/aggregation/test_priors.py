@@ -19,7 +19,8 @@ from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggre
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.scenario.labels import build_label_space
+from fedkd.transport.ground_cost import LabelSpace
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)
 SPACE: LabelSpace = build_label_space(LabelsConfig(), ("a", "b", "c"))

@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedkd.topics.loss import gaussian_w2
+from fedkd.losses import gaussian_w2
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.kernel import GibbsKernel, gibbs_kernel
 from fedkd.transport.sinkhorn import sinkhorn

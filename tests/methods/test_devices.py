@@ -23,7 +23,7 @@ from fedkd.models.mlp.network import MLPClassifier
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import build_label_space
+from fedkd.scenario.labels import build_label_space
 from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 

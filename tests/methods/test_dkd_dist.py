@@ -9,7 +9,7 @@ import torch
 from fedkd.methods.dkd_dist import DIST, DKD, pearson
 from fedkd.methods.kd import KD
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import build_label_space
+from fedkd.scenario.labels import build_label_space
 
 NUM_SAMPLES = 50
 

@@ -12,8 +12,8 @@ from fedkd.methods import base, parse_methods
 from fedkd.models.mlp.config import MLP
 from fedkd.registry import load_plugins
 from fedkd.scenario.config import LabelsConfig, MethodSpec
+from fedkd.scenario.labels import build_label_space
 from fedkd.training.trainer import fit
-from fedkd.transport.ground_cost import build_label_space
 from tests.snippets import code_blocks
 
 

@@ -32,9 +32,9 @@ from fedkd.models.mlp.config import MLP
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import LabelsConfig, MethodSpec
+from fedkd.scenario.labels import build_label_space
 from fedkd.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.training.trainer import fit
-from fedkd.transport.ground_cost import build_label_space
 from server.classification.distill import StudentTrainer
 
 NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6

@@ -17,13 +17,15 @@ from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import compute_scores
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.config import Geometry, LabelsConfig
+from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.labels import build_label_space
 from fedkd.transport.barycenter import barycenter
+from fedkd.transport.base import Transport
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import sinkhorn, solve
-from fedkd.transport.solver import GeomlossCompat, Transport, build_transport
+from fedkd.transport.solver import GeomlossCompat, build_transport
 from tests.oracles import linear_program, transport_cost
 
 STARS = ("1", "2", "3", "4", "5")
@@ -87,7 +89,7 @@ def pair_costs(transport: Transport, a: Tensor, b: Tensor) -> Tensor:
 def test_one_hot_transport_cost_is_sqrt2_times_total_variation() -> None:
     space = stars("onehot", normalize=False)
     a, b = torch.as_tensor(dirichlet(1, 64, 5)), torch.as_tensor(dirichlet(2, 64, 5))
-    transport = build_transport(space)
+    transport = build_transport(space.cost)
     values = pair_costs(transport, a, b)
     expected = math.sqrt(2) * (a - b).abs().sum(dim=1) / 2
     torch.testing.assert_close(values, expected)
@@ -190,7 +192,7 @@ def test_geomloss_compat_matches_geomloss(geometry: Geometry) -> None:
 def test_geomloss_underestimates_exact_cost_by_a_quarter() -> None:
     space = stars("hybrid", normalize=False)
     a, b = dirichlet(9, 2000, 5), dirichlet(10, 2000, 5)
-    transport = build_transport(space, solver="geomloss_compat")
+    transport = build_transport(space.cost, points=space.points, solver="geomloss_compat")
     assert isinstance(transport, GeomlossCompat)
     pairs = torch.as_tensor(a), torch.as_tensor(b)
     _, values = geomloss_solve(*pairs, transport.cost, transport.schedule)

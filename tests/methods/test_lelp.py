@@ -13,7 +13,7 @@ from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.scenario.config import LabelsConfig, MethodSpec
-from fedkd.transport.ground_cost import build_label_space
+from fedkd.scenario.labels import build_label_space
 from tests.errors import raises
 
 from .follow_ups import write_follow_ups

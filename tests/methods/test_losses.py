@@ -19,8 +19,9 @@ from fedkd.methods.baselines import CrossEntropy, LogitAverage, SharpenedAverage
 from fedkd.methods.knot import KNOT
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.labels import build_label_space
 from fedkd.transport.barycenter import barycenter
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import raises
 from tests.oracles import linear_program, reference_probs
 

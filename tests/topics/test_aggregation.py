@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from fedkd.errors import QuorumError
+from fedkd.losses import gaussian_w2
 from fedkd.topics.aggregation import TopicAggregator, document_weights
-from fedkd.topics.loss import gaussian_w2
 from tests.errors import raises
 from tests.oracles import gaussian_barycenter
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_documents, make_teacher_outputs

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.labels import build_label_space
 from fedkd.transport.divergence import SinkhornDivergence
-from fedkd.transport.ground_cost import build_label_space
 from fedkd.transport.solver import ClosedFormTransport, build_transport
 from tests.oracles import linear_program
 
@@ -32,7 +32,7 @@ def values(transport: SinkhornDivergence, a: Tensor, b: Tensor) -> Tensor:
 
 
 def divergence(**keys: object) -> SinkhornDivergence:
-    transport = build_transport(SPACE, **{**PRECISE, **keys})  # type: ignore[arg-type]
+    transport = build_transport(SPACE.cost, **{**PRECISE, **keys})  # type: ignore[arg-type]
     assert isinstance(transport, SinkhornDivergence)
     return transport
 
@@ -81,7 +81,7 @@ def test_unbalanced_cost_saturates_beyond_reach() -> None:
 def test_debiased_loss_is_minimized_at_the_target() -> None:
     target, distances = random_probs(6), {}
     for debias in (False, True):
-        transport = build_transport(SPACE, epsilon=0.3, debias=debias, iterations=500)
+        transport = build_transport(SPACE.cost, epsilon=0.3, debias=debias, iterations=500)
         prepared = transport.prepare(target[:, None].float())
         logits = torch.zeros(6, 4, requires_grad=True)
         optimizer = torch.optim.Adam([logits], lr=0.05)
@@ -96,5 +96,5 @@ def test_debiased_loss_is_minimized_at_the_target() -> None:
 
 def test_closed_form_is_used_with_debias_but_not_with_reach() -> None:
     line = build_label_space(LabelsConfig(geometry="ordinal", values=(0, 1, 3)), list("abc"))
-    assert isinstance(build_transport(line, debias=True), ClosedFormTransport)
-    assert isinstance(build_transport(line, reach=0.5), SinkhornDivergence)
+    assert isinstance(build_transport(line.cost, debias=True), ClosedFormTransport)
+    assert isinstance(build_transport(line.cost, reach=0.5), SinkhornDivergence)

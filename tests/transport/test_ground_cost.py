@@ -10,7 +10,8 @@ import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.scenario.labels import build_label_space
+from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import codes, raises
 
 NAMES = ("anger", "joy", "sadness")

@@ -10,7 +10,8 @@ import torch
 
 from fedkd.errors import ScenarioError
 from fedkd.scenario.config import LabelsConfig
-from fedkd.transport.ground_cost import LabelSpace, build_label_space
+from fedkd.scenario.labels import build_label_space
+from fedkd.transport.ground_cost import LabelSpace
 from fedkd.transport.solver import (
     ClosedFormTransport,
     EntropicTransport,
@@ -49,7 +50,7 @@ CLOSED = {
 @pytest.mark.parametrize("name", CLOSED)
 def test_closed_form_is_selected_and_matches_linear_program(name: str) -> None:
     labels = CLOSED[name]
-    transport = build_transport(labels)
+    transport = build_transport(labels.cost)
     assert isinstance(transport, ClosedFormTransport)
     a, b = pairs(40, len(labels.names))
     student, teacher = torch.as_tensor(a), transport.prepare(torch.as_tensor(b))
@@ -70,22 +71,24 @@ def test_closed_form_is_selected_and_matches_linear_program(name: str) -> None:
     ],
 )
 def test_sinkhorn_is_selected_for_general_costs(labels: LabelSpace) -> None:
-    assert isinstance(build_transport(labels), EntropicTransport)
+    assert isinstance(build_transport(labels.cost), EntropicTransport)
 
 
 def test_explicit_solver_overrides_automatic_selection() -> None:
     line = CLOSED["unsorted line"]
-    assert isinstance(build_transport(line, solver="sinkhorn"), EntropicTransport)
-    assert isinstance(build_transport(line, solver="geomloss_compat"), GeomlossCompat)
+    assert isinstance(build_transport(line.cost, solver="sinkhorn"), EntropicTransport)
+    assert isinstance(
+        build_transport(line.cost, points=line.points, solver="geomloss_compat"), GeomlossCompat
+    )
     with raises(ScenarioError, key="solver", value="geomloss_compat"):
         build_transport(
-            space(3, geometry="ordinal", values=(0, 1, 2), power=2), solver="geomloss_compat"
+            space(3, geometry="ordinal", values=(0, 1, 2), power=2).cost, solver="geomloss_compat"
         )
 
 
 @pytest.mark.parametrize("normalize", [True, False])
 def test_epsilon_is_relative_to_maximum_cost(normalize: bool) -> None:
     labels = space(4, geometry="hybrid", values=(0, 1, 2, 9), normalize=normalize)
-    transport = build_transport(labels, epsilon=0.1)
+    transport = build_transport(labels.cost, epsilon=0.1)
     assert isinstance(transport, EntropicTransport)
     assert transport.gibbs.epsilon == pytest.approx(0.1 * labels.cost.max())

@@ -1,0 +1,36 @@
+"""Distillation losses for any PyTorch training loop.
+
+Classes are on the last axis. Targets may be tensors or arrays; they are detached and moved to the
+device of the logits. Half precision is computed and returned in float32, also under autocast.
+"""
+
+from typing import TYPE_CHECKING
+
+import lazy_loader
+
+from fedkd.transport.ground_cost import cost_matrix
+
+if TYPE_CHECKING:
+    from fedkd.losses.kd import kd_loss
+    from fedkd.losses.knot import knot_loss
+    from fedkd.losses.lelp import SubclassProjection, lelp_loss
+    from fedkd.losses.topics import gaussian_w2, topic_distillation_loss
+
+__all__ = [
+    "SubclassProjection",
+    "cost_matrix",
+    "gaussian_w2",
+    "kd_loss",
+    "knot_loss",
+    "lelp_loss",
+    "topic_distillation_loss",
+]
+__getattr__, __dir__, _ = lazy_loader.attach(
+    __name__,
+    submod_attrs={
+        "kd": ["kd_loss"],
+        "knot": ["knot_loss"],
+        "lelp": ["SubclassProjection", "lelp_loss"],
+        "topics": ["gaussian_w2", "topic_distillation_loss"],
+    },
+)

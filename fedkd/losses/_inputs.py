@@ -1,0 +1,98 @@
+"""Conversion and validation of the arguments of the public losses."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Literal, TypeAlias
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike
+from torch import Tensor
+
+from fedkd.errors import ArgumentError, ArgumentTypeError
+
+TensorLike: TypeAlias = Tensor | ArrayLike
+Reduction = Literal["mean", "sum", "none"]
+MASS_TOLERANCE = 1e-2  # allows for probabilities that were rounded to bfloat16
+
+
+def as_tensor(key: str, value: TensorLike) -> Tensor:
+    """Convert to a tensor. Arrays are copied, since they may be read-only or reversed views."""
+    try:
+        return value if isinstance(value, Tensor) else torch.from_numpy(np.asarray(value).copy())
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise ArgumentTypeError("$key must be a tensor or a numeric array.", key=key) from error
+
+
+def as_float(key: str, value: TensorLike, *, minimum: float = -math.inf) -> Tensor:
+    """Convert to a finite float32 or float64 tensor with at least one axis, keeping gradients."""
+    tensor = torch.atleast_1d(as_tensor(key, value))
+    result: Tensor = tensor if tensor.dtype == torch.float64 else tensor.float()
+    for extreme in map(float, torch.aminmax(result.detach())) if result.numel() else ():
+        if not math.isfinite(extreme) or extreme < minimum:
+            bound = "" if math.isinf(minimum) else f" and at least {minimum:g}"
+            message = f"$key must be finite{bound}, but contains $value."
+            raise ArgumentError(message, key=key, value=extreme)
+    return result
+
+
+def as_probs(key: str, value: TensorLike, like: Tensor) -> Tensor:
+    """Convert to detached, renormalized probabilities with the dtype and device of ``like``."""
+    probs = as_tensor(key, value).detach().to(like)
+    total = probs.sum(dim=-1, keepdim=True)
+    if probs.numel() and not (probs.min() >= 0 and (total - 1).abs().max() <= MASS_TOLERANCE):
+        message = "$key must be non-negative probabilities that sum to 1 along the last axis."
+        raise ArgumentError(message, key=key, hint="If they are logits, apply a softmax.")
+    return probs / total
+
+
+def as_targets(value: TensorLike, logits: Tensor) -> Tensor:
+    """Convert probabilities or class indices to probabilities over the last axis of ``logits``."""
+    targets, num_classes = as_tensor("targets", value), logits.shape[-1]
+    if not targets.is_floating_point() and targets.dim() < logits.dim():
+        indices = targets.long()
+        if ((indices < 0) | (indices >= num_classes)).any():
+            message = f"Class indices in $key must be in the range [0, {num_classes})."
+            raise ArgumentError(message, key="targets")
+        return torch.nn.functional.one_hot(indices, num_classes).to(logits)
+    check_last_axis("targets", targets, num_classes)
+    return as_probs("targets", targets, logits)
+
+
+def broadcast(key: str, tensor: Tensor, shape: Sequence[int]) -> Tensor:
+    """Expand a tensor to ``shape``, naming the argument if that is impossible."""
+    try:
+        return tensor.expand(shape)
+    except RuntimeError:
+        message = f"$key must be broadcastable to {tuple(shape)}, but has shape $value."
+        raise ArgumentError(message, key=key, value=tuple(tensor.shape)) from None
+
+
+def check_last_axis(key: str, tensor: Tensor, size: int) -> None:
+    """Raise ``ValueError`` unless the last axis has the given size."""
+    if tensor.shape[-1:] != (size,):
+        message = f"$key must have shape (..., {size}), got $value."
+        raise ArgumentError(message, key=key, value=tuple(tensor.shape))
+
+
+def check_choice(key: str, value: str, *choices: str) -> None:
+    """Raise ``ValueError`` unless ``value`` is one of ``choices``."""
+    if value not in choices:
+        raise ArgumentError(f"$key must be one of {choices}, got $value.", key=key, value=value)
+
+
+def check_positive(**values: float) -> None:
+    """Raise ``ValueError`` unless all keyword arguments are positive and finite."""
+    for key, value in values.items():
+        if not 0 < value < math.inf:
+            raise ArgumentError("$key must be positive, got $value.", key=key, value=value)
+
+
+def reduce(losses: Tensor, reduction: Reduction) -> Tensor:
+    """Reduce per-sample losses. The mean of an empty batch is 0."""
+    check_choice("reduction", reduction, "mean", "sum", "none")
+    if reduction == "none":
+        return losses
+    return losses.mean() if reduction == "mean" and losses.numel() else losses.sum()

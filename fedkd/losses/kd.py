@@ -1,0 +1,62 @@
+"""Knowledge distillation with a softmax temperature (Hinton et al., 2015)."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from fedkd.losses._inputs import (
+    Reduction,
+    TensorLike,
+    as_float,
+    as_targets,
+    broadcast,
+    check_positive,
+    reduce,
+)
+
+
+def kd_loss(
+    logits: Tensor, targets: TensorLike, *, temperature: float = 1.0, reduction: Reduction = "mean"
+) -> Tensor:
+    """Compute the distillation loss τ² KL(p^τ ‖ softmax(logits / τ)).
+
+    p^τ = softmax(log p / τ) is the softened teacher prediction (Hinton et al., 2015, section 2).
+
+    Args:
+        logits: Student outputs, shape (..., num_classes).
+        targets: Teacher probabilities p at temperature 1, broadcastable to ``logits``, or integer
+            class indices, shape (...).
+        temperature: Softmax temperature τ, applied to both the student and the teacher.
+        reduction: ``mean`` or ``sum`` over samples, or ``none`` for losses of shape (...).
+
+    Raises:
+        ValueError: If shapes mismatch, logits are not finite or targets are not probabilities.
+
+    Example:
+        >>> kd_loss(torch.zeros(1, 2), [[0.9, 0.1]], temperature=2)
+        tensor(0.5232)
+    """
+    check_positive(temperature=temperature)
+    logits = as_float("logits", logits)
+    soft = soften(broadcast("targets", as_targets(targets, logits), logits.shape), temperature)
+    losses = tempered_cross_entropy(logits, soft, temperature, "none") - entropy(soft)
+    return reduce(temperature**2 * losses, reduction)
+
+
+def soften(probs: Tensor, temperature: float) -> Tensor:
+    """Apply a softmax temperature to probabilities."""
+    return torch.softmax(probs.log() / temperature, dim=-1)
+
+
+def entropy(probs: Tensor) -> Tensor:
+    """Return −Σ p log p over the last axis, with 0 log 0 = 0."""
+    return -torch.xlogy(probs, probs).sum(dim=-1)
+
+
+def tempered_cross_entropy(
+    logits: Tensor, probs: Tensor, temperature: float, reduction: Reduction = "mean"
+) -> Tensor:
+    """Return the cross-entropy of softmax(logits / τ) to softened targets, without validation."""
+    log_probs = torch.log_softmax(logits / temperature, dim=-1)
+    return reduce(-(log_probs * probs.to(logits.dtype)).sum(dim=-1), reduction)

@@ -1,0 +1,185 @@
+"""The optimal transport loss of KNOT (Bhardwaj et al., COLING 2022)."""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import check_shape
+from fedkd.errors import ArgumentError, rescope_error_key
+from fedkd.losses._inputs import (
+    Reduction,
+    TensorLike,
+    as_float,
+    as_targets,
+    broadcast,
+    check_choice,
+    check_positive,
+    reduce,
+)
+from fedkd.losses.kd import tempered_cross_entropy
+from fedkd.transport.barycenter import barycenter
+from fedkd.transport.base import Transport
+from fedkd.transport.exact import exact_barycenter
+from fedkd.transport.solver import ConvergenceStats, EntropicTransport, build_transport
+
+
+def knot_loss(
+    logits: Tensor,
+    targets: TensorLike,
+    cost: TensorLike,
+    *,
+    weights: TensorLike | None = None,
+    objective: Literal["mixture", "sum", "barycenter"] = "mixture",
+    solver: Literal["auto", "sinkhorn", "pot"] = "auto",
+    relative_reg: float = 0.05,
+    debias: bool = False,
+    max_iter: int = 200,
+    tolerance: float = 1e-3,
+    reduction: Reduction = "mean",
+) -> Tensor:
+    """Compute the optimal transport loss from s = softmax(logits) to one or more teachers.
+
+    This is the loss of KNOT (Bhardwaj et al., COLING 2022). OT(a, b) = min_P <P, C> + ε KL(P | abᵀ)
+    over plans P with marginals a and b, where ε = 0 unless Sinkhorn is used. Gradients come from
+    the dual potentials and only reach ``logits``. Second derivatives are not supported.
+
+    Args:
+        logits: Student outputs, shape (..., num_classes).
+        targets: Probabilities p, shape (..., num_classes) or (..., num_teachers, num_classes), or
+            integer class indices, shape (...). They are broadcast over the batch.
+        cost: Cost C[i, j] of predicting class i instead of j, non-negative with a zero diagonal,
+            shape (num_classes, num_classes). See :func:`cost_matrix`.
+        weights: Teacher weights w, broadcastable to (..., num_teachers), by default uniform. The
+            ``sum`` objective uses them as given, and the others normalize them.
+        objective: ``mixture`` for OT(s, Σ_k w_k p_k), ``sum`` for Σ_k w_k OT(s, p_k), or
+            ``barycenter`` for the cross-entropy to the teachers' Wasserstein barycenter.
+        solver: ``sinkhorn``, ``pot`` for exact transport with POT, or ``auto``, which uses an exact
+            closed form for ordinal and uniform costs and Sinkhorn otherwise.
+        relative_reg: Sinkhorn's regularization ε, as a fraction of the largest cost.
+        debias: Whether to use the Sinkhorn divergence (Feydy et al., 2019), which is 0 for s = p.
+        max_iter: Maximum number of Sinkhorn iterations. Not used for barycenters.
+        tolerance: Threshold on Sinkhorn's L1 marginal error. Not used for barycenters.
+        reduction: ``mean`` or ``sum`` over samples, or ``none`` for losses of shape (...).
+
+    Raises:
+        ValueError: If shapes mismatch, logits are not finite, targets are not probabilities, or the
+            cost, the weights or an option is invalid.
+
+    Example:
+        >>> cost = [[0, 1, 2], [1, 0, 1], [2, 1, 0]]
+        >>> knot_loss(torch.zeros(2, 3), [0, 1], cost, reduction="none")
+        tensor([1.0000, 0.6667])
+    """
+    check_choice("objective", objective, "mixture", "sum", "barycenter")
+    check_choice("solver", solver, "auto", "sinkhorn", "pot")
+    check_choice("reduction", reduction, "mean", "sum", "none")
+    check_positive(relative_reg=relative_reg, max_iter=max_iter, tolerance=tolerance)
+    logits = as_float("logits", logits)
+    device, batch_shape, num_classes = logits.device, logits.shape[:-1], logits.shape[-1]
+    logits = logits.cpu() if device.type == "mps" else logits  # MPS has no float64
+    cost = _as_cost(cost, num_classes)
+    probs, weights = _teachers(logits, targets, weights, objective)
+    if not len(probs):
+        return reduce(logits.sum(dim=-1), reduction).to(device)
+    logits = logits.reshape(-1, num_classes)
+    backend = logits.device.type
+    with torch.autocast(
+        backend if torch.amp.is_autocast_available(backend) else "cpu", enabled=False
+    ):
+        if objective == "barycenter":
+            center = _barycenter(probs, weights, cost, solver, relative_reg)
+            losses = tempered_cross_entropy(logits, center, 1.0, "none")
+            return reduce(losses.view(batch_shape), reduction).to(device)
+        transport = _cached_transport(
+            cost.numpy().tobytes(),
+            num_classes,
+            solver=solver,
+            epsilon=relative_reg,
+            iterations=max_iter,
+            tolerance=tolerance,
+            debias=debias,
+        )
+        loss = _transport_loss(transport, logits, probs, weights, reduction).to(device)
+    return loss.view(batch_shape) if reduction == "none" else loss
+
+
+def _as_cost(value: TensorLike, num_classes: int) -> Tensor:
+    cost = as_float("cost", value, minimum=0).detach().cpu().double()
+    check_shape("cost", cost.shape, (num_classes, num_classes))
+    diagonal, largest = float(cost.diagonal().max()), float(cost.max())
+    # torch.cdist leaves rounding errors on the diagonal.
+    if diagonal > 1e-2 * largest or (num_classes > 1 and not largest):
+        message = "$key must be a nonzero matrix with a zero diagonal."
+        raise ArgumentError(message, key="cost", hint="Pass distances rather than similarities.")
+    return cost
+
+
+def _teachers(
+    logits: Tensor, targets: TensorLike, weights: TensorLike | None, objective: str
+) -> tuple[Tensor, Tensor]:
+    """Return probabilities, shape (num_samples, num_teachers, num_classes), and their weights."""
+    probs = as_targets(targets, logits)
+    if probs.dim() <= logits.dim():
+        if weights is not None:
+            hint = "To weight samples, use `reduction='none'`."
+            raise ArgumentError("$key needs targets with a teacher axis.", key="weights", hint=hint)
+        probs = broadcast("targets", probs, logits.shape).reshape(-1, 1, logits.shape[-1])
+        return probs, probs.new_ones(len(probs), 1)
+    num_teachers, num_classes = max(1, probs.shape[-2]), logits.shape[-1]
+    shape = (*logits.shape[:-1], num_teachers)
+    probs = broadcast("targets", probs, (*shape, num_classes)).reshape(-1, shape[-1], num_classes)
+    weights = as_float("weights", 1 / num_teachers if weights is None else weights, minimum=0)
+    weights = broadcast("weights", weights.detach().to(probs), shape).reshape(-1, num_teachers)
+    total = weights.sum(dim=1, keepdim=True)
+    if objective != "sum" and not total.all():
+        raise ArgumentError("$key must have a positive sum for every sample.", key="weights")
+    if objective == "mixture":
+        mixture = ((weights / total)[:, :, None] * probs).sum(dim=1, keepdim=True)
+        return mixture, torch.ones_like(total)
+    return probs, weights.contiguous()
+
+
+@lru_cache(maxsize=4)
+def _cached_transport(cost: bytes, num_classes: int, **options: Any) -> Transport:
+    """Build the solver once per training loop. Keying on the content allows in-place changes."""
+    with torch.inference_mode(False):  # a later call may need gradients
+        return build_transport(np.frombuffer(cost).reshape(num_classes, -1).copy(), **options)
+
+
+def _transport_loss(
+    transport: Transport, logits: Tensor, probs: Tensor, weights: Tensor, reduction: Reduction
+) -> Tensor:
+    stats = ConvergenceStats()
+    if isinstance(transport, EntropicTransport):
+        transport = replace(transport, stats=stats)
+    compute = transport.sample_costs if reduction == "none" else transport.total_cost
+    loss = compute(
+        logits.softmax(dim=1), transport.prepare(probs), weights, torch.arange(len(probs))
+    )
+    if stats.unconverged:
+        message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return loss / len(probs) if reduction == "mean" else loss
+
+
+def _barycenter(
+    probs: Tensor, weights: Tensor, cost: Tensor, solver: str, relative_reg: float
+) -> Tensor:
+    if not torch.allclose(cost, cost.T, rtol=1e-3):
+        raise ArgumentError("$key must be symmetric for a barycenter.", key="cost")
+    if solver == "pot":
+        return exact_barycenter(probs, weights, cost)
+    epsilon = relative_reg * (float(cost.max()) or 1.0)
+    with rescope_error_key("epsilon", "relative_reg"):
+        center, unconverged = barycenter(probs, weights, cost, epsilon)
+    if unconverged:
+        message = "A barycenter did not converge. Increase `relative_reg`."
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
+    return center

@@ -1,0 +1,196 @@
+"""LELP: distillation with pseudo-subclasses (Loo et al., 2024, arXiv 2409.20449)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal, Self, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import Float64Array, FloatArray, check_shape, softmax
+from fedkd.errors import ArgumentError
+from fedkd.losses._inputs import (
+    Reduction,
+    TensorLike,
+    as_float,
+    as_probs,
+    as_targets,
+    as_tensor,
+    broadcast,
+    check_choice,
+    check_last_axis,
+    check_positive,
+    reduce,
+)
+from fedkd.losses.kd import entropy, soften, tempered_cross_entropy
+from fedkd.subclass.assignment import SubclassConfig, fit_bases, stack_scores
+from fedkd.subclass.basis import Basis, head_directions, project_out
+
+Embeddings = TypeVar("Embeddings", Tensor, FloatArray)
+
+
+@dataclass
+class SubclassProjection:
+    """Split each class into pseudo-subclasses by PCA of one teacher's embeddings.
+
+    This produces the subclass targets of :func:`lelp_loss` (Loo et al., 2024, sections 3.1 and
+    3.2). Classes with few samples get fewer subclasses, and the unused ones have probability 0.
+
+    Attributes:
+        num_subclasses: Number of subclasses per class.
+        beta: Softmax temperature of the standardized PCA scores.
+        seed: Seed of the random rotation that evens out the variances of the PCA axes.
+
+    Example:
+        >>> embeddings, labels = torch.randn(40, 8), torch.arange(40) % 2
+        >>> SubclassProjection(3).fit(embeddings, labels).transform(embeddings).shape
+        torch.Size([40, 2, 3])
+    """
+
+    num_subclasses: int = 5
+    beta: float = 0.25
+    seed: int = 0
+    _bases: list[Basis] = field(default_factory=list, init=False, repr=False, compare=False)
+
+    def fit(
+        self, embeddings: TensorLike, targets: TensorLike, head_weight: TensorLike | None = None
+    ) -> Self:
+        """Fit the principal axes of each class.
+
+        Args:
+            embeddings: Inputs of the teacher's last layer, shape (num_samples, dim).
+            targets: Probabilities, shape (num_samples, num_classes), or integer class indices.
+            head_weight: Weight of that layer, shape (num_classes, dim). If given, the directions
+                that the class probabilities already describe are projected out, as in the paper.
+
+        Raises:
+            ValueError: If shapes mismatch, an input is not finite or ``dim`` is too small.
+        """
+        check_positive(num_subclasses=self.num_subclasses, beta=self.beta)
+        features, targets = _as_matrix("embeddings", embeddings), as_tensor("targets", targets)
+        (num_samples, dim), num_classes = features.shape, 1
+        check_shape("targets", targets.shape, (max(1, num_samples), *targets.shape[1:2]))
+        directions = np.zeros((0, dim))
+        if head_weight is not None:
+            head = _as_matrix("head_weight", head_weight, dim)
+            directions, num_classes = head_directions(head), max(2, len(head))
+        elif targets.dim() == 2:
+            num_classes = targets.shape[1]
+        elif not targets.is_floating_point():
+            num_classes = max(1, int(targets.max()) + 1)
+        if self.num_subclasses > dim - len(directions):
+            message = f"$key is $value, but only {dim - len(directions)} dimensions are available."
+            raise ArgumentError(message, key="num_subclasses", value=self.num_subclasses)
+        membership = as_targets(targets, torch.empty(0, num_classes, dtype=torch.float64)).numpy()
+        split = SubclassConfig(self.num_subclasses, self.beta, seed=self.seed)
+        self._directions = directions
+        self._bases = fit_bases(project_out(features, directions), membership, split, "")
+        return self
+
+    def transform(self, embeddings: Embeddings) -> Embeddings:
+        """Return p(subclass | class), shape (num_samples, num_classes, num_subclasses)."""
+        if not self._bases:
+            raise ArgumentError("Call `fit` before `transform`.", code="not_fitted")
+        features = _as_matrix("embeddings", embeddings, self._directions.shape[1])
+        features = project_out(features, self._directions)
+        scores = [basis.scores(features) for basis in self._bases]
+        probs = softmax(stack_scores(scores, self.num_subclasses), self.beta)
+        if isinstance(embeddings, Tensor):
+            return embeddings.new_tensor(probs, dtype=torch.result_type(embeddings, 1.0))
+        return probs
+
+    def fit_transform(
+        self, embeddings: Embeddings, targets: TensorLike, head_weight: TensorLike | None = None
+    ) -> Embeddings:
+        """Call :meth:`fit` and then :meth:`transform` on the same embeddings."""
+        return self.fit(embeddings, targets, head_weight).transform(embeddings)
+
+
+def lelp_loss(
+    logits: Tensor,
+    targets: TensorLike,
+    subclass_probs: TensorLike,
+    *,
+    temperature: float = 4.0,
+    objective: Literal["decoupled", "joint"] = "decoupled",
+    subclass_weight: float = 1.0,
+    reduction: Reduction = "mean",
+) -> Tensor:
+    """Compute the LELP loss of a student with one output per class and subclass.
+
+    With p^τ = softmax(log p / τ), the ``joint`` objective is τ² KL(p^τ ⊗ r ‖ softmax(f / τ)) (Loo
+    et al., 2024, section 3), and the student's class logits are a = τ logsumexp_s(f / τ). The
+    ``decoupled`` objective is τ² KL(p^τ ‖ softmax(a / τ)) + λ Σ_c p^τ_c KL(r_c ‖ softmax(f_c)) with
+    a = logsumexp_s f. With one head per teacher, a and the terms in r are averaged over the heads.
+
+    Args:
+        logits: Student outputs f, shape (batch_size, num_classes, num_subclasses) or
+            (batch_size, num_teachers, num_classes, num_subclasses).
+        targets: Teacher probabilities p at temperature 1, broadcastable to
+            (batch_size, num_classes), or integer class indices, shape (batch_size,).
+        subclass_probs: Probabilities r from :class:`SubclassProjection`, shaped like ``logits``.
+            Axes of size 1 are broadcast.
+        temperature: Softmax temperature τ of the class probabilities.
+        objective: ``decoupled``, or ``joint`` as in the paper.
+        subclass_weight: Weight λ in the decoupled objective.
+        reduction: ``mean`` or ``sum`` over samples, or ``none`` for shape (batch_size,).
+
+    Raises:
+        ValueError: If shapes mismatch, logits are not finite or targets are not probabilities.
+
+    Example:
+        >>> lelp_loss(torch.zeros(1, 2, 2), [[0.5, 0.5]], [[[1.0, 0.0], [0.0, 1.0]]])
+        tensor(0.6931)
+    """
+    check_choice("objective", objective, "decoupled", "joint")
+    check_positive(temperature=temperature)
+    if as_float("subclass_weight", subclass_weight, minimum=0) != 1 and objective == "joint":
+        raise ArgumentError("$key needs the decoupled objective.", key="subclass_weight")
+    logits = as_float("logits", logits)
+    r = as_probs("subclass_probs", subclass_probs, logits)
+    if logits.dim() not in (3, 4) or logits.dim() != r.dim():
+        message = "$key and `subclass_probs` must both have 3 or 4 axes, but have shapes $value."
+        hint = "Reshape flat outputs with `logits.unflatten(1, (num_classes, num_subclasses))`."
+        raise ArgumentError(message, key="logits", value=(logits.shape, r.shape), hint=hint)
+    check_last_axis("subclass_probs", r, logits.shape[-1])
+    r = broadcast("subclass_probs", r, logits.shape)
+    if logits.dim() == 3:
+        logits, r = logits[:, None], r[:, None]
+    like = logits[:, 0, :, 0]
+    p = soften(broadcast("targets", as_targets(targets, like), like.shape), temperature)
+    q = p[:, None, :, None] * r / r.shape[1]
+    within = (p * entropy(r).mean(dim=1)).sum(dim=1)
+    if objective == "joint":
+        losses = joint_cross_entropy(logits, q, temperature) - temperature**2 * within
+    else:
+        losses = decoupled_cross_entropy(logits, p, q, temperature, subclass_weight)
+        losses = losses - subclass_weight * within
+    return reduce(losses - temperature**2 * entropy(p), reduction)
+
+
+def decoupled_cross_entropy(
+    logits: Tensor, p: Tensor, q: Tensor, temperature: float, subclass_weight: float
+) -> Tensor:
+    """Return each sample's decoupled LELP loss up to a constant, without validation.
+
+    ``logits`` and ``q`` have shape (batch_size, num_heads, num_classes, num_subclasses), and ``q``
+    sums to the softened class probabilities ``p`` over heads and subclasses.
+    """
+    class_logits = logits.logsumexp(dim=3)
+    within = (q * (class_logits.unsqueeze(3) - logits)).sum(dim=(1, 2, 3))
+    between = tempered_cross_entropy(class_logits.mean(dim=1), p, temperature, "none")
+    return subclass_weight * within + temperature**2 * between
+
+
+def joint_cross_entropy(logits: Tensor, q: Tensor, temperature: float) -> Tensor:
+    """Return each sample's joint LELP loss, like :func:`decoupled_cross_entropy`."""
+    losses = tempered_cross_entropy(logits.flatten(2), q.flatten(2), temperature, "none")
+    return temperature**2 * losses.sum(dim=1)
+
+
+def _as_matrix(key: str, value: TensorLike, dim: int | None = None) -> Float64Array:
+    matrix = as_float(key, value)
+    check_shape(key, matrix.shape, (len(matrix), dim or matrix.shape[-1]))
+    return matrix.detach().cpu().double().numpy()

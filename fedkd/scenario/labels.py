@@ -1,0 +1,294 @@
+"""Build the ground cost between classes from a scenario's ``[labels]`` table."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd.errors import Notice, ScenarioError, closest
+from fedkd.scenario.config import LabelsConfig
+from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
+
+EmbedFunction = Callable[[Sequence[str]], FloatArray]
+Values = Mapping[str, float] | Sequence[float]
+Coordinates = Mapping[str, Sequence[float]] | Sequence[Sequence[float]]
+Position = TypeVar("Position")
+
+
+def build_label_space(
+    labels_config: LabelsConfig,
+    names: Sequence[str],
+    *,
+    values: Values | None = None,
+    coordinates: Coordinates | None = None,
+    geometry: Geometry | None = None,
+    embed: EmbedFunction | None = None,
+) -> LabelSpace:
+    """Build the label space with the ground cost C_ij = ‖e_i − e_j‖^p between class positions e.
+
+    Args:
+        labels_config: The scenario's ``[labels]`` table.
+        names: Class names, in order.
+        values: The dataset's default ordinal values, used if the scenario gives no positions.
+        coordinates: The dataset's default coordinates, used if the scenario gives no positions.
+        geometry: Override of ``labels.geometry``.
+        embed: Function that maps class names to vectors, which are then L2-normalized.
+
+    Raises:
+        ScenarioError: If the positions are missing or invalid, or do not give a valid cost matrix.
+    """
+    names = tuple(names)
+    geometry = geometry or labels_config.geometry
+    if labels_config.values is not None or labels_config.coordinates is not None:
+        values, coordinates = labels_config.values, labels_config.coordinates
+    ordinal = None if values is None else _parse_values(values, names)
+    coords = None if coordinates is None else _parse_coordinates(coordinates, names)
+    semantic = ordinal if ordinal is not None else coords
+    if geometry == "matrix":
+        points, cost = None, _read_matrix(labels_config, names)
+    else:
+        points = _points(geometry, names, ordinal, coords, embed)
+        with np.errstate(over="ignore"):  # _check_cost reports overflows with the class names
+            cost = cost_matrix(points, power=labels_config.power)
+    _check_cost(cost, names)
+    scale = float(cost.max()) if labels_config.normalize and len(names) > 1 else 1.0
+    if geometry in ("coordinates", "embedding"):
+        semantic = points
+    return LabelSpace(
+        names=names,
+        geometry=geometry,
+        cost=cost / scale,
+        coordinates=semantic,
+        warnings=_warnings(cost, geometry, names),
+        points=points / scale if points is not None and labels_config.power == 1 else None,
+    )
+
+
+def _parse_values(values: Values, names: tuple[str, ...]) -> Float64Array:
+    positions = _in_order("values", values, names)
+    return _check_finite("labels.values", np.asarray(positions, np.float64)[:, None], names)
+
+
+def _parse_coordinates(coordinates: Coordinates, names: tuple[str, ...]) -> Float64Array:
+    points = _in_order("coordinates", coordinates, names)
+    lengths = [len(point) for point in points]
+    if len(set(lengths)) != 1 or not lengths[0]:
+        message = (
+            "All points in $key must have the same nonzero length, but the lengths are $value."
+        )
+        raise ScenarioError(message, key="labels.coordinates", value=lengths)
+    return _check_finite("labels.coordinates", np.asarray(points, np.float64), names)
+
+
+def _in_order(
+    key: str, positions: Mapping[str, Position] | Sequence[Position], names: tuple[str, ...]
+) -> Sequence[Position]:
+    """Return one position per class, in class order."""
+    if isinstance(positions, Mapping):
+        by_name = {name.removesuffix(".0"): p for name, p in positions.items()}  # "1.0" matches "1"
+        by_name |= positions
+        missing = tuple(name for name in names if name not in by_name)
+        if missing:
+            unknown = [name for name in positions if name not in names]
+            raise ScenarioError(
+                f"$key has no entry for the classes {_quote(missing)}. Its entries are $value.",
+                key=f"labels.{key}",
+                value=sorted(positions),
+                suggestion=closest(unknown[0], missing) if unknown else None,
+            )
+        return [by_name[name] for name in names]
+    if len(positions) != len(names):
+        raise ScenarioError(
+            f"$key has {len(positions)} entries, but there are {len(names)} classes.",
+            key=f"labels.{key}",
+            value=list(positions),
+            hint=f"Give one entry per class, in this order: {_quote(names)}.",
+        )
+    return positions
+
+
+def _points(
+    geometry: Geometry,
+    names: tuple[str, ...],
+    ordinal: Float64Array | None,
+    coords: Float64Array | None,
+    embed: EmbedFunction | None,
+) -> Float64Array:
+    count = len(names)
+    if geometry == "onehot":
+        return np.eye(count)
+    if geometry == "embedding":
+        return _embed_names(names, embed)
+    position = {"ordinal": ordinal, "coordinates": coords}.get(
+        geometry, ordinal if ordinal is not None else coords
+    )
+    if position is None:
+        key = "labels.coordinates" if geometry == "coordinates" else "labels.values"
+        raise ScenarioError(
+            f"$key is $value, which requires `{key}`.",
+            key="labels.geometry",
+            value=geometry,
+            hint=f"Set it for the classes {_quote(names)}, or use `geometry = 'onehot'`.",
+        )
+    return np.hstack([np.eye(count), position]) if geometry == "hybrid" else position
+
+
+def _embed_names(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64Array:
+    if embed is None:
+        raise ScenarioError(
+            "$key is required with `geometry = 'embedding'`.",
+            key="labels.encoder",
+            hint="Set it to the name or directory of a sentence encoder.",
+        )
+    vectors = np.asarray(embed(names), np.float64)
+    if vectors.ndim != 2 or len(vectors) != len(names):
+        message = f"$key must return an array of shape ({len(names)}, dim), but returned $value."
+        raise ScenarioError(message, key="labels.encoder", value=vectors.shape)
+    _check_finite("labels.encoder", vectors, names)
+    lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
+    if (lengths == 0).any():
+        zeros = tuple(n for n, length in zip(names, lengths[:, 0], strict=True) if not length)
+        message = "$key maps the class names $value to the zero vector."
+        raise ScenarioError(message, key="labels.encoder", value=zeros, hint="Use another encoder.")
+    return np.asarray(vectors / lengths, np.float64)
+
+
+def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64Array:
+    if labels_config.matrix is None:
+        raise ScenarioError(
+            "$key is required with `geometry = 'matrix'`.",
+            key="labels.matrix",
+            hint="Set it to a .csv or .npy file with the costs between classes.",
+        )
+    if labels_config.power != 1:
+        raise ScenarioError(
+            "$key must be 1 with `geometry = 'matrix'`, but it is $value.",
+            key="labels.power",
+            value=labels_config.power,
+            hint="Apply the power to the entries of the file instead.",
+        )
+    file = Path(labels_config.matrix)
+    if not file.is_file() or file.suffix not in (".csv", ".npy"):
+        raise ScenarioError(
+            "$key must be an existing .csv or .npy file, but it is $value.",
+            key="labels.matrix",
+            value=labels_config.matrix,
+            hint=f"Relative paths are resolved against {Path.cwd()}.",
+        )
+    try:
+        raw = np.load(file) if file.suffix == ".npy" else _read_costs(file, names)
+        if raw.dtype.kind not in "biuf":
+            raise ValueError(f"unsupported dtype {raw.dtype}")
+        return np.asarray(raw, np.float64)
+    except (ValueError, OSError) as error:
+        raise ScenarioError(
+            f"Cannot read a {len(names)}×{len(names)} cost matrix from $value ($key): {error}.",
+            key="labels.matrix",
+            value=labels_config.matrix,
+            hint="List the costs in class order, or put class names in the first row and column.",
+        ) from error
+
+
+def _read_costs(file: Path, names: tuple[str, ...]) -> Float64Array:
+    """Read a CSV cost matrix. A non-numeric first cell means that rows and columns are named."""
+    text = file.read_text(encoding="utf-8-sig")
+    delimiter = max(",;\t", key=text.partition("\n")[0].count)
+    reader = csv.reader(text.splitlines(), delimiter=delimiter)
+    rows = [[cell.strip() for cell in row] for row in reader if any(row)]
+    if not rows or _is_number(rows[0][0]):
+        return np.array([[float(cell) for cell in row] for row in rows], np.float64)
+    header = [_class_name(cell, names) for cell in rows[0][1:]]
+    if len(set(header)) < len(header):
+        raise ValueError("duplicate column names")
+    costs: dict[str, dict[str, str]] = {}
+    for first, *cells in rows[1:]:
+        name = _class_name(first, names)
+        if len(cells) != len(header) or name in costs:
+            issue = "is duplicated" if name in costs else f"has {len(cells)} of {len(header)} costs"
+            raise ValueError(f"row {name!r} {issue}")
+        costs[name] = dict(zip(header, cells, strict=True))
+    missing = [name for name in names if name not in costs or name not in header]
+    if missing:
+        raise ValueError(f"missing row or column {missing[0]!r}")
+    return np.array([[float(costs[one][other]) for other in names] for one in names], np.float64)
+
+
+def _is_number(cell: str) -> bool:
+    try:
+        float(cell)
+    except ValueError:
+        return False
+    return True
+
+
+def _class_name(cell: str, names: tuple[str, ...]) -> str:
+    """Return the class named by a header cell, treating "1.0" as "1"."""
+    return cell if cell in names else cell.removesuffix(".0")
+
+
+def _check_cost(cost: Float64Array, names: tuple[str, ...]) -> None:
+    count = len(names)
+    if cost.shape != (count, count):
+        raise ScenarioError(
+            f"$key must have shape ({count}, {count}), but its shape is $value.",
+            key="labels.matrix",
+            value=cost.shape,
+            hint=f"Give one row and column per class, in this order: {_quote(names)}.",
+        )
+    largest = float(np.abs(cost).max()) if np.isfinite(cost).all() else 1.0
+    with np.errstate(invalid="ignore"):  # the finiteness check reports ∞ − ∞
+        violations = {
+            "finite": ~np.isfinite(cost),
+            "non-negative": cost < 0,
+            "0 on the diagonal": np.eye(count, dtype=bool) & (cost != 0),
+            "symmetric": np.abs(cost - cost.T) > 1e-9 * largest,
+        }
+    for requirement, mask in violations.items():
+        if mask.any():
+            i, j = np.argwhere(mask)[0]
+            raise ScenarioError(
+                f"The ground cost must be {requirement}, but the cost from {names[i]!r} to "
+                f"{names[j]!r} is $value.",
+                value=float(cost[i, j]),
+                code="invalid_ground_cost",
+            )
+    if count > 1 and not cost.any():
+        hint = "Give the classes distinct positions in [labels]."
+        raise ScenarioError("All ground costs are 0.", code="zero_ground_cost", hint=hint)
+
+
+def _warnings(cost: Float64Array, geometry: Geometry, names: tuple[str, ...]) -> tuple[str, ...]:
+    zeros = [(names[i], names[j]) for i, j in np.argwhere(np.triu(cost == 0, 1)).tolist()]
+    if zeros:
+        pairs = "; ".join(f"{one} and {other}" for one, other in zeros[:5])
+        text = (
+            f"The ground cost between these classes is 0: {pairs}. Optimal transport cannot "
+            "distinguish them. If they differ, give them distinct positions in [labels]."
+        )
+        return (Notice(text, code="zero_cost_classes"),)
+    off_diagonal = cost[~np.eye(len(cost), dtype=bool)]
+    if len(cost) < 3 or np.ptp(off_diagonal) > 1e-9 * off_diagonal.max():
+        return ()
+    text = (
+        f"With the geometry {geometry!r}, all {len(cost)} classes are equidistant, so optimal "
+        "transport penalizes all errors equally. Describe any class similarities in [labels]."
+    )
+    return (Notice(text, code="uniform_ground_cost"),)
+
+
+def _check_finite(name: str, points: Float64Array, names: tuple[str, ...]) -> Float64Array:
+    for label, point in zip(names, points, strict=True):
+        if not np.isfinite(point).all():
+            message = f"$key must be finite, but it gives $value for the class {label!r}."
+            raise ScenarioError(message, key=name, value=point.tolist())
+    return points
+
+
+def _quote(names: tuple[str, ...]) -> str:
+    shown = ", ".join(repr(name) for name in names[:10])
+    return shown + (f" and {len(names) - 10} more" if len(names) > 10 else "")

@@ -1,0 +1,32 @@
+"""The interface of the optimal transport solvers."""
+
+from abc import ABC, abstractmethod
+
+from torch import Tensor
+
+
+class Transport(ABC):
+    """An optimal transport loss between student probabilities and fixed teacher probabilities."""
+
+    def prepare(self, targets: Tensor) -> Tensor:
+        """Convert targets of shape (..., num_classes) to the solver's format, (..., width)."""
+        return targets
+
+    @abstractmethod
+    def sample_costs(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
+        """Return Σ_k w_k OT(student, target_k) for each sample, differentiable in ``student``.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights w, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+        """
+
+    def total_cost(
+        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
+    ) -> Tensor:
+        """Return the sum of :meth:`sample_costs` over the batch."""
+        return self.sample_costs(student, prepared, weights, indices).sum()
