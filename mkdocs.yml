@@ -35,7 +35,7 @@ nav:
       - Auditing and secure aggregation: audit.md
       - Extending fedkd: extending.md
   - Standalone API:
-      - Optimal transport loss: transport.md
+      - Distillation losses: losses.md
       - Merging topic models: merging-topics.md
   - Reference:
       - Configuration: scenario.md

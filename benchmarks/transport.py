@@ -43,6 +43,7 @@ from benchmarks.problems import (  # noqa: E402
     timed_mean,
     warm_up,
 )
+from fedkd.losses import knot_loss  # noqa: E402
 from fedkd.transport.kernel import gibbs_kernel  # noqa: E402
 from fedkd.transport.sinkhorn import sinkhorn, solve  # noqa: E402
 from fedkd.transport.solver import EntropicTransport  # noqa: E402
@@ -74,7 +75,7 @@ FULL = [
     Case(256, 77, 0.1, 10),
     Case(32, 77, 0.1, 100),
 ]
-OURS, FLOOR = "fedkd", "GEMM lower bound"
+OURS, PUBLIC, FLOOR = "fedkd", "fedkd knot_loss", "GEMM lower bound"
 TOLERANCE, MAX_ITER = 1e-5, 20_000
 REPEATS, TIME_BUDGET_MS = 9, 1500.0
 TARGETS = {
@@ -104,6 +105,20 @@ def ours(problem: Problem) -> Run:
     return run
 
 
+def public_loss(problem: Problem) -> Run:
+    """Time ``knot_loss``, which also validates and converts its arguments on every call."""
+    options = {"objective": "sum", "solver": "sinkhorn", "weights": 1.0, "reduction": "sum"}
+    options |= {"max_iter": MAX_ITER, "tolerance": TOLERANCE}
+    options["relative_reg"] = problem.epsilon / float(problem.cost.max())
+
+    def run() -> tuple[Tensor, Tensor]:
+        leaf = problem.logits.clone().requires_grad_()
+        value = knot_loss(leaf, problem.targets, problem.cost, **options)
+        return value.detach(), torch.autograd.grad(value, leaf)[0]
+
+    return run
+
+
 def per_sample_loss(problem: Problem) -> Tensor:
     """Return fedkd's per-sample loss against the first teacher; the timed call only gives a sum."""
     gibbs = gibbs_kernel(problem.cost, problem.epsilon)
@@ -115,7 +130,8 @@ def per_sample_loss(problem: Problem) -> Tensor:
 
 def rows_of(case: Case, repeats: int) -> list[dict[str, Any]]:
     problem, speeds = make_problem(case), list[float]()
-    runs, scale, notes = {OURS: ours(problem)}, {OURS: 1.0}, dict.fromkeys([OURS, *PEERS], "")
+    runs = {OURS: ours(problem), PUBLIC: public_loss(problem)}
+    scale, notes = dict.fromkeys(runs, 1.0), dict.fromkeys(runs, "")
     for name, (make, max_elements) in PEERS.items() if case.teachers == 1 else ():
         # Shrink the batch if convergence is slow, because POT stores each iteration for autograd.
         budget = max_elements / (10 if case.epsilon < 0.05 or case.steep else 1)
@@ -138,7 +154,8 @@ def rows_of(case: Case, repeats: int) -> list[dict[str, Any]]:
         for name, run in runs.items():
             if times[name][0] * (repeat + 1) < TIME_BUDGET_MS:
                 times[name].append(timed_mean(run))
-    outputs[OURS] = (per_sample_loss(problem), outputs[OURS][1])
+    for name in (OURS, PUBLIC):
+        outputs[name] = (per_sample_loss(problem), outputs[name][1])
     elapsed = {name: median(values) * scale[name] for name, values in times.items()}
     rows = [
         _row(case, name, elapsed[name], elapsed[OURS], outputs[name], expected, notes[name])

@@ -29,6 +29,9 @@ def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
     monkeypatch.setattr(problems, "time", SimpleNamespace(process_time=lambda: sum(elapsed)))
     monkeypatch.setattr(transport, "gemm_gflops", lambda *_: 1.0)
     monkeypatch.setattr(transport, "ours", jitted_solver)
+    monkeypatch.setattr(transport, "public_loss", jitted_solver)
     monkeypatch.setattr(transport, "PEERS", {"peer": (jitted_solver, 1e9)})
     rows = transport.rows_of(problems.Case(8, 2, 1), repeats=3)
-    assert {row["solver"]: row["milliseconds"] for row in rows} == {"fedkd": 125, "peer": 125}
+    assert {row["solver"]: row["milliseconds"] for row in rows} == dict.fromkeys(
+        [transport.OURS, transport.PUBLIC, "peer"], 125
+    )

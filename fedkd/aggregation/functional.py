@@ -31,6 +31,7 @@ from fedkd.transport.barycenter import barycenter as solve_barycenter
 from fedkd.transport.kernel import RANGE_FLOAT64
 
 ArrayT = TypeVar("ArrayT", Tensor, AnyArray)
+BarycenterSolver = Literal["auto", "sinkhorn", "pot"]
 Rule = Literal["mean", "geometric-mean", RobustEstimator, "barycenter"]
 
 
@@ -218,6 +219,7 @@ def barycenter(
     weights: ArrayLike | None = None,
     *,
     cost: ArrayLike,
+    solver: BarycenterSolver = "auto",
     relative_reg: float = 0.05,
 ) -> ArrayT:
     """Compute the teachers' Wasserstein barycenters, shape (num_samples, num_classes).
@@ -229,6 +231,7 @@ def barycenter(
         probs: Probabilities p, shape (num_samples, num_teachers, num_classes).
         weights: Relative weights w, shape (num_samples, num_teachers) or (num_teachers,).
         cost: Symmetric ground cost with a zero diagonal, shape (num_classes, num_classes).
+        solver: ``pot`` replaces S with exact transport, at one linear program per sample.
         relative_reg: Entropic regularization, as a fraction of the largest cost.
 
     Raises:
@@ -240,6 +243,7 @@ def barycenter(
         tensor([1])
     """
     ensemble = _ensemble(probs)
+    check_literal("solver", solver, BarycenterSolver)
     matrix = as_non_negative("cost", cost, (ensemble.num_classes,) * 2)
     matrix /= matrix.max() or 1.0
     is_distance = np.allclose(matrix, matrix.T, atol=1e-3) and matrix.diagonal().max() < 1e-2
@@ -249,7 +253,8 @@ def barycenter(
         message = f"$key must be between 1/{RANGE_FLOAT64:.0f} and 1e6, got $value."
         raise ArgumentError(message, key="relative_reg", value=relative_reg)
     chunks = _unsmoothed_chunks(ensemble, weights)
-    centers, unconverged = chunked_barycenters(chunks, torch.from_numpy(matrix), relative_reg)
+    epsilon = 0.0 if solver == "pot" else relative_reg
+    centers, unconverged = chunked_barycenters(chunks, torch.from_numpy(matrix), epsilon)
     if unconverged:
         message = f"{unconverged} barycenters did not converge. Increase `relative_reg`."
         warnings.warn(message, RuntimeWarning, stacklevel=2)

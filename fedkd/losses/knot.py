@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import check_shape
-from fedkd.errors import ArgumentError, rescope_error_key
+from fedkd.aggregation import barycenter
+from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
     Reduction,
     TensorLike,
@@ -24,9 +25,7 @@ from fedkd.losses._inputs import (
     reduce,
 )
 from fedkd.losses.kd import tempered_cross_entropy
-from fedkd.transport.barycenter import barycenter
 from fedkd.transport.base import Transport
-from fedkd.transport.exact import exact_barycenter
 from fedkd.transport.solver import ConvergenceStats, EntropicTransport, build_transport
 
 
@@ -94,7 +93,7 @@ def knot_loss(
         backend if torch.amp.is_autocast_available(backend) else "cpu", enabled=False
     ):
         if objective == "barycenter":
-            center = _barycenter(probs, weights, cost, solver, relative_reg)
+            center = barycenter(probs, weights, cost=cost, solver=solver, relative_reg=relative_reg)
             losses = tempered_cross_entropy(logits, center, 1.0, "none")
             return reduce(losses.view(batch_shape), reduction).to(device)
         transport = _cached_transport(
@@ -167,19 +166,3 @@ def _transport_loss(
         message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
         warnings.warn(message, RuntimeWarning, stacklevel=3)
     return loss / len(probs) if reduction == "mean" else loss
-
-
-def _barycenter(
-    probs: Tensor, weights: Tensor, cost: Tensor, solver: str, relative_reg: float
-) -> Tensor:
-    if not torch.allclose(cost, cost.T, rtol=1e-3):
-        raise ArgumentError("$key must be symmetric for a barycenter.", key="cost")
-    if solver == "pot":
-        return exact_barycenter(probs, weights, cost)
-    epsilon = relative_reg * (float(cost.max()) or 1.0)
-    with rescope_error_key("epsilon", "relative_reg"):
-        center, unconverged = barycenter(probs, weights, cost, epsilon)
-    if unconverged:
-        message = "A barycenter did not converge. Increase `relative_reg`."
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
-    return center

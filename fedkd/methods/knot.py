@@ -101,8 +101,8 @@ class KNOT(Method):
         if self.objective != "sum" and not self.normalize_weights:
             message = "$key can only be false with `objective = 'sum'`."
             raise ScenarioError(message, key="normalize_weights", value=False)
-        if self.objective == "barycenter" and self.solver != "auto":
-            message = "$key must be 'auto' with `objective = 'barycenter'`, but it is $value."
+        if self.objective == "barycenter" and self.solver == "geomloss_compat":
+            message = "$key cannot be $value with `objective = 'barycenter'`."
             raise ScenarioError(message, key="solver", value=self.solver)
         key = "debias" if self.debias else "reach" if self.reach is not None else None
         if key and (self.objective == "barycenter" or self.solver not in ("auto", "sinkhorn")):
@@ -207,7 +207,7 @@ class KNOT(Method):
 
     def _barycenters(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
-        epsilon = self.relative_reg * (float(cost.max()) or 1.0)
+        epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):
             probs, count = cached_barycenters(predictions, self.weights, cost, epsilon)
         text = f"{count} of {predictions.num_samples} Wasserstein barycenters did not converge."

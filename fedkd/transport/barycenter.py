@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from fedkd.errors import ScenarioError
+from fedkd.transport.exact import exact_barycenter
 from fedkd.transport.kernel import RANGE_FLOAT64
 
 CHECK_EVERY = 5
@@ -39,7 +40,7 @@ def barycenter(
         probs: Distributions p (renormalized), shape (num_samples, num_teachers, num_classes).
         weights: Teacher weights w (renormalized), shape (num_samples, num_teachers).
         cost: Symmetric ground cost, shape (num_classes, num_classes).
-        epsilon: Entropic regularization ε, in units of the cost.
+        epsilon: Entropic regularization ε, in units of the cost. 0 solves exactly with POT.
         iterations: Maximum number of iterations.
         tolerance: Convergence threshold on the L1 change of q over five iterations.
 
@@ -50,6 +51,8 @@ def barycenter(
         ScenarioError: If ε is too small to compute with exp(−C/ε) in float64.
     """
     cost = cost.double().to(probs.device)
+    if epsilon == 0:
+        return exact_barycenter(probs, weights, cost), 0
     if not 0 < float(cost.max()) / RANGE_FLOAT64 <= epsilon and len(cost) > 1:
         raise ScenarioError(
             f"$key must be at least 1/{RANGE_FLOAT64:.0f} of the largest cost for a barycenter.",

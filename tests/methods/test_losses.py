@@ -13,6 +13,7 @@ import torch
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation import chunks
+from fedkd.losses import knot_loss
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets
 from fedkd.methods.baselines import CrossEntropy, LogitAverage, SharpenedAverage, SymmetricKL
@@ -90,6 +91,17 @@ def test_sum_and_mixture_equal_the_linear_program(make_predictions: MakePredicti
     assert loss_value(KNOT(objective="mixture"), predictions, indices) == pytest.approx(
         combined, rel=1e-5
     )
+
+
+@pytest.mark.parametrize("objective", ["sum", "mixture", "barycenter"])
+def test_knot_method_matches_knot_loss(objective, make_predictions: MakePredictions) -> None:
+    predictions, space = make_predictions(teacher_probs(), SIZES), make_space("hybrid")
+    logits, probs = student_logits()[:2], reference_probs(predictions).swapaxes(0, 1)[:2]
+    for solver in ("auto", "pot"):  # they share the barycenter cache directory
+        options = {"objective": objective, "solver": solver, "tolerance": 1e-4}
+        expected = knot_loss(logits, probs, space.cost, weights=size_weights(), **options)
+        value = loss_value(KNOT(**options), predictions, [0, 1], space=space)
+        assert value == pytest.approx(float(expected), abs=1e-4)
 
 
 def test_unnormalized_weights_sum_the_teacher_losses(make_predictions: MakePredictions) -> None:
