@@ -52,7 +52,8 @@ def plan(scenario: Scenario) -> Plan:
     smallest = min(len(client.train) for client in federation.clients)
     at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
     by = scenario.clients.partition.by
-    for seed in others if by in ("dirichlet", "custom") or (by == "domain" and at_risk) else ():
+    varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
+    for seed in others if varies else ():
         with add_seed_to_errors(seed):
             other = split_federation(
                 scenario.data, scenario.labels, scenario.clients, seed, scenario.server

@@ -23,8 +23,12 @@ def init(
     data: Annotated[
         Path | None, typer.Argument(help="CSV, TSV, JSONL or Parquet file, or a directory of them.")
     ] = None,
-    file: Annotated[
-        Path | None, typer.Argument(help="Scenario file to write. Named after the data by default.")
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(
+            help="More data files, one per client, and last the .toml file to write, which is "
+            "named after the data by default."
+        ),
     ] = None,
     *,
     text: Annotated[str | None, typer.Option(help="Name of the text column.")] = None,
@@ -37,8 +41,8 @@ def init(
     """Generate a scenario for your dataset. Missing options are inferred or prompted for."""
     from fedkd._utils.files import check_writable, slugify, write_json, write_text
     from fedkd.cli.schema import json_schema
-    from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_source, read_columns
-    from fedkd.data.readers.sources import resolve_sources
+    from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_sources, read_columns
+    from fedkd.data.readers.sources import find_client_files, resolve_sources
     from fedkd.experiment.scaffold import (
         DEFAULT_NUM_CLIENTS,
         SCHEMA_FILE,
@@ -51,30 +55,38 @@ def init(
         if not interactive:
             raise ScenarioError("Pass a data file, as in `fedkd init reviews.csv`.", key="data")
         data = Path(typer.prompt("Data file"))
+    paths = [data, *(files or ())]
+    file = paths.pop() if files and files[-1].suffix == ".toml" else None
+    if len(paths) == 1:
+        paths = find_client_files(data) or paths
+    else:
+        data = data.parent
     target = file or Path(f"{slugify(data.stem) or 'mine'}.toml")
     if target.exists():
         hint = f"Choose another name: `fedkd init {data} OTHER.toml`."
         raise ScenarioError("$value already exists.", key="scenario", value=str(target), hint=hint)
     check_writable(target)
-    source = _find_source(data)
-    (resolved,) = resolve_sources(source)
-    columns = read_columns(resolved)
+    sources = [_find_source(path) for path in paths]
+    resolved = resolve_sources(sources)
+    columns = read_columns(resolved[0])
+    if len(sources) > 1:
+        domain = domain or _NO_COLUMN
     given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
     roles = infer_column_roles(columns, given)
     if interactive:
         roles = _ask_roles(columns, roles)
-    profile = profile_source(resolved, tuple(columns), roles)
-    if interactive and clients is None and profile.domain is None:
+    profile = profile_sources(resolved, tuple(columns), roles)
+    if interactive and clients is None and profile.domain is None and len(sources) == 1:
         clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
     name = slugify(target.stem) or "mine"
-    draft = scaffold_scenario(name, source, profile, clients)
+    draft = scaffold_scenario(name, sources, profile, clients)
     try:
         plan = _plan_draft(draft, target)
     except DataError as error:
         if clients is not None or len(profile.domain_counts) <= DEFAULT_NUM_CLIENTS:
             raise
         # If fewer clients fail too, that error is the one to report.
-        _plan_draft(scaffold_scenario(name, source, profile, DEFAULT_NUM_CLIENTS), target)
+        _plan_draft(scaffold_scenario(name, sources, profile, DEFAULT_NUM_CLIENTS), target)
         raise DataError(
             f"Column $value defines {len(profile.domain_counts)} clients, too many for the data.",
             key="--domain",
@@ -83,7 +95,7 @@ def init(
         ) from error
     write_text(target, draft)
     write_json(target.with_name(SCHEMA_FILE), json_schema())
-    _print_summary(data, target, profile, plan)
+    _print_summary(data, target, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
 
 
 def _find_source(data: Path) -> str:
@@ -130,7 +142,9 @@ def _plan_draft(draft: str, target: Path) -> Plan:
     return make_plan(parse_scenario(tomllib.loads(draft), str(target), draft))
 
 
-def _print_summary(data: Path, target: Path, profile: DataProfile, plan: Plan) -> None:
+def _print_summary(
+    data: Path, target: Path, profile: DataProfile, plan: Plan, *, by_file: bool
+) -> None:
     from fedkd.experiment.scaffold import describe_labels
     from fedkd.report.formatting import sanitize, shorten
     from fedkd.report.terminal.plan import MAX_NAME_LENGTH
@@ -141,7 +155,8 @@ def _print_summary(data: Path, target: Path, profile: DataProfile, plan: Plan) -
     print_text(f"data      {data}, {profile.num_samples:,} samples")
     print_text(f"texts     {profile.text}")
     print_text(f"labels    {profile.label}: {describe_labels(profile)}")
-    print_text(f"clients   {len(names)}, by {profile.domain or 'random split'}: {shown}")
+    by = profile.domain or ("file" if by_file else "random split")
+    print_text(f"clients   {len(names)}, by {by}: {shown}")
     for warning in plan.warnings:
         print_text(f"warning   {warning}")
     typer.echo(f"scenario  {target}")

@@ -124,6 +124,8 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
             raise DataError(message, key="server.max_samples", value=server.max_samples, hint=hint)
         warnings += server_split.warnings
     test = corpus.splits["test"]
+    if clients.partition.by == "source":
+        clients = clients.model_copy(update={"names": _source_names(data, private)})
     partitions = partition(private, test, clients, seed)
     datasets = tuple(
         ClientDataset(part.name, private.select(part.train), test.select(part.test))
@@ -157,6 +159,16 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         warnings=(*corpus.warnings, *warnings),
         server=server_data,
     )
+
+
+def _source_names(data: DataConfig, private: TextDataset) -> tuple[str, ...]:
+    """Return the names of the sources in order, checking that each has private samples."""
+    names = tuple(source.name for source in resolve_sources(data.source))
+    if empty := sorted(set(names) - set(private.domain)):
+        message = "No private samples remain for the clients $value in $key."
+        hint = "Remove their files, or lower `data.transfer.max_samples`."
+        raise DataError(message, key="data.source", value=empty, hint=hint)
+    return names
 
 
 def _find_unassigned(

@@ -44,7 +44,7 @@ def partition(
         message = f"$key is $value, but there are only {len(private)} private samples."
         hint = "Use fewer clients, or lower `data.transfer.max_samples`."
         raise DataError(message, key="clients.count", value=clients.count, hint=hint)
-    if clients.partition.by == "domain":
+    if clients.partition.by in ("domain", "source"):
         return _by_domain(private, test, clients, seed)
     trains = partition_indices(private, clients, seed)
     width = len(str(clients.count - 1))

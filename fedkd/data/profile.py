@@ -128,14 +128,15 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     return ColumnRoles(text, label, domain)
 
 
-def profile_source(
-    source: ResolvedSource, columns: Sequence[str], roles: ColumnRoles
+def profile_sources(
+    sources: Sequence[ResolvedSource], columns: Sequence[str], roles: ColumnRoles
 ) -> DataProfile:
-    """Read the training split as a run would, and summarize it.
+    """Read the training splits as a run would, and summarize them.
 
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
     """
+    source = sources[0]
     options = {"--text": roles.text, "--label": roles.label, "--domain": roles.domain}
     for option, name in options.items():
         if name is not None and name not in columns:
@@ -147,20 +148,20 @@ def profile_source(
         hint = f"Pass `--{role} COLUMN`." if len(columns) > 1 else "Provide both texts and labels."
         raise DataError(message, key=f"--{role}", code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
-    table = read_source(source, names, ("train",)).tables["train"]
-    labels = Counter(table.label)
+    tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
+    labels = Counter(label for table in tables for label in table.label)
     if not 2 <= len(labels) <= _MAX_CLASSES:
         others = [name for name in columns if name not in (roles.text, roles.label)]
         message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
         hint = f"Choose another with `--label`: {', '.join(others)}." if others else None
         raise DataError(message, key="--label", value=roles.label, hint=hint)
     return DataProfile(
-        num_samples=len(table.text),
+        num_samples=sum(len(table.text) for table in tables),
         text=roles.text,
         label=roles.label,
         class_counts=labels,
         domain=roles.domain,
-        domain_counts={} if roles.domain is None else Counter(table.domain),
+        domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
         columns=tuple(columns),
     )
 

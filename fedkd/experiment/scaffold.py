@@ -30,24 +30,26 @@ _LINE_WIDTH = 100
 
 
 def scaffold_scenario(
-    name: str, source: str, profile: DataProfile, num_clients: int | None = None
+    name: str, sources: Sequence[str], profile: DataProfile, num_clients: int | None = None
 ) -> str:
-    """Return a commented TOML scenario for the dataset at ``source``.
+    """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
-    ``source`` is relative to the directory in which `fedkd run` will be called.
+    ``sources`` are relative to the directory in which `fedkd run` will be called.
     """
+    by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     return render_template(
         "scenario.toml.jinja",
         schema_file=SCHEMA_FILE,
         name=name,
-        source=source,
+        sources=sources,
+        by_source=by_source,
         profile=profile,
         summary=f"{profile.num_samples:,} samples; classes: {describe_labels(profile)}",
         is_small=profile.num_samples < _SMALL_DATASET_SIZE,
         class_names=sort_class_names(profile.class_counts),
         suggest_ordinal=2 < len(profile.class_counts) <= _MAX_SHOWN,
         order=infer_label_order(profile),
-        num_clients=num_clients or default_num_clients(profile),
+        num_clients=len(sources) if by_source else num_clients or default_num_clients(profile),
         transfer_size=_transfer_size(profile),
         quote=_quote,
         comment=_comment,

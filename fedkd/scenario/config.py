@@ -138,9 +138,10 @@ class LabelsConfig(BaseConfig):
 class PartitionConfig(BaseConfig):
     """The IID or non-IID partitioning of the private data across clients."""
 
-    by: Literal["domain", "iid", "dirichlet", "shards", "quantity", "custom"] = Field(
+    by: Literal["source", "domain", "iid", "dirichlet", "shards", "quantity", "custom"] = Field(
         "iid",
-        description="Partitioning scheme: one client per domain, IID, Dirichlet label skew, a few "
+        description="Partitioning scheme: one client per entry of `data.source` (the default for a "
+        "list, unless `count` differs), one per domain, IID, Dirichlet label skew, a few "
         "classes per client (shards), or dataset sizes in the ratio 1:2:3:... (quantity). "
         "`fedkd.run` sets 'custom' when it is given a flwr-datasets partitioner.",
     )
@@ -171,7 +172,7 @@ class PartitionConfig(BaseConfig):
 class ClientsConfig(BaseConfig):
     """The clients, each of which has private data and a teacher model."""
 
-    count: PositiveInt = Field(description="Number of clients.")
+    count: PositiveInt = Field(description="Number of clients. Optional with one file per client.")
     partition: PartitionConfig = PartitionConfig()
     quorum: PositiveInt | None = Field(
         None,
@@ -322,6 +323,13 @@ class ExecutionConfig(BaseConfig):
         return self
 
 
+def _given_keys(table: object) -> dict[str, Any] | None:
+    """Copy the explicitly set keys of a table, or return None if it is not a table."""
+    if isinstance(table, BaseConfig):
+        return table.model_dump(by_alias=True, exclude_unset=True)
+    return dict(table) if isinstance(table, dict) else None
+
+
 class Scenario(BaseConfig):
     """The validated configuration of a federated distillation experiment."""
 
@@ -363,6 +371,28 @@ class Scenario(BaseConfig):
     )
     sweep: SweepConfig | None = Field(None, description="Hyperparameter search for `fedkd sweep`.")
 
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_one_client_per_source(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        data, clients = _given_keys(values.get("data")), _given_keys(values.get("clients", {}))
+        if data is None or clients is None:
+            return values
+        count = len(data["source"]) if isinstance(data.get("source"), list | tuple) else 1
+        if count > 1 and clients.setdefault("count", count) == count:
+            clients.setdefault("partition", {"by": "source"})
+        if (_given_keys(clients.get("partition")) or {}).get("by") != "source":
+            return values | {"clients": clients} if clients else values
+        hint = "Remove it, or pool the sources with another `clients.partition.by`."
+        if clients.setdefault("count", count) != count:
+            message = f"$key is $value, but one client per source gives {count}."
+            raise ScenarioError(message, key="clients.count", value=clients["count"], hint=hint)
+        if (column := data.get("domain_column")) not in (None, "source"):
+            message = "$key does not apply with one client per source."
+            raise ScenarioError(message, key="data.domain_column", value=column, hint=hint)
+        return values | {"data": data | {"domain_column": "source"}, "clients": clients}
+
     @model_validator(mode="after")
     def _check_seeds(self) -> Self:
         if len(set(self.seeds)) != len(self.seeds):
@@ -376,7 +406,7 @@ class Scenario(BaseConfig):
                 "A partition by domain requires $key.",
                 key="data.domain_column",
                 code="missing_key",
-                hint="Set it to the column that assigns samples to clients.",
+                hint="Name the client column, or use `by = 'source'` for one file per client.",
             )
         return self
 

@@ -56,8 +56,8 @@ class TopicTask:
         check_compatibility((), scenario.aggregation, None, scenario.adversary, topics=True)
         _check_unsupported_keys(scenario)
         _check_rounds(scenario)
-        if scenario.clients.partition.by == "domain":
-            raise _unsupported("clients.partition.by", "domain", "Use `by = 'dirichlet'` instead.")
+        if (by := scenario.clients.partition.by) in ("domain", "source"):
+            raise _unsupported("clients.partition.by", by, "Use `by = 'dirichlet'` instead.")
         if deployed and (scenario.topics or TopicsConfig()).centralized:
             raise DeployError(
                 "$key is only available in simulation.",

@@ -13,7 +13,7 @@ import pytest
 from datasets import ClassLabel, Dataset, Features, Value
 
 from fedkd.cli.init import init
-from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_source, read_columns
+from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_sources, read_columns
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import FedkdError
 from fedkd.experiment.runner import run_scenario
@@ -101,7 +101,7 @@ def test_init_applies_options_and_does_not_overwrite_a_scenario(tmp_path):
     with raises(FedkdError, key="scenario", value="two.toml"):
         init_scenario(data)
     with chdir(tmp_path):
-        init(Path(data.name), Path("other.toml"))
+        init(Path(data.name), [Path("other.toml")])
         assert [load_scenario(name).name for name in ("two.toml", "other.toml")] == ["two", "other"]
 
 
@@ -175,7 +175,7 @@ def test_ordinal_labels_are_inferred_from_column_and_class_names(
     rows = [(review(n)[0], names[n % 3]) for n in range(30)]
     (source,) = resolve_sources(str(write_csv(tmp_path / "a.csv", ("text", column), rows)))
     roles = infer_column_roles(read_columns(source), ColumnRoles(None, None, None))
-    order = infer_label_order(profile_source(source, ("text", column), roles))
+    order = infer_label_order(profile_sources([source], ("text", column), roles))
     assert (None if order is None else tuple(position for _, position in order)) == positions
 
 

@@ -20,6 +20,7 @@ from fedkd.errors import DataError, Notice, closest
 Points = dict[str, tuple[float, ...]]
 _SHARD = re.compile(r"(.+)-\d{5}-of-(\d{5})(-[0-9a-f]+)?")
 _SPARK_PART = re.compile(r"part-\d{5}\b")
+_SPLIT_NAME = re.compile(r"(?<![a-z])(train|test)(ing|set)?(?![a-z])", re.IGNORECASE)
 _DATASET_DICT_MARKER, _DATASET_MARKER = "dataset_dict.json", "state.json"
 _SUFFIX_HINTS = {
     ".json": "Change the extension to .jsonl.",
@@ -137,6 +138,23 @@ def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[Resol
         else source
         for index, source in enumerate(sources)
     )
+
+
+def find_client_files(folder: Path) -> list[Path]:
+    """Return the data files in a directory, unless their names suggest splits of one dataset."""
+    files = _data_files(folder)
+    return (
+        []
+        if any(
+            _SPLIT_NAME.search(f.stem) or _SPARK_PART.match(f.name) or _SHARD.match(f.stem)
+            for f in files
+        )
+        else files
+    )
+
+
+def _data_files(folder: Path) -> list[Path]:
+    return sorted(p for p in folder.glob("[!.]*") if p.suffix.lower() in SUFFIXES and p.is_file())
 
 
 def read_source(
@@ -267,9 +285,7 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
         return _require_train(
             folder, {p.parent.name: (p.parent,) for p in folder.glob(f"*/{_DATASET_MARKER}")}
         )
-    parts = sorted(
-        path for path in folder.glob("[!.]*") if path.suffix.lower() in SUFFIXES and path.is_file()
-    )
+    parts = _data_files(folder)
     if parts and all(_SPARK_PART.match(path.name) for path in parts):
         return {"train": tuple(parts)}
     if not parts and (folder / "data").is_dir():
@@ -294,7 +310,7 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
 def _require_train(folder: Path, files: dict[str, tuple[Path, ...]]) -> dict[str, tuple[Path, ...]]:
     if "train" in files:
         return files
-    hint = "Add train.csv, train.jsonl or train.parquet, or list the files explicitly."
+    hint = "Add train.csv, train.jsonl or train.parquet, or list one file per client."
     named = {
         split: str(paths[0])
         for split in ("train", "test")
