@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.methods.base import follow_up_queries
 
 for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ[_name] = "1"
@@ -180,7 +181,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
                 (folder / client).mkdir(parents=True)
                 np.save(folder / client / "probs.npy", rng.dirichlet([1, 1], num_samples))
             store = TeacherPredictions(folder, names, num_samples, 2, np.ones(count))
-            for query in method.follow_up_queries(store, space):
+            for query in follow_up_queries(method, store, space):
                 for client in names:
                     values = rng.dirichlet(np.ones(5), (num_samples, 2)).astype(np.float32)
                     np.save(folder / client / f"{query.name}.npy", values)

@@ -20,6 +20,7 @@ import torch
 from benchmarks.lelp_gain import METHODS, STUDENT, options_parser, save_results, write_vectors
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.methods import parse_methods
+from fedkd.methods.base import follow_up_queries
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.protocol.predictions import TeacherPredictions
@@ -79,7 +80,7 @@ def student_accuracies(
         for method in parse_methods(
             [MethodSpec(**m) for m in METHODS if m["display_name"] != "oracle"]
         ):
-            for query in method.follow_up_queries(store, space):
+            for query in follow_up_queries(method, store, space):
                 member: Float64Array = query.membership.astype(np.float64)
                 for name, teacher in zip(names, teachers, strict=True):
                     split = replace(query.split, seed=seed)

@@ -191,7 +191,7 @@ def audit_seed(
             secure_aggregation=aggregated,
         )
         methods = parse_methods(scenario.method)
-        splits = [split for method in methods for _, split in method.planned_follow_ups]
+        splits = [split for method in methods for _, split in method.requirements.follow_ups]
         embeddings = attack_embeddings(folder, clients, splits, seed)
     else:
         message = "Membership inference was skipped because the client directories are missing."

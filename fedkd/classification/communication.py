@@ -51,7 +51,9 @@ def follow_up_bytes(
     width = feature_dim or MAX_EMBEDDING_DIM
     dtype = np.float32 if release.encoding == "float32" else np.float16
     total = 0
-    queries = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
+    queries = {
+        (kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups
+    }
     for kind, split, _ in queries:
         shape = (width + num_classes,) if kind == "embeddings" else (num_classes, split.subclasses)
         for size, count in _chunk_sizes(num_samples, chunk_size).items():

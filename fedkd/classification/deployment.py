@@ -120,7 +120,9 @@ class ClassifierDeployment:
         for name, dataset in (("private", private), ("test", test)):
             columns = {"text": dataset.text, "label": dataset.label.tolist()}
             write_rows(staging_dir / f"{name}.jsonl", columns)
-        planned = [q for m in parse_methods(self.scenario.method) for q in m.planned_follow_ups]
+        planned = [
+            q for m in parse_methods(self.scenario.method) for q in m.requirements.follow_ups
+        ]
         write_json(
             home / ALLOWED_QUERIES_FILE,
             [{"kind": kind, **split.to_fields()} for kind, split in planned],

@@ -32,8 +32,8 @@ def build_label_spaces(
     """
     keys = {settings.geometry: "labels.geometry"}
     for index, method in enumerate(methods):
-        if method.label_geometry is not None:
-            keys.setdefault(method.label_geometry, f"method.{index}.geometry")
+        if method.requirements.geometry is not None:
+            keys.setdefault(method.requirements.geometry, f"method.{index}.geometry")
 
     def embed(texts: Sequence[str]) -> Float64Array:
         with rescope_error_key("model.name", "labels.encoder"):
@@ -50,7 +50,8 @@ def build_label_spaces(
                 geometry=geometry,
                 embed=None if settings.encoder is None else embed,
             )
-    used = {m.label_geometry or settings.geometry for m in methods if m.uses_ground_cost}
+    needs = [method.requirements for method in methods]
+    used = {n.geometry or settings.geometry for n in needs if n.ground_cost or n.geometry}
     return {
         geometry: space if geometry in used else replace(space, warnings=())
         for geometry, space in spaces.items()

@@ -262,6 +262,6 @@ def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[
 def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
     if secagg is not None:
         return f"secure aggregate of all teachers' probabilities, {secagg.weights} weighting"
-    kinds = " and ".join(method.release_kinds)
+    kinds = " and ".join(["probabilities", *(kind for kind, _ in method.requirements.follow_ups)])
     extra = ", bias vectors" if method.weights == "bias" else ""
     return f"{kinds} of every teacher{extra}, {method.weights} weighting"

@@ -235,7 +235,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     if scenario.needs_density_ratios:
         kinds["density_ratio"] = "[aggregation]"
     for method in methods:
-        if method.planned_follow_ups:
+        if method.requirements.follow_ups:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
 
@@ -244,7 +244,9 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
     seeds, num_transfer = seeds_per_budget(scenario), len(federation.transfer)
     methods = parse_methods(scenario.method)
-    follow_ups = {(kind, split, m.weights) for m in methods for kind, split in m.planned_follow_ups}
+    follow_ups = {
+        (kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups
+    }
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     chunk_size = scenario.run.chunk_size
     num_classes = len(federation.class_names)

@@ -22,6 +22,7 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import TextDataset
 from fedkd.errors import FedkdError, ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.methods import Method, aggregation_key_path, needs_bias, parse_methods
+from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier
@@ -222,7 +223,7 @@ def _check_last_layers(
     """Check that the student and a quorum of teachers have the layers that each method needs."""
     teachers = parse_teachers(table, names)
     for method in methods:
-        for _, split in method.planned_follow_ups:
+        for _, split in method.requirements.follow_ups:
             errors = {
                 index: error
                 for index, teacher in enumerate(teachers)
@@ -233,8 +234,7 @@ def _check_last_layers(
                 keys, client = (str(error.key), "model"), (index, names[index])
                 error.key = client_key_path("teacher", table, table.override, keys, client)
                 raise error
-        uses_features = type(method).auxiliary_module is not Method.auxiliary_module
-        if uses_features and _is_linear(student):
+        if isinstance(method, FeatureMethod) and _is_linear(student):
             message = f"{method.key!r} needs a hidden layer, but $key is 0."
             raise ModelError(message, key="student.hidden_size", value=0, hint="Try 64.")
 
@@ -255,7 +255,7 @@ def _follow_up_error(
         message = f"{method.key!r} needs a hidden layer, but $key is 0."
         return ModelError(message, key="hidden_size", value=0, hint="Try 64.")
     num_outputs = num_classes * (teacher.num_subclasses or 1)
-    min_dim = max(split.min_embedding_dim(num_outputs), method.min_components)
+    min_dim = max(split.min_embedding_dim(num_outputs), method.requirements.min_embedding_dim)
     if teacher.feature_dim is None or teacher.feature_dim >= min_dim:
         return None
     return ModelError(

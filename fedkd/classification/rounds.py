@@ -17,7 +17,7 @@ def check_rounds(scenario: Scenario, methods: Sequence[Method]) -> None:
         return
     rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
     for index, method in enumerate(methods):
-        if method.planned_follow_ups or not method.one_output_per_class:
+        if method.requirements.follow_ups or not method.requirements.one_output_per_class:
             raise ScenarioError(
                 "$key = $value does not support multiple rounds.",
                 key=f"method.{index}.name",

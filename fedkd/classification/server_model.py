@@ -36,7 +36,7 @@ def check_server(
         message = "$key cannot be combined with secure aggregation. Set it to false."
         raise ScenarioError(message, key="server.use_as_teacher", value=True)
     for method in methods:
-        if server.warm_start and not method.one_output_per_class:
+        if server.warm_start and not method.requirements.one_output_per_class:
             message = f"$key must be false, because {method.key!r} needs a different output layer."
             raise ScenarioError(message, key="server.warm_start", value=True)
 

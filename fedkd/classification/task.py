@@ -59,7 +59,7 @@ class ClassificationTask:
         check_pretraining(scenario)
         if scenario.clients.evaluate_student:
             check_portable(parse_model(scenario.student, "student"))
-            if not methods[0].one_output_per_class:
+            if not methods[0].requirements.one_output_per_class:
                 raise ScenarioError(
                     "$key requires the first method's student to have one output per class.",
                     key="clients.evaluate_student",

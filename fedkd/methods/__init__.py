@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.errors import ScenarioError
-from fedkd.methods.base import Method, Targets
+from fedkd.methods.base import Method, Requirements, Targets
 from fedkd.registry import Registry
 from fedkd.run_directory import check_student_names
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import MethodSpec
 
-__all__ = ["METHODS", "Method", "Targets", "needs_bias", "parse_methods"]
+__all__ = ["METHODS", "Method", "Requirements", "Targets", "needs_bias", "parse_methods"]
 
 
 METHODS = Registry(

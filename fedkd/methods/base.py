@@ -42,25 +42,23 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 import torch
 from pydantic import Field
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import ArgumentError
-from fedkd.models.base import Classifier
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import ReleaseKind
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.base import BaseConfig
 from fedkd.subclass.assignment import SubclassConfig
@@ -100,6 +98,29 @@ class Targets:
         return replace(self, **values)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Requirements:
+    """What a distillation method needs, so that conflicting settings are refused before a run.
+
+    Attributes:
+        predictions: The form in which it uses the teachers' probabilities: only their weighted
+            "mean" (required for secure aggregation), any "aggregate" of them, or the "individual"
+            predictions (which rules out robust aggregates such as the median).
+        ground_cost: Whether it uses the ground cost between classes.
+        geometry: Geometry of the ground cost, or None to use ``labels.geometry``.
+        follow_ups: Kind and settings of each query of a :class:`FollowUpMixin`.
+        min_embedding_dim: Smallest usable dimension of the teachers' embeddings.
+        one_output_per_class: Whether the student has one output per class, as warm starting needs.
+    """
+
+    predictions: Literal["mean", "aggregate", "individual"] = "aggregate"
+    ground_cost: bool = False
+    geometry: Geometry | None = None
+    follow_ups: tuple[tuple[FollowUpKind, SubclassConfig], ...] = ()
+    min_embedding_dim: int = 1
+    one_output_per_class: bool = True
+
+
 class Method(BaseConfig):
     """A distillation method. Its fields are the keys of a scenario's ``[[method]]`` table."""
 
@@ -123,7 +144,7 @@ class Method(BaseConfig):
 
         Args:
             predictions: Teacher predictions. Read them in chunks, as they may not fit in memory.
-            space: Class names and the ground cost, built with :attr:`label_geometry`.
+            space: Class names and the ground cost, built with ``requirements.geometry``.
         """
 
     def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array | None:
@@ -132,7 +153,7 @@ class Method(BaseConfig):
         This is also called on the test set, where clients only release probabilities. By default it
         therefore returns None if the method needs anything else.
         """
-        if self.release_kinds != ("probabilities",) or self.follow_up_queries(predictions, space):
+        if self.requirements.follow_ups:
             return None
         # Evaluation and co-distillation need normalized probabilities.
         method = self.model_copy(update={"normalize_weights": True})
@@ -159,80 +180,45 @@ class Method(BaseConfig):
     def key(self) -> str:
         """Name of this method in results, unique within a scenario."""
         if self.display_name or self.aggregation is None:
-            return self.display_name or self.default_key
+            return self.display_name or self._default_key
         overrides = self.aggregation.model_dump(exclude_unset=True).items()
-        return "/".join((self.default_key, *(f"{key}-{value}" for key, value in overrides)))
+        return "/".join((self._default_key, *(f"{key}-{value}" for key, value in overrides)))
 
     @property
-    def default_key(self) -> str:
+    def _default_key(self) -> str:
         """Default result name: the method name and any non-default weighting scheme."""
         return self.name if self.weights == "size" else f"{self.name}/{self.weights}"
 
     @property
-    def label_geometry(self) -> Geometry | None:
-        """Ground cost geometry for this method, or None to use ``labels.geometry``."""
-        return None
+    def requirements(self) -> Requirements:
+        """What this method needs from teachers and student, checked before a run starts."""
+        return Requirements()
+
+
+class TunableMixin(ABC):
+    """Mixin for methods whose hyperparameters the server selects."""
 
     @property
-    def uses_ground_cost(self) -> bool:
-        """Whether the method uses the ground cost between classes."""
-        return self.label_geometry is not None
-
-    @property
+    @abstractmethod
     def tuning_candidates(self) -> tuple[Method, ...]:
         """Hyperparameter variants to compare on a validation split of the transfer set."""
-        return (self,)
 
-    @property
-    def secure_aggregation_conflict(self) -> str | None:
-        """The reason secure aggregation is unsupported, or None if a weighted mean suffices."""
-        return "it needs each teacher's individual predictions"
 
-    @property
-    def min_components(self) -> int:
-        """Number of principal components that the server extracts from teacher embeddings."""
-        return 1
+class FollowUpMixin(ABC):
+    """Mixin for methods that also query the teachers for subclasses or embeddings."""
 
-    @property
-    def uses_teacher_mean(self) -> bool:
-        """Whether the targets are a mean of the teachers, which robust aggregation can replace."""
-        return True
-
-    @property
-    def one_output_per_class(self) -> bool:
-        """Whether the student has one output per class, as warm starting requires."""
-        return True
-
-    @property
-    def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """Kinds of output that each teacher must release, starting with probabilities."""
-        return ("probabilities",)
-
-    @property
-    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """Kind and settings of each extra teacher query (for subclasses or embeddings)."""
-        return ()
-
+    @abstractmethod
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Return additional queries to send after the teachers' probabilities have arrived."""
-        return ()
+        """Build the queries in ``requirements.follow_ups`` from the teachers' probabilities."""
 
-    def auxiliary_module(
-        self, predictions: TeacherPredictions, space: LabelSpace, student: Classifier
-    ) -> nn.Module | None:
-        """Return an optional loss module that is trained with the student and then discarded.
 
-        The module maps the input of the student's last layer, shape (batch_size, hidden_size), and
-        the batch's transfer set indices to a scalar that is added to the loss.
-        """
-        return None
-
-    @property
-    def pretrain_auxiliary(self) -> bool:
-        """Whether to train in two stages, first on the auxiliary loss, then on the main loss."""
-        return False
+def follow_up_queries(
+    method: Method, predictions: TeacherPredictions, space: LabelSpace
+) -> tuple[FollowUpQuery, ...]:
+    """Return a method's queries for subclasses or embeddings, if it has any."""
+    return method.follow_up_queries(predictions, space) if isinstance(method, FollowUpMixin) else ()
 
 
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:

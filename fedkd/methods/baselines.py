@@ -13,7 +13,14 @@ from torch import Tensor
 from fedkd.aggregation.chunks import weighted_sum
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.errors import ScenarioError
-from fedkd.methods.base import Method, Targets, check_logits, concat_chunks, cross_entropy
+from fedkd.methods.base import (
+    Method,
+    Requirements,
+    Targets,
+    check_logits,
+    concat_chunks,
+    cross_entropy,
+)
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
 from fedkd.transport.ground_cost import LabelSpace
@@ -25,9 +32,9 @@ class CrossEntropy(Method):
     name: Literal["cross-entropy"] = "cross-entropy"
 
     @property
-    def secure_aggregation_conflict(self) -> str | None:
-        """Always None: secure aggregation provides the teacher mean that this method needs."""
-        return None
+    def requirements(self) -> Requirements:
+        """Only the teachers' weighted mean."""
+        return Requirements(predictions="mean")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         """Use the weighted mean of the teachers' probabilities as targets."""
@@ -60,9 +67,9 @@ class SymmetricKL(Method):
     name: Literal["symmetric-kl"] = "symmetric-kl"
 
     @property
-    def uses_teacher_mean(self) -> bool:
-        """Always False: the loss uses each teacher's predictions instead of their mean."""
-        return False
+    def requirements(self) -> Requirements:
+        """Each teacher's predictions."""
+        return Requirements(predictions="individual")
 
     def build_targets(
         self, predictions: TeacherPredictions, space: LabelSpace
@@ -144,9 +151,9 @@ class SharpenedAverage(AveragingMethod):
     )
 
     @property
-    def secure_aggregation_conflict(self) -> str | None:
-        """Always None: secure aggregation provides the teacher mean that this method needs."""
-        return None
+    def requirements(self) -> Requirements:
+        """Only the teachers' weighted mean."""
+        return Requirements(predictions="mean")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         """Return the sharpened mixture of the teachers."""

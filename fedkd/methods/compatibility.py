@@ -100,7 +100,8 @@ def check_compatibility(
     _check_rules(options, common, "aggregation")
     for index, method in enumerate(methods):
         overrides = method.aggregation or AggregationConfig()
-        settings: set[Setting] = set() if method.uses_teacher_mean else {"each teacher"}
+        individual = method.requirements.predictions == "individual"
+        settings: set[Setting] = {"each teacher"} if individual else set()
         path = f"method.{index}.aggregation"
         _check_rules(_enabled_options(overrides), common | settings, path)
         inherited = {key: options[key] for key in options.keys() - overrides.model_fields_set}

@@ -8,7 +8,7 @@ can recover the weights of a teacher's last layer.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 import torch
@@ -17,34 +17,29 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import GenericArray
 from fedkd.methods import feature_losses
-from fedkd.methods.base import Targets, check_logits
+from fedkd.methods.base import FollowUpMixin, Requirements, Targets, check_logits
 from fedkd.methods.dkd_dist import LossWeight, TemperatureMethod
 from fedkd.methods.kd import soft_cross_entropy
 from fedkd.models.base import Classifier
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import ReleaseKind
 from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.subclass.query import FollowUpQuery
 from fedkd.training.embeddings import last_layer
 from fedkd.transport.ground_cost import LabelSpace
 
 FULL_EMBEDDINGS = SubclassConfig(1, 1.0, "pca", null_projection=False, rotation="none")
 
 
-class FeatureMethod(TemperatureMethod):
+class FeatureMethod(TemperatureMethod, FollowUpMixin):
     """Base class for methods that add a loss on embeddings to standard distillation."""
 
     feature_weight: LossWeight = Field(1.0, description="Weight of the loss on teacher embeddings.")
+    pretrain_auxiliary: ClassVar[bool] = False  # train on the feature loss in a first stage
 
     @property
-    def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """Teachers must release probabilities and embeddings."""
-        return ("probabilities", "embeddings")
-
-    @property
-    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """One extra query that asks each teacher for its unprojected embeddings."""
-        return (("embeddings", FULL_EMBEDDINGS),)
+    def requirements(self) -> Requirements:
+        """Each teacher's unprojected embeddings."""
+        return Requirements(follow_ups=(("embeddings", FULL_EMBEDDINGS),))
 
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
@@ -96,11 +91,7 @@ class FitNet(FeatureMethod):
     """
 
     name: Literal["fitnet"] = "fitnet"
-
-    @property
-    def pretrain_auxiliary(self) -> bool:
-        """Always True: FitNet trains on the feature loss first, then on the distillation loss."""
-        return True
+    pretrain_auxiliary = True
 
 
 class VID(FeatureMethod):

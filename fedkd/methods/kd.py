@@ -13,7 +13,14 @@ from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.losses.kd import soften, tempered_cross_entropy
-from fedkd.methods.base import WEIGHTS_DESCRIPTION, Method, Targets, check_logits
+from fedkd.methods.base import (
+    WEIGHTS_DESCRIPTION,
+    Method,
+    Requirements,
+    Targets,
+    TunableMixin,
+    check_logits,
+)
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -44,11 +51,9 @@ class ConsensusMethod(AveragingMethod):
     )
 
     @property
-    def secure_aggregation_conflict(self) -> str | None:
-        """The reason this method cannot use secure aggregation, or None if it can."""
-        if self.class_targets != "mean":
-            return f"`class_targets = {self.class_targets!r}` needs each teacher's predictions"
-        return "it needs additional outputs from each teacher" if self.planned_follow_ups else None
+    def requirements(self) -> Requirements:
+        """The mean of the teachers' probabilities or of their logits."""
+        return Requirements(predictions="mean" if self.class_targets == "mean" else "aggregate")
 
     def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array:
         """Return the teachers' averaged class probabilities as the ensemble prediction."""
@@ -60,7 +65,7 @@ class ConsensusMethod(AveragingMethod):
         return mean(predictions, self.weights)
 
 
-class KD(ConsensusMethod):
+class KD(ConsensusMethod, TunableMixin):
     """Standard knowledge distillation with a softmax temperature (Hinton et al., 2015).
 
     If ``temperature`` is unset, it is selected without labels by the student's cross-entropy (at
@@ -74,7 +79,7 @@ class KD(ConsensusMethod):
     )
 
     @property
-    def default_key(self) -> str:
+    def _default_key(self) -> str:
         """Default result name: ``kd`` and any non-default temperature and weighting scheme."""
         temperature = None if self.temperature is None else f"{self.temperature:g}"
         scheme = None if self.weights == "uniform" else self.weights

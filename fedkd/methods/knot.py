@@ -17,7 +17,13 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.means import mixture
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
 from fedkd.methods.aggregation import cached_barycenters
-from fedkd.methods.base import Method, Targets, check_logits, cross_entropy
+from fedkd.methods.base import (
+    Method,
+    Requirements,
+    Targets,
+    check_logits,
+    cross_entropy,
+)
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.transport.base import Transport
@@ -111,7 +117,7 @@ class KNOT(Method):
         return self
 
     @property
-    def default_key(self) -> str:
+    def _default_key(self) -> str:
         """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (
             self.geometry,
@@ -123,26 +129,13 @@ class KNOT(Method):
         return "/".join(("knot", self.objective, self.weights, *(e for e in extras if e)))
 
     @property
-    def secure_aggregation_conflict(self) -> str | None:
-        """The reason KNOT cannot use secure aggregation, or None for the mixture objective."""
-        if self.objective == "mixture":
-            return None
-        return f"`objective = {self.objective!r}` needs each teacher's predictions"
-
-    @property
-    def uses_teacher_mean(self) -> bool:
-        """Whether the objective is the transport cost to the teachers' weighted mean."""
-        return self.objective == "mixture"
-
-    @property
-    def label_geometry(self) -> Geometry | None:
-        """This method's override of ``labels.geometry``, if any."""
-        return self.geometry
-
-    @property
-    def uses_ground_cost(self) -> bool:
-        """Always True, because the ground cost defines the transport loss."""
-        return True
+    def requirements(self) -> Requirements:
+        """A ground cost, and each teacher's predictions unless the objective is the mixture."""
+        return Requirements(
+            predictions="mean" if self.objective == "mixture" else "individual",
+            ground_cost=True,
+            geometry=self.geometry,
+        )
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         """Compute barycenters, or prepare the teacher distributions for the transport loss."""

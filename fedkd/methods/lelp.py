@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Annotated, Any, Literal, Self
 
 import numpy as np
@@ -11,12 +12,19 @@ from torch import Tensor
 from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.lelp import decoupled_cross_entropy, joint_cross_entropy
-from fedkd.methods.base import Method, Targets, check_logits, concat_chunks
+from fedkd.methods.base import (
+    FollowUpMixin,
+    Method,
+    Requirements,
+    Targets,
+    TunableMixin,
+    check_logits,
+    concat_chunks,
+)
 from fedkd.methods.decoupled import SubclassTargets, label_head_loss, subclass_balance
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import ReleaseKind
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.subclass.assignment import Splitter, SubclassConfig
 from fedkd.subclass.basis import Rotation
@@ -33,7 +41,7 @@ from fedkd.transport.ground_cost import LabelSpace
 SUBCLASS_WEIGHT_GRID = (1.0, 0.3, 0.1, 0.0)
 
 
-class LELP(ConsensusMethod):
+class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     """Distillation with pseudo-subclasses derived from teacher embeddings (Loo et al., 2024).
 
     The targets are q = p̄ ⊗ r with consensus p̄ and r = softmax(z / β), where z are per-class PCA
@@ -112,7 +120,7 @@ class LELP(ConsensusMethod):
         return self
 
     @property
-    def default_key(self) -> str:
+    def _default_key(self) -> str:
         """Default result name: ``lelp/<split_at>/<objective>`` and any non-default options."""
         default_head = "none" if self.objective == "joint" else "tuned"
         extras = (
@@ -133,17 +141,18 @@ class LELP(ConsensusMethod):
         return tuple(self.model_copy(update=choice) for choice in choices)
 
     @property
-    def one_output_per_class(self) -> bool:
-        """Always False, because the student has one output per subclass."""
-        return False
+    def requirements(self) -> Requirements:
+        """Subclasses or embeddings from the teachers, and one student output per subclass."""
+        server_pca = (self.split_at, self.splitter) == ("server", "pca")
+        return replace(
+            super().requirements,
+            follow_ups=self._follow_ups,
+            min_embedding_dim=self.num_subclasses if server_pca else 1,
+            one_output_per_class=False,
+        )
 
     @property
-    def release_kinds(self) -> tuple[ReleaseKind, ...]:
-        """Teachers must release probabilities, then subclass probabilities or embeddings."""
-        return ("probabilities", *(kind for kind, _ in self.planned_follow_ups))
-
-    @property
-    def planned_follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
+    def _follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
         """The extra teacher query for subclasses or embeddings (none with oracle subclasses)."""
         if self.splitter == "oracle":
             return ()
@@ -151,21 +160,14 @@ class LELP(ConsensusMethod):
             return (("embeddings", SubclassConfig(1, 1.0, "pca", self.null_projection, "none")),)
         return (("subclasses", self._split),)
 
-    @property
-    def min_components(self) -> int:
-        """One principal component per subclass if the server runs PCA, otherwise 1."""
-        return self.num_subclasses if (self.split_at, self.splitter) == ("server", "pca") else 1
-
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
         """Request subclasses or embeddings from teachers, sending them their mean prediction."""
-        if not self.planned_follow_ups:
+        if not self._follow_ups:
             return ()
         membership = self.consensus(predictions).astype(np.float16)
-        return tuple(
-            FollowUpQuery(kind, split, membership) for kind, split in self.planned_follow_ups
-        )
+        return tuple(FollowUpQuery(kind, split, membership) for kind, split in self._follow_ups)
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SubclassTargets:
         """Average the teachers' predictions and split each class probability among subclasses."""

@@ -44,9 +44,9 @@ def plan_secure_aggregation(
         return None
     scheme = methods[0].weights
     for index, method in enumerate(methods):
-        if (reason := method.secure_aggregation_conflict) is not None:
+        if method.requirements.predictions != "mean" or method.requirements.follow_ups:
             raise ScenarioError(
-                f"The method {method.key!r} does not support $key: {reason}.",
+                f"The method {method.key!r} needs each teacher's outputs, which $key hides.",
                 key="privacy.secure_aggregation",
                 value=True,
                 hint="Use cross-entropy, sharpened-average, knot with `objective = 'mixture'` or "

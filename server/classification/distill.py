@@ -18,7 +18,8 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import TextDataset
 from fedkd.engines.workers import parallel_starmap
 from fedkd.errors import ModelError, Notice
-from fedkd.methods.base import Method, Targets
+from fedkd.methods.base import Method, Targets, TunableMixin
+from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
@@ -175,7 +176,7 @@ class StudentTrainer:
         Each candidate trains on three quarters of the transfer set. It is scored by cross-entropy
         at temperature 1 against the remaining soft labels, or on ``validation`` if that is set.
         """
-        candidates = method.tuning_candidates
+        candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
         if len(candidates) == 1:
             return candidates[0]
         inputs = self._featurize(self.build_student(), "transfer", self.transfer)
@@ -242,11 +243,11 @@ class StudentTrainer:
                     val_loss_fn=val_loss_fn,
                 )
 
-            with fork_rng(derive_seed(self.student_seed, "", 0, "beside")):
-                auxiliary = method.auxiliary_module(predictions, space, student)
-            if auxiliary is None:
+            if not isinstance(method, FeatureMethod):
                 history = fit_stage(student, loss, title)
             else:
+                with fork_rng(derive_seed(self.student_seed, "", 0, "beside")):
+                    auxiliary = method.auxiliary_module(predictions, space, student)
                 wrapper = FeatureDistillationWrapper(student, auxiliary.to(device))
                 if method.pretrain_auxiliary:
                     fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)

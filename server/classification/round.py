@@ -58,7 +58,7 @@ def method_views(
     """
     same = all_teachers is clients
     variants = {
-        m.key: (same or bool(m.planned_follow_ups), settings.for_method(m.aggregation))
+        m.key: (same or bool(m.requirements.follow_ups), settings.for_method(m.aggregation))
         for m in methods
     }
     views = {

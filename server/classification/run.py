@@ -11,7 +11,7 @@ from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.data.server_data import ServerDataset
 from fedkd.methods import needs_bias, parse_methods
-from fedkd.methods.base import Method
+from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
 from fedkd.models import parse_model
 from fedkd.protocol.predictions import TeacherPredictions
@@ -51,7 +51,7 @@ class ClassificationServer:
         )
         geometry = scenario.labels.geometry
         self.space = spaces[geometry]
-        self.method_spaces = {m.key: spaces[m.label_geometry or geometry] for m in methods}
+        self.method_spaces = {m.key: spaces[m.requirements.geometry or geometry] for m in methods}
         student = parse_model(scenario.student, "student")
         texts = context.transfer.texts, context.test.texts
         trainer = StudentTrainer(folder, student, self.settings.class_names, context.seed, *texts)
@@ -156,7 +156,9 @@ class ClassificationServer:
         )
         if checkpoint is None:
             spaces = self.method_spaces
-            queries = [q for m in methods for q in m.follow_up_queries(views[m.key], spaces[m.key])]
+            queries = [
+                q for m in methods for q in follow_up_queries(m, views[m.key], spaces[m.key])
+            ]
             request_follow_ups(dispatcher, store, queries, predictions.clients, settings.quorum)
             write_checkpoint(folder, replies)
         return replies, views, agreement

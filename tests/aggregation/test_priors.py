@@ -15,6 +15,7 @@ from fedkd.aggregation.priors import (
     prior_correction_factors,
     tune_prior_strength,
 )
+from fedkd.methods import Requirements
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.scenario.aggregation import AggregationConfig
@@ -86,8 +87,9 @@ def test_apply_same_aggregation_reuses_transfer_set_priors(make_predictions) -> 
 
 def test_ensemble_is_none_for_methods_with_follow_up_queries(make_predictions) -> None:
     class WithFollowUp(CrossEntropy):
-        def follow_up_queries(self, predictions, space):
-            return (None,)
+        @property
+        def requirements(self):
+            return Requirements(follow_ups=(("embeddings", None),))
 
     assert WithFollowUp().ensemble(make_predictions(random_probs()), SPACE) is None
 

@@ -12,6 +12,7 @@ import torch
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.methods import METHODS, Method
+from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
@@ -82,14 +83,14 @@ def weights(
     """Return a function that distills a student for two steps and returns its parameters."""
 
     def train(method: Method, student: TrainableModel) -> list[np.ndarray]:
-        geometry, rng = method.label_geometry, np.random.default_rng(0)
+        geometry, rng = method.requirements.geometry, np.random.default_rng(0)
         space = (
             SPACE
             if geometry is None
             else build_label_space(LabelsConfig(geometry=geometry), CLASS_NAMES)
         )
         predictions = make_predictions(rng.dirichlet(np.ones(len(CLASS_NAMES)), (2, NUM_SAMPLES)))
-        write_follow_ups(predictions, method.follow_up_queries(predictions, space), rng)
+        write_follow_ups(predictions, follow_up_queries(method, predictions, space), rng)
         trainer = StudentTrainer(RunDirectory(tmp_path), student, CLASS_NAMES, 0, VECTORS, VECTORS)
         trained, _ = trainer.train_student(
             method, method.build_targets(predictions, space), predictions, space

@@ -8,6 +8,7 @@ import torch
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.methods import parse_methods
+from fedkd.methods.base import follow_up_queries
 from fedkd.methods.feature_distillation import (
     CRD,
     RKD,
@@ -167,7 +168,7 @@ def trainer(make_predictions, tmp_path):
         rng = np.random.default_rng(0)
         texts = [" ".join(map(str, row)) for row in rng.normal(size=(60, 5)).round(3)]
         predictions = make_predictions(rng.dirichlet(np.ones(2), (2, 60)))
-        for query in method.follow_up_queries(predictions, SPACE):
+        for query in follow_up_queries(method, predictions, SPACE):
             for index, client in enumerate(predictions.clients):
                 values = rng.normal(size=(60, TEACHER_DIM + index)).astype(np.float32)
                 np.save(predictions.folder / client / f"{query.name}.npy", values)
@@ -241,4 +242,4 @@ def test_feature_methods_are_registered_and_request_embeddings():
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     methods = parse_methods([MethodSpec(name=name) for name in names])
     assert [m.name for m in methods] == names
-    assert all(m.release_kinds == ("probabilities", "embeddings") for m in methods)
+    assert all(list(dict(m.requirements.follow_ups)) == ["embeddings"] for m in methods)

@@ -9,6 +9,7 @@ from torch.nn import functional as F
 
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
+from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.models.subclass_head import OutputLayout
@@ -33,7 +34,7 @@ def with_follow_ups(make_predictions, space):
     def make(method: LELP, teachers: int = 2, lost: dict[int, slice] | None = None):
         rng = np.random.default_rng(0)
         predictions = make_predictions(rng.dirichlet(np.ones(NUM_CLASSES), (teachers, NUM_SAMPLES)))
-        queries = method.follow_up_queries(predictions, space)
+        queries = follow_up_queries(method, predictions, space)
         write_follow_ups(predictions, queries, rng, width=WIDTH, lost=lost)
         return predictions
 
@@ -172,7 +173,7 @@ def test_learned_splitter_matches_subclass_distillation_loss(make_predictions, s
     )
     fine = torch.softmax(teacher.flatten(1), dim=1).reshape(teacher.shape)
     predictions = make_predictions(fine.sum(dim=2).numpy()[None])
-    (query,) = method.follow_up_queries(predictions, space)
+    (query,) = follow_up_queries(method, predictions, space)
     sent = torch.softmax(teacher / 2.0, dim=2).numpy()
     np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", sent)
     student, indices = outputs(NUM_CLASSES * 5), torch.arange(NUM_SAMPLES)
@@ -186,7 +187,7 @@ def test_learned_splitter_matches_subclass_distillation_loss(make_predictions, s
 def test_uniform_subclasses_preserve_vanilla_kd_optimum(with_follow_ups, space):
     method = LELP(objective="joint", beta=1e9, temperature=1)
     predictions, indices = with_follow_ups(method, 1), torch.arange(NUM_SAMPLES)
-    (query,) = method.follow_up_queries(predictions, space)
+    (query,) = follow_up_queries(method, predictions, space)
     flat = np.full((NUM_SAMPLES, NUM_CLASSES, 5), 0.2, np.float32)
     np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", flat)
     targets = method.build_targets(predictions, space)
@@ -241,7 +242,7 @@ def test_subclass_weight_is_balanced_by_teacher_confidence_and_tunable(make_pred
         logits = gap * np.sign(rng.normal(size=NUM_SAMPLES))
         probs = np.stack([1 / (1 + np.exp(logits)), 1 / (1 + np.exp(-logits))], axis=1)
         predictions, method = make_predictions(probs[None]), LELP()
-        (query,) = method.follow_up_queries(predictions, space)
+        (query,) = follow_up_queries(method, predictions, space)
         np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", conditional)
         result.append(method.build_targets(predictions, space).weight)
         half = LELP(subclass_weight=0.5, balanced=False).build_targets(predictions, space)
@@ -279,8 +280,8 @@ def test_oracle_splitter_requires_fine_labels(make_predictions, space):
     method = LELP(splitter="oracle")
     probs = np.eye(2)[np.arange(NUM_SAMPLES) % 2][None] * 0.8 + 0.1
     predictions = make_predictions(probs)
-    assert method.follow_up_queries(predictions, space) == () and method.release_kinds == (
-        "probabilities",
+    assert (
+        follow_up_queries(method, predictions, space) == () and not method.requirements.follow_ups
     )
     with raises(ScenarioError, key="splitter", value="oracle"):
         method.build_targets(predictions, space)

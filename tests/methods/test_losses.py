@@ -264,7 +264,7 @@ def test_knot_rejects_label_space_with_different_geometry(
     make_predictions: MakePredictions,
 ) -> None:
     method = KNOT(objective="sum", geometry="hybrid")
-    assert method.label_geometry == "hybrid"
+    assert method.requirements.geometry == "hybrid"
     with raises(ValueError, key="space.geometry", value="ordinal"):
         method.build_targets(make_predictions(teacher_probs()), make_space("ordinal"))
 
