@@ -343,5 +343,8 @@ def _model_errors(model: ModelConfig) -> Iterator[None]:
         if name is None:
             key, name = "model.model", model.model
         cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
+        if isinstance(model, CallableTeacher):
+            message = f"$key did not return probabilities for a list of texts ({cause})."
+            raise ModelError(message, key="teacher.function", code="invalid_predictions") from error
         message = f"$key = $value failed on a long text ({cause}). Use another model or tokenizer."
         raise ModelError(message, key=key, value=name) from error

@@ -54,7 +54,7 @@ def open_scenario(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> 
             yield scenario
         except ModelError as error:
             if session.functions and error.code == "invalid_predictions":
-                raise ArgumentError(f"$key is invalid. {error}", key="teacher") from None
+                raise ArgumentError(f"$key is invalid. {error}", key="teacher") from error
             raise
         except DataError as error:
             for file, key in files.items():

@@ -185,6 +185,7 @@ def test_method_subclass_does_not_resolve_to_its_built_in_parent():
         ({"clients.partition": flwr.IidPartitioner(3)}, ValueError, "clients.count"),
         ({"teacher": lambda x: pd.DataFrame({"good": [3.0] * len(x)})}, ValueError, "teacher"),
         ({"teacher": lambda x: torch.ones(len(x), requires_grad=True)}, ValueError, "teacher"),
+        ({"teacher": lambda x: ["good"] * len(x)}, ValueError, "teacher"),
         ({"teacher": len, "run.backend": "ray"}, ValueError, "teacher.function"),
         ({"method": Signed, "run.num_workers": 2}, ValueError, "method"),
     ],
