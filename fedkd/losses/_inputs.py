@@ -11,11 +11,11 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
+from fedkd._utils.array_checks import SUM_TOLERANCE, check_literal
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
 TensorLike: TypeAlias = Tensor | ArrayLike
 Reduction = Literal["mean", "sum", "none"]
-MASS_TOLERANCE = 1e-2  # allows for probabilities that were rounded to bfloat16
 
 
 def as_tensor(key: str, value: TensorLike) -> Tensor:
@@ -28,8 +28,9 @@ def as_tensor(key: str, value: TensorLike) -> Tensor:
 
 def as_float(key: str, value: TensorLike, *, minimum: float = -math.inf) -> Tensor:
     """Convert to a finite float32 or float64 tensor with at least one axis, keeping gradients."""
-    tensor = torch.atleast_1d(as_tensor(key, value))
-    result: Tensor = tensor if tensor.dtype == torch.float64 else tensor.float()
+    tensor = as_tensor(key, value)
+    tensor = tensor if tensor.dim() else tensor[None]
+    result = tensor if tensor.dtype == torch.float64 else tensor.float()
     for extreme in map(float, torch.aminmax(result.detach())) if result.numel() else ():
         if not math.isfinite(extreme) or extreme < minimum:
             bound = "" if math.isinf(minimum) else f" and at least {minimum:g}"
@@ -42,7 +43,7 @@ def as_probs(key: str, value: TensorLike, like: Tensor) -> Tensor:
     """Convert to detached, renormalized probabilities with the dtype and device of ``like``."""
     probs = as_tensor(key, value).detach().to(like)
     total = probs.sum(dim=-1, keepdim=True)
-    if probs.numel() and not (probs.min() >= 0 and (total - 1).abs().max() <= MASS_TOLERANCE):
+    if probs.numel() and not (probs.min() >= 0 and (total - 1).abs().max() <= SUM_TOLERANCE):
         message = "$key must be non-negative probabilities that sum to 1 along the last axis."
         raise ArgumentError(message, key=key, hint="If they are logits, apply a softmax.")
     return probs / total
@@ -77,12 +78,6 @@ def check_last_axis(key: str, tensor: Tensor, size: int) -> None:
         raise ArgumentError(message, key=key, value=tuple(tensor.shape))
 
 
-def check_choice(key: str, value: str, *choices: str) -> None:
-    """Raise ``ValueError`` unless ``value`` is one of ``choices``."""
-    if value not in choices:
-        raise ArgumentError(f"$key must be one of {choices}, got $value.", key=key, value=value)
-
-
 def check_positive(**values: float) -> None:
     """Raise ``ValueError`` unless all keyword arguments are positive and finite."""
     for key, value in values.items():
@@ -92,7 +87,7 @@ def check_positive(**values: float) -> None:
 
 def reduce(losses: Tensor, reduction: Reduction) -> Tensor:
     """Reduce per-sample losses. The mean of an empty batch is 0."""
-    check_choice("reduction", reduction, "mean", "sum", "none")
+    check_literal("reduction", reduction, Reduction)
     if reduction == "none":
         return losses
     return losses.mean() if reduction == "mean" and losses.numel() else losses.sum()

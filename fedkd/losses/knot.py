@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd._utils.array_checks import check_literal
 from fedkd._utils.arrays import check_shape
 from fedkd.aggregation import barycenter
 from fedkd.errors import ArgumentError
@@ -20,13 +21,15 @@ from fedkd.losses._inputs import (
     as_float,
     as_targets,
     broadcast,
-    check_choice,
     check_positive,
     reduce,
 )
 from fedkd.losses.kd import tempered_cross_entropy
 from fedkd.transport.base import Transport
 from fedkd.transport.solver import ConvergenceStats, EntropicTransport, build_transport
+
+Objective = Literal["mixture", "sum", "barycenter"]
+Solver = Literal["auto", "sinkhorn", "pot"]
 
 
 def knot_loss(
@@ -35,8 +38,8 @@ def knot_loss(
     cost: TensorLike,
     *,
     weights: TensorLike | None = None,
-    objective: Literal["mixture", "sum", "barycenter"] = "mixture",
-    solver: Literal["auto", "sinkhorn", "pot"] = "auto",
+    objective: Objective = "mixture",
+    solver: Solver = "auto",
     relative_reg: float = 0.05,
     debias: bool = False,
     max_iter: int = 200,
@@ -76,9 +79,9 @@ def knot_loss(
         >>> knot_loss(torch.zeros(2, 3), [0, 1], cost, reduction="none")
         tensor([1.0000, 0.6667])
     """
-    check_choice("objective", objective, "mixture", "sum", "barycenter")
-    check_choice("solver", solver, "auto", "sinkhorn", "pot")
-    check_choice("reduction", reduction, "mean", "sum", "none")
+    check_literal("objective", objective, Objective)
+    check_literal("solver", solver, Solver)
+    check_literal("reduction", reduction, Reduction)
     check_positive(relative_reg=relative_reg, max_iter=max_iter, tolerance=tolerance)
     logits = as_float("logits", logits)
     device, batch_shape, num_classes = logits.device, logits.shape[:-1], logits.shape[-1]

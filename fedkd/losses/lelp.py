@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd._utils.array_checks import check_literal
 from fedkd._utils.arrays import Float64Array, FloatArray, check_shape, softmax
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
@@ -19,7 +20,6 @@ from fedkd.losses._inputs import (
     as_targets,
     as_tensor,
     broadcast,
-    check_choice,
     check_last_axis,
     check_positive,
     reduce,
@@ -28,6 +28,7 @@ from fedkd.losses.kd import entropy, soften, tempered_cross_entropy
 from fedkd.subclass.assignment import SubclassConfig, fit_bases, stack_scores
 from fedkd.subclass.basis import Basis, head_directions, project_out
 
+Objective = Literal["decoupled", "joint"]
 Embeddings = TypeVar("Embeddings", Tensor, FloatArray)
 
 
@@ -114,7 +115,7 @@ def lelp_loss(
     subclass_probs: TensorLike,
     *,
     temperature: float = 4.0,
-    objective: Literal["decoupled", "joint"] = "decoupled",
+    objective: Objective = "decoupled",
     subclass_weight: float = 1.0,
     reduction: Reduction = "mean",
 ) -> Tensor:
@@ -144,7 +145,7 @@ def lelp_loss(
         >>> lelp_loss(torch.zeros(1, 2, 2), [[0.5, 0.5]], [[[1.0, 0.0], [0.0, 1.0]]])
         tensor(0.6931)
     """
-    check_choice("objective", objective, "decoupled", "joint")
+    check_literal("objective", objective, Objective)
     check_positive(temperature=temperature)
     if as_float("subclass_weight", subclass_weight, minimum=0) != 1 and objective == "joint":
         raise ArgumentError("$key needs the decoupled objective.", key="subclass_weight")

@@ -8,8 +8,9 @@ from typing import Literal
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.errors import ArgumentError
 
 Geometry = Literal["onehot", "ordinal", "coordinates", "hybrid", "embedding", "matrix"]
 
@@ -55,10 +56,7 @@ def cost_matrix(positions: ArrayLike, *, power: float = 1.0) -> Float64Array:
         >>> cost_matrix([1, 2, 5]).tolist()
         [[0.0, 1.0, 4.0], [1.0, 0.0, 3.0], [4.0, 3.0, 0.0]]
     """
-    try:  # tolist also converts tensors that are on a GPU or require gradients
-        points = np.array(positions.tolist() if hasattr(positions, "tolist") else positions, float)
-    except (TypeError, ValueError) as error:
-        raise ArgumentTypeError("$key must be a numeric array.", key="positions") from error
+    points = as_array("positions", positions).astype(np.float64)
     if points.ndim not in (1, 2) or not points.size or not np.isfinite(points).all():
         raise ArgumentError("$key must be a finite, non-empty vector or matrix.", key="positions")
     if not 0 < power < np.inf:

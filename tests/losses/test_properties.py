@@ -6,7 +6,7 @@ import numpy as np
 import ot
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
 
@@ -191,5 +191,6 @@ def test_topic_loss_matches_cross_entropy_plus_squared_error(case, batch, dim, t
 def test_gaussian_w2_matches_pot(case, dim):
     leaves = [case.leaf(dim, low=0.1) for _ in range(4)]
     m, s, n, t = (x.double() for x in leaves)
+    assume(not s.equal(t))  # POT takes a square root, whose gradient at 0 is NaN
     expected = ot.gaussian.bures_wasserstein_distance(m, n, (s**2).diag(), (t**2).diag()) ** 2
     case.check(gaussian_w2(*leaves, reduction=case.reduction), expected.squeeze(), *leaves)

@@ -94,7 +94,7 @@ def test_barycenter_counts_unconverged_samples_and_rejects_tiny_epsilon() -> Non
     probs, weights = random_inputs(5, 8, 3, 6)
     _, unconverged = barycenter(probs, weights, LINE, 0.05, iterations=2, tolerance=1e-12)
     assert unconverged == 8
-    for epsilon in (0.0, 1e-4):
+    for epsilon in (-1.0, 1e-4):
         with raises(ScenarioError, key="epsilon", value=epsilon):
             barycenter(probs, weights, LINE, epsilon)
 
