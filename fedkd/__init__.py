@@ -13,6 +13,7 @@ import lazy_loader
 
 if TYPE_CHECKING:
     from fedkd.api import load_student, plan, run
+    from fedkd.distillation.api import DistillResult, distill
     from fedkd.experiment.results import RunResults
     from fedkd.methods.base import Method
     from fedkd.privacy.mechanisms.base import Mechanism
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 __all__ = [
+    "DistillResult",
     "Mechanism",
     "Method",
     "Plan",
@@ -31,6 +33,7 @@ __all__ = [
     "Scenario",
     "Student",
     "__version__",
+    "distill",
     "load_scenario",
     "load_student",
     "plan",
@@ -41,6 +44,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "api": ["load_student", "plan", "run"],
+        "distillation.api": ["DistillResult", "distill"],
         "experiment.results": ["RunResults"],
         "methods.base": ["Method"],
         "privacy.mechanisms.base": ["Mechanism"],

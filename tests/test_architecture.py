@@ -38,6 +38,7 @@ subclass
 losses
 privacy metrics
 methods
+distillation
 engines
 audit
 report

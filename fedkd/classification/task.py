@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines
 from fedkd.classification.deployment import open_deployment
@@ -14,23 +12,22 @@ from fedkd.classification.prepare import input_hashes, prepare
 from fedkd.classification.rounds import check_pretraining, check_rounds
 from fedkd.classification.selection import evaluate_students, selection_metrics
 from fedkd.classification.server_model import check_server
+from fedkd.distillation.students import TrainedClassifier
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.compatibility import check_compatibility
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import check_model_specs, classifier, filter_settings, is_pretrained, parse_model
-from fedkd.models.base import Classifier
-from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import check_portable
+from fedkd.models.serialization import read_metadata
 from fedkd.report.formatting import sanitize
 from fedkd.report.results import load_results, read_result
 from fedkd.report.summary import Summary, summarize
 from fedkd.report.summary_text import headline, print_results
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import ModelSpec, Scenario
-from fedkd.student import Prediction, check_texts, find_text_column
+from fedkd.student import find_text_column
 from fedkd.teachers.base import LOCATION_KEYS
-from fedkd.training import trainer
 
 
 class ClassificationTask:
@@ -105,12 +102,12 @@ class ClassificationTask:
         """Summarize a run's results in a few sentences for the top of its report."""
         return headline(summary)
 
-    def load_student(self, folder: Path) -> SavedClassifier:
+    def load_student(self, folder: Path) -> TrainedClassifier:
         """Load a saved classifier and its class names."""
-        return SavedClassifier(
+        return TrainedClassifier(
             classifier.load_classifier(folder),
             classifier.load_class_names(folder),
-            find_text_column(folder),
+            read_metadata(folder).values.get("input_column") or find_text_column(folder),
         )
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
@@ -133,20 +130,3 @@ class ClassificationTask:
         write_onnx_readme(export)
         deviation = f"max absolute error {export.max_abs_error:.1g} on {export.num_samples} texts"
         return f"onnx     {export.file}  ({deviation})"
-
-
-@dataclass(frozen=True)
-class SavedClassifier:
-    """A distilled classifier, loaded for inference."""
-
-    model: Classifier
-    class_names: tuple[str, ...]
-    text_column: str = "text"
-
-    def predict(self, texts: Iterable[Any]) -> Prediction:
-        """Return the class probabilities of each text."""
-        with single_thread():
-            return Prediction(
-                self.class_names,
-                trainer.predict_proba(self.model, check_texts(texts, self.text_column)),
-            )

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float32Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.errors import DataError, ModelError
+from fedkd.errors import ArgumentError, DataError, ModelError
 from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Inputs, VectorInputs, as_indices
@@ -65,15 +65,21 @@ def load_mlp(folder: Path) -> MLPClassifier:
     return MLPClassifier(len(metadata.class_names), module)
 
 
-def parse_vectors(texts: Sequence[str], num_features: int | None = None) -> Float32Array:
+def parse_vectors(texts: Sequence[str] | AnyArray, num_features: int | None = None) -> Float32Array:
     """Parse space- or comma-separated numbers into an array of shape (num_texts, num_features).
 
     Vectors are stored as text so that the data pipeline can treat them like any other input.
+    The samples of a numeric array are only flattened.
 
     Raises:
         DataError: If a value is not a finite number, or a vector's length differs from
             ``num_features`` (by default, the length of the first vector).
     """
+    if isinstance(texts, np.ndarray) and texts.ndim > 1 and len(texts):
+        if num_features not in (None, texts[0].size):
+            message = f"$key must have {num_features} features per sample, got shape $value."
+            raise ArgumentError(message, key="inputs", value=texts.shape)
+        return texts.reshape(len(texts), -1).astype(np.float32, copy=False)
     rows: list[Float32Array] = []
     for index, text in enumerate(texts):
         try:

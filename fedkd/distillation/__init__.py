@@ -1,0 +1,1 @@
+"""In-memory distillation with :func:`fedkd.distill`, without scenarios or run directories."""

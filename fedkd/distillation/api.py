@@ -1,0 +1,274 @@
+"""The :func:`distill` function and its result."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import pandas as pd
+import torch
+from torch import Tensor, nn
+
+from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
+from fedkd._utils.arrays import Float32Array
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.progress import disable_progress, track
+from fedkd.aggregation.functional import soft_labels
+from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.students import (
+    ModuleClassifier,
+    ModuleConfig,
+    TrainedClassifier,
+    parse_student,
+)
+from fedkd.distillation.teachers import (
+    Names,
+    align_classes,
+    as_names,
+    by_teacher,
+    infer_classes,
+    predict_teacher,
+)
+from fedkd.errors import ArgumentError, Notice
+from fedkd.losses import SubclassProjection, kd_loss, knot_loss, lelp_loss
+from fedkd.losses.kd import soften
+from fedkd.methods.decoupled import subclass_balance
+from fedkd.models import Classifier, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.serialization import METADATA_FILE
+from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
+from fedkd.student import Prediction
+from fedkd.training.trainer import History, LossFunction, fit
+
+MethodName = Literal["knot", "cross-entropy", "kd", "lelp"]
+DEFAULT_TEMPERATURES = {"kd": 2.0, "lelp": 4.0}
+METHOD_ARGUMENTS = {
+    "knot": ("cost",),
+    "kd": ("temperature",),
+    "lelp": ("temperature", "embeddings", "head_weights"),
+}
+
+
+@dataclass(frozen=True, eq=False)
+class DistillResult:
+    """The result of :func:`distill`.
+
+    Attributes:
+        student: Your trained module in evaluation mode, or a ``Student`` of a built-in type.
+        soft_labels: The aggregated teacher probabilities, shape (num_samples, num_classes).
+        class_names: Class names, in column order.
+        history: The ``val_loss`` before training and after each epoch, and the ``best_epoch``.
+    """
+
+    student: Any = field(repr=False)
+    soft_labels: Float32Array = field(repr=False)
+    class_names: tuple[str, ...]
+    history: History = field(repr=False)
+    _classifier: TrainedClassifier = field(repr=False)
+
+    def predict(self, inputs: Any) -> Prediction:
+        """Predict ``labels`` and ``probabilities`` for inputs like the transfer set."""
+        trained = self._classifier
+        return trained.predict(read_inputs(inputs, trained.input_column, "inputs"))
+
+    def save(self, folder: str | Path) -> None:
+        """Save a built-in student for ``load_student``, or your module's weights as safetensors."""
+        folder, trained = Path(folder), self._classifier
+        (folder / LAYOUT_FILE).unlink(missing_ok=True)  # of an earlier LELP student
+        if isinstance(self.student, nn.Module):
+            ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)
+        else:
+            trained.model.save(folder, self.class_names)
+            metadata = read_json_or_none(folder / METADATA_FILE)
+            write_json(folder / METADATA_FILE, metadata | {"input_column": trained.input_column})
+
+
+def distill(
+    teachers: Any,
+    transfer: Any,
+    student: str | Mapping[str, Any] | nn.Module | None = None,
+    *,
+    method: MethodName = "knot",
+    class_names: Sequence[Any] | None = None,
+    input_column: str | Sequence[str] = "text",
+    sizes: Any = None,
+    cost: Any = None,
+    temperature: float | None = None,
+    embeddings: Any = None,
+    head_weights: Any = None,
+    num_subclasses: int = 5,
+    epochs: int | None = None,
+    learning_rate: float | None = None,
+    batch_size: int | None = None,
+    seed: int = 0,
+    device: str | torch.device | None = None,
+    progress: bool = True,
+    **aggregation: Any,
+) -> DistillResult:
+    """Train a student on the teachers' predictions for unlabeled data, in memory.
+
+    Args:
+        teachers: One teacher, a list or dict of them, or probabilities of shape (num_samples,
+            num_teachers, num_classes). A teacher is an array or DataFrame of probabilities, a
+            function that returns one, a scikit-learn classifier, a module that returns logits, a
+            fedkd student, or a Hugging Face Hub ID or model directory.
+        transfer: Texts, an array or tensor of shape (num_samples, ...), a DataFrame or a Dataset.
+        student: A built-in model type, a module that returns logits and is trained in place, or a
+            dict of ``[student]`` keys. The default is ``bow`` for texts and ``mlp`` for numbers.
+        method: ``knot`` (Bhardwaj et al., 2022), ``cross-entropy``, ``kd`` (Hinton et al., 2015)
+            or ``lelp`` (Loo et al., 2024).
+        class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
+            columns. By default, they are inferred from the teachers if that is unambiguous.
+        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        sizes: Each teacher's training set size, for weighting. Equal by default.
+        cost: KNOT's ground cost, shape (num_classes, num_classes). Uniform by default.
+        temperature: Softmax temperature, by default 2 for ``kd`` and 4 for ``lelp``.
+        embeddings: For LELP, each teacher's embeddings of ``transfer``, shape (num_samples, dim).
+        head_weights: For LELP's null-space projection, the weight of each teacher's output layer,
+            shape (num_classes, dim).
+        num_subclasses: Number of LELP subclasses per class and teacher.
+        epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
+        learning_rate: Initial learning rate. Training defaults depend on the student.
+        batch_size: Number of samples per optimizer step.
+        seed: Seed of shuffling, dropout and a built-in student's initial weights.
+        device: Device to train a module or ``transformer`` on. Other students train on the CPU.
+        progress: Whether to show progress bars for slow steps.
+        aggregation: Further keyword arguments of ``fedkd.aggregation.soft_labels``, such as
+            ``weighting``, ``prior_strength`` and ``robust``.
+
+    Raises:
+        ValueError: If shapes or classes mismatch, a teacher's outputs are not probabilities, the
+            input column is missing, or an option is invalid or does not apply to ``method``.
+        TypeError: If a teacher, the transfer set or the student has an unsupported type.
+        ModelError: If a pretrained model cannot be loaded.
+
+    Example:
+        >>> texts, probs = ["great film", "awful film"] * 20, np.tile(np.eye(2), (20, 1))
+        >>> distill([probs], texts, class_names=["good", "bad"]).predict(["awful"]).labels
+        ('bad',)
+    """
+    _check_method(
+        method, cost=cost, temperature=temperature, embeddings=embeddings, head_weights=head_weights
+    )
+    temperature = DEFAULT_TEMPERATURES.get(method, 1.0) if temperature is None else temperature
+    column = input_column if isinstance(input_column, str) else list(input_column)
+    if not len(inputs := read_inputs(transfer, column, "transfer")):
+        raise ArgumentError("$key must not be empty.", key="transfer")
+    training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
+    config = parse_student(student, is_text=isinstance(inputs, list), **training)
+    is_movable = isinstance(config, ModuleConfig) or config.model == "transformer"
+    if torch.device("cpu" if device is None else device).type != "cpu" and not is_movable:
+        raise ArgumentError(f"$key must be 'cpu' for a {config.model!r} student.", key="device")
+    teachers = by_teacher(teachers, "teachers")
+    sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
+    # Trial calls reject invalid options before any slow or paid teacher is queried.
+    width = np.shape(aggregation.get("bias"))[-1:] or (2,)
+    soft_labels(np.full((2, len(teachers), *width), 1 / width[0]), sizes=sizes, **aggregation)
+    kd_loss(torch.zeros(1, 2), [0], temperature=temperature)
+
+    with fork_rng(seed), nullcontext() if progress else disable_progress():
+        classes, probs = _query(teachers, inputs, transfer, class_names, cost)
+        labels = soft_labels(probs, sizes=sizes, **aggregation)
+        targets, layout = torch.from_numpy(labels), OutputLayout()
+        if method == "lelp":
+            layout = OutputLayout(len(teachers), num_subclasses)
+            projection = SubclassProjection(num_subclasses, seed=seed)
+            subclasses = _subclasses(projection, targets, teachers, embeddings, head_weights)
+            loss = _lelp_loss(targets, subclasses, layout, temperature)
+        elif method == "knot":
+            loss = _knot_loss(targets, cost, classes)
+        else:
+            loss = _kd_loss(targets, temperature)
+        num_outputs = layout.num_outputs(len(classes))
+        model, history = _train(config, inputs, loss, num_outputs, seed=seed, device=device)
+    if method == "lelp":
+        model = MarginalizedClassifier(len(classes), model, layout)
+    trained = TrainedClassifier(model, classes, column)
+    result = model.module if isinstance(config, ModuleConfig) else trained
+    return DistillResult(result, labels, classes, history, trained)
+
+
+def _check_method(method: str, **arguments: Any) -> None:
+    check_literal("method", method, MethodName)
+    for key, value in arguments.items():
+        if value is not None and key not in METHOD_ARGUMENTS.get(method, ()):
+            raise ArgumentError(f"$key does not apply to `method={method!r}`.", key=key)
+    if method == "lelp" and arguments["embeddings"] is None:
+        raise ArgumentError("$key is required with `method='lelp'`.", key="embeddings")
+
+
+def _query(
+    teachers: Mapping[Any, Any], inputs: Any, transfer: Any, class_names: Any, cost: Any
+) -> tuple[Names, Float32Array]:
+    """Return the classes and probabilities of shape (num_samples, num_teachers, num_classes)."""
+    if class_names is None and isinstance(cost, pd.DataFrame):
+        class_names = cost.columns
+    classes = () if class_names is None else as_names(class_names, "class_names")
+    outputs = {}
+    for name, teacher in track(teachers.items(), "teachers"):
+        key = f"teachers[{name!r}]"
+        model = teacher._classifier if isinstance(teacher, DistillResult) else teacher
+        outputs[key] = predict_teacher(model, inputs, transfer, key)
+    classes = classes or infer_classes(outputs, order_matters=cost is not None)
+    return classes, np.stack([align_classes(out, classes, key) for key, out in outputs.items()], 1)
+
+
+def _kd_loss(targets: Tensor, temperature: float) -> LossFunction:
+    return lambda logits, rows: kd_loss(logits, targets[rows], temperature=temperature)
+
+
+def _knot_loss(targets: Tensor, cost: Any, classes: Names) -> LossFunction:
+    if isinstance(cost, pd.DataFrame):
+        cost = pd.DataFrame(cost.to_numpy(), *(as_names(axis, "cost") for axis in cost.axes))
+        if missing := [name for name in classes if name not in cost or name not in cost.index]:
+            raise ArgumentError("$key lacks the classes $value.", key="cost", value=missing)
+        cost = cost.loc[list(classes), list(classes)]
+    uniform = 1 - np.eye(len(classes))
+    cost = uniform if cost is None else as_non_negative("cost", cost, uniform.shape)
+    cost = torch.from_numpy(cost / (cost.max() or 1))  # so that learning rates suit any unit
+    return lambda logits, rows: knot_loss(logits, targets[rows], cost, tolerance=1e-2)
+
+
+def _subclasses(
+    projection: SubclassProjection, targets: Tensor, teachers: Any, embeddings: Any, heads: Any
+) -> Tensor:
+    """Return p(subclass | class), shape (samples, teachers, classes, subclasses)."""
+    heads = {} if heads is None else by_teacher(heads, "head_weights", teachers)
+    parts = []
+    for name, values in by_teacher(embeddings, "embeddings", teachers).items():
+        features = as_array("embeddings", values)
+        if features.shape[:-1] != (len(targets),):
+            message = f"Each teacher's $key must have shape ({len(targets)}, dim), got $value."
+            raise ArgumentError(message, key="embeddings", value=features.shape)
+        parts.append(projection.fit_transform(features, targets, heads.get(name)))
+    return torch.from_numpy(np.stack(parts, axis=1, dtype=np.float32))
+
+
+def _lelp_loss(targets: Tensor, probs: Tensor, layout: OutputLayout, tau: float) -> LossFunction:
+    soft = soften(targets, tau)
+    weight = subclass_balance(soft, soft[:, None, :, None] * probs / layout.num_heads, tau)
+
+    def loss(outputs: Tensor, rows: Tensor) -> Tensor:
+        split = layout.subclass_logits(outputs)
+        return lelp_loss(split, targets[rows], probs[rows], temperature=tau, subclass_weight=weight)
+
+    return loss
+
+
+def _train(
+    config: TrainableModel, inputs: Any, loss: LossFunction, width: int, *, seed: int, device: Any
+) -> tuple[Classifier, History]:
+    model = config.build(width, seed=seed, public_texts=inputs, fit_texts=inputs)
+    if device is not None:
+        model.module.to(device)
+    with torch.enable_grad():
+        history = fit(model, inputs, loss, config, seed=seed, progress="student")
+    if not history.best_epoch:
+        text = "No epoch improved the student. Try more samples or a lower `learning_rate`."
+        warnings.warn(Notice(text, code="student_untrained"), RuntimeWarning, stacklevel=3)
+    return model, history

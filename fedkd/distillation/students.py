@@ -1,0 +1,154 @@
+"""Students for in-memory data: built-in classifiers and user-defined PyTorch modules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors.torch import save_model
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import write_json
+from fedkd.distillation.inputs import RawInputs, read_inputs
+from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.models import MODELS, Classifier, TrainableModel
+from fedkd.models.base import Epochs, LearningRate, Patience
+from fedkd.models.determinism import single_thread
+from fedkd.models.inputs import as_indices
+from fedkd.models.mlp.network import MLPClassifier
+from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
+from fedkd.registry import parse_config
+from fedkd.student import Prediction, check_texts
+from fedkd.training.trainer import predict_proba
+
+
+@dataclass(frozen=True)
+class TrainedClassifier:
+    """A distilled classifier, ready for inference."""
+
+    model: Classifier
+    class_names: tuple[str, ...]
+    input_column: str | Sequence[str] = "text"
+
+    def predict(self, texts: Iterable[Any]) -> Prediction:
+        """Return the class probabilities of each text, or of each row for a numeric model."""
+        column = self.input_column
+        if isinstance(getattr(self.model, "inner", self.model), MLPClassifier | ModuleClassifier):
+            inputs = read_inputs(texts, column, "texts")
+        else:
+            inputs = check_texts(texts, column if isinstance(column, str) else column[0])
+        with single_thread():
+            return Prediction(self.class_names, predict_proba(self.model, inputs))
+
+
+def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
+    """Return a module's logits for a list of texts or an array, which is moved to its device."""
+    if not isinstance(batch, list):
+        batch, like = torch.tensor(batch), next(module.parameters(), torch.empty(0))
+        batch = batch.to(like) if batch.is_floating_point() else batch.to(like.device)
+    try:
+        output = module(batch)
+    except (TypeError, AttributeError) as error:
+        if not isinstance(batch, list):
+            raise
+        hint = "Tokenize in `forward`, or pass a Transformers model by its name or directory."
+        raise ArgumentTypeError("$key failed on a list of texts.", key=key, hint=hint) from error
+    logits = getattr(output, "logits", output)
+    if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
+        message = "$key must return logits of shape (batch_size, num_classes), got $value."
+        raise ArgumentError(message, key=key, value=getattr(logits, "shape", type(logits).__name__))
+    return logits
+
+
+def eval_logits(module: nn.Module, batches: Iterable[Any], key: str) -> Tensor:
+    """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
+    modes = {child: child.training for child in module.modules()}
+    try:
+        with torch.no_grad():
+            logits = torch.cat([forward(module.eval(), b, key).cpu().double() for b in batches])
+    finally:
+        for child, mode in modes.items():
+            child.training = mode
+    if logits.min() >= 0 and (logits.sum(dim=1) - 1).abs().max() < 5e-3:
+        message = "$key must return logits, but it returns probabilities. Remove its softmax."
+        raise ArgumentError(message, key=key, code="not_logits")
+    return logits
+
+
+@dataclass(frozen=True)
+class ModuleClassifier:
+    """Adapter from a user's PyTorch module to the ``Classifier`` protocol."""
+
+    num_classes: int
+    module: nn.Module
+
+    def featurize(self, texts: Any) -> RawInputs:
+        """Wrap the inputs, which the module receives unchanged."""
+        return RawInputs(texts)
+
+    def logits(self, inputs: RawInputs, indices: Tensor | Int64Array) -> Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        if self.module.training:  # batch normalization cannot train on a batch of one sample
+            for child in self.module.modules():
+                if isinstance(child, nn.modules.batchnorm._BatchNorm):
+                    child.train(len(indices) > 1)
+        return forward(self.module, inputs.batch(as_indices(indices))["input"], "student")
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the weights for ``safetensors.torch.load_model``, and the class names."""
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / METADATA_FILE).unlink(missing_ok=True)
+        save_model(self.module, str(folder / WEIGHTS_FILE))
+        write_json(folder / "classes.json", {"class_names": list(class_names)})
+
+
+class ModuleConfig(TrainableModel):
+    """A user's PyTorch module and its training hyperparameters."""
+
+    cosine_decay = True
+
+    model: Any
+    epochs: Epochs = 100
+    learning_rate: LearningRate = 0.003
+    patience: Patience = 10
+
+    def build(self, num_classes: int, *, fit_texts: Any, **_: Any) -> Classifier:
+        """Wrap the module after checking its outputs on a few samples."""
+        batch = RawInputs(fit_texts).batch(np.arange(min(8, len(fit_texts))))["input"]
+        width = eval_logits(self.model, [batch], "student").shape[1]
+        if width != num_classes:
+            message = f"$key must have {num_classes} outputs, but it has $value."
+            raise ArgumentError(message, key="student", value=width)
+        return ModuleClassifier(num_classes, self.model)
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
+        """Fail, since only the user's code can rebuild the module."""
+        raise NotImplementedError
+
+
+def parse_student(student: Any, *, is_text: bool, **overrides: Any) -> TrainableModel:
+    """Validate the ``student`` argument and apply the ``overrides`` that are not None."""
+    given = student if isinstance(student, Mapping) else {"model": student}
+    table: dict[str, Any] = {"model": "bow" if is_text else "mlp"}
+    table |= {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
+    if unused := table.keys() & {"loss", "balance_classes", "num_subclasses"}:
+        raise ArgumentError("$key only applies to teachers.", key=f"student.{min(unused)}")
+    model = table["model"]
+    if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
+        return parse_config(ModuleConfig, table, "student")
+    config = MODELS.parse(table, "student") if isinstance(model, str) else None
+    if not isinstance(config, TrainableModel):
+        message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."
+        raise ArgumentTypeError(message, key="student", value=str(model))
+    if config.text_inputs != is_text:
+        message = "$key is $value, which does not accept the inputs in `transfer`."
+        hint = "Use 'bow' for texts and 'mlp' for numbers."
+        raise ArgumentError(message, key="student", value=model, hint=hint)
+    config.check_files()
+    return config
