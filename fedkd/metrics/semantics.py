@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import numpy as np
+from numpy.typing import ArrayLike
+from fedkd._utils.array_checks import as_array, check_distributions
 
-from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.errors import DataError
+from fedkd._utils.arrays import Float64Array, Int64Array, check_indices, check_shape
+from fedkd.errors import ArgumentError, DataError
 from fedkd.metrics.checks import check_predictions
 
 
-def semantic_distance(probs: Float64Array, y_true: Int64Array, coordinates: Float64Array) -> float:
+def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLike) -> float:
     """Compute the Semantic Distance of Bhardwaj et al. (KNOT, COLING 2022); lower is better.
 
     SemD = (1/|Y|) Σ_{y∈Y} mean_{x: y(x)=y} ‖Σ_c s_c(x) e_c − e_{y(x)}‖₂, where Y is the set of
@@ -19,12 +21,29 @@ def semantic_distance(probs: Float64Array, y_true: Int64Array, coordinates: Floa
     Args:
         probs: Predicted probabilities s, shape (num_samples, num_classes).
         y_true: True labels y, shape (num_samples,).
-        coordinates: Class coordinates e, shape (num_classes, dim). The result has the same unit.
+        coordinates: Class coordinates e, shape (num_classes, dim) or (num_classes,).
+
+    Raises:
+        ValueError: If ``probs`` are not probabilities, a label is invalid or the shapes differ.
+
+    Example:
+        >>> semantic_distance([[0.5, 0.5, 0.0], [0.0, 0.0, 1.0]], [0, 2], coordinates=[1, 2, 3])
+        0.25
     """
-    check_predictions(probs, y_true)
-    if coordinates.ndim != 2 or len(coordinates) != probs.shape[1]:
-        message = f"$key must have shape ({probs.shape[1]}, dim), got $value."
-        raise DataError(message, key="coordinates", value=coordinates.shape)
+    probs, y_true = as_array("probs", probs), as_array("y_true", y_true)
+    coordinates = as_array("coordinates", coordinates).astype(np.float64)
+    if probs.ndim != 2 or not probs.size:
+        message = "$key must have non-empty shape (num_samples, num_classes), got $value."
+        raise ArgumentError(message, key="probs", value=probs.shape)
+    check_distributions("probs", probs)
+    check_shape("y_true", y_true.shape, probs.shape[:1])
+    if y_true.dtype.kind not in "iu":
+        raise ArgumentError("$key must contain integer class indices.", key="y_true")
+    check_indices("y_true", y_true, probs.shape[1])
+    check_shape("coordinates", coordinates.shape, (probs.shape[1], *coordinates.shape[1:2]))
+    if not np.isfinite(coordinates).all():
+        raise ArgumentError("$key contains NaN or infinity.", key="coordinates")
+    coordinates = coordinates.reshape(len(coordinates), -1)
     distance = np.linalg.norm(probs @ coordinates - coordinates[y_true], axis=1)
     counts = np.bincount(y_true)
     present = counts > 0
