@@ -17,6 +17,7 @@ FLOAT32_TOLERANCE = 1e-5  # smallest tolerance attainable in float32
 RANGE_FLOAT32 = 40.0  # lower than for Sinkhorn, because many teachers' scalings are multiplied
 SELF_SCALING_STEPS = 30
 MIN_MASS = 1e-30
+MIN_SCALING = 1e-9  # a class whose scaling underflows to 0 could never regain mass
 SCALING_TOLERANCE = 1e-2  # largest change of a log-scaling between checks at convergence
 MAX_CONDITION_NUMBER = 1e5  # above this, the inverse kernel is too inaccurate in float32
 
@@ -147,11 +148,13 @@ def _iterate(
         q = d * g
         solved = g @ inverse
         positive = (solved > MIN_MASS).all(dim=1, keepdim=True)
-        d = torch.where(positive, d * solved, d * d * g / (d @ kernel)).sqrt()
+        last_d = d
+        d = torch.where(positive, d * solved, d * d * g / (d @ kernel)).sqrt().clamp(MIN_SCALING)
         if step % CHECK_EVERY and step != iterations:
             continue
         # For small ε, q can plateau for dozens of iterations while a scaling is still growing.
         grows = ((r / last_r).log().abs() > SCALING_TOLERANCE).any(dim=(1, 2))
+        grows |= (d > last_d * (1 + SCALING_TOLERANCE / CHECK_EVERY)).any(dim=1)
         active = ((q - last_q).abs().sum(dim=1) > tolerance) | grows
         result[rows], final.self_scaling[rows], final.ratios[rows], last_q, last_r = q, d, r, q, r
         if step == iterations or not bool(active.any()):
