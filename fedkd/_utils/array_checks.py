@@ -9,6 +9,7 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.errors import ArgumentError, ArgumentTypeError, closest
 
+SIMPLEX_TOLERANCE = {"float32": 1e-4, "float16": 4e-3}  # on row sums, if the encoding is known
 SUM_TOLERANCE = 0.02  # allows for bfloat16 and 8-bit quantization
 
 

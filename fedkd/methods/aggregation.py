@@ -11,15 +11,15 @@ from torch import Tensor
 
 from fedkd._utils.files import write_arrays
 from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.transport.barycenter import barycenter
 
 CACHE_DIR = ".barycenters"
-CACHE_VERSION = 4  # increment when the solver changes, to invalidate cached results
+CACHE_VERSION = 5  # increment when the solver changes, to invalidate cached results
 
 
 def apply_aggregation_config(
@@ -70,17 +70,8 @@ def cached_barycenters(
     if path.is_file():
         with np.load(path, allow_pickle=False) as arrays:
             return torch.from_numpy(arrays["probs"]), int(arrays["unconverged"])
-    solutions = [
-        barycenter(
-            torch.from_numpy(np.ascontiguousarray(probs.transpose(1, 0, 2))),
-            torch.from_numpy(np.ascontiguousarray(weights.T)),
-            cost,
-            epsilon,
-        )
-        for probs, weights in iter_chunks(predictions, weighting)
-    ]
-    result = torch.cat([probs for probs, _ in solutions]).float()
-    unconverged = sum(count for _, count in solutions)
+    result, unconverged = chunked_barycenters(iter_chunks(predictions, weighting), cost, epsilon)
+    result = result.float()
     write_arrays(path, {"probs": result.numpy(), "unconverged": np.array(unconverged)})
     return result, unconverged
 

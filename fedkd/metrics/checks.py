@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedkd._utils.array_checks import SIMPLEX_TOLERANCE
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import DataError
-from fedkd.protocol.release import SIMPLEX_TOLERANCE
 
 _TOLERANCE = SIMPLEX_TOLERANCE["float16"]
 

@@ -31,6 +31,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import ConfigDict, Field
 
+from fedkd._utils.array_checks import SIMPLEX_TOLERANCE
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd.errors import ReleaseError
 from fedkd.protocol.encoding import check_quantized, is_quantized, prediction_mask
@@ -50,7 +51,6 @@ JsonScalar = bool | int | float | str | None
 
 SCHEMA_VERSION = 1
 MAX_EMBEDDING_DIM = 4096
-SIMPLEX_TOLERANCE = {"float32": 1e-4, "float16": 4e-3}
 _DISTRIBUTIONS = ("probs", "bias", "subclasses")
 
 

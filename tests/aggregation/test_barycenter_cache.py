@@ -39,7 +39,7 @@ def test_barycenter_cache_is_reused_only_for_identical_inputs(
     def fail_if_called(*_: object) -> None:
         raise AssertionError("cache miss")
 
-    monkeypatch.setattr(aggregation, "barycenter", fail_if_called)
+    monkeypatch.setattr(aggregation, "chunked_barycenters", fail_if_called)
     second = method.build_targets(predictions, space())
     assert torch.equal(first.probs, second.probs)
     for other in (

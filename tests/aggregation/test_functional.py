@@ -18,7 +18,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import special, stats
 
-from fedkd.aggregation import aggregate, barycenter, chunks, correct_prior, prepare_teachers, soft_labels, teacher_weights
+from fedkd.aggregation import (
+    aggregate,
+    barycenter,
+    chunks,
+    correct_prior,
+    prepare_teachers,
+    soft_labels,
+    teacher_weights,
+)
 from fedkd.aggregation.means import mixture
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.knot import KNOT
@@ -185,7 +193,9 @@ def test_soft_labels_do_not_copy_all_predictions():
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize("function", [aggregate, correct_prior, prepare_teachers, soft_labels, teacher_weights])
+@pytest.mark.parametrize(
+    "function", [aggregate, correct_prior, prepare_teachers, soft_labels, teacher_weights]
+)
 def test_invalid_probabilities_are_rejected(function):
     for probs in (PROBS[0], PROBS[:0], np.log(PROBS), PROBS * np.nan, PROBS.swapaxes(1, 2)):
         with raises(ValueError, key="probs"):
