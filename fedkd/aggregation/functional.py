@@ -208,9 +208,10 @@ def aggregate(
     if rule == "barycenter" or cost is not None:
         raise ArgumentError("$key and `rule='barycenter'` must be used together.", key="cost")
     chunks = _unsmoothed_chunks(_ensemble(probs), weights)
-    if rule in ("mean", "geometric-mean"):
-        mean = weighted_sum if rule == "mean" else weighted_geometric_mean
-        return _like(probs, np.concatenate([mean(w, p) for p, w in chunks]))
+    if rule == "mean":
+        return _like(probs, np.concatenate([weighted_sum(w, p) for p, w in chunks]))
+    if rule == "geometric-mean":
+        return _like(probs, np.concatenate([weighted_geometric_mean(w, p) for p, w in chunks]))
     return _like(probs, np.concatenate([robust_aggregate(rule, w, p) for p, w in chunks]))
 
 
