@@ -8,18 +8,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import fedkd
-from fedkd.losses import knot_loss
-from fedkd.topics import merge_topics
+from fedkd import aggregation, losses, metrics, topics
 
 PAGE = Path(__file__).with_name("api.md")
 INTRO = """# Python API
 
-Import these functions and classes from `fedkd`, except for the standalone functions
-`fedkd.losses.knot_loss` and `fedkd.topics.merge_topics`. This page is generated from their
-docstrings.
+Import these names from `fedkd` unless their signature shows a subpackage. This page is generated
+from their docstrings.
 """
 MAX_LINE_LENGTH = 90
-STANDALONE = {"fedkd.losses": knot_loss, "fedkd.topics": merge_topics}
+SUBPACKAGES = (losses, aggregation, metrics, topics)
 
 
 def render() -> str:
@@ -39,10 +37,11 @@ def render() -> str:
         ]
     for name, cls in classes.items():
         lines += [f"## {name}", "", _docstring(cls), "", *_members(cls), ""]
-    for package, function in STANDALONE.items():
-        name = function.__name__
-        lines += [f"## {name}", "", _signature(f"{package}.{name}", function)]
-        lines += ["", _docstring(function), ""]
+    for package in SUBPACKAGES:
+        for name in package.__all__:
+            value = getattr(package, name)
+            lines += [f"## {name}", "", _signature(f"{package.__name__}.{name}", value)]
+            lines += ["", _docstring(value), "", *_members(value), ""]
     return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)).rstrip() + "\n"
 
 
@@ -76,8 +75,9 @@ def _signature(name: str, function: Callable[..., object]) -> str:
 
 def _docstring(value: object) -> str:
     """Convert an object's Google-style docstring to Markdown."""
-    text = inspect.getdoc(value) or ""
+    text, _, example = (inspect.getdoc(value) or "").partition("Example:\n")
     text = re.sub(r":\w+:`~?(?:[\w.]+\.)?(\w+)`", r"`\1`", text).replace("``", "`")
     text = re.sub(r"^(Args|Attributes|Returns|Raises):$", r"**\1**\n", text, flags=re.MULTILINE)
     text = re.sub(r"^    (\w+): ", r"- `\1`: ", text, flags=re.MULTILINE)
-    return re.sub(r"^ {4,}", "  ", text, flags=re.MULTILINE)
+    text = re.sub(r"^ {4,}", "  ", text, flags=re.MULTILINE)
+    return f"{text}```pycon\n{inspect.cleandoc(example)}\n```" if example else text
