@@ -41,6 +41,7 @@ nav:
       - Merging topic models: merging-topics.md
   - Reference:
       - Configuration: scenario.md
+      - Paths in scenarios: paths.md
       - CLI reference: commands.md
       - Python API: api.md
       - Errors: errors.md

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from fedkd.api import load_student, plan, run
     from fedkd.distillation.api import DistillResult, distill
     from fedkd.experiment.results import RunResults
-    from fedkd.methods.base import Method
+    from fedkd.methods.base import Method, Requirements
     from fedkd.privacy.mechanisms.base import Mechanism
     from fedkd.report.terminal.plan import Plan
     from fedkd.scenario.config import Scenario
@@ -29,6 +29,7 @@ __all__ = [
     "Method",
     "Plan",
     "Prediction",
+    "Requirements",
     "RunResults",
     "Scenario",
     "Student",
@@ -46,7 +47,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "api": ["load_student", "plan", "run"],
         "distillation.api": ["DistillResult", "distill"],
         "experiment.results": ["RunResults"],
-        "methods.base": ["Method"],
+        "methods.base": ["Method", "Requirements"],
         "privacy.mechanisms.base": ["Mechanism"],
         "report.terminal.plan": ["Plan"],
         "scenario.load": ["load_scenario"],

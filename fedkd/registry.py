@@ -187,7 +187,7 @@ def _import_file(path: Path) -> Plugin:
     name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
-        hint = f"Relative paths are resolved against {Path.cwd()}."
+        hint = "Paths in a scenario file are relative to that file."
         raise ScenarioError(
             "The plugin $value is not a Python file.", key="plugins", value=str(path), hint=hint
         )

@@ -122,7 +122,7 @@ class Task(Protocol):
         """Return the model configuration that the scenario assigns to a client."""
 
     def open_deployment(self, scenario: Scenario, seed: int) -> Deployment:
-        """Load a seed's public datasets, resolving paths against the working directory."""
+        """Load a seed's public datasets."""
 
     def write_report(self, folder: Path) -> Path:
         """Write the summary and HTML report of the completed seeds and return the report path."""

@@ -85,9 +85,10 @@ def hash_directory(folder: Path, *names: str) -> str:
     return hashlib.sha256(json.dumps(hashes).encode()).hexdigest()
 
 
-def hash_files(files: Mapping[str, Path]) -> dict[str, str]:
-    """Return the SHA-256 hash of each file, sorted by key."""
-    return {name: hash_file(file) for name, file in sorted(files.items())}
+def hash_files(files: Mapping[str, Path], base: str | None = None) -> dict[str, str]:
+    """Return the SHA-256 hash of each file, sorted by key, with keys made relative to ``base``."""
+    prefix = f"{base}/" if base else ""
+    return {name.removeprefix(prefix): hash_file(file) for name, file in sorted(files.items())}
 
 
 @lru_cache(maxsize=4096)

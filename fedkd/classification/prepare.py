@@ -97,7 +97,8 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
-    return hash_files(files | list_files(name for name in names if name)) | commits
+    files |= list_files(name for name in names if name)
+    return hash_files(files, scenario.run.input_dir) | commits
 
 
 def build_federation(scenario: Scenario, seed: int) -> Federation:

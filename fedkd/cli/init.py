@@ -49,6 +49,7 @@ def init(
         default_num_clients,
         scaffold_scenario,
     )
+    from fedkd.scenario.paths import relative_path
 
     interactive = sys.stdin.isatty() and sys.stdout.isatty() and text is None and label is None
     if data is None:
@@ -79,6 +80,7 @@ def init(
     if interactive and clients is None and profile.domain is None and len(sources) == 1:
         clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
     name = slugify(target.stem) or "mine"
+    sources = [relative_path(source, target.parent) for source in sources]
     draft = scaffold_scenario(name, sources, profile, clients)
     try:
         plan = _plan_draft(draft, target)
@@ -137,9 +139,12 @@ def _ask_column(question: str, names: Columns | list[str], default: str | None) 
 def _plan_draft(draft: str, target: Path) -> Plan:
     """Plan the generated scenario to verify that it can run before writing it."""
     from fedkd.scenario.load import parse_scenario
+    from fedkd.scenario.paths import resolve_paths
     from fedkd.task import make_plan
 
-    return make_plan(parse_scenario(tomllib.loads(draft), str(target), draft))
+    target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
+    values = resolve_paths(tomllib.loads(draft), target.parent)
+    return make_plan(parse_scenario(values, str(target), draft))
 
 
 def _print_summary(

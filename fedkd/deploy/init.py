@@ -36,8 +36,7 @@ from fedkd.format_version import write_marker
 from fedkd.privacy.policy import POLICY_FILE
 from fedkd.protocol.signatures import PEERS_DIR
 from fedkd.scenario.client import CLIENT_NAME_PATTERN
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import read_scenario, scenario_path
+from fedkd.scenario.load import parse_scenario, read_scenario, read_values, scenario_path
 from fedkd.task import get_task
 
 _PRIVATE_DIR_MODE = 0o700
@@ -75,7 +74,7 @@ def init_deployment(
     shutil.rmtree(staging_dir, ignore_errors=True)
     staging_dir.mkdir(parents=True, mode=_PRIVATE_DIR_MODE)
     try:
-        _write_all(staging_dir, clients, (host, port), scenario, scenario_file)
+        _write_all(staging_dir, clients, (host, port), scenario_file)
         staging_dir.rename(folder)
     finally:
         shutil.rmtree(staging_dir, ignore_errors=True)
@@ -103,9 +102,9 @@ def _write_all(
     root: Path,
     clients: Sequence[str],
     server: tuple[str, int],
-    scenario: Scenario,
     scenario_file: Path,
 ) -> None:
+    scenario = parse_scenario(read_values(scenario_file)[0])  # with its paths as written
     address, task = join_address(*server), get_task(scenario)
     for name in ("authority", "server/nodes", "server/image", "clients"):
         (root / name).mkdir(parents=True, mode=_PRIVATE_DIR_MODE)

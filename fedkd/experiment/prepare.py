@@ -77,7 +77,7 @@ def write_federation(
 def write_scenario(folder: RunDirectory, scenario: Scenario) -> None:
     """Record the resolved scenario and the software versions of a run."""
     write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
-    write_text(folder.scenario, dump_scenario(scenario))
+    write_text(folder.scenario, dump_scenario(scenario, folder.root))
     write_json(folder.root / "environment.json", environment_info())
 
 

@@ -21,10 +21,18 @@ from fedkd._utils.session import SESSION_MODULE, Session, open_session
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partitioners import apply_partitioner
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
+from fedkd.experiment.settings import flatten_keys
 from fedkd.methods import METHODS, Method
 from fedkd.registry import plugin_hash
 from fedkd.scenario.config import DataConfig, ExecutionConfig, Scenario
-from fedkd.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
+from fedkd.scenario.load import (
+    is_overridden,
+    parse_scenario,
+    read_values,
+    resolve_plugins,
+    set_value,
+)
+from fedkd.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.task import check_output_dir
 
 ScenarioLike = str | Path | Mapping[str, Any] | Scenario
@@ -74,12 +82,16 @@ def _merge(source: ScenarioLike, overrides: Mapping[str, Any]) -> Table:
         message = "$key must be a dict such as {'student.epochs': 5}, not $value."
         raise ArgumentTypeError(message, key="overrides", value=type(overrides).__name__)
     values: Table = {"name": "run", "method": [{"name": "knot"}]}
+    folder = Path()
     if isinstance(source, str | Path):
-        values, source = read_values(source)[0], {}
+        folder, values, source = Path(source).parent, read_values(source)[0], {}
+    elif isinstance(source, Scenario):
+        source = unresolve_paths(_copy(source), source.run.input_dir)
     for key, value in (*_copy(source).items(), *_copy(overrides).items()):
         set_value(values, str(key), value)
         _expand_shorthands(values)  # now, so that later overrides can address their keys
-    return values
+    keys = [key for key, value in flatten_keys(_copy(overrides)) if not isinstance(value, dict)]
+    return resolve_paths(values, folder, partial(is_overridden, overrides=keys))
 
 
 def _copy(value: Any) -> Any:

@@ -34,7 +34,7 @@ def scaffold_scenario(
 ) -> str:
     """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
-    ``sources`` are relative to the directory in which `fedkd run` will be called.
+    ``sources`` are relative to the scenario file.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     return render_template(

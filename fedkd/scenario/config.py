@@ -25,6 +25,7 @@ from fedkd.scenario.base import (
 )
 from fedkd.scenario.config_hash import config_hash, with_defaults
 from fedkd.scenario.faults import FaultsConfig
+from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.privacy import MECHANISMS_PACKAGE, PrivacyConfig
 from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.server import ServerConfig
@@ -288,7 +289,10 @@ class ExecutionConfig(BaseConfig):
         description="Run the clients in this process (inline), in Flower's Ray simulation (ray) or "
         "in a deployment (remote).",
     )
-    output_dir: str = Field("runs", description="Directory in which to write the results.")
+    input_dir: str | None = Field(
+        None, description="Base of relative input paths. Defaults to the scenario file's directory."
+    )
+    output_dir: str = Field("runs", description="Results path, relative to the working directory.")
     chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
         1, description="Maximum number of retries for a failed request to a client."
@@ -466,6 +470,7 @@ class Scenario(BaseConfig):
     def resolved_config(self) -> dict[str, Any]:
         """Return every setting that can change a result, defaults included, as JSON values."""
         config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
+        unresolve_paths(config, self.run.input_dir)
         config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
         if self.run.code_version is not None:
             config["code_version"] = self.run.code_version

@@ -178,7 +178,7 @@ def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64
             "$key must be an existing .csv or .npy file, but it is $value.",
             key="labels.matrix",
             value=labels_config.matrix,
-            hint=f"Relative paths are resolved against {Path.cwd()}.",
+            hint="Paths in a scenario file are relative to that file.",
         )
     try:
         raw = np.load(file) if file.suffix == ".npy" else _read_costs(file, names)

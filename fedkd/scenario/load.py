@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from fedkd._utils.files import bundled_path, suggest_path
 from fedkd.errors import FedkdError, ScenarioError, closest, rescope_error_key
 from fedkd.registry import load_plugins, plugin_hash
 from fedkd.scenario.config import Scenario
+from fedkd.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.validation import translate_errors
 
 Config = TypeVar("Config", bound=BaseModel)
@@ -33,6 +35,8 @@ _TOML_HINTS = {  # keyed by a fragment of tomllib's error message
 
 def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
     """Load and validate a scenario, importing its plugins.
+
+    Input paths in the file are relative to the file, those in overrides to the working directory.
 
     Args:
         path: A TOML file, or the name of a bundled example such as "quickstart".
@@ -65,10 +69,32 @@ def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
     return scenario_from_run_config(config).folder(int(str(config["seed"])))
 
 
-def _load(path: str | Path, overrides: Sequence[str], *, import_plugins: bool) -> Scenario:
+def load_trial(path: str | Path, overrides: Sequence[str], changes: Sequence[str]) -> Scenario:
+    """Load a sweep trial, whose ``changes`` count as part of the file if their axis is in it."""
+    keys = [override.partition("=")[0].strip().replace('"', "") for override in overrides]
+    axes = [key.split(".", 2)[-1] for key in keys if key.startswith("sweep.")]
+    from_file = [] if {"grid", "space"} & {*axes} else changes
+    from_file = [c for c in from_file if not is_overridden(c.partition("=")[0].split("."), axes)]
+    return _load(path, [*overrides, *changes], import_plugins=True, from_file=from_file)
+
+
+def _load(
+    path: str | Path,
+    overrides: Sequence[str],
+    *,
+    import_plugins: bool,
+    from_file: Sequence[str] = (),
+) -> Scenario:
     values, text = read_values(path)
     for override in overrides:
         _apply_override(values, override)
+    with add_error_locations(path, overrides):
+        resolve_paths(
+            values,
+            Path(path).parent,  # the working directory for the name of a bundled example
+            lambda key: is_overridden(key, overrides) and not is_overridden(key, from_file),
+            strict=import_plugins,  # a deployed machine only has the files that it needs
+        )
     resolve_plugins(values, import_plugins)
     return parse_scenario(values, str(scenario_path(path)), text, overrides)
 
@@ -124,7 +150,7 @@ def add_error_locations(path: str | Path, overrides: Sequence[str] = ()) -> Iter
         text = file.read_text(encoding="utf-8")
         for leaf in error.flatten():
             location = (leaf.key or "").split(".")
-            if leaf.file is None and len(location) > 1 and not _is_overridden(location, overrides):
+            if leaf.file is None and len(location) > 1 and not is_overridden(location, overrides):
                 leaf.line = find_line(text, location)
                 leaf.file = str(file) if leaf.line else None
         raise
@@ -148,12 +174,16 @@ def example_scenarios() -> dict[str, Path]:
     return dict(sorted((file.stem, file) for file in bundled_path("scenarios").glob("*.toml")))
 
 
-def dump_scenario(scenario: Scenario) -> str:
-    """Serialize a scenario to TOML, omitting ``[sweep]`` because it does not affect a run."""
-    values = scenario.model_dump_json(
+def dump_scenario(scenario: Scenario, folder: Path | None = None) -> str:
+    """Serialize a scenario, without ``[sweep]``, for a TOML file in ``folder`` or else anywhere."""
+    text = scenario.model_dump_json(
         by_alias=True, exclude_unset=True, exclude_none=True, exclude={"sweep"}
     )
-    return tomli_w.dumps(json.loads(values))
+    values = resolve_paths(json.loads(text), strict=False)
+    input_dir = values.get("run", {}).get("input_dir")
+    if input_dir and folder:  # so that a project can be moved together with its results
+        values["run"]["input_dir"] = os.path.relpath(input_dir, folder.resolve())
+    return tomli_w.dumps(unresolve_paths(values, input_dir))
 
 
 def parse_scenario(
@@ -277,12 +307,13 @@ def _locate(error: FedkdError, origin: str, text: str, overrides: Sequence[str])
     """Set the file and line of each error that was not caused by an override."""
     for leaf in error.flatten():
         location = leaf.key.split(".") if leaf.key else []
-        if not _is_overridden(location, overrides):
+        if not is_overridden(location, overrides):
             leaf.file, leaf.line = origin, find_line(text, location)
     return error
 
 
-def _is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:
+def is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:
+    """Return whether an override sets the key at ``location`` or one of its parents."""
     keys = (override.partition("=")[0].strip().split(".") for override in overrides)
     return any(list(location[: len(key)]) == key for key in keys)
 

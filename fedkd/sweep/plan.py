@@ -13,6 +13,7 @@ from fedkd.experiment.settings import flatten_keys
 from fedkd.report.metrics import Metric
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
+from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.sweep.evaluation import COST_METRICS
 from fedkd.sweep.points import (
@@ -76,7 +77,7 @@ class SweepPlan:
         values = self.scenario.model_dump(
             mode="json", by_alias=True, exclude_unset=True, exclude={"seeds", "run", "sweep"}
         )
-        keys = dict(flatten_keys(values))
+        keys = dict(flatten_keys(unresolve_paths(values, self.scenario.run.input_dir)))
         keys |= {
             "sweep.objective": next(iter(self.metrics)),
             "sweep.method_index": self.settings.method_index,
@@ -135,7 +136,7 @@ def plan_sweep(
             value=runs,
             hint="Use fewer values or seeds, or pass --yes to run it anyway.",
         )
-    return check_sweep(SweepFile(file, tuple(overrides)), scenario, settings)
+    return check_sweep(SweepFile(file, (*overrides, *changes[: len(grid)])), scenario, settings)
 
 
 def check_sweep(

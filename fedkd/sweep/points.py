@@ -12,9 +12,10 @@ from typing import Any
 import tomli_w
 
 from fedkd.errors import FedkdError, ScenarioError
+from fedkd.experiment.settings import flatten_keys
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import add_error_locations, load_scenario
+from fedkd.scenario.load import add_error_locations, is_overridden, load_trial
 from fedkd.scenario.sweep import SearchRange, SweepConfig
 from fedkd.task import get_task, make_plan
 
@@ -32,7 +33,12 @@ class Trial:
     @property
     def overrides(self) -> tuple[str, ...]:
         """The parameters as ``key=value`` arguments for ``fedkd run --set``."""
-        return tuple(f"{key}={to_toml(value)}" for key, value in self.params.items())
+        params, base = dict(self.params), self.scenario.run.input_dir
+        if base is not None:  # unlike [sweep], overrides are relative to the working directory
+            for key, value in flatten_keys(self.scenario.model_dump(mode="json", by_alias=True)):
+                if f"{base}/./" in str(value) and is_overridden(key.split("."), list(self.params)):
+                    params[key] = value
+        return tuple(f"{key}={to_toml(value)}" for key, value in params.items())
 
     @property
     def name(self) -> str:
@@ -59,7 +65,7 @@ class SweepFile:
     def make_trial(self, values: TrialParams) -> Trial:
         """Create a trial from parameter values; raise :class:`ScenarioError` if it is invalid."""
         changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
-        scenario = load_scenario(self.file, [*self.overrides, *changes])
+        scenario = load_trial(self.file, self.overrides, changes)
         return Trial(values, scenario.model_copy(update={"sweep": None}))
 
     def check(self, settings: Iterable[TrialParams], *, data: bool = False) -> tuple[Trial, ...]:

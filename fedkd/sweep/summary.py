@@ -63,7 +63,8 @@ def describe_sweep(results: SweepResults) -> list[str]:
 def best_trial_command(results: SweepResults, source: SweepFile) -> str:
     """Return the ``fedkd run`` command that reproduces the best trial."""
     best = results.trials[results.ranking[0]].trial
-    changes = (f" --set {shlex.quote(text)}" for text in (*source.overrides, *best.overrides))
+    overrides = [text for text in source.overrides if not text.startswith("sweep.grid.")]
+    changes = (f" --set {shlex.quote(text)}" for text in (*overrides, *best.overrides))
     return f"fedkd run {shlex.quote(str(source.file))}{''.join(changes)}"
 
 

@@ -76,7 +76,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     models = (topics.student, topics.teacher, *topics.teacher.override)
     encoders = [topics.encoder, *(model.encoder for model in models)]
     files = list_files(encoder for encoder in encoders if encoder is not None)
-    return hash_files(corpus_files(str(scenario.data.source)) | files)
+    return hash_files(corpus_files(str(scenario.data.source)) | files, scenario.run.input_dir)
 
 
 @dataclass(frozen=True)

@@ -78,7 +78,7 @@ def test_init_escapes_special_characters_in_toml(tmp_path):
     rows = [(review(n)[0], names[n % 3], "x") for n in range(90)]
     data = write_csv(tmp_path / "odd 'one'.csv", ("text", 'la"bel', "o\nther"), rows)
     scenario = init_scenario(data, label='la"bel', domain="none")
-    assert scenario.data.source == data.name and scenario.data.label_column == 'la"bel'
+    assert Path(scenario.data.source).name == data.name and scenario.data.label_column == 'la"bel'
 
 
 def test_init_uses_class_names_from_parquet_metadata(tmp_path):

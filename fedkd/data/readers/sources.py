@@ -246,7 +246,7 @@ def _resolve_source(spec: str) -> ResolvedSource:
     if path.is_dir():
         return ResolvedSource(path.resolve().name, spec, _find_splits(path))
     similar, names = suggest_path(path), ["generated:moods", *load_catalog()]
-    hint = f"Use a path relative to {Path.cwd()}, hub:owner/name, or one of: {', '.join(names)}."
+    hint = f"Use a path relative to the scenario, hub:owner/name, or one of: {', '.join(names)}."
     raise DataError(
         "$key is $value, but there is no such file, directory or dataset.",
         key="data.source",

@@ -1,0 +1,127 @@
+"""Input paths are relative to the scenario file, and overrides to the working directory."""
+
+import shutil
+import tomllib
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+import tomli_w
+
+import fedkd
+from fedkd.errors import DataError, ScenarioError
+from fedkd.experiment.python_inputs import open_scenario
+from fedkd.experiment.settings import flatten_keys
+from fedkd.scenario.load import load_scenario, read_scenario, set_value
+from fedkd.sweep.plan import plan_sweep
+from tests.errors import raises, run_cli
+
+FILE = Path("project/s.toml")
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    FILE.parent.mkdir()
+    rows = (f"it was {c} on day {i},{c}\n" for i in range(100) for c in ("good", "bad"))
+    Path("project/data.csv").write_text("text,label\n" + "".join(rows))
+
+
+def write(changes=None):
+    model = {"epochs": 1, "num_features": 256}
+    values = {"name": "s", "data": {"source": "data.csv", "transfer": {"max_samples": 40}}}
+    values |= {"clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}
+    values |= {"teacher": dict(model), "student": dict(model), "run": {"baselines": False}}
+    for key, value in (changes or {}).items():
+        set_value(values, key, value)
+    FILE.write_text(tomli_w.dumps(values))
+    return FILE
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("data.source", "x.py"),
+        ("data.source", ["x.py"]),
+        ("data.source", {"train": "x.py"}),
+        ("data.transfer.source", "x.py"),
+        ("server.source", "x.py"),
+        ("server.model_path", "x.py"),
+        ("labels.matrix", "x.py"),
+        ("labels.encoder", "x.py"),
+        ("plugins", ["x.py"]),
+        ("student.name", "x.py"),
+        ("teacher.override", [{"clients": [0], "path": "x.py"}]),
+        ("topics.encoder", "x.py"),
+        ("topics.teacher.override", [{"clients": [0], "encoder": "x.py"}]),
+    ],
+)
+def test_input_is_read_beside_the_file_and_never_from_the_working_directory(key, value):
+    write({key: value})
+    Path("x.py").touch()
+    with raises(ScenarioError, code="path_in_working_dir", value="x.py", suggestion="../x.py"):
+        load_scenario(FILE)
+    Path("project/x.py").touch()
+    scenario = load_scenario(FILE)
+    (path,) = (v for _, v in flatten_keys(scenario.model_dump(mode="json")) if "x.py" in str(v))
+    assert Path(path[0] if isinstance(path, list) else path).samefile("project/x.py")
+    with chdir(shutil.copytree("project", "copy")):
+        assert load_scenario("s.toml").config_hash == scenario.config_hash
+
+
+def test_names_are_not_paths():
+    Path("project/sst2").mkdir()
+    sources, teacher = ("sst2", "hub:a/b@v1.0"), {"model": "endpoint", "name": "sst2"}
+    write({"data.source": sources, "teacher": teacher, "labels.encoder": "a/b-v1.5"})
+    scenario = load_scenario(FILE)
+    assert (scenario.data.source, scenario.labels.encoder) == (sources, "a/b-v1.5")
+    assert scenario.teacher.settings["name"] == "sst2"
+
+
+def test_overrides_are_relative_to_the_working_directory():
+    expected = load_scenario(write())
+    assert load_scenario(FILE, ["data.source=project/data.csv"]) == expected
+    for source in (FILE, expected):
+        for overrides in ({"data": {}}, {"data": {"source": Path("project/data.csv")}}):
+            with open_scenario(source, overrides) as scenario:
+                assert scenario == expected
+
+
+def test_sweep_axes_are_relative_to_where_they_are_written():
+    shutil.copy("project/data.csv", "data.csv")
+    values = {"data.source": "data.csv"}
+    plan = plan_sweep(write({"sweep.grid": {"data.source": ["data.csv"]}}))
+    trial = plan.source.make_trial(values)
+    assert Path(trial.scenario.data.source).samefile("project/data.csv")
+    assert load_scenario(FILE, trial.overrides).config_hash == trial.scenario.config_hash
+    plan = plan_sweep(write(), grid=['data.source=["data.csv"]'])
+    assert Path(plan.source.make_trial(values).scenario.data.source).samefile("data.csv")
+
+
+@pytest.mark.parametrize("backend", ["inline", pytest.param("ray", marks=pytest.mark.slow)])
+def test_moved_project_reuses_its_results_until_the_data_change(backend):
+    folder = fedkd.run(write(), {"run.output_dir": "project/runs", "run.backend": backend}).folder
+    with chdir(Path("project").rename("moved")):
+        saved = load_scenario(f"runs/s/{folder.name}/0/scenario.toml")
+        assert saved.config_hash == folder.name and Path(saved.data.source).samefile("data.csv")
+        assert fedkd.run("s.toml").reused_seeds == (0,)
+        Path("data.csv").write_text(Path("data.csv").read_text() + "awful,bad\n")
+        with raises(DataError, code="inputs_changed", value=["data.csv"]):
+            fedkd.run("s.toml")
+
+
+def test_deployed_copies_agree_without_having_every_file():
+    Path("project/mini").mkdir()
+    teacher = {"model": "encoder", "name": "mini", "epochs": None, "num_features": None}
+    write({"teacher": teacher, "data.transfer.source": str(Path("project/data.csv").resolve())})
+    run_cli("deploy", "init", "d", "--clients", "a,b", "--server", "localhost", "--scenario", FILE)
+    assert tomllib.loads(Path("d/clients/a/client.toml").read_text())["teacher"]["name"] == "mini"
+    with chdir("project"):
+        hashes = [read_scenario(f).config_hash for f in Path("../d").rglob("scenario.toml")]
+    assert hashes == [load_scenario(FILE).config_hash] * 3
+
+
+def test_init_writes_paths_relative_to_the_new_file():
+    run_cli("init", "project/data.csv", "configs/new.toml")
+    values = tomllib.loads(Path("configs/new.toml").read_text())
+    assert values["data"]["source"] == "../project/data.csv"
