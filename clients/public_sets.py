@@ -132,4 +132,4 @@ def _fingerprint(path: Path, mtime: int) -> str:
 
 @lru_cache(maxsize=8)
 def _texts(path: Path, mtime: int) -> list[str]:
-    return read_rows(path)["text"]
+    return read_rows(path).get("text", [])

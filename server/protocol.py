@@ -65,6 +65,8 @@ def discover_clients(
     ]
     dispatcher.send(requests, accept)
     require_quorum("describe", len(sizes), quorum)
+    if unknown := sorted(name for name, count in sizes.items() if not count):
+        dispatcher.folder.log("events", {"event": "unknown_sizes", "clients": unknown})
     reported = [count for count in sizes.values() if count]
     median = round(statistics.median(reported)) if reported else 1
     filled = {name: count or median for name, count in sorted(sizes.items())}

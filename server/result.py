@@ -18,13 +18,16 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     """Complete a task's result from the manifest and the run logs, and write ``result.json``."""
     folder, manifest = result.folder, context.manifest
     traffic = bytes_by_round(folder, len(result.rounds))
+    # A deployed server only learns from the clients that their teachers are pretrained.
+    events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
+    pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
     replace(
         result,
         scenario=context.scenario.name,
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
         clients={
-            name: {**info, **result.clients.get(name, {})}
+            name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()
         },
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],

@@ -157,6 +157,10 @@ def audit_seed(
         message = "Only classification runs can be audited, but $value is a topic modeling run."
         raise DataError(message, key="run", value=str(folder.root))
     scenario = load_scenario(folder.scenario)
+    if not scenario.data.has_test_set:
+        message = "An audit needs private data and a labeled test set, but $value has no test set."
+        hint = "`fedkd ledger` shows what the clients sent."
+        raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)
     manifest = read_json(folder.manifest)
     seed = int(read_json(folder.result)["seed"])
     counts = {

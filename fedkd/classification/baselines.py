@@ -42,6 +42,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
     Baselines that already have predictions in ``baselines/`` are not retrained.
     """
+    if not scenario.data.has_test_set:
+        return
     transfer = folder.public_texts("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
         labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))

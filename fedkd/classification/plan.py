@@ -18,6 +18,7 @@ from fedkd.classification.policies import (
 from fedkd.classification.prepare import build_federation
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_data import ServerDataset
+from fedkd.data.transfer import held_out_start
 from fedkd.engines.placement import plan_placement
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.methods import Method, needs_bias, parse_methods
@@ -88,6 +89,11 @@ def plan(scenario: Scenario) -> Plan:
         byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     placement = plan_placement(run.backend, len(clients), run.resources, workers=run.num_workers)
+    evaluation = f"{num_test} test samples"
+    if not num_test:
+        del byte_counts["for the public test set"]
+        num_held_out = num_transfer - held_out_start(num_transfer)
+        evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
     return Plan(
         scenario=scenario,
         class_names=federation.class_names,
@@ -97,7 +103,7 @@ def plan(scenario: Scenario) -> Plan:
         data=(
             ("engine", f"{run.backend}: {placement.description}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
-            ("transfer", f"{num_transfer} public unlabeled samples; {num_test} test samples"),
+            ("transfer", f"{num_transfer} public unlabeled samples; {evaluation}"),
             *_describe_server(scenario.server, federation.server),
         ),
         releases=(
@@ -160,7 +166,7 @@ def _label_skew_advice(
 ) -> Iterator[Notice]:
     """Suggest better settings if the average client has at most half of the classes."""
     mean_classes = fmean(np.unique(client.train.label).size for client in federation.clients)
-    if mean_classes > len(federation.class_names) / 2:
+    if not 0 < mean_classes <= len(federation.class_names) / 2:
         return
     skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
     keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]

@@ -93,9 +93,10 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         event = mechanism.event(queries, num_classes)
         if training is not None:
             event = replace(training, count=training.count * rounds.num_trainings)
+        size = len(client.train) or setup.model.settings.get("num_train_samples")
         try:
             with error_scope():
-                check_policy(policy, len(client.train))
+                check_policy(policy, size)
                 check_teacher(policy, setup.model, pretrained=is_pretrained(setup.model.model))
                 check_requests(policy, required)
                 require_local_texts(policy, delivered=scenario.data.transfer.delivery == "server")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from heapq import nlargest
@@ -17,17 +17,18 @@ from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import build_policies
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
+from fedkd.classification.unlabeled import build_unlabeled_federation
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import TextDataset
-from fedkd.errors import FedkdError, ModelError, Notice, ScenarioError, rescope_error_key
+from fedkd.data.transfer import held_out_start
+from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.methods import Method, aggregation_key_path, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier
 from fedkd.models.bow.ngrams import WORD_PATTERN
-from fedkd.models.determinism import single_thread
 from fedkd.models.hf.embedding_cache import link_public_cache
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.privacy.mechanisms import get_mechanism
@@ -36,7 +37,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
 from fedkd.subclass.assignment import SubclassConfig
-from fedkd.teachers.base import PretrainedTeacher, TeacherContext, sample_few_shot
+from fedkd.teachers.base import PretrainedTeacher, TeacherContext, model_errors, sample_few_shot
 from fedkd.teachers.callable import CallableTeacher
 from fedkd.training import trainer
 
@@ -108,9 +109,14 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         FedkdError: If the data, client or model settings are invalid.
     """
     methods = parse_methods(scenario.method)
-    federation = split_federation(
-        scenario.data, scenario.labels, scenario.clients, seed, scenario.server
-    )
+    if scenario.data.labeled:
+        federation = split_federation(
+            scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+        )
+    else:
+        federation = build_unlabeled_federation(scenario, seed)
+    if not scenario.data.has_test_set:
+        held_out_start(len(federation.transfer))  # raises if there are too few samples
     check_samples_per_round(scenario.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]
     datasets += [client.test for client in federation.clients]
@@ -274,7 +280,7 @@ def _is_linear(model: TrainableModel) -> bool:
 @lru_cache(maxsize=8)  # seeds and sweep trials share models and texts
 def _smoke_test(model: TrainableModel, texts: tuple[str, ...], num_classes: int) -> bool:
     """Run the untrained model on ``texts``; return whether it consists of linear layers."""
-    with _model_errors(model):
+    with model_errors(model):
         classifier = model.build(num_classes, seed=0, public_texts=texts, fit_texts=texts)
         trainer.predict_proba(classifier, texts)
         return isinstance(classifier, DenseClassifier)
@@ -327,25 +333,5 @@ def check_pretrained_teacher(
         )
     indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.text[i], int(private.label[i])) for i in indices)
-    with _model_errors(teacher):
+    with model_errors(teacher):
         return teacher.check(transfer, TeacherContext(class_names, examples))
-
-
-@contextmanager
-def _model_errors(model: ModelConfig) -> Iterator[None]:
-    """Run the block on one thread and convert unexpected exceptions to :class:`ModelError`."""
-    try:
-        with single_thread():
-            yield
-    except FedkdError:
-        raise
-    except Exception as error:  # inconsistent model files can raise any exception
-        key, name = "model.name", getattr(model, "name", None)
-        if name is None:
-            key, name = "model.model", model.model
-        cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
-        if isinstance(model, CallableTeacher):
-            message = f"$key did not return probabilities for a list of texts ({cause})."
-            raise ModelError(message, key="teacher.function", code="invalid_predictions") from error
-        message = f"$key = $value failed on a long text ({cause}). Use another model or tokenizer."
-        raise ModelError(message, key=key, value=name) from error

@@ -17,15 +17,16 @@ from fedkd._utils.files import read_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
 from fedkd.data.server_data import ServerDataset
+from fedkd.data.transfer import held_out_start
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES, compute_scores
+from fedkd.metrics.scores import METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.protocol.encoding import prediction_mask
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.report.metrics import Metric
 from fedkd.report.results import read_result
-from fedkd.report.summary import METRIC_SPECS
+from fedkd.report.summary import AGREEMENT_SPECS, METRIC_SPECS
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import Scenario
@@ -46,7 +47,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     """Return the available selection metrics, in order of preference.
 
     ``server/*`` metrics use the server's validation set, ``transfer/*`` the validation split of the
-    transfer set, and ``test/*`` the test set.
+    transfer set, and ``test/*`` the test set, or the held-out transfer samples if there is none.
     """
     metrics: dict[str, Metric] = {}
     if scenario.server is not None:
@@ -55,7 +56,8 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     selects_on_server = scenario.server is not None and scenario.server.select_on_validation
     if student.max_steps is None and not selects_on_server and scenario.rounds is None:
         metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
-    return metrics | {f"test/{name}": METRIC_SPECS[name] for name in (*METRIC_NAMES, *GAP_METRICS)}
+    specs = METRIC_SPECS if scenario.data.has_test_set else AGREEMENT_SPECS
+    return metrics | {f"test/{name}": metric for name, metric in specs.items()}
 
 
 def evaluate_students(
@@ -71,7 +73,7 @@ def evaluate_students(
     splits = {name.partition("/")[0] for name in names}
     if "test" in splits:
         for key, values in metrics.items():
-            values.update({f"test/{name}": result.methods[key].get(name) for name in METRIC_SPECS})
+            values.update({f"test/{name}": value for name, value in result.methods[key].items()})
     if "transfer" in splits:
         sizes = {name: client["num_samples"] for name, client in result.clients.items()}
         texts, teachers = _validation_targets(scenario, seed, folder, sizes)
@@ -102,10 +104,14 @@ def _validation_targets(
     texts = folder.public_texts("transfer")
     predictions = _read_predictions(folder, len(texts), sizes)
     covered = np.flatnonzero(predictions.read_mask(slice(0, predictions.num_samples)).any(axis=0))
+    if scenario.data.has_test_set:
+        predictions = apply_aggregation_config(predictions, AggregationConfig())
+    else:  # use the same uncorrected ensemble as the run's own evaluation
+        covered = covered[covered < held_out_start(len(texts))]
     student: TrainableModel = parse_model(scenario.student, "student")
     student_seed = derive_seed(seed, "server", 0, "student")
     indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
-    probs = mixture(apply_aggregation_config(predictions, AggregationConfig()))
+    probs = mixture(predictions)
     return [texts[i] for i in indices], probs[indices].astype(np.float64)
 
 

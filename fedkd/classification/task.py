@@ -12,6 +12,7 @@ from fedkd.classification.prepare import input_hashes, prepare
 from fedkd.classification.rounds import check_pretraining, check_rounds
 from fedkd.classification.selection import evaluate_students, selection_metrics
 from fedkd.classification.server_model import check_server
+from fedkd.classification.unlabeled import check_without_test_set
 from fedkd.distillation.students import TrainedClassifier
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods import parse_methods
@@ -46,6 +47,8 @@ class ClassificationTask:
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Validate the methods and models without loading any data."""
+        if not scenario.data.has_test_set:
+            check_without_test_set(scenario, deployed=deployed)
         methods = parse_methods(scenario.method)
         check_model_specs(scenario.teacher, scenario.student)
         check_compatibility(methods, scenario.aggregation, scenario.privacy, scenario.adversary)
@@ -72,6 +75,8 @@ class ClassificationTask:
 
     def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
         """Return whether the result already includes the supervised baselines."""
+        if not scenario.data.has_test_set:
+            return True  # there is nothing to evaluate them on
         return folder.result.is_file() and CENTRALIZED_BASELINE in read_result(folder).baselines
 
     def client_model(self, scenario: Scenario, index: int, name: str) -> ModelSpec:

@@ -37,15 +37,17 @@ def init(
         str | None, typer.Option(help="Column that assigns samples to clients, or 'none'.")
     ] = None,
     clients: Annotated[int | None, typer.Option(min=1, help="Number of clients.")] = None,
+    teacher: Annotated[
+        str | None,
+        typer.Option(help="Pretrained classifier or predictions file to distill without labels."),
+    ] = None,
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or prompted for."""
-    from fedkd._utils.files import check_writable, slugify, write_json, write_text
-    from fedkd.cli.schema import json_schema
+    from fedkd._utils.files import check_writable, slugify
     from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_sources, read_columns
     from fedkd.data.readers.sources import find_client_files, resolve_sources
     from fedkd.experiment.scaffold import (
         DEFAULT_NUM_CLIENTS,
-        SCHEMA_FILE,
         default_num_clients,
         scaffold_scenario,
     )
@@ -74,6 +76,12 @@ def init(
         domain = domain or _NO_COLUMN
     given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
     roles = infer_column_roles(columns, given)
+    if teacher is not None:
+        if label or clients or given.domain:
+            message = "$key cannot be combined with --label, --domain or --clients."
+            raise ScenarioError(message, key="--teacher")
+        _init_unlabeled(target, sources, roles.text or "text", teacher)
+        return
     if interactive:
         roles = _ask_roles(columns, roles)
     profile = profile_sources(resolved, tuple(columns), roles)
@@ -95,9 +103,20 @@ def init(
             value=profile.domain,
             hint=f"Pass --clients {DEFAULT_NUM_CLIENTS} so that each has training samples.",
         ) from error
-    write_text(target, draft)
-    write_json(target.with_name(SCHEMA_FILE), json_schema())
-    _print_summary(data, target, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
+    _print_summary(data, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
+    _write_scenario(target, draft, plan)
+
+
+def _init_unlabeled(target: Path, sources: list[str], text: str, teacher: str) -> None:
+    from fedkd._utils.files import slugify
+    from fedkd.experiment.scaffold import scaffold_unlabeled
+    from fedkd.report.terminal.table import print_text
+
+    draft = scaffold_unlabeled(slugify(target.stem) or "mine", sources, text, teacher)
+    plan = _plan_draft(draft, target)
+    print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
+    print_text(f"classes   {', '.join(plan.class_names)}")
+    _write_scenario(target, draft, plan)
 
 
 def _find_source(data: Path) -> str:
@@ -147,9 +166,7 @@ def _plan_draft(draft: str, target: Path) -> Plan:
     return make_plan(parse_scenario(values, str(target), draft))
 
 
-def _print_summary(
-    data: Path, target: Path, profile: DataProfile, plan: Plan, *, by_file: bool
-) -> None:
+def _print_summary(data: Path, profile: DataProfile, plan: Plan, *, by_file: bool) -> None:
     from fedkd.experiment.scaffold import describe_labels
     from fedkd.report.formatting import sanitize, shorten
     from fedkd.report.terminal.plan import MAX_NAME_LENGTH
@@ -162,6 +179,17 @@ def _print_summary(
     print_text(f"labels    {profile.label}: {describe_labels(profile)}")
     by = profile.domain or ("file" if by_file else "random split")
     print_text(f"clients   {len(names)}, by {by}: {shown}")
+
+
+def _write_scenario(target: Path, draft: str, plan: Plan) -> None:
+    """Save the scenario with its schema, and print its warnings and the next steps."""
+    from fedkd._utils.files import write_json, write_text
+    from fedkd.cli.schema import json_schema
+    from fedkd.experiment.scaffold import SCHEMA_FILE
+    from fedkd.report.terminal.table import print_text
+
+    write_text(target, draft)
+    write_json(target.with_name(SCHEMA_FILE), json_schema())
     for warning in plan.warnings:
         print_text(f"warning   {warning}")
     typer.echo(f"scenario  {target}")

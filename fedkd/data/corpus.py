@@ -73,7 +73,7 @@ def load_corpus(
     domain = None if data.domain_column == "source" else data.domain_column
     columns = _columns(data, data.text_column, data.label_column, domain)
     transfer_split = "train" if data.transfer.source else data.transfer.from_
-    split_names = ("train", "test", transfer_split, extra_split)
+    split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = [
         read_source(resolved, columns, split_names, seed)
         for resolved in resolve_sources(data.source)
@@ -100,7 +100,7 @@ def load_corpus(
             source, names, source_as_domain=data.domain_column == "source"
         )
         warnings += dropped
-        if data.context_turns and "test" not in datasets:
+        if data.context_turns and data.test_size and "test" not in datasets:
             raise DataError(
                 f"$key requires a test split, but {source.source.name} has none.",
                 key="data.context_turns",
@@ -118,7 +118,8 @@ def load_corpus(
     all_splits = sorted({split for source in sources for split in source.splits})
     _check_no_split_is_empty(splits, data, all_splits)
     warnings += quality_checks.find_duplicates(splits["train"])
-    warnings += quality_checks.find_test_imbalance(splits["train"], splits["test"], names)
+    if data.test_size:
+        warnings += quality_checks.find_test_imbalance(splits["train"], splits["test"], names)
     if data.max_samples is not None and data.max_samples < len(splits["train"]):
         sample = np.sort(hash_order(splits["train"], seed, "rows")[: data.max_samples])
         splits["train"] = splits["train"].select(sample)
@@ -133,16 +134,18 @@ def load_corpus(
     )
 
 
-def load_unlabeled(source: str, data: DataConfig) -> tuple[TextDataset, tuple[str, ...]]:
+def load_unlabeled(
+    source: str | Sequence[str] | dict[str, str], data: DataConfig
+) -> tuple[TextDataset, tuple[str, ...]]:
     """Read the training split of ``source`` without labels, and return it with any warnings."""
-    (resolved,) = resolve_sources(source)
-    columns = _columns(
-        data, "text" if resolved.has_default_columns else data.text_column, None, None
-    )
-    content = read_source(resolved, columns, ("train",))
-    table = content.tables["train"]
-    unlabeled = np.full(len(table.text), -1, dtype=np.int64)
-    return TextDataset(table.text, unlabeled, table.domain), content.warnings
+    parts, warnings = [], list[str]()
+    for resolved in resolve_sources(source):
+        text = "text" if resolved.has_default_columns else data.text_column
+        content = read_source(resolved, _columns(data, text, None, None), ("train",))
+        table = content.tables["train"]
+        parts.append(TextDataset(table.text, np.full(len(table.text), -1, np.int64), table.domain))
+        warnings += content.warnings
+    return concat_datasets(parts), tuple(warnings)
 
 
 def _columns(data: DataConfig, text: str, label: str | None, domain: str | None) -> ColumnNames:
@@ -298,7 +301,7 @@ def _check_test_labels(sources: Sequence[EncodedSource], names: tuple[str, ...])
 def _check_no_split_is_empty(
     splits: dict[str, TextDataset], data: DataConfig, all_splits: Sequence[str]
 ) -> None:
-    if not len(splits["train"]) or not len(splits["test"]):
+    if not len(splits["train"]) or (data.test_size and not len(splits["test"])):
         empty = "train" if not len(splits["train"]) else "test"
         samples = concat_datasets(splits[name] for name in ("train", "test"))
         num_texts, num_classes = len(set(samples.text)), len(np.unique(samples.label))

@@ -131,7 +131,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         ClientDataset(part.name, private.select(part.train), test.select(part.test))
         for part in partitions
     )
-    if not any(len(client.test) for client in datasets):
+    if len(test) and not any(len(client.test) for client in datasets):
         domains = format_truncated(sorted(set(test.domain)))
         message = f"No client has test samples: their domains in $key are {domains or 'empty'}."
         hint = "Use the same domains in the training and test sets."
@@ -201,10 +201,15 @@ def _find_test_overlap(private: TextDataset, test: TextDataset) -> list[str]:
 def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: int) -> list[str]:
     single_class = [c.name for c in clients if len(np.unique(c.train.label)) == 1]
     small = [c.name for c in clients if len(c.train) < num_classes]
+    untested = [c.name for c in clients if not len(c.test)]
     problems = (
         ("single_class_clients", "samples of only one class", single_class),
         ("small_clients", f"fewer samples than there are classes ({num_classes})", small),
-        ("clients_without_test", "no test samples", [c.name for c in clients if not len(c.test)]),
+        (
+            "clients_without_test",
+            "no test samples",
+            untested if len(untested) < len(clients) else [],
+        ),
     )
     return [
         Notice(

@@ -47,10 +47,14 @@ def partition(
     if clients.partition.by in ("domain", "source"):
         return _by_domain(private, test, clients, seed)
     trains = partition_indices(private, clients, seed)
-    width = len(str(clients.count - 1))
-    names = [f"client-{index:0{width}d}" for index in range(clients.count)]
+    names = numbered_clients(clients.count)
     tests = partition_test_set(private, trains, test, np.arange(len(test), dtype=np.int64), seed)
     return tuple(ClientPartition(*part) for part in zip(names, trains, tests, strict=True))
+
+
+def numbered_clients(count: int) -> list[str]:
+    """Return default client names, zero-padded so that they sort by index."""
+    return [f"client-{index:0{len(str(count - 1))}d}" for index in range(count)]
 
 
 def partition_test_set(

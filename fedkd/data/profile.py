@@ -146,6 +146,7 @@ def profile_sources(
         role = "text" if roles.text is None else "label"
         message = f"Cannot detect the {role} column of {source.spec} among: {', '.join(columns)}."
         hint = f"Pass `--{role} COLUMN`." if len(columns) > 1 else "Provide both texts and labels."
+        hint += " To distill a pretrained model on unlabeled texts, pass `--teacher NAME`."
         raise DataError(message, key=f"--{role}", code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]

@@ -13,6 +13,8 @@ from fedkd.data.samples import TextDataset, hash_texts, normalize_text
 from fedkd.errors import DataError, Notice
 from fedkd.scenario.config import DataConfig
 
+MAX_HELD_OUT = 2000
+
 
 @dataclass(frozen=True)
 class TransferSplit:
@@ -83,6 +85,17 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
             message, key="data.transfer.max_samples", value=config.max_samples, hint=hint
         )
     return TransferSplit(transfer, private, tuple(warnings))
+
+
+def held_out_start(num_transfer: int) -> int:
+    """Return the index from which a run without a test set holds out transfer samples.
+
+    The transfer set is shuffled, so its last fifth (at most ``MAX_HELD_OUT``) is a random sample.
+    """
+    if num_transfer < 5:
+        message = "A run without a test set needs at least 5 distinct transfer texts, not $value."
+        raise DataError(message, value=num_transfer, code="too_few_transfer_samples")
+    return num_transfer - min(num_transfer // 5, MAX_HELD_OUT)
 
 
 def normalized_texts(dataset: TextDataset) -> set[str]:

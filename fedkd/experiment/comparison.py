@@ -58,6 +58,10 @@ def _check_same_data(first: ComparedRun, other: ComparedRun, paths: tuple[str, s
         left, right = (next(r for r in run.results if r.seed == seed) for run in (first, other))
     else:
         left, right = first.results[0], other.results[0]
+    if left.hashes.get("held_out") != right.hashes.get("held_out"):
+        message = "The runs $value were not scored against the same teacher predictions."
+        hint = "Without a test set, runs must share their texts, teachers and a seed."
+        raise DataError(message, key="runs", value=paths, code="teacher_mismatch", hint=hint)
     if first.metrics.titles == other.metrics.titles and _test_set(left) == _test_set(right):
         return
     data = [s for s in compare_settings([first, other]) if s.key.startswith(("data", "labels"))]

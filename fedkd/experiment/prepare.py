@@ -16,6 +16,7 @@ from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset
 from fedkd.format_version import write_marker
+from fedkd.models import is_pretrained
 from fedkd.protocol.client_config import DELIVERED_DIR, ClientConfig
 from fedkd.run_directory import Manifest, RunDirectory
 from fedkd.scenario.adversaries import AttackConfig, attacks_by_client
@@ -169,6 +170,7 @@ def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, 
             "num_test": len(client.test),
             "label_counts": np.bincount(client.train.label, minlength=num_classes).tolist(),
             "teacher": scenario.teacher.for_client(index, client.name).model,
+            "pretrained": is_pretrained(scenario.teacher.for_client(index, client.name).model),
         }
         for index, client in enumerate(federation.clients)
     }

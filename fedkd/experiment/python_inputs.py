@@ -213,7 +213,7 @@ def _bind_partitioner(values: Table, session: Session) -> None:
 def _columns(data: Table) -> dict[str, str]:
     """Return the names of the columns that a scenario reads, by role."""
     dialogue = ("dialogue", "turn") if data.get("context_turns") else ()
-    roles = ("text", "label", "domain", *dialogue)
+    roles = ("text", *(("label", "domain") if data.get("labeled", True) else ()), *dialogue)
     defaults = {key: field.default for key, field in DataConfig.model_fields.items()}
     return {role: name for role in roles if (name := (defaults | data)[f"{role}_column"])}
 
@@ -225,6 +225,8 @@ def _save_frames(values: Table) -> dict[str, str]:
     check_output_dir(output_dir)
     columns, transfer = _columns(data), _table(data, "transfer")
     writer = FrameWriter(Path(output_dir).resolve() / ".data", list(columns.values()))
+    if not data.get("labeled", True):
+        clients.setdefault("count", 1)
     if frames := client_frames(data.get("source")):
         clients.setdefault("count", len(frames))
         if _table(clients, "partition").setdefault("by", "source") != "source":

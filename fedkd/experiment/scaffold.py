@@ -56,6 +56,20 @@ def scaffold_scenario(
     )
 
 
+def scaffold_unlabeled(name: str, sources: Sequence[str], text_column: str, teacher: str) -> str:
+    """Return a TOML scenario that distills a pretrained model or a file of its predictions."""
+    return render_template(
+        "unlabeled.toml.jinja",
+        schema_file=SCHEMA_FILE,
+        name=name,
+        sources=[_quote(source) for source in sources],
+        text_column=text_column,
+        teacher=teacher,
+        is_table=teacher.endswith((".csv", ".parquet", ".npz")),
+        quote=_quote,
+    )
+
+
 def describe_labels(profile: DataProfile) -> str:
     """List the first classes with their sample counts."""
     names = sort_class_names(profile.class_counts)

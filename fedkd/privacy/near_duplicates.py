@@ -46,7 +46,7 @@ def check_near_duplicates(policy: PrivacyPolicy, folder: Path, public: Sequence[
     limit = policy.max_near_duplicate_fraction
     if limit is None:
         return
-    private = read_rows(folder / "private.jsonl")["text"]
+    private = read_rows(folder / "private.jsonl").get("text", [])
     name = hashlib.sha256((fingerprint(public) + fingerprint(private)).encode()).hexdigest()[:16]
     file = folder / "cache" / f"near-duplicates-{name}.json"
     if not file.is_file():

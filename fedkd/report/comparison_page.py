@@ -66,7 +66,7 @@ def print_comparison(runs: Sequence[ComparedRun], students: Sequence[ComparedStu
     """Print each student's primary metric and accuracy, and the differences from the first run."""
     summary = runs[0].metrics
     names = list(dict.fromkeys((summary.primary_metric, "accuracy")))
-    metrics = [(name, summary.titles[name]) for name in names]
+    metrics = [(name, summary.titles[name]) for name in names if name in summary.titles]
     header = ["", "run"]
     for _, metric in metrics:
         short = metric.short_name or metric.title

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 
@@ -24,6 +25,7 @@ from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.formatting import format_bytes, format_interval, format_number
 from fedkd.report.layout import describe_seeds, render_page, write_page
 from fedkd.report.metrics import (
+    Metric,
     MetricStats,
     ScoreCell,
     ScoreGroup,
@@ -76,26 +78,35 @@ def write_report(config_folder: Path) -> Path:
 def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     """Render the HTML report for the given seeds."""
     labels = load_labels(results)
-    predictions = predictions_to_plot(results, summary, labels)
-    per_class = _per_class_tables(results)
-    label_header, label_scores = _per_class_f1(per_class)
-    return render_page(
-        "pages/classification.html",
-        results,
+    render = partial(
+        render_page,
         title=summary.scenario,
         lead=(*headline(summary), *describe_outliers(results)),
         leakage=describe_leakage(results),
         facts=_facts(results),
         summary=summary,
-        metrics=[METRIC_SPECS[name] for name in METRIC_NAMES],
+        metrics=list(_columns(summary).values()),
         groups=_groups(summary),
+        comparison=compare_methods(summary),
+        geometry=draw_labels(labels),
+        seconds=draw_stage_times(results),
+    )
+    if results[0].num_held_out:
+        rows = [(name, kind, size, sent) for name, kind, size, _, sent, *_ in _client_rows(results)]
+        classes = results[0].class_names
+        return render("pages/agreement.html", results, classes=classes, client_rows=rows)
+    predictions = predictions_to_plot(results, summary, labels)
+    per_class = _per_class_tables(results)
+    label_header, label_scores = _per_class_f1(per_class)
+    return render(
+        "pages/classification.html",
+        results,
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
         students=_distillation_gaps(summary),
         teachers=_teachers(summary),
         clients=_clients(summary),
         controlled=[METRIC_SPECS[name] for name in _CONTROL_METRICS],
         controls=[_control_group(control) for control in find_sharpness_controls(summary)],
-        comparison=compare_methods(summary),
         reliability=[reliability_curve(name, pooled) for name, pooled in predictions.items()],
         reliability_caption=reliability_caption(len(predictions), len(summary.methods)),
         confusions=build_confusion_section(predictions, labels),
@@ -103,28 +114,32 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         label_scores=label_scores,
         per_class=per_class,
         partition=draw_partition(results[0], labels),
-        geometry=draw_labels(labels),
         client_rows=_client_rows(results),
         client_evaluation=client_evaluation_section(results),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),
-        seconds=draw_stage_times(results),
         epoch_seconds=_epoch_seconds(results),
     )
 
 
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     first = results[0]
-    num_samples = sum(int(client.get("num_samples") or 0) for client in first.clients.values())
+    sizes = {"Private samples": sum(first.train_sizes.values())}
+    if first.num_held_out:
+        sizes |= {"Transfer samples": first.num_transfer or 0, "Held out": first.num_held_out}
     return [
         describe_seeds(results),
         ("Clients", str(len(first.clients))),
-        ("Private samples", f"{num_samples:,}"),
+        *((name, f"{size:,}") for name, size in sizes.items() if size),
         ("Classes", str(len(first.class_names))),
         ("Sent by clients", format_bytes(mean_bytes_sent(results))),
         ("Time per seed", f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"),
     ]
+
+
+def _columns(summary: Summary) -> dict[str, Metric]:
+    return {name: metric for name, metric in summary.titles.items() if name not in GAP_METRICS}
 
 
 def _groups(summary: Summary) -> list[ScoreGroup]:
@@ -140,15 +155,16 @@ def _groups(summary: Summary) -> list[ScoreGroup]:
     all_rows = [row for rows in groups.values() for row in rows]
     errors = tuple(
         bootstrap_error_cell(
-            METRIC_SPECS[m],
+            metric,
             [row.metrics[m] for row in all_rows],
             [row.paired[m] for row in all_rows if m in row.paired],
         )
-        for m in METRIC_NAMES
+        for m, metric in _columns(summary).items()
     )
     if any(cell.value for cell in errors):
+        samples = "held-out" if "agreement" in summary.titles else "test-set"
         shown.append(
-            ScoreGroup("Widest test-set confidence interval", (ScoreRow("95 %", errors, "note"),))
+            ScoreGroup(f"Widest {samples} confidence interval", (ScoreRow("95 %", errors, "note"),))
         )
     return shown
 
@@ -175,7 +191,7 @@ def _teachers(summary: Summary) -> ScoreGroup | None:
 
 def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
     cells = tuple(
-        score_cell(METRIC_SPECS[m], row.metrics[m], row.paired.get(m)) for m in METRIC_NAMES
+        score_cell(summary.titles[m], row.metrics[m], row.paired.get(m)) for m in _columns(summary)
     )
     if row.is_control:
         return ScoreRow(row.name, cells, "control", "CE^γ control")
@@ -242,7 +258,7 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
         (
             name,
             str(client.get("teacher", "–")),
-            f"{client.get('num_samples', 0):,}",
+            "unknown" if client.get("pretrained") else f"{client.get('num_samples', 0):,}",
             f"{client.get('num_test', 0):,}",
             *(map(format_bytes, traffic[name]) if name in traffic else ("–", "–")),
             *(_client_mean(results, name, key) for key in ("agreement", "distance", "influence")),

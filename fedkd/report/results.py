@@ -37,6 +37,7 @@ class SeedResult:
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, and those that reported nothing.
         vocab_size: Vocabulary size of a topic model.
+        num_held_out: Number of transfer samples used for evaluation, if there is no test set.
     """
 
     folder: RunDirectory
@@ -57,10 +58,17 @@ class SeedResult:
     per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     client_evaluation: Mapping[str, Any] = field(default_factory=dict)
     vocab_size: int | None = None
+    num_held_out: int | None = None
 
     def write(self) -> None:
         """Write ``result.json``."""
         write_json(self.folder.result, {name: getattr(self, name) for name in _STORED_FIELDS})
+
+    @property
+    def train_sizes(self) -> dict[str, int]:
+        """Training set sizes by client, omitting pretrained teachers, whose data is unknown."""
+        trained = {name: c for name, c in self.clients.items() if not c.get("pretrained")}
+        return {name: client.get("num_samples") or 0 for name, client in trained.items()}
 
     @property
     def traffic(self) -> dict[str, tuple[int, int]]:

@@ -30,6 +30,12 @@ METRIC_SPECS = {
     "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
     "macro_f1_gap": Metric("Macro-F1 gap", False, "F1 gap", "macro-F1"),
 }
+AGREEMENT_SPECS = {  # for runs without a test set
+    "agreement": Metric("Teacher agreement", True, "agreement", "teacher agreement"),
+    "kl": Metric("KL to teachers", False, "KL", "KL divergence to the teachers"),
+}
+AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, teacher errors go unnoticed."
+MAJORITY_BASELINE = "majority-class"
 
 
 @dataclass(frozen=True)
@@ -126,9 +132,11 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     """Summarize a classification run.
 
     The baseline is "cross-entropy", or else the first method. Methods are ranked by semantic
-    distance, or by W1 if the classes have no coordinates.
+    distance, or by W1 if the classes have no coordinates, or by agreement without a test set.
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
+    if results[0].num_held_out:
+        return summarize_metrics(results, AGREEMENT_SPECS, baseline, "agreement")
     summary = summarize_metrics(results, METRIC_SPECS, baseline, "w1")
     if all(row.mean("semantic_distance") is not None for row in summary.methods):
         return replace(summary, primary_metric="semantic_distance")

@@ -16,7 +16,15 @@ from fedkd.report.formatting import MINUS, format_interval, format_number, join_
 from fedkd.report.metrics import max_bootstrap_error
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.sections.sharpness import find_sharpness_controls
-from fedkd.report.summary import MAX_TEACHERS, METRIC_SPECS, Summary, SummaryRow, summarize
+from fedkd.report.summary import (
+    AGREEMENT_CAVEAT,
+    MAJORITY_BASELINE,
+    MAX_TEACHERS,
+    METRIC_SPECS,
+    Summary,
+    SummaryRow,
+    summarize,
+)
 from fedkd.report.terminal.table import print_notes, print_table
 
 _NBSP = "\N{NO-BREAK SPACE}"
@@ -31,6 +39,8 @@ def headline(summary: Summary) -> tuple[str, ...]:
     metric, ranked, best = summary.primary_metric, summary.ranked, summary.best
     if best is None:
         return ("No method has finished.",)
+    if metric == "agreement":
+        return _agreement_sentences(summary, best)
     noun = METRIC_SPECS[metric].noun
     value = format_interval(best.metrics[metric].interval)
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
@@ -55,6 +65,18 @@ def headline(summary: Summary) -> tuple[str, ...]:
         *_accuracy_sentence(best, summary.baseline),
         *_sharpness_sentence(summary, best, metric),
         *gap,
+    )
+
+
+def _agreement_sentences(summary: Summary, best: SummaryRow) -> tuple[str, ...]:
+    majority = summary.row(MAJORITY_BASELINE)
+    assert majority is not None
+    value = format_interval(best.metrics["agreement"].interval, with_bootstrap=True)
+    chance = format_interval(majority.metrics["agreement"].interval)
+    return (
+        f"The {best.name} student’s agreement with the teachers is {value} on held-out samples.",
+        f"Always predicting their most frequent class gives {chance}.",
+        Notice(AGREEMENT_CAVEAT, code="no_test_set"),
     )
 
 
@@ -92,6 +114,12 @@ def print_results(config_folder: Path) -> None:
     results = load_results(config_folder)
     summary = summarize(results)
     rows = (*summary.select_baselines(MAX_TEACHERS), *summary.methods_in_order)
+    if results[0].num_held_out:
+        lines = [[r.name, *(format_interval(m.interval) for m in r.metrics.values())] for r in rows]
+        print_table(["", *(metric.title for metric in summary.titles.values())], lines)
+        note = f"Measured on {results[0].num_held_out:,} held-out samples. This is not accuracy."
+        print_notes(note, *describe_outliers(results))
+        return
     primary = METRIC_SPECS[summary.primary_metric].short_name
     difference = f"Δ{primary} vs {shorten(summary.baseline, _MAX_BASELINE_LENGTH)}"
     header = ["", *(METRIC_SPECS[m].short_name for m in _COLUMNS), difference]

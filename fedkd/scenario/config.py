@@ -16,7 +16,6 @@ from fedkd.scenario.base import (
     BaseConfig,
     ExtensibleConfig,
     FolderName,
-    Fraction,
     OverrideConfig,
     PositiveFloat,
     PositiveInt,
@@ -69,8 +68,15 @@ class DataConfig(BaseConfig):
         "by domain. 'source' uses the name of the sample's dataset.",
     )
     transfer: TransferConfig = TransferConfig()
-    test_size: Fraction = Field(
-        0.2, description="Fraction of the training data held out if there is no test split."
+    labeled: bool = Field(
+        True,
+        description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
+        "then the transfer set, and the classes come from `labels.keep` or the teachers.",
+    )
+    test_size: Annotated[float, Field(ge=0, lt=1)] = Field(
+        0.2,
+        description="Fraction of the training data held out if there is no test split. With 0, no "
+        "test set is used and the run reports agreement with the teachers instead of accuracy.",
     )
     max_samples: PositiveInt | None = Field(
         None, description="Randomly subsample the training set to this size. Unlimited by default."
@@ -88,9 +94,15 @@ class DataConfig(BaseConfig):
     dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
     turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
+    @property
+    def has_test_set(self) -> bool:
+        """Whether students are evaluated on true labels rather than against the teachers."""
+        return self.labeled and self.test_size > 0
+
     @model_validator(mode="after")
     def _check_context(self) -> Self:
-        if self.context_turns and self.transfer.source is None and self.transfer.from_ == "train":
+        from_train = self.transfer.source is None and self.transfer.from_ == "train"
+        if self.context_turns and self.labeled and from_train:
             message = (
                 "$key would leak private dialogue turns into a transfer set drawn from 'train'."
             )

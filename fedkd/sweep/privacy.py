@@ -67,10 +67,11 @@ def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUt
 
 
 def privacy_section(results: SweepResults) -> dict[str, Any] | None:
-    """Build the privacy-utility section; None for topic models or identical privacy settings."""
+    """Build the privacy-utility section; None without test accuracy or if privacy is not swept."""
     scenarios = {n + 1: results.trials[n].trial.scenario for n in sorted(results.ranking)}
     first = next(iter(scenarios.values()))
-    if first.topics or all(other.privacy == first.privacy for other in scenarios.values()):
+    has_accuracy = not first.topics and first.data.has_test_set
+    if not has_accuracy or all(other.privacy == first.privacy for other in scenarios.values()):
         return None
     points, rows = {}, []
     for number, scenario in scenarios.items():

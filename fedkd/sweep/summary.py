@@ -44,7 +44,7 @@ def describe_sweep(results: SweepResults) -> list[str]:
     """Return sentences on the best trial, its significance and any selection bias."""
     sentences = [describe_best(results), describe_ties(results)]
     keys = [key for key in results.keys if key.partition(".")[0] in TEACHER_KEYS]
-    if keys and results.objective in ("transfer/agreement", "transfer/cross_entropy"):
+    if keys and results.objective.endswith(("/agreement", "/cross_entropy", "/kl")):
         text = (
             f"Sweeping {format_truncated(keys)} changes the teachers, so agreement with them is "
             "not comparable across trials. Use labeled data ([server], or "

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Literal
@@ -19,8 +20,9 @@ from pydantic import Field
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import hash_file, list_files
 from fedkd._utils.seeds import make_rng
-from fedkd.errors import ModelError, closest
+from fedkd.errors import FedkdError, ModelError, closest
 from fedkd.models.base import ModelConfig
+from fedkd.models.determinism import single_thread
 from fedkd.scenario.base import PositiveInt
 
 # Settings that locate or give access to a teacher.
@@ -231,3 +233,23 @@ def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64
 
 def _quoted(name: str) -> str:
     return name if name.isidentifier() and name.isascii() else f"'{name}'"
+
+
+@contextmanager
+def model_errors(model: ModelConfig) -> Iterator[None]:
+    """Run the block on one thread and convert unexpected exceptions to :class:`ModelError`."""
+    try:
+        with single_thread():
+            yield
+    except FedkdError:
+        raise
+    except Exception as error:  # inconsistent model files can raise any exception
+        key, name = "model.name", getattr(model, "name", None)
+        if name is None:
+            key, name = "model.model", model.model
+        cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
+        if model.model == "callable":
+            message = f"$key did not return probabilities for a list of texts ({cause})."
+            raise ModelError(message, key="teacher.function", code="invalid_predictions") from error
+        message = f"$key = $value failed on a long text ({cause}). Use another model or tokenizer."
+        raise ModelError(message, key=key, value=name) from error

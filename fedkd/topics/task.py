@@ -130,6 +130,9 @@ def _check_rounds(scenario: Scenario) -> None:
 
 def _check_unsupported_keys(scenario: Scenario) -> None:
     data, labels = scenario.data, scenario.labels
+    if not data.has_test_set:
+        key = "test_size" if data.labeled else "labeled"
+        raise _unsupported(f"data.{key}", getattr(data, key))
     for key, value in (
         ("clients.evaluate_student", scenario.clients.evaluate_student),
         ("data.max_samples", data.max_samples),

@@ -84,6 +84,7 @@ class StudentTrainer:
         calibration_set: Labeled data for temperature scaling. If None, calibration is skipped.
         previous_round: Directory of the previous round, whose students are trained further.
         vocab_texts: Texts to fit the featurizer on, if ``transfer`` is only this round's subset.
+        num_train: Number of leading transfer samples to train on, if the rest are held out.
     """
 
     folder: RunDirectory
@@ -97,6 +98,7 @@ class StudentTrainer:
     calibration_set: TextDataset | None = None
     previous_round: RunDirectory | None = None
     vocab_texts: Sequence[str] | None = None
+    num_train: int | None = None
     _inputs: dict[str, Inputs] = field(default_factory=dict, init=False, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -180,7 +182,7 @@ class StudentTrainer:
         if len(candidates) == 1:
             return candidates[0]
         inputs = self._featurize(self.build_student(), "transfer", self.transfer)
-        split = train_val_split(len(inputs), TUNING_FRACTION, self.student_seed)
+        split = train_val_split(self.num_train or len(inputs), TUNING_FRACTION, self.student_seed)
         scores = [
             self._score_candidate(
                 candidate, candidate.build_targets(predictions, space), inputs, split
@@ -217,7 +219,7 @@ class StudentTrainer:
             def loss(logits: Tensor, indices: Tensor) -> Tensor:
                 return method.loss(logits, targets, indices)
 
-            mask = predictions.read_mask(slice(0, predictions.num_samples))
+            mask = predictions.read_mask(slice(0, self.num_train or predictions.num_samples))
             covered = np.flatnonzero(mask.any(axis=0))
             index = torch.from_numpy(covered)
 

@@ -71,13 +71,7 @@ def evaluate_classifiers(
     bootstrap = make_bootstrap(y_true, space.cost, space.coordinates)
     for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
         metrics[key] |= errors
-    labels = {
-        "names": list(space.names),
-        "geometry": space.geometry,
-        "cost": space.cost.tolist(),
-        "coordinates": None if space.coordinates is None else space.coordinates.tolist(),
-    }
-    write_json(folder.root / "labels.json", labels)
+    write_labels(folder, space)
     plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
     saved = {f"probs/{key}": probs.astype(np.float16) for key, probs in plotted.items()}
     write_arrays(folder.predictions_file, {"y_true": y_true, "client": owner, **saved})
@@ -90,11 +84,8 @@ def evaluate_classifiers(
             key: per_class_scores(y_true, probs.argmax(axis=1), context.manifest.class_names)
             for key, probs in predictions.items()
         },
-        clients=_client_metrics(history, client_evaluation),
-        hashes={
-            "teacher_predictions": replies.transfer.content_hash(),
-            "student": {key: student_hash(folder, key) for key in outcome.students},
-        },
+        clients=client_metrics(history, client_evaluation),
+        hashes=result_hashes(outcome),
         warnings=space.warnings,
         rounds=describe_rounds(history, folder),
         client_evaluation=(
@@ -109,7 +100,24 @@ def evaluate_classifiers(
     )
 
 
-def _client_metrics(
+def write_labels(folder: RunDirectory, space: LabelSpace) -> None:
+    """Save the class names and the ground cost for the report."""
+    labels = {
+        "names": list(space.names),
+        "geometry": space.geometry,
+        "cost": space.cost.tolist(),
+        "coordinates": None if space.coordinates is None else space.coordinates.tolist(),
+    }
+    write_json(folder.root / "labels.json", labels)
+
+
+def result_hashes(outcome: RoundOutcome) -> dict[str, Any]:
+    """Hash the teachers' predictions and each student."""
+    students = {key: student_hash(outcome.folder, key) for key in outcome.students}
+    return {"teacher_predictions": outcome.replies.transfer.content_hash(), "student": students}
+
+
+def client_metrics(
     history: Sequence[RoundOutcome], client_evaluation: ClientEvaluation | None
 ) -> dict[str, dict[str, Any]]:
     """Return each client's dataset size, latest self-reported metrics and agreement scores."""

@@ -10,6 +10,7 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.data.server_data import ServerDataset
+from fedkd.data.transfer import held_out_start
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
@@ -20,6 +21,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.rounds import EarlyStoppingConfig
 
 from ..task import ClientSample, RunContext
+from .agreement import evaluate_agreement
 from .checkpoint import read_checkpoint, write_checkpoint
 from .client_evaluation import evaluate_on_clients
 from .consensus import build_consensus
@@ -55,6 +57,10 @@ class ClassificationServer:
         student = parse_model(scenario.student, "student")
         texts = context.transfer.texts, context.test.texts
         trainer = StudentTrainer(folder, student, self.settings.class_names, context.seed, *texts)
+        if not scenario.data.has_test_set:
+            start = held_out_start(len(trainer.transfer))
+            train, held_out = trainer.transfer[:start], trainer.transfer[start:]
+            trainer = replace(trainer, test=held_out, vocab_texts=train, num_train=start)
         self.trainer = trainer
         self.teacher: ServerTeacher | None = None
         if scenario.server is not None:
@@ -91,6 +97,8 @@ class ClassificationServer:
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
         context, scenario = self.context, self.context.scenario
+        if not scenario.data.has_test_set:
+            return evaluate_agreement(context, history[-1], self.space)
         evaluation = None
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
@@ -179,5 +187,5 @@ def protocol_settings(context: RunContext, methods: Sequence[Method]) -> Protoco
         num_bias_inputs=scenario.release.num_bias_inputs if biased else None,
         send_texts=scenario.data.transfer.delivery == "server",
         density_ratios=scenario.needs_density_ratios,
-        evaluate=scenario.run.baselines,
+        evaluate=scenario.run.baselines and scenario.data.has_test_set,
     )

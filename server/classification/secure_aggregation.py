@@ -60,7 +60,8 @@ def run_secure_protocol(
         # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
         # Clients only unmask it if it has the same members as the transfer aggregate.
         uniform = replace(plan, weights="uniform")
-        SecureAggregationServer(dispatcher, trained.test, uniform, members, quorum).run()
+        if settings.test.texts:
+            SecureAggregationServer(dispatcher, trained.test, uniform, members, quorum).run()
     return ClientReplies(
         transfer=trained.transfer.load_predictions(sizes),
         test=trained.test.load_predictions(sizes),

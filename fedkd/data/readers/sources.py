@@ -206,8 +206,9 @@ def _read_split(split: str, paths: Sequence[Path], origin: str, columns: ColumnN
     try:
         return read_files(paths, origin, columns)
     except DataError as error:
-        if split == "test" and error.key == "data.label_column":
-            error.add_hint(HOLD_OUT_HINT)
+        if error.key == "data.label_column":
+            unlabeled = "To distill pretrained teachers without labels, set `data.labeled = false`."
+            error.add_hint(HOLD_OUT_HINT if split == "test" else unlabeled)
         raise
 
 

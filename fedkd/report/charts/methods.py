@@ -15,17 +15,18 @@ from fedkd.report.charts.html import (
     interval_marks,
 )
 from fedkd.report.results import LabelGeometry, Predictions, SeedResult, load_predictions
-from fedkd.report.summary import MAX_TEACHERS, METRIC_SPECS, Summary, SummaryRow
+from fedkd.report.summary import MAX_TEACHERS, Summary, SummaryRow
 
 MAX_PANELS = 12
 _ENSEMBLE = "teachers-mean"
-_PLOTTED_METRICS = ("accuracy", "semantic_distance", "w1", "nll")
+_PLOTTED_METRICS = ("accuracy", "semantic_distance", "w1", "nll", "agreement", "kl")
 
 
 def compare_methods(summary: Summary) -> StripChart:
     """Chart the main metrics of each model, with confidence intervals and per-seed values."""
     rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
-    metrics = [m for m in _PLOTTED_METRICS if any(row.metrics[m].interval for row in rows)]
+    known = [m for m in _PLOTTED_METRICS if m in summary.titles]
+    metrics = [m for m in known if any(row.metrics[m].interval for row in rows)]
     baseline = summary.row(summary.baseline)
     spread = "A single seed gives no confidence intervals"
     if len(summary.seeds) > 1:
@@ -34,7 +35,7 @@ def compare_methods(summary: Summary) -> StripChart:
     if any(row.is_control for row in rows):
         legend.insert(1, LegendEntry("orange hollow", "entropy-matched control"))
     return StripChart(
-        columns=tuple(METRIC_SPECS[m].heading for m in metrics),
+        columns=tuple(summary.titles[m].heading for m in metrics),
         rows=tuple(
             StripRow(row.name, tuple(_marks(row, summary, metric) for metric in metrics))
             for row in rows

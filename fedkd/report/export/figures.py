@@ -18,7 +18,10 @@ _STYLE: dict[str, Any] = {
     **{"text.parse_math": False, "font.size": 8, "axes.titlesize": 8},
     **{"axes.spines.top": False, "axes.spines.right": False, "axes.spines.left": False},
 }
-_METRICS = ("accuracy", "macro_f1", "semantic_distance", "w1", "npmi", "diversity", "perplexity")
+_METRICS = (
+    *("accuracy", "macro_f1", "semantic_distance", "w1", "agreement", "kl"),
+    *("npmi", "diversity", "perplexity"),
+)
 _MAX_PANELS = 4
 _MAX_NAME_LENGTH = 40
 

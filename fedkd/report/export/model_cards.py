@@ -16,7 +16,7 @@ from fedkd.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.report.formatting import DASH, format_interval, format_number, sanitize
 from fedkd.report.metrics import MetricStats
 from fedkd.report.results import SeedResult
-from fedkd.report.summary import Summary
+from fedkd.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.run_directory import RunDirectory
 
 MAX_CLIENTS = 30
@@ -41,7 +41,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             sections = {
                 "Data": data,
                 "Training": training_section(key, result, tables),
-                "Evaluation": metrics_section(metrics, index),
+                "Evaluation": metrics_section(metrics, index, result.num_held_out),
                 "Privacy": privacy,
             }
             metadata = card_metadata(result, source_names(scenario), metrics, index)
@@ -50,13 +50,14 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
 
 def data_section(scenario: Mapping[str, Any], result: SeedResult) -> str:
     """Build the model card section on data sources and sizes, without revealing any samples."""
-    sizes = [client.get("num_samples") for client in result.clients.values()]
-    private = f"{sum(filter(None, sizes)):,} private samples" if any(sizes) else "private samples"
-    return (
-        f"- source: {', '.join(f'`{source}`' for source in source_names(scenario))}\n"
-        f"- {len(sizes)} clients with {private}, which stayed on the clients\n"
-        f"- a transfer set of {result.num_transfer or 0:,} unlabeled public samples"
-    )
+    lines = [f"- source: {', '.join(f'`{source}`' for source in source_names(scenario))}"]
+    if sizes := result.train_sizes.values():
+        private = f"{sum(sizes):,} private samples" if any(sizes) else "private samples"
+        lines.append(f"- {len(sizes)} clients with {private}, which stayed on the clients")
+    if count := len(result.clients) - len(sizes):
+        lines.append(f"- {count} pretrained teacher{'s' * (count > 1)}; training set size unknown")
+    lines.append(f"- a transfer set of {result.num_transfer or 0:,} unlabeled public samples")
+    return "\n".join(lines)
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
@@ -78,10 +79,12 @@ def training_section(key: str, result: SeedResult, tables: Mapping[str, Any]) ->
     )
 
 
-def metrics_section(metrics: Mapping[str, MetricStats], seed: int) -> str:
+def metrics_section(metrics: Mapping[str, MetricStats], seed: int, num_held_out: int | None) -> str:
     """Tabulate the test metrics of the seed at index ``seed`` next to the mean over all seeds."""
     lines = [
-        "Results on the test set:",
+        f"Results on {num_held_out:,} held-out transfer samples. {AGREEMENT_CAVEAT}"
+        if num_held_out
+        else "Results on the test set:",
         "",
         "| | this model | all seeds, 95 % |",
         "|---|---|---|",
@@ -93,7 +96,7 @@ def metrics_section(metrics: Mapping[str, MetricStats], seed: int) -> str:
             lines.append(
                 f"| {title} | {cell} | {format_interval(stats.interval, with_bootstrap=True)} |"
             )
-    notes = "± is the confidence interval over seeds; the test-set interval is in parentheses."
+    notes = "± is the confidence interval over seeds; the bootstrap interval is in parentheses."
     return "\n".join([*lines, "", notes])
 
 

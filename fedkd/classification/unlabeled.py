@@ -1,0 +1,90 @@
+"""Runs without a test set, including distillation of pretrained teachers on unlabeled texts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedkd.data.corpus import load_unlabeled
+from fedkd.data.federation import ClientDataset, Federation
+from fedkd.data.partition import numbered_clients
+from fedkd.data.samples import normalize_text
+from fedkd.data.transfer import unique_indices
+from fedkd.errors import ModelError, ScenarioError, rescope_error_key
+from fedkd.models import ModelConfig, TrainableModel, parse_teachers
+from fedkd.scenario.config import DataConfig, Scenario
+from fedkd.teachers.base import LabelMappedTeacher, model_errors
+
+NUM_PROBE_TEXTS = 16
+
+
+def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
+    """Raise :class:`ScenarioError` for settings that need a test set or labels."""
+    data = scenario.data
+    cause = "data.test_size = 0" if data.labeled else "data.labeled = false"
+    if deployed:
+        message = f"Deployments need a labeled public test set, so they do not support `{cause}`."
+        raise ScenarioError(
+            message, key=cause.split(maxsplit=1)[0], hint="Use `fedkd run` on one machine."
+        )
+    unsupported: dict[str, object] = {
+        "rounds": scenario.rounds,
+        "server": scenario.server,
+        "clients.evaluate_student": scenario.clients.evaluate_student,
+        "aggregation.abstain": scenario.needs_density_ratios,
+    }
+    if not data.labeled:
+        teachers = (scenario.teacher, *scenario.teacher.override)
+        unsupported |= {
+            "data.test_size": data.test_size not in (0, DataConfig(source="").test_size),
+            "data.transfer.source": data.transfer.source,
+            "data.transfer.from": data.transfer.from_ != "train",
+            "clients.partition": scenario.clients.partition.by != "iid",
+            "labels.rename": scenario.labels.rename,
+            # IDs index the shuffled transfer set, but would be mistaken for rows of the file.
+            "teacher.transfer_hash": any(t.settings.get("transfer_hash") for t in teachers),
+        }
+    for key, is_set in unsupported.items():
+        if is_set:
+            raise ScenarioError(f"$key is not supported with `{cause}`. Remove it.", key=key)
+
+
+def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
+    """Use the distinct texts of ``data.source`` as the transfer set. Clients get no data."""
+    data, names = scenario.data, numbered_clients(scenario.clients.count)
+    teachers = parse_teachers(scenario.teacher, names)
+    for teacher in teachers:
+        if isinstance(teacher, TrainableModel):
+            message = "$key is $value, which cannot be trained without labels."
+            hint = "Use a pretrained teacher, such as 'frozen', 'predictions' or 'callable'."
+            raise ScenarioError(message, key="teacher.model", value=teacher.model, hint=hint)
+    samples, warnings = load_unlabeled(data.source, data)
+    indices = unique_indices(samples, list(map(normalize_text, samples.text)), seed, set())
+    transfer = samples.select(indices[: data.max_samples][: data.transfer.max_samples])
+    classes = scenario.labels.keep or _infer_classes(teachers, transfer.text[:NUM_PROBE_TEXTS])
+    if len(set(classes)) < max(len(classes), 2):
+        message = "Set $key to two or more distinct class names. The classes found are $value."
+        raise ScenarioError(message, key="labels.keep", value=list(classes))
+    for key in ("values", "coordinates"):
+        if isinstance(getattr(scenario.labels, key), tuple) and not scenario.labels.keep:
+            message = "$key is a list, so `labels.keep` must define the order of the classes."
+            raise ScenarioError(message, key=f"labels.{key}")
+    clients = tuple(ClientDataset(name, samples.select([]), samples.select([])) for name in names)
+    return Federation(classes, None, None, clients, transfer, warnings)
+
+
+def _infer_classes(teachers: Sequence[ModelConfig], texts: Sequence[str]) -> tuple[str, ...]:
+    """Return the teachers' common class names after ``label_map``, or () if none has any."""
+    found = []
+    for teacher in teachers:
+        if isinstance(teacher, LabelMappedTeacher):
+            with rescope_error_key("model", "teacher"), model_errors(teacher):
+                names = teacher.class_names or teacher.predict_raw(texts)[0]
+            if not names:
+                message = "The teacher's outputs have no names. List them in order in $key."
+                raise ModelError(message, key="teacher.class_names")
+            found.append(tuple(dict.fromkeys(teacher.label_map.get(n, n) for n in names)))
+    if len(set(map(frozenset, found))) > 1:
+        message = "The teachers have different classes: $value."
+        hint = "Align them with `teacher.label_map`, or list all classes in `labels.keep`."
+        raise ModelError(message, key="teacher.label_map", value=sorted(set(found)), hint=hint)
+    return found[0] if found else ()

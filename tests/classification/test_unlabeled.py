@@ -1,0 +1,154 @@
+"""Runs without a test set: unlabeled texts, or labeled data with ``test_size = 0``."""
+
+from __future__ import annotations
+
+from contextlib import chdir
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy.stats import entropy
+from typer.testing import CliRunner
+
+import fedkd
+from fedkd.audit.run import audit_run
+from fedkd.cli.app import app
+from fedkd.deploy.init import init_deployment
+from fedkd.errors import DataError, FedkdError
+from fedkd.experiment.comparison import load_runs
+from fedkd.report.results import read_result
+from tests.errors import raises
+
+TEXTS = [f"{('warm', 'cold', 'fresh')[i % 3]} soup number{i}" for i in range(100)]
+
+
+def teach(texts):
+    good = [0.2 if "cold" in text or text.endswith("7") else 0.9 for text in texts]
+    return [{"good": p, "bad": 1 - p} for p in good]
+
+
+def cli(command: str) -> str:
+    result = CliRunner().invoke(app, command, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+@pytest.fixture(scope="module", autouse=True)
+def run(tmp_path_factory):
+    with chdir(tmp_path_factory.mktemp("unlabeled")):
+        pd.DataFrame({"review": TEXTS + TEXTS[:10]}).to_csv("texts.csv", index=False)
+        pd.DataFrame(teach(TEXTS)).assign(text=TEXTS).to_csv("probs.csv", index=False)
+        cli("init texts.csv --teacher probs.csv")
+        yield fedkd.run("texts.toml")
+
+
+def test_metrics_match_the_saved_student_on_held_out_texts(run):
+    held_out = run.seeds[0].public_texts("transfer")[80:]
+    teacher = pd.DataFrame(teach(held_out)).to_numpy()
+    student = run.student.predict(held_out).probabilities
+    expected = {
+        "agreement": np.mean(teacher.argmax(1) == student.argmax(1)),
+        "kl": entropy(teacher, student, axis=1).mean(),
+    }
+    assert dict(run.metrics.loc["cross-entropy"]) == pytest.approx(expected, abs=1e-3)
+    assert run.metrics["agreement"]["majority-class"] == np.mean(teacher.argmax(1) == 0)
+
+
+def test_held_out_predictions_change_the_score_but_not_the_student(run):
+    probs = pd.read_csv("probs.csv", index_col="text")
+    held_out = run.seeds[0].public_texts("transfer")[80:]
+    probs.loc[held_out] = 1 - probs.loc[held_out]
+    probs.drop(held_out[0]).to_csv("flipped.csv")
+    flipped = fedkd.run("texts.toml", {"teacher.path": "flipped.csv"})
+    before, after = read_result(run.seeds[0]), read_result(flipped.seeds[0])
+    assert before.hashes["student"] == after.hashes["student"]
+    assert (before.num_held_out, after.num_held_out) == (20, 19)
+    assert flipped.metrics["agreement"].iloc[0] < 0.5 < run.metrics["agreement"].iloc[0]
+    with raises(DataError, code="teacher_mismatch"):
+        load_runs([run.folder, flipped.folder])
+
+
+def test_results_claim_neither_accuracy_nor_a_training_set_size(run):
+    seed = run.seeds[0]
+    assert '"accuracy' not in seed.result.read_text() + (run.folder / "summary.json").read_text()
+    assert "model-index" not in (seed.root / "student" / "README.md").read_text()
+    assert read_result(seed).train_sizes == {}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("check texts.toml", "run texts.toml", "list", "show {0}", "report {0}", "ledger {0}"),
+        *("predict {0} soup", "export {0} --to csv", "export {0} --to svg", "compare {0} {0}"),
+        "sweep texts.toml --grid student.epochs=[1,2]",
+    ],
+)
+def test_command_succeeds(run, command):
+    assert cli(command.format(run.folder))
+
+
+def test_audit_and_deployment_are_refused(run):
+    with raises(DataError, code="no_test_set"):
+        audit_run(run.folder)
+    with raises(FedkdError, key="data.labeled"):
+        init_deployment(Path("site"), ["a"], "localhost", 8443, Path("texts.toml"))
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        {"labels.keep": ["bad", "good"], "data.transfer.delivery": "server", "method": "kd"},
+        {"clients.count": 3, "privacy.secure_aggregation": True, "teacher.num_train_samples": 9},
+        {
+            "privacy": {
+                "mechanism": {"name": "gaussian"},
+                "epsilon": 8,
+                "max_near_duplicate_fraction": 0.1,
+            }
+        },
+    ],
+)
+def test_function_is_distilled_on_a_dataframe(overrides):
+    data = {"source": pd.DataFrame({"text": TEXTS}), "labeled": False}
+    result = fedkd.run({"data": data, "teacher": teach}, overrides)
+    assert list(result.metrics) == ["agreement", "kl"]
+    assert list(result.student.class_names) == overrides.get("labels.keep", ["good", "bad"])
+
+
+def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
+    frame = pd.DataFrame({"text": TEXTS, "label": [text[0] for text in TEXTS]})
+    data = {"source": frame, "test_size": 0, "transfer": {"max_samples": 40}}
+    result = fedkd.run(
+        {"data": data, "clients.count": 2, "teacher.hidden_size": 16, "method": ["knot", "lelp"]}
+    )
+    assert list(result.metrics) == ["agreement", "kl"]
+    assert sum(read_result(result.seeds[0]).train_sizes.values()) == 60
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        ({"teacher": None}, "teacher.model"),
+        ({"rounds.count": 2}, "rounds"),
+        ({"labels.keep": ["good", "good"]}, "labels.keep"),
+        ({"labels.keep": ["yes", "no"]}, "teacher.label_map"),
+        ({"labels.values": [0, 1]}, "labels.values"),
+        (
+            {
+                "clients.count": 2,
+                "teacher.override": [{"clients": [1], "label_map": {"bad": "no"}}],
+            },
+            "teacher.label_map",
+        ),
+    ],
+)
+def test_invalid_settings_are_refused_before_the_run(overrides, key):
+    with raises(FedkdError, key=key):
+        fedkd.plan("texts.toml", overrides)
+
+
+def test_init_writes_valid_paths_to_another_directory():
+    Path("configs").mkdir()
+    cli("init texts.csv configs/job.toml --teacher probs.csv")
+    assert fedkd.plan("configs/job.toml").num_transfer == 100
