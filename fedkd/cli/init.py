@@ -111,7 +111,11 @@ def _init_unlabeled(target: Path, sources: list[str], text: str, teacher: str) -
     from fedkd._utils.files import slugify
     from fedkd.experiment.scaffold import scaffold_unlabeled
     from fedkd.report.terminal.table import print_text
+    from fedkd.scenario.paths import relative_path
 
+    sources = [relative_path(source, target.parent) for source in sources]
+    if Path(teacher).exists():  # otherwise it is a Hub ID
+        teacher = relative_path(teacher, target.parent)
     draft = scaffold_unlabeled(slugify(target.stem) or "mine", sources, text, teacher)
     plan = _plan_draft(draft, target)
     print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
