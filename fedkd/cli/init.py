@@ -72,8 +72,7 @@ def init(
     sources = [_find_source(path) for path in paths]
     resolved = resolve_sources(sources)
     columns = read_columns(resolved[0])
-    if len(sources) > 1:
-        domain = domain or _NO_COLUMN
+    domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
     given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
     roles = infer_column_roles(columns, given)
     if teacher is not None:
