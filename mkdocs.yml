@@ -39,6 +39,7 @@ nav:
       - Optimal transport loss: transport.md
       - Aggregating predictions: aggregation.md
       - Merging topic models: merging-topics.md
+      - Flower strategy: flower.md
   - Reference:
       - Configuration: scenario.md
       - Paths in scenarios: paths.md

@@ -39,6 +39,7 @@ losses
 privacy metrics
 methods
 distillation
+flower
 engines
 audit
 report

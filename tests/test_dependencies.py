@@ -17,7 +17,13 @@ ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("fedkd", "clients", "server")
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 EXTRAS = PROJECT["optional-dependencies"]
-FLOWER_API = ("flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.simulation")
+FLOWER_API = (
+    "flwr.app",
+    "flwr.clientapp",
+    "flwr.serverapp",
+    "flwr.serverapp.strategy",
+    "flwr.simulation",
+)
 DYNAMIC_IMPORTS = ("import_module", "import_optional")
 
 

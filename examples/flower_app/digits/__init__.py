@@ -1,0 +1,1 @@
+"""Federated distillation of handwritten digit classifiers."""

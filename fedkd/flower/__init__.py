@@ -1,0 +1,6 @@
+"""Federated distillation in your own Flower app, using only Flower's public API."""
+
+from fedkd.flower.replies import reply_with_predictions
+from fedkd.flower.strategy import DistillationStrategy
+
+__all__ = ["DistillationStrategy", "reply_with_predictions"]

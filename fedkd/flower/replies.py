@@ -1,0 +1,123 @@
+"""Creation and validation of a client's reply to the distillation strategy."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+from collections.abc import Sequence
+from numbers import Integral
+from typing import Any
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
+
+from fedkd._utils.array_checks import as_non_negative, check_distributions
+from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.teachers import align_classes, as_names, predict_teacher
+from fedkd.errors import ArgumentError, ReleaseError, StructuredError
+
+# Flower displays only the records of its own logger.
+logger = logging.getLogger("flwr.fedkd")
+MAX_COUNT = 10**12
+_CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's error code, which is not in its public API
+
+
+def reply_with_predictions(
+    message: Message,
+    model: Any,
+    transfer: Any,
+    *,
+    class_names: Sequence[Any],
+    num_examples: int,
+    input_column: str | Sequence[str] = "text",
+) -> Message:
+    """Reply to a :class:`DistillationStrategy` with a model's class probabilities.
+
+    Args:
+        message: The message that the ClientApp's ``train`` handler received.
+        model: A scikit-learn classifier, a module that returns logits, a function that returns
+            probabilities, or any other teacher that ``fedkd.distill`` accepts.
+        transfer: The client's copy of the public transfer set, in the server's order.
+        class_names: The server's classes, in the same order, which the model's outputs must follow.
+            Named outputs, such as an estimator's ``classes_``, are matched by name instead.
+        num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
+        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+
+    Returns:
+        A reply with float32 probabilities of shape (num_samples, num_classes). If an argument is
+        invalid or the model fails, the exception is logged and an error reply is returned.
+
+    Example:
+        >>> from flwr.clientapp import ClientApp
+        >>> app = ClientApp()
+        >>> @app.train()
+        ... def train(message, context):
+        ...     return reply_with_predictions(
+        ...         message, model, texts, class_names=["good", "bad"], num_examples=500
+        ...     )
+    """
+    try:
+        inputs = read_inputs(transfer, input_column, "transfer")
+        classes = as_names(class_names, "class_names")
+        task = describe_task(inputs, classes)
+        _check_task(message, task)
+        size = check_count("num_examples", num_examples)
+        probs = align_classes(predict_teacher(model, inputs, transfer, "model"), classes, "model")
+    except Exception as error:  # Flower would forward its text, which can quote private data.
+        logger.exception("Could not predict on the transfer set.")
+        where = f" in `{error.key}`" if isinstance(error, StructuredError) and error.key else ""
+        reason = f"{type(error).__name__}{where}. See the client's log."
+        return Message(Error(_CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+    arrays, metrics = ArrayRecord({"probs": Array(probs)}), MetricRecord({"num-examples": size})
+    content = RecordDict({"arrays": arrays, "metrics": metrics, "task": task})
+    return Message(content, reply_to=message)
+
+
+def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> ConfigRecord:
+    """Return the class order and transfer set hash that the server and the clients must share."""
+    if isinstance(inputs, list):
+        hasher = hashlib.sha256(json.dumps(inputs).encode())
+    else:
+        hasher = hashlib.sha256(str(inputs.shape).encode())
+        # The same features are often float64 for scikit-learn and float32 for PyTorch.
+        hasher.update(
+            np.ascontiguousarray(inputs, "<f4" if inputs.dtype.kind == "f" else "<i8").data
+        )
+    return ConfigRecord({"class-names": list(class_names), "transfer-hash": hasher.hexdigest()})
+
+
+def read_reply(
+    reply: Message, task: ConfigRecord, shape: tuple[int, int]
+) -> tuple[Float32Array, int]:
+    """Return an untrusted reply's probabilities and sample count, or raise a structured error."""
+    if reply.has_error():
+        message = "The node failed: $value"
+        raise ReleaseError(message, value=reply.error.reason, code="client_error")
+    _check_task(reply, task)
+    try:
+        array = reply.content.array_records["arrays"]["probs"].numpy()
+    except Exception as error:  # NumPy raises many exception types on malformed bytes.
+        raise ReleaseError("$key is missing or not a NumPy array.", key="probs") from error
+    probs = as_non_negative("probs", array, shape).astype(np.float32)
+    check_distributions("probs", probs)
+    metrics = reply.content.metric_records.get("metrics", MetricRecord())
+    return probs, check_count("num-examples", metrics.get("num-examples"))
+
+
+def check_count(key: str, value: object) -> int:
+    """Return ``value`` as an ``int`` if it is a plausible positive count."""
+    if not isinstance(value, Integral) or not 1 <= int(value) <= MAX_COUNT:
+        message = f"$key must be an integer from 1 to {MAX_COUNT:,}, got $value."
+        raise ArgumentError(message, key=key, value=value)
+    return int(value)
+
+
+def _check_task(message: Message, task: ConfigRecord) -> None:
+    received = message.content.config_records.get("task", ConfigRecord())
+    for key, expected in task.items():
+        if received.get(key) != expected:
+            text = f"$key must be {expected!r}, but the message has $value."
+            hint = "Use the same transfer set and classes everywhere, in the same order."
+            raise ReleaseError(text, key=key, value=received.get(key), hint=hint)

@@ -1,0 +1,84 @@
+"""The example app runs with `flwr run` on Flower's own, unmodified executables."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+import torch
+from torch import nn
+
+from fedkd._utils.processes import terminate_tree
+from tests.system.deployment import free_ports
+
+ROOT = Path(__file__).resolve().parents[2]
+APP = ROOT / "examples" / "flower_app"
+TIMEOUT = 400
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Return a function that starts a Flower command, which is stopped after the test."""
+    environment = os.environ | {
+        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PYTHONPATH": str(ROOT),
+    }
+
+    def stop(process):
+        if process.poll() is None:
+            terminate_tree(psutil.Process(process.pid))
+
+    def start(home, *command):
+        env = environment | {"FLWR_HOME": str(tmp_path / home)}
+        process = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=env))
+        stack.callback(stop, process)
+        return process
+
+    with ExitStack() as stack:
+        yield start
+
+
+def wait_until_healthy(superlink, address):
+    deadline = time.monotonic() + TIMEOUT
+    while superlink.poll() is None and time.monotonic() < deadline:
+        with suppress(httpx.HTTPError):
+            httpx.get(f"http://{address}/health", trust_env=False).raise_for_status()
+            return
+        time.sleep(0.5)
+    pytest.fail("The SuperLink did not start.")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runtime", ["simulation", "deployment"])
+def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkeypatch):
+    port, *node_ports = free_ports(3)
+    address = f"127.0.0.1:{port}"
+    (tmp_path / "config.toml").write_text(
+        f'[superlink.loopback]\naddress = "{address}"\ninsecure = true\n'
+    )
+    # `flwr run` would start a simulation SuperLink itself, but detached and on a fixed port.
+    options = ["--simulation"] if runtime == "simulation" else []
+    superlink = start("link", "flower-superlink", "--insecure", f"--port={port}", *options)
+    wait_until_healthy(superlink, address)
+    for index, node_port in enumerate(node_ports if runtime == "deployment" else []):
+        start(
+            f"node-{index}",
+            *("flower-supernode", "--insecure", f"--superlink={address}", f"--port={node_port}"),
+            f"--node-config=partition-id={index} num-partitions=2",
+        )
+    assert start(".", "flwr", "run", APP, "loopback", "--stream").wait(TIMEOUT) == 0
+
+    monkeypatch.syspath_prepend(APP)
+    from digits.data import load_test
+
+    student = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    student.load_state_dict(torch.load(tmp_path / "student.pt"))
+    images, labels = load_test()
+    assert (student(torch.from_numpy(images)).argmax(dim=1).numpy() == labels).mean() > 0.9

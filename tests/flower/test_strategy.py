@@ -1,0 +1,243 @@
+"""The distillation strategy and its client helper, on an in-process grid."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import permutations
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
+from flwr.clientapp import ClientApp
+from sklearn.linear_model import LogisticRegression
+from torch import nn
+
+import fedkd
+from fedkd.engines.inline import InlineGrid
+from fedkd.errors import ArgumentError, QuorumError
+from fedkd.flower import DistillationStrategy, reply_with_predictions
+from server.classification.distill import StudentTrainer
+from tests.errors import assert_error, raises
+from tests.system.small import run, small
+
+pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # students are barely trained
+CLASSES = ["low", "medium", "high"]
+FEATURES = np.random.default_rng(0).normal(size=(40, 4))
+PROBS = np.random.default_rng(1).dirichlet(np.ones(3), size=(3, 40))
+SIZES = [30, 10, 10]
+
+
+def client(model, size=10, **changes):
+    arguments = {"transfer": FEATURES, "class_names": CLASSES, "num_examples": size} | changes
+    return partial(reply_with_predictions, model=model, **arguments)
+
+
+CLIENTS = list(map(client, PROBS, SIZES))
+
+
+def make_grid(clients=CLIENTS, edit=list):
+    """Return a grid with one node per handler, whose list of replies passes through ``edit``."""
+    app = ClientApp()
+    app.train()(lambda message, context: clients[context.node_config["partition-id"]](message))
+    grid = InlineGrid(app, len(clients), {})
+    send = grid.send_and_receive
+    grid.send_and_receive = lambda messages, timeout: edit(send(messages)) if messages else []
+    return grid
+
+
+def linear():
+    torch.manual_seed(0)
+    return nn.Linear(4, 3)
+
+
+def make_strategy(**changes):
+    arguments = {"transfer": FEATURES, "student": linear(), "class_names": CLASSES, "epochs": 2}
+    return DistillationStrategy(**arguments | {"method": "cross-entropy"} | changes)
+
+
+def assert_only_last_node_is_skipped(grid, **fields):
+    strategy = make_strategy(prior_strength=0)
+    metrics = strategy.start(grid).train_metrics_clientapp[1]
+    assert dict(metrics) == {"num-teachers": 2, "num-failures": 1}
+    assert_error(strategy.failures[max(grid.get_node_ids())], **fields)
+    expected = np.average(PROBS[:2], axis=0, weights=SIZES[:2])
+    np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("options", [{}, {"robust": "median"}])
+def test_soft_labels_match_distill_and_a_scenario(options, tmp_path, monkeypatch):
+    calls, train = [], StudentTrainer.train_student
+    monkeypatch.setattr(StudentTrainer, "train_student", lambda *a: calls.append(a) or train(*a))
+    clients = {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}}
+    run(small(tmp_path, method=[{"name": "cross-entropy"}], clients=clients, aggregation=options))
+    [(trainer, _, targets, stored, _)] = calls
+    probs = [stored.read(k, slice(0, stored.num_samples)) for k in range(3)]
+    sizes = stored.client_sizes.astype(int)
+    task = {"transfer": trainer.transfer, "class_names": trainer.class_names}
+
+    strategy = DistillationStrategy(**task, **options, epochs=1)
+    strategy.start(make_grid(list(map(partial(client, **task), probs, sizes))))
+    direct = fedkd.distill(probs, **task, **options, sizes=sizes, epochs=1)
+    for expected in (targets.probs.numpy(), direct.soft_labels):
+        np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5, rtol=0)
+
+
+def test_student_matches_distill():
+    options = {"method": "knot", "cost": [[0, 1, 4], [1, 0, 1], [4, 1, 0]], "epochs": 5}
+    weights = make_strategy(**options).start(make_grid()).arrays.to_torch_state_dict()
+    expected = fedkd.distill(list(PROBS), FEATURES, linear(), sizes=SIZES, **options).student
+    torch.testing.assert_close(weights, expected.state_dict())
+    assert not torch.equal(weights["weight"], linear().weight)
+
+
+def test_result_is_independent_of_reply_order_and_node_ids():
+    results = set()
+    for grid in (make_grid(edit=reversed), *map(make_grid, permutations(CLIENTS))):
+        strategy = make_strategy()
+        weights = strategy.start(grid).arrays["weight"].data
+        results.add((weights, strategy.distilled.soft_labels.tobytes()))
+    assert len(results) == 1
+
+
+def test_clients_send_only_their_models_probabilities():
+    estimator, module = LogisticRegression().fit(FEATURES, ["low", "high"] * 20), linear()
+    tensor, replies = torch.tensor(FEATURES).float(), []
+    clients = [client(estimator), client(module, transfer=tensor), client(lambda _: PROBS[0])]
+    make_strategy().start(make_grid(clients, lambda sent: replies.extend(sent) or sent))
+    high, low = estimator.predict_proba(FEATURES).T
+    expected = [np.c_[low, 0 * low, high], module(tensor).softmax(1).detach(), PROBS[0]]
+    for reply, probs in zip(replies, expected, strict=True):
+        fields = [key for record in reply.content.values() for key in record]
+        assert sorted(fields) == ["class-names", "num-examples", "probs", "transfer-hash"]
+        np.testing.assert_allclose(reply.content["arrays"]["probs"].numpy(), probs, atol=1e-6)
+
+
+BAD_ARRAYS = [
+    *(PROBS[0][1:], PROBS[0].T, np.array(1.0), PROBS[0].astype(str), PROBS[0].astype(complex)),
+    *(PROBS[0] * factor for factor in (0, 2, 1e300, np.nan, np.inf)),
+    np.tile([2.0, -1.0, 0.0], (40, 1)),
+]
+
+
+@pytest.mark.parametrize(
+    ("record", "key", "value"),
+    [
+        *(("arrays", "probs", Array(array)) for array in BAD_ARRAYS),
+        ("arrays", "probs", Array("float32", (40, 3), "numpy.ndarray", b"garbage")),
+        ("arrays", "probs", None),
+        *(("metrics", "num-examples", n) for n in (0, -1, 1.5, np.nan, 2**62, [1], None)),
+        ("task", "class-names", CLASSES[::-1]),
+        ("task", "class-names", None),
+        ("task", "transfer-hash", "other"),
+    ],
+)
+def test_malformed_reply_is_skipped(record, key, value):
+    def corrupt(replies):
+        if value is None:
+            del replies[-1].content[record]
+        else:
+            replies[-1].content[record][key] = value
+        return replies
+
+    assert_only_last_node_is_skipped(make_grid(edit=corrupt), key=key)
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_absent_or_repeated_reply_is_skipped(count):
+    grid = make_grid(edit=lambda replies: replies[:2] + replies[2:] * count)
+    assert_only_last_node_is_skipped(grid, code="reply_count", value=count)
+
+
+@pytest.mark.parametrize(
+    ("bad", "key"),
+    [
+        (client(PROBS[2], transfer=FEATURES[::-1]), "transfer-hash"),
+        (client(PROBS[2], class_names=CLASSES[::-1]), "class-names"),
+        (client(PROBS[2], size=0), "num_examples"),
+        (client(lambda _: np.log(PROBS[2])), "model"),
+    ],
+)
+def test_misconfigured_client_replies_with_an_error(bad, key):
+    grid = make_grid([*CLIENTS[:2], bad])
+    assert_only_last_node_is_skipped(grid, code="client_error", mentions=key)
+
+
+def test_model_exception_text_stays_on_the_client(caplog):
+    strategy = make_strategy()
+    strategy.start(make_grid([*CLIENTS, client(lambda _: float("private sample"))]))
+    [error] = strategy.failures.values()
+    assert "private sample" not in str(error)
+    assert "private sample" in caplog.text
+
+
+@pytest.mark.parametrize("clients", [CLIENTS[:2], [*CLIENTS[:2], client(None)]])
+def test_too_few_replies_raise_and_leave_no_stale_result(clients):
+    strategy = make_strategy(min_replies=3)
+    strategy.start(make_grid())
+    with raises(QuorumError, key="min_replies", value=3):
+        strategy.start(make_grid(clients), timeout=0)
+    assert strategy.distilled is None
+
+
+@pytest.mark.parametrize(("timeout", "num_teachers"), [(60, 3), (0, 2)])
+def test_late_node_is_awaited_until_the_timeout(timeout, num_teachers):
+    grid = make_grid()
+    nodes = grid.get_node_ids()
+    grid.get_node_ids = iter([nodes[:2], nodes]).__next__
+    result = make_strategy(min_available_nodes=3).start(grid, timeout=timeout)
+    assert result.train_metrics_clientapp[1]["num-teachers"] == num_teachers
+
+
+def test_later_rounds_send_the_previous_soft_labels():
+    requests, strategy = [], make_strategy()
+    grid = make_grid([*CLIENTS[:2], lambda sent: requests.append(sent.content) or CLIENTS[2](sent)])
+    strategy.start(grid, num_rounds=2, train_config=ConfigRecord({"lr": 0.1}))
+    first, second = requests
+    assert not first.array_records
+    assert dict(second["config"]) == {"lr": 0.1, "server-round": 2}
+    assert np.array_equal(second["arrays"]["soft-labels"].numpy(), strategy.distilled.soft_labels)
+
+
+def test_initial_arrays_are_loaded_into_the_module():
+    def evaluate(_, arrays):
+        return MetricRecord({"bias": float(arrays["bias"].numpy().mean())})
+
+    initial = ArrayRecord({"weight": torch.zeros(3, 4), "bias": torch.full((3,), 9.0)})
+    history = make_strategy().start(make_grid(), initial, evaluate_fn=evaluate)
+    biases = [metrics["bias"] for metrics in history.evaluate_metrics_serverapp.values()]
+    assert biases == pytest.approx([9, 9], abs=0.1)
+    with raises(ArgumentError, key="initial_arrays"):
+        make_strategy(student="mlp").start(make_grid(), initial)
+
+
+def test_built_in_student_learns_from_a_dataframe(tmp_path):
+    texts = [f"word{index}" for index in range(21)] + CLASSES * 20
+    clients = [client(np.tile(np.eye(3), (27, 1)), transfer=texts)] * 2
+    frame = pd.DataFrame({"review": texts})
+    strategy = DistillationStrategy(frame, class_names=CLASSES, input_column="review")
+    result = strategy.start(make_grid(clients), evaluate_fn=lambda *_: MetricRecord({"calls": 1}))
+    assert list(result.evaluate_metrics_serverapp) == [1]
+    strategy.distilled.save(tmp_path)
+    assert list(fedkd.load_student(tmp_path).predict(frame[-3:]).labels) == CLASSES
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("min_replies", 0),
+        ("transfer", FEATURES[:0]),
+        ("transfer", pd.DataFrame({"other": ["text"]})),
+        ("class_names", ["low", "low", "high"]),
+        ("student", nn.Linear(4, 2)),
+        ("cost", np.ones((2, 2))),
+        ("method", "lelp"),
+        ("weighting", "bias"),
+        ("robust", "unknown"),
+        ("sizes", SIZES),
+    ],
+)
+def test_constructor_rejects_invalid_arguments(key, value):
+    with raises(ArgumentError, key=key):
+        make_strategy(**{"method": "knot", key: value})
