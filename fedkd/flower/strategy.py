@@ -89,7 +89,7 @@ class DistillationStrategy(Strategy):
         sample = inputs[:TRIAL_SAMPLES]
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
         with warnings.catch_warnings(action="ignore"):
-            self._distill([uniform], transfer=sample, student=deepcopy(student), epochs=1)
+            self._distill(teachers=[uniform], transfer=sample, student=deepcopy(student), epochs=1)
 
     def start(  # noqa: PLR0917 (Flower's signature)
         self,
@@ -150,7 +150,7 @@ class DistillationStrategy(Strategy):
         self._check_quorum(len(valid))
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
         probs, sizes = zip(*sorted(valid, key=lambda v: (v[1], v[0].tobytes())), strict=True)
-        self.distilled = self._distill(probs, sizes=sizes)
+        self.distilled = self._distill(teachers=probs, sizes=sizes)
         student = self.distilled.student
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
         return _weights(
