@@ -33,6 +33,7 @@ nav:
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md
       - Auditing and secure aggregation: audit.md
+      - Using students without fedkd: serving.md
       - Extending fedkd: extending.md
   - Standalone API:
       - Distillation losses: losses.md

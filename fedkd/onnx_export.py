@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedkd._utils.arrays import FloatArray
 from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import ModelError
@@ -63,6 +64,10 @@ class ExportResult:
     input_description: str
     snippet: str
 
+    def __str__(self) -> str:
+        deviation = f"max absolute error {self.max_abs_error:.1g} on {self.num_samples} texts"
+        return f"onnx     {self.file}  ({deviation})"
+
 
 def export_onnx(student: Path, file: Path) -> ExportResult:
     """Export a saved classifier as an ONNX model that outputs class probabilities.
@@ -77,12 +82,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         ModelError: If the model cannot be exported, a package is missing, the predictions differ,
             or another model's tokenizer would be overwritten.
     """
-    if file.suffix != ".onnx":
-        name = file.with_suffix(".onnx").name
-        message = "The output file $value must have the extension .onnx."
-        raise ModelError(message, key="file", value=str(file), suggestion=name)
-    for package in ("onnxruntime", "onnx", "onnxscript"):
-        import_optional(package, "export")
+    check_export_target(file)
     model, names = classifier.load_classifier(student), classifier.load_class_names(student)
     inner, layout = model, DEFAULT_LAYOUT
     if isinstance(model, MarginalizedClassifier):
@@ -101,7 +101,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             spec.tokenizer.save_pretrained(folder)
             _check_no_overwrite(staged.parent, file)
         staged.write_bytes(
-            _graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
+            build_graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
         )
         texts = spec.probe_texts or probe_texts()
         difference = _compare(model, staged, texts)
@@ -109,6 +109,16 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         for source in Path(folder).iterdir():
             shutil.copyfile(source, file.with_name(source.name))
     return ExportResult(file, len(texts), difference, names, spec.input_description, spec.snippet)
+
+
+def check_export_target(file: Path) -> None:
+    """Raise :class:`ModelError` if the extension is wrong or an ONNX package is missing."""
+    if file.suffix != ".onnx":
+        name = file.with_suffix(".onnx").name
+        message = "The output file $value must have the extension .onnx."
+        raise ModelError(message, key="file", value=str(file), suggestion=name)
+    for package in ("onnxruntime", "onnx", "onnxscript"):
+        import_optional(package, "export")
 
 
 class ProbabilityWrapper(nn.Module):
@@ -125,7 +135,7 @@ class ProbabilityWrapper(nn.Module):
         return torch.softmax(logits, dim=1)
 
 
-def _graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]) -> bytes:
+def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]) -> bytes:
     """Serialize the network, its optional preprocessor and the metadata as one ONNX model."""
     axes = ("rows", "tokens")[: spec.num_dynamic_axes]
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # warns if torchvision is missing
@@ -167,14 +177,18 @@ def probe_texts() -> list[str]:
 
 
 def _compare(model: Classifier, file: Path, texts: Sequence[str]) -> float:
-    """Return the export's maximum absolute error, or raise if it exceeds the tolerance."""
     with single_thread():
         original = trainer.predict_proba(model, texts)
     _, exported = FrozenTeacher(name=str(file)).predict_raw(texts)
+    return check_outputs(exported, original, TOLERANCE)
+
+
+def check_outputs(exported: FloatArray, original: FloatArray, tolerance: float) -> float:
+    """Return the export's maximum absolute error, or raise if it exceeds the tolerance."""
     difference = float(np.abs(exported - original).max())
-    if not difference <= TOLERANCE:
+    if not difference <= tolerance:
         raise ModelError(
-            f"The ONNX probabilities differ from the student's by $value (limit {TOLERANCE:g}).",
+            f"The ONNX probabilities differ from the student's by $value (limit {tolerance:g}).",
             value=difference,
             code="export_mismatch",
             hint="Install the versions of torch, onnxscript and onnxruntime that fedkd requires.",

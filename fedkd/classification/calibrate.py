@@ -22,6 +22,7 @@ from fedkd.models.serialization import (
     WEIGHTS_FILE,
     update_readme,
 )
+from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
 from fedkd.scenario.config import DataConfig, LabelsConfig
 from fedkd.training import trainer
@@ -111,6 +112,7 @@ def calibrate_student(
         if isinstance(calibrated, MarginalizedClassifier):
             sections["Subclasses"] = describe_layout(calibrated.layout)
         update_readme(staging, sections, {})
+        make_standalone(staging)
         if overwrite:
             shutil.rmtree(target)
         shutil.copytree(staging, target, dirs_exist_ok=True)

@@ -133,5 +133,4 @@ class ClassificationTask:
 
         export = export_onnx(student, file)
         write_onnx_readme(export)
-        deviation = f"max absolute error {export.max_abs_error:.1g} on {export.num_samples} texts"
-        return f"onnx     {export.file}  ({deviation})"
+        return str(export)

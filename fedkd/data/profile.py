@@ -150,7 +150,7 @@ def profile_sources(
         raise DataError(message, key=f"--{role}", code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
-    labels = Counter(label for table in tables for label in table.label)
+    labels = Counter(label for table in tables for label in table.label or ())
     if not 2 <= len(labels) <= _MAX_CLASSES:
         others = [name for name in columns if name not in (roles.text, roles.label)]
         message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."

@@ -41,6 +41,7 @@ from fedkd.methods.decoupled import subclass_balance
 from fedkd.models import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.serialization import METADATA_FILE
+from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
 from fedkd.student import Prediction
 from fedkd.training.trainer import History, LossFunction, fit
@@ -86,6 +87,7 @@ class DistillResult:
             trained.model.save(folder, self.class_names)
             metadata = read_json_or_none(folder / METADATA_FILE)
             write_json(folder / METADATA_FILE, metadata | {"input_column": trained.input_column})
+            make_standalone(folder)
 
 
 def distill(

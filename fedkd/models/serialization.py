@@ -23,10 +23,12 @@ WEIGHTS_FILE = "model.safetensors"
 HISTORY_FILE = "history.json"
 RUN_ARTIFACTS = (HISTORY_FILE, "predictions.npz")
 README_FILE = "README.md"
+ONNX_USAGE = """`fedkd export DIRECTORY model.onnx --onnx` converts this model for ONNX Runtime.
+It also writes `model.md`, with example code that does not need fedkd."""
 
 _README = """---
 license: unknown
-library_name: {library}
+library_name: fedkd
 pipeline_tag: {task}
 tags:
 - fedkd
@@ -78,10 +80,8 @@ class ModelMetadata:
         return value
 
 
-def write_metadata(
-    folder: Path, metadata: ModelMetadata, code: str = _CODE, library: str = "fedkd"
-) -> None:
-    """Write ``fedkd.json`` and a model card with the usage example ``code`` for ``library``."""
+def write_metadata(folder: Path, metadata: ModelMetadata) -> None:
+    """Write ``fedkd.json`` and a model card."""
     folder.mkdir(parents=True, exist_ok=True)
     content = {
         VERSION_KEY: FORMAT_VERSION,
@@ -92,15 +92,13 @@ def write_metadata(
     (folder / METADATA_FILE).write_text(
         json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
     )
-    write_classifier_readme(folder, metadata.kind, metadata.class_names, code, library)
+    write_classifier_readme(folder, metadata.kind, metadata.class_names)
 
 
-def write_classifier_readme(
-    folder: Path, kind: str, class_names: Sequence[str], code: str = _CODE, library: str = "fedkd"
-) -> None:
+def write_classifier_readme(folder: Path, kind: str, class_names: Sequence[str]) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
     about = f"Classes, in output order: {', '.join(class_names)}."
-    write_readme(folder, f"Text classifier ({kind})", about, code, library=library)
+    write_readme(folder, f"Text classifier ({kind})", about, _CODE)
 
 
 def write_readme(
@@ -109,14 +107,13 @@ def write_readme(
     description: str,
     code: str,
     *,
-    library: str = "fedkd",
     task: str = "text-classification",
 ) -> None:
     """Write a Hugging Face model card with ``code`` as its usage example.
 
-    ``library`` and ``task`` become ``library_name`` and ``pipeline_tag`` in the front matter.
+    ``task`` becomes ``pipeline_tag`` in the front matter.
     """
-    text = _README.format(title=title, about=description, code=code, library=library, task=task)
+    text = _README.format(title=title, about=description, code=code, task=task)
     (folder / README_FILE).write_text(text, encoding="utf-8")
 
 

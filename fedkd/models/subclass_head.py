@@ -23,7 +23,7 @@ from fedkd.models.serialization import (
 
 LAYOUT_FILE = "subclasses.json"
 _README = """This student was trained on {count} subclasses per class, with {heads} head(s).
-fedkd converts its outputs to class probabilities. If you use Transformers directly, {rule}."""
+fedkd converts its outputs to class probabilities. With the raw outputs, {rule}."""
 
 
 @dataclass(frozen=True)

@@ -8,9 +8,13 @@ from fedkd.onnx_export import OPSET, ExportResult
 from fedkd.report.parts import render_template
 
 
-def write_onnx_readme(export: ExportResult) -> None:
+def write_onnx_readme(export: ExportResult, *, topics: bool = False) -> None:
     """Write a Markdown file with a runnable example next to the exported graph."""
     text = render_template(
-        "onnx_readme.md.jinja", export=export, opset=OPSET, metadata_key=CLASS_NAMES_KEY
+        "onnx_readme.md.jinja",
+        export=export,
+        topics=topics,
+        opset=OPSET,
+        metadata_key=CLASS_NAMES_KEY,
     )
     write_text(export.file.with_suffix(".md"), text)

@@ -97,7 +97,7 @@ def _evaluate_seed(job: TrialJob, seed: int) -> StudentMetrics:
     metrics = {key: {**student, **costs} for key, student in students.items()}
     if "size" in job.metric_names:
         for key, student in metrics.items():
-            weights = folder.student(key).rglob("*.safetensors")
+            weights = folder.student(key).glob("*.safetensors")
             student["size"] = float(sum(file.stat().st_size for file in weights))
     return {
         key: {name: value for name, value in student.items() if isfinite(value)}

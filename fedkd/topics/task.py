@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fedkd.errors import DeployError, ModelError, ScenarioError
+from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods.compatibility import check_compatibility
 from fedkd.models import check_model_specs
 from fedkd.report.metrics import Metric
@@ -101,13 +101,13 @@ class TopicTask:
         return predict.format_predictions(predict.predict_topics(student, texts), texts)
 
     def export_student(self, student: Path, file: Path) -> str:
-        """Raise :class:`ModelError`, because topic models cannot be exported to ONNX."""
-        raise ModelError(
-            "$value is a topic model, but only classifiers can be exported.",
-            key="student",
-            value=str(student),
-            hint="Use `fedkd predict` to run it.",
-        )
+        """Export a topic model as an ONNX graph that outputs topic proportions."""
+        from fedkd.report.onnx_readme import write_onnx_readme  # noqa: PLC0415  # only for exports
+        from fedkd.topics.model.export import export_topic_model  # noqa: PLC0415
+
+        export = export_topic_model(student, file)
+        write_onnx_readme(export, topics=True)
+        return str(export)
 
 
 def _unsupported(key: str, value: object, hint: str = "Remove it.") -> ScenarioError:

@@ -15,6 +15,7 @@ from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
 from fedkd.models import parse_model
+from fedkd.models.standalone import make_standalone
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
@@ -97,6 +98,8 @@ class ClassificationServer:
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
         context, scenario = self.context, self.context.scenario
+        for method in self.methods:
+            make_standalone(history[-1].folder.student(method.key))
         if not scenario.data.has_test_set:
             return evaluate_agreement(context, history[-1], self.space)
         evaluation = None

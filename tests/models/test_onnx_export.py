@@ -18,7 +18,6 @@ from fedkd.models.mlp.config import MLP
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.onnx_export import TOLERANCE, export_onnx
 from fedkd.report.onnx_readme import write_onnx_readme
-from fedkd.task import task_from_student
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.training import trainer
@@ -98,10 +97,7 @@ def test_onnx_export_matches_pytorch_predictions(
     )
 
 
-def test_onnx_export_rejects_topic_model_and_wrong_extension(tmp_path: Path) -> None:
-    (tmp_path / "fedkd.json").write_text('{"kind": "topics"}')
-    with raises(ModelError, key="student", value=str(tmp_path)):
-        task_from_student(tmp_path).export_student(tmp_path, tmp_path / "model.onnx")
+def test_onnx_export_rejects_wrong_extension(tmp_path: Path) -> None:
     with raises(ModelError, key="file", suggestion="model.onnx"):
         export_onnx(tmp_path, tmp_path / "model.bin")
 

@@ -9,6 +9,7 @@ from huggingface_hub import ModelCard
 
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.serialization import README_FILE, update_readme
+from fedkd.models.standalone import make_standalone
 from fedkd.training import trainer
 
 from .conftest import LABELS, make, sentences
@@ -20,6 +21,7 @@ SMALL = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300, 
 @pytest.fixture
 def student(tmp_path: Path) -> Path:
     make(Transformer(**SMALL), TEXTS).save(tmp_path, LABELS)
+    make_standalone(tmp_path)
     return tmp_path
 
 
@@ -49,5 +51,5 @@ def test_update_readme_is_idempotent_and_preserves_user_edits(student: Path) -> 
     card = ModelCard.load(file)
     assert card.data.license == "mit" and card.data.datasets == ["owner/name"]
     titles = [line for line in card.text.splitlines() if line.startswith("## ")]
-    assert titles == ["## Thanks", "## Data", "## License"]
+    assert titles[1:] == ["## Thanks", "## Data", "## License"]
     assert "to all" in card.text and "two runs" in card.text and "one run" not in card.text

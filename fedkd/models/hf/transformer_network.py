@@ -35,15 +35,6 @@ from fedkd.models.serialization import (
 
 AUTO_CLASS = "AutoModelForSequenceClassification"
 _TASK = {"problem_type": "single_label_classification"}
-_CODE = """import torch
-from transformers import AutoModelForSequenceClassification, AutoTokenizer
-
-folder = "this folder"
-tokenizer = AutoTokenizer.from_pretrained(folder)
-model = AutoModelForSequenceClassification.from_pretrained(folder)
-inputs = tokenizer(["a text"], padding=True, truncation=True, return_tensors="pt")
-probabilities = torch.softmax(model(**inputs).logits, dim=-1)
-print(model.config.id2label[int(probabilities[0].argmax())])"""
 
 
 def load_pretrained(
@@ -179,7 +170,7 @@ class TransformerClassifier:
         if self.precision is not None:
             values["dtype"] = self.precision
         metadata = ModelMetadata("transformer", names, values)
-        write_metadata(folder, metadata, _CODE, library="transformers")
+        write_metadata(folder, metadata)
 
 
 class LogitsWrapper(torch.nn.Module):

@@ -12,6 +12,7 @@ from fedkd.errors import ModelError
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.models.serialization import (
     METADATA_FILE,
+    ONNX_USAGE,
     check_model_format,
     read_weights,
     write_readme,
@@ -66,7 +67,9 @@ def save_topic_model(
     title = f"Topic model ({config.num_topics} topics, {config.vocab_size} words)"
     public_name = Path(name).name if Path(name).is_absolute() else name  # Do not publish paths.
     about = _CARD_TEXT.format(encoder=public_name, fitted=fitted)
-    write_readme(folder, title, about, _CARD_EXAMPLE, task="feature-extraction")
+    write_readme(
+        folder, title, f"{about}\n\n{ONNX_USAGE}", _CARD_EXAMPLE, task="feature-extraction"
+    )
     write_text(folder / METADATA_FILE, json.dumps(metadata, indent=2) + "\n")
 
 

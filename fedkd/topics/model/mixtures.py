@@ -45,8 +45,11 @@ class ETM(NeuralLDA):
             delattr(self, name)
             self.register_buffer(name, torch.full((config.num_topics,), value))
 
-    def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
+    def encode(
+        self, bags: SparseBowBatch | Tensor | None, vectors: Tensor | None
+    ) -> tuple[Tensor, Tensor]:
         """Return the posterior mean and log variance, each of shape (batch_size, num_topics)."""
+        assert not isinstance(bags, Tensor), "only students are exported, and ETM is a teacher"
         if bags is not None:
             bags = replace(bags, count=bags.count / bags.length[bags.row, 0])
         return super().encode(bags, vectors)

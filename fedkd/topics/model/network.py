@@ -93,7 +93,9 @@ class TopicNetwork(nn.Module):
         self.support.copy_(support)
         self.masked = not bool(support.all())
 
-    def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
+    def encode(
+        self, bags: SparseBowBatch | Tensor | None, vectors: Tensor | None
+    ) -> tuple[Tensor, Tensor]:
         """Map word counts and text embeddings to the posterior mean and log variance."""
         hidden: Tensor = self.first_bias
         if self.word_in is not None and bags is not None:
@@ -168,8 +170,10 @@ def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
             )
 
 
-def sparse_matmul(bags: SparseBowBatch, matrix: Tensor) -> Tensor:
+def sparse_matmul(bags: SparseBowBatch | Tensor, matrix: Tensor) -> Tensor:
     """Compute ``bags @ matrix`` in time proportional to the number of nonzero counts."""
+    if isinstance(bags, Tensor):  # dense counts, for ONNX export
+        return bags @ matrix
     products = matrix.index_select(0, bags.word) * bags.count[:, None]
     return matrix.new_zeros(len(bags.length), matrix.shape[1]).index_add(0, bags.row, products)
 

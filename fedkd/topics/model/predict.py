@@ -59,7 +59,7 @@ class TopicPredictor:
         Texts are tokenized by :func:`filter_to_vocabulary`. Raises ``ModelError`` if the model's
         sentence encoder is unavailable.
         """
-        tokens = filter_to_vocabulary(texts, self._input_vocabulary())
+        tokens = filter_to_vocabulary(texts, self.input_vocabulary())
         has_words = np.array([bool(row) for row in tokens], np.bool_)
         proportions = np.full((len(texts), self.network.config.num_topics), np.nan)
         if has_words.any():
@@ -72,13 +72,14 @@ class TopicPredictor:
     def _proportions(self, documents: Sequence[str]) -> Float64Array:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
         inputs = DocumentInputs(Vocabulary(self.vocabulary).to_bow(documents), vectors)
-        # Share the noise across texts so that a prediction does not depend on its batch position.
-        noise = np.random.default_rng(0).standard_normal(
-            (NUM_DRAWS, self.network.config.num_topics)
-        )
-        return expected_proportions(*infer_posterior(self.network, inputs), noise)
+        return expected_proportions(*infer_posterior(self.network, inputs), self.noise)
 
-    def _input_vocabulary(self) -> frozenset[str]:
+    @property
+    def noise(self) -> Float64Array:
+        """Posterior noise, shared so that a prediction does not depend on its batch position."""
+        return np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.config.num_topics))
+
+    def input_vocabulary(self) -> frozenset[str]:
         """Return the words that can affect the network's output."""
         if self.encoder is None or self.encoder.lsa is None:
             return frozenset(self.vocabulary)

@@ -1,0 +1,134 @@
+"""Files and model card instructions for running a saved student without fedkd."""
+
+from __future__ import annotations
+
+import copy
+import shutil
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from fedkd._utils.files import write_json
+from fedkd.models.determinism import fork_rng
+from fedkd.models.hf.encoder_network import EncoderClassifier, load_encoder_classifier
+from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.hf.static_embeddings import StaticBackbone
+from fedkd.models.hf.static_network import StaticClassifier, load_static
+from fedkd.models.serialization import ONNX_USAGE, read_metadata, update_readme
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, read_layout
+
+_MODULES_DIR, _MODULES_FILE = "sentence_modules", "modules.json"
+_PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
+_LOGITS_CODE = {
+    "sentence-transformers": """from sentence_transformers import SentenceTransformer
+
+model = SentenceTransformer("this folder")  # includes the classification head
+logits = model.encode(["a text"], convert_to_tensor=True)""",
+    "transformers": """from transformers import AutoModelForSequenceClassification, AutoTokenizer
+
+tokenizer = AutoTokenizer.from_pretrained("this folder")
+model = AutoModelForSequenceClassification.from_pretrained("this folder")
+inputs = tokenizer(["a text"], padding=True, truncation=True, return_tensors="pt")
+logits = model(**inputs).logits""",
+}
+
+
+def make_standalone(folder: Path) -> None:
+    """Make a saved classifier loadable without fedkd, and show how in its model card.
+
+    This copies the sentence encoder, if any, so it is only meant for final students.
+    """
+    _remove_modules(folder)  # of a student that was saved here before
+    metadata, title = read_metadata(folder), "Usage without fedkd"
+    if metadata.kind == "transformer":
+        library = "transformers"
+    elif metadata.kind in ("encoder", "static") and _save_sentence_transformer(folder):
+        library = "sentence-transformers"
+    else:
+        if metadata.kind in ("bow", "mlp", "encoder", "static"):
+            update_readme(folder, {title: ONNX_USAGE}, {"library_name": "fedkd"})
+        return
+    names, layout = read_layout(folder) or (metadata.class_names, DEFAULT_LAYOUT)
+    lines = ["```python", _LOGITS_CODE[library], f"labels = {list(names)!r}"]
+    if layout.label_head:
+        lines.append("logits = logits[:, : len(labels)]  # drop the subclass logits")
+    elif layout != DEFAULT_LAYOUT:
+        heads, subclasses = layout.num_heads, layout.num_subclasses
+        lines += [
+            f"logits = logits.reshape(-1, {heads}, len(labels), {subclasses})",
+            f"tau = {layout.temperature}",
+            "logits = tau * (logits / tau).logsumexp(dim=3).mean(dim=1)  # merge the subclasses",
+        ]
+    lines += ["probabilities = logits.softmax(dim=1)", "print(labels[probabilities[0].argmax()])"]
+    update_readme(folder, {title: "\n".join([*lines, "```"])}, {"library_name": library})
+
+
+@torch.no_grad()
+def _save_sentence_transformer(folder: Path) -> bool:
+    """Add sentence-transformers modules if they reproduce the student; return whether they do."""
+    student: Any
+    if read_metadata(folder).kind == "static":
+        student = load_static(folder)
+    else:
+        student = load_encoder_classifier(folder)
+        student = replace(student, encoder=replace(student.encoder, precision=None))
+    entries = []
+    with quiet_transformers(), fork_rng(0):
+        # SentenceTransformer.save would overwrite the student's own model.safetensors.
+        for index, module in enumerate(_to_modules(student)):
+            name = type(module).__name__
+            path, kind = f"{_MODULES_DIR}/{index}_{name}", f"{module.__module__}.{name}"
+            (folder / path).mkdir(parents=True, exist_ok=True)
+            module.save(str(folder / path))
+            entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
+        write_json(folder / _MODULES_FILE, entries)
+        model = import_module("sentence_transformers").SentenceTransformer(
+            str(folder), device="cpu"
+        )
+        actual = model.encode(_PROBE_TEXTS, convert_to_tensor=True, show_progress_bar=False)
+    expected = student.logits(student.featurize(_PROBE_TEXTS), np.arange(len(_PROBE_TEXTS)))
+    if torch.allclose(actual.softmax(dim=1), expected.softmax(dim=1), atol=1e-4):
+        return True
+    # The library preprocesses texts differently for some encoders, such as with a chat template.
+    _remove_modules(folder)
+    return False
+
+
+def _remove_modules(folder: Path) -> None:
+    if (folder / _MODULES_DIR).is_dir():
+        (folder / _MODULES_FILE).unlink(missing_ok=True)
+        shutil.rmtree(folder / _MODULES_DIR)
+
+
+def _to_modules(student: EncoderClassifier | StaticClassifier) -> list[Any]:
+    """Convert a classifier to stock sentence-transformers modules that output its logits."""
+    stock = import_module("sentence_transformers.sentence_transformer.modules")
+
+    def dense(weight: torch.Tensor, bias: torch.Tensor, activation: nn.Module | None = None) -> Any:
+        rows, columns = weight.shape
+        return stock.Dense(columns, rows, True, activation, weight, bias)
+
+    source = student if isinstance(student, StaticClassifier) else student.encoder
+    tokenizer = copy.deepcopy(source.tokenizer)
+    tokenizer.model_max_length, tokenizer.padding_side = source.max_tokens, "right"
+    tokenizer("a", truncation=True)  # stores the length limit in the backend tokenizer
+    if isinstance(student, StaticClassifier):
+        head, table = student.module.head, student.module.table
+        add_bias = dense(torch.eye(len(table.bias)), table.bias)
+        modules = [stock.StaticEmbedding(tokenizer, table.weight), add_bias]
+    else:
+        head, modules = student.module, list(student.encoder.network)
+        if isinstance(modules[0], StaticBackbone):  # StaticEmbedding includes the pooling
+            modules[:2] = [stock.StaticEmbedding(tokenizer, modules[0].embedding.weight)]
+        else:
+            modules[0] = copy.copy(modules[0])
+            modules[0].processor, modules[0].do_lower_case = tokenizer, False
+    modules.append(stock.LayerNorm((head.hidden or head.out).in_features))
+    if head.hidden is not None:
+        modules.append(dense(head.hidden.weight, head.hidden.bias, nn.ReLU()))
+    return [*modules, dense(head.out.weight, head.out.bias)]

@@ -1,0 +1,114 @@
+"""The documented examples reproduce a student's probabilities without fedkd."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import fedkd
+from fedkd.classification.calibrate import calibrate_student
+from fedkd.models import standalone
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.task import task_from_student
+from fedkd.topics.model.files import save_topic_model
+from fedkd.topics.model.network import build_network
+from fedkd.topics.model.text_encoder import fit_text_encoder
+from tests.topics.synthetic import make_architecture
+
+from .conftest import LABELS, sentences
+
+TEXTS, Y_TRUE = sentences(60)
+PROBES = [*TEXTS[:5], " A LÓVELY Box, box! ", " ".join(TEXTS), "漢字"]
+RUNNER = """
+import json, sys
+sys.modules["fedkd"] = None  # makes every import of fedkd fail
+results = []
+for code in json.load(sys.stdin):
+    exec(code, scope := {})
+    results.append(scope["probabilities"].tolist())
+print(json.dumps(results))
+"""
+
+
+def save_random(folder: Path, model, layout: OutputLayout = DEFAULT_LAYOUT) -> Path:
+    student = model.build(layout.num_outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
+    generator = torch.Generator().manual_seed(0)
+    for weight in student.module.parameters():
+        weight.data += 0.3 * torch.randn(weight.shape, generator=generator)
+    if layout != DEFAULT_LAYOUT:
+        student = MarginalizedClassifier(3, student, layout)
+    student.save(folder, LABELS)
+    standalone.make_standalone(folder)
+    return folder
+
+
+def example(folder: Path) -> str:
+    """Return the code that a student's model card leads to."""
+    text, file = (folder / "README.md").read_text(), folder / "onnx" / "model.onnx"
+    if "--onnx" in text:
+        task_from_student(folder).export_student(folder, file)
+        text = file.with_suffix(".md").read_text().replace(file.name, str(file))
+    code = text.rpartition("```python\n")[2].partition("```")[0]
+    return code.replace("this folder", str(folder)).replace('["a text"]', repr(PROBES))
+
+
+@pytest.mark.slow
+def test_examples_reproduce_the_students_without_fedkd(tiny_bert, tmp_path):
+    base, lelp = {"name": tiny_bert, "max_length": 16}, OutputLayout(2, 2, 4.0)
+    folders = [
+        save_random(tmp_path / "linear", EncoderModel(hidden_size=0, **base)),
+        save_random(tmp_path / "lelp", EncoderModel(**base), lelp),
+        save_random(tmp_path / "joint", EncoderModel(**base), OutputLayout(1, 2, label_head=True)),
+        save_random(tmp_path / "static", StaticEmbeddingModel(**base)),
+        save_random(tmp_path / "frozen", EncoderModel(name=str(tmp_path / "static"))),
+        save_random(tmp_path / "bert", Transformer(**base)),
+        save_random(tmp_path / "bert-lelp", Transformer(**base), lelp),
+        tmp_path / "calibrated",
+    ]
+    rows = [f"{text},{LABELS[label]}\n" for text, label in zip(TEXTS, Y_TRUE, strict=True)]
+    (tmp_path / "rows.csv").write_text("".join(["text,label\n", *rows]))
+    calibrate_student(folders[1], str(tmp_path / "rows.csv"), folders[-1], "text", "label")
+    assert not any("onnxruntime" in example(folder) for folder in folders)
+    folders.append(save_random(tmp_path / "bow", BagOfWords()))
+    words = ["the", "Box", "box", "lovely", "unseen"]
+    for inputs, encoder, dim in (("combined", "lsa:4", 4), ("zero-shot", tiny_bert, 32)):
+        network = build_network(make_architecture(inputs, vocab_size=5, embedding_dim=dim), 0)
+        save_topic_model(network, tmp_path / inputs, words, fit_text_encoder(encoder, TEXTS))
+        folders.append(tmp_path / inputs)
+    codes = json.dumps([example(folder) for folder in folders])
+    output = subprocess.check_output([sys.executable, "-c", RUNNER], input=codes, text=True)
+    for folder, actual in zip(folders, json.loads(output.splitlines()[-1]), strict=True):
+        expected = fedkd.load_student(folder).predict(PROBES).probabilities
+        np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
+
+
+def test_modules_that_do_not_reproduce_the_student_are_removed(tiny_bert, tmp_path, monkeypatch):
+    monkeypatch.setattr(standalone.nn, "ReLU", torch.nn.Tanh)
+    save_random(tmp_path, EncoderModel(name=tiny_bert))
+    assert not list(tmp_path.glob("*modules*"))
+
+
+def test_only_the_final_student_contains_the_encoder(tiny_bert, tmp_path):
+    model = {"model": "encoder", "name": tiny_bert, "epochs": 1}
+    scenario = {
+        "name": "small",
+        "data": {"source": "generated:moods", "max_samples": 120, "transfer": {"max_samples": 40}},
+        "clients": {"count": 2, "evaluate_student": True},
+        "method": [{"name": "cross-entropy"}],
+        "rounds": {"count": 2},
+        "run": {"output_dir": str(tmp_path), "baselines": False},
+    }
+    fedkd.run(scenario | {"teacher": model, "student": model})
+    (student,) = tmp_path.glob("small/*/0/student")
+    assert {path.resolve().parent for path in tmp_path.rglob("modules.json")} == {student.resolve()}
+    assert not any(tiny_bert in file.read_text() for file in student.glob("*modules/*/*.json"))
