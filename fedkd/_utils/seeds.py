@@ -10,6 +10,8 @@ import numpy as np
 # Names enter seeds in the spelling they had when the published benchmarks were measured, so that
 # renaming one changes no random draw.
 _SEED_SPELLINGS = (
+    # Escape the old spelling first, or two clients of one run could draw the same noise.
+    (re.compile(r"(?<![\w-])party-(?=\d)"), "\x1e\\g<0>"),
     (re.compile(r"(?<![\w-])client-(?=\d)"), "party-"),
     (re.compile(r" in predict/"), " in answer/"),
     (re.compile(r"randomized-response"), "randomised-response"),

@@ -66,6 +66,13 @@ class ClassificationTask:
                     value=True,
                     hint="List a method such as 'knot' first.",
                 )
+        swept = () if scenario.sweep is None else scenario.sweep.axes
+        if deployed and any(key.partition(".")[0] == "privacy" for key in swept):
+            raise DeployError(
+                "A deployment ignores $key, so the privacy settings in it would not apply.",
+                key="sweep",
+                hint="Move one of the settings to [privacy] and remove [sweep].",
+            )
         if deployed and scenario.adversary:
             raise DeployError(
                 "A deployed scenario cannot set $key, because clients control their own behavior.",

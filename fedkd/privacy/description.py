@@ -7,7 +7,7 @@ from typing import Any
 
 from fedkd.privacy import laplace_threshold, statistics
 from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism
-from fedkd.protocol.messages import REFUSED
+from fedkd.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.requests import REQUESTS
 from fedkd.scenario.privacy import MechanismSpec, PrivacyConfig, PrivacyPolicy
 
@@ -31,7 +31,7 @@ _UNITS = {
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Describe the content and privacy cost of a ledger entry in one line."""
     subject = _KINDS.get(str(entry["kind"]), str(entry["kind"]))
-    if REFUSED in entry["metric_names"]:
+    if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
         return f"refusal to send {subject}"
     if entry["row_range"] is None:
         return f"{subject}; exact values, no privacy guarantee"

@@ -109,6 +109,8 @@ def test_invalid_consensus_is_refused_and_recorded_in_the_ledger(
     entry = read_ledger(run_dir.client(0) / "ledger.jsonl")[-1]
     assert entry["kind"] == "codistill" and "refused" in entry["metric_names"]
     assert entry["description"] != describe_entry(entry | {"metric_names": ["num_samples"]})
+    disguised = entry | {"metric_names": [*entry["metric_names"], "accuracy"]}
+    assert entry["description"] != describe_entry(disguised)
     assert (predict(send_request, round_number=1) == initial).all()
 
 

@@ -27,6 +27,7 @@ from fedkd.deploy.layout import (
 )
 from fedkd.errors import (
     DataError,
+    DeployError,
     ModelError,
     PolicyError,
     ReleaseError,
@@ -40,6 +41,7 @@ from fedkd.protocol.client_config import DELIVERED_DIR, read_client_config
 from fedkd.protocol.release import fingerprint
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.adversaries import AttackConfig
+from fedkd.scenario.load import dump_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.deploy.conftest import CLIENTS, notice_counts
 from tests.deploy.topic_deployment import seed_dir, set_data
@@ -417,3 +419,13 @@ def test_adversary_is_configured_in_client_settings(deployment: Path) -> None:
     config = read_client_config(seed_dir(client))
     assert config.adversary == AttackConfig(kind="farthest", fraction=0.5)
     assert np.shape(config.ground_cost) == (len(config.class_names),) * 2
+
+
+@pytest.mark.parametrize(
+    "grid", ["privacy.epsilon = [1, 3]", "privacy = [{ mechanism.name = 'dp-sgd', epsilon = 3 }]"]
+)
+def test_privacy_sweep_cannot_be_deployed(tmp_path: Path, grid: str) -> None:
+    file = tmp_path / "scenario.toml"
+    file.write_text(f"{dump_scenario(small(tmp_path))}\n[sweep.grid]\n{grid}\n")
+    with raises(DeployError, key="sweep"):
+        load_deployed_scenario(tmp_path)
