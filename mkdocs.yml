@@ -27,6 +27,7 @@ nav:
       - Deployment: deploy.md
   - Guides:
       - Running scenarios from Python: python.md
+      - Distilling in memory: distill.md
       - Choosing models and settings: choosing.md
       - Hyperparameter sweeps: sweep.md
       - Pretrained teachers: teachers.md

@@ -1,0 +1,199 @@
+"""``fedkd.distill`` with every type of teacher, transfer set and student."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from datasets import Dataset
+from safetensors.torch import load_model
+from sklearn.datasets import make_blobs
+from sklearn.feature_extraction.text import CountVectorizer
+from sklearn.linear_model import LogisticRegression
+from sklearn.pipeline import make_pipeline
+from torch import nn
+
+import fedkd
+from fedkd.methods.knot import KNOT
+from tests.errors import raises
+
+pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning:tests")  # one epoch may not help
+
+X, Y = make_blobs(120, centers=5 * np.eye(3, 8), random_state=0)
+NAMES = np.array(["low", "mid", "high"])  # not in alphabetical order
+TEXTS = [f"a {NAMES[label]} price {index % 7}" for index, label in enumerate(Y)]
+PROBS = 0.85 * np.eye(3)[Y] + 0.05
+FRAME = pd.DataFrame(PROBS, columns=NAMES)
+
+
+def uncorrected(teachers, transfer=X, **options):
+    options = {"class_names": NAMES, "prior_strength": 0, "epochs": 1} | options
+    return pytest.approx(fedkd.distill(teachers, transfer, **options).soft_labels, abs=1e-5)
+
+
+def network(width=3):
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        layers = nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, width)
+    return nn.Sequential(nn.Flatten(), *layers)
+
+
+@pytest.mark.parametrize("aggregation", [{}, {"robust": "median", "prior_strength": 0.5}])
+def test_soft_labels_match_a_scenario(aggregation, tmp_path, monkeypatch):
+    seen, build = [], KNOT.build_targets
+
+    def record(self, predictions, space):
+        seen.append((predictions, build(self, predictions, space)))
+        return seen[-1][1]
+
+    monkeypatch.setattr(KNOT, "build_targets", record)
+    small = {"data.max_samples": 400, "data.transfer.max_samples": 100, "method": "knot"}
+    fedkd.run("quickstart", {**small, "aggregation": aggregation, "run.output_dir": str(tmp_path)})
+    stored, targets = next(pair for pair in seen if pair[0].num_samples == 100)
+    probs = [stored.read(index, slice(0, 100)) for index in range(stored.num_teachers)]
+    result = fedkd.distill(probs, X[:100], sizes=stored.client_sizes, epochs=1, **aggregation)
+    assert result.soft_labels == pytest.approx(targets.probs.numpy(), abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    "teachers",
+    [
+        PROBS,
+        [PROBS.tolist(), torch.tensor(PROBS, requires_grad=True), pd.DataFrame(PROBS)],
+        np.stack([PROBS, PROBS], axis=1),
+        {"a": FRAME[NAMES[::-1]], "b": lambda _: FRAME[NAMES[::-1]].to_dict("records")},
+    ],
+)
+def test_probability_formats_are_equivalent(teachers):
+    assert uncorrected(teachers) == PROBS
+
+
+def test_sizes_are_matched_by_teacher_name():
+    teachers = {"a": PROBS, "b": PROBS[::-1]}
+    assert uncorrected(teachers, sizes={"b": 1, "a": 3}) == (3 * PROBS + PROBS[::-1]) / 4
+
+
+@pytest.mark.parametrize(("labels", "columns"), [(NAMES[Y], [2, 1]), (Y, [1, 2])])
+def test_pipeline_that_lacks_a_class_is_aligned(labels, columns):
+    teacher = make_pipeline(CountVectorizer(), LogisticRegression())
+    teacher.fit(np.array(TEXTS)[Y > 0], labels[Y > 0])
+    expected = np.zeros((120, 3))
+    expected[:, columns] = teacher.predict_proba(TEXTS)
+    assert uncorrected([teacher, teacher.predict_proba], TEXTS) == expected
+
+
+def test_table_columns_are_selected_by_name(tmp_path):
+    table = pd.DataFrame(X, columns=list("abcdefgh"))
+    teacher = LogisticRegression().fit(table[list("cba")], Y * 5)
+    result = fedkd.distill(teacher, table, input_column=table.columns, epochs=10)
+    result.save(tmp_path)
+    assert result.class_names == ("0", "5", "10")
+    labels = fedkd.load_student(tmp_path).predict(table.iloc[:, ::-1]).labels
+    assert (np.array(labels, int) == Y * 5).mean() > 0.95
+
+
+def test_module_teacher_is_evaluated_and_keeps_its_mode():
+    teacher, images = network(), torch.tensor(X).view(-1, 2, 4)
+    expected = deepcopy(teacher).eval()(images.float()).softmax(dim=1).detach().numpy()
+    assert uncorrected(teacher, images) == expected
+    assert teacher.training
+
+
+def test_transformers_directory_as_student_and_teacher(tmp_path):
+    from tests.tiny_bert import write_tiny_bert
+
+    student = {"model": "transformer", "name": write_tiny_bert(tmp_path / "base", TEXTS)}
+    result = fedkd.distill(FRAME, TEXTS, student, epochs=1, device="cpu")
+    result.save(tmp_path / "tuned")
+    (tmp_path / "tuned" / "fedkd.json").unlink()
+    assert uncorrected(tmp_path / "tuned", TEXTS) == result.predict(TEXTS).probabilities
+
+
+@pytest.mark.parametrize("method", ["knot", "cross-entropy", "kd", "lelp"])
+@pytest.mark.parametrize("inputs", [TEXTS, X.reshape(-1, 2, 4)], ids=["bow", "mlp"])
+def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_path):
+    extra = {"embeddings": [X, -X], "head_weights": [np.eye(3, 8)] * 2} if method == "lelp" else {}
+    result = fedkd.distill([FRAME, FRAME], inputs, method=method, epochs=20, **extra)
+    prediction = result.predict(inputs)
+    assert (NAMES[Y] == prediction.labels).mean() > 0.95
+    result.save(tmp_path)
+    teachers = [result, result.student, fedkd.load_student(tmp_path), tmp_path]
+    assert uncorrected(teachers, inputs) == prediction.probabilities
+
+
+@pytest.mark.parametrize("values", [TEXTS, X.tolist()], ids=["texts", "vectors"])
+def test_transfer_formats_give_the_same_student(values):
+    table = pd.DataFrame({"text": "decoy", "x": values}, index=range(120, 0, -1))
+    first, *others = (
+        fedkd.distill(PROBS, data, input_column="x", epochs=2).predict(data).probabilities
+        for data in (values, np.array(values), table, table["x"], Dataset.from_pandas(table))
+    )
+    assert all(np.array_equal(first, other) for other in others)
+
+
+def test_module_student_is_trained_in_place_and_seeded(tmp_path):
+    students, state = [network() for _ in range(3)], torch.get_rng_state()
+    for student, seed in zip(students, (1, 0, 0), strict=True):
+        result = fedkd.distill(PROBS, X, student, epochs=20, batch_size=35, seed=seed)
+        assert result.student is student
+    assert result.history.num_train % 35 == 1  # batch normalization gets a single sample
+    assert torch.equal(state, torch.get_rng_state())
+    result.save(tmp_path)
+    load_model(restored := network().eval(), tmp_path / "model.safetensors")
+    other, same, saved = (model(torch.tensor(X).float()) for model in (*students[:2], restored))
+    assert torch.equal(same, saved) and not torch.equal(other, saved)
+    assert (saved.argmax(dim=1).numpy() == Y).mean() > 0.95
+
+
+def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
+    cost = pd.DataFrame([[0, 1, 2], [1, 0, 1], [2, 1, 0]], NAMES, NAMES).iloc[[1, 2, 0], [2, 0, 1]]
+    student = {"model": network(), "max_steps": 2}
+    result = fedkd.distill(FRAME, X, student, class_names=NAMES, cost=cost)
+    gaps = (result.predict(X).probabilities - result.soft_labels).cumsum(axis=1)
+    assert result.history.val_loss[-1] == pytest.approx(abs(gaps).sum(axis=1).mean() / 2, abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("key", "arguments"),
+    [
+        ("teachers", {"teachers": []}),
+        ("teachers[0]", {"teachers": np.log(PROBS)}),
+        ("teachers[0]", {"teachers": PROBS * np.nan}),
+        ("teachers[0]", {"teachers": np.stack([PROBS, PROBS])}),
+        ("teachers[0]", {"teachers": lambda _: Y}),
+        ("teachers[0]", {"teachers": object()}),
+        ("teachers[0]", {"teachers": network().append(nn.Softmax(1))}),
+        ("teachers[0]", {"teachers": FRAME, "class_names": ["low", "mid", "top"]}),
+        ("teachers[0]", {"teachers": FRAME[::-1], "transfer": pd.Series(TEXTS)}),
+        ("teachers[1]", {"teachers": [PROBS, np.full((120, 2), 0.5)]}),
+        ("class_names", {"teachers": [FRAME, PROBS]}),
+        ("class_names", {"teachers": [FRAME, FRAME.rename(columns=str.upper)]}),
+        ("class_names", {"teachers": FRAME, "cost": 1 - np.eye(3)}),
+        ("class_names", {"class_names": ["a", "a", "b"]}),
+        ("transfer", {"transfer": pd.DataFrame({"review": TEXTS})}),
+        ("transfer", {"transfer": [None, *TEXTS[1:]]}),
+        ("transfer", {"transfer": X * np.nan}),
+        ("transfer", {"transfer": "texts.csv"}),
+        ("transfer", {"transfer": []}),
+        ("student", {"student": "bow"}),
+        ("student", {"student": network(4)}),
+        ("student", {"student": network(), "transfer": TEXTS}),
+        ("student", {"student": LogisticRegression()}),
+        ("student.lr", {"student": {"lr": 0.1}}),
+        ("method", {"method": "fedavg"}),
+        ("cost", {"cost": 1 - np.eye(4)}),
+        ("cost", {"cost": 1 - np.eye(3), "method": "kd"}),
+        ("temperature", {"temperature": 0, "method": "kd"}),
+        ("embeddings", {"method": "lelp"}),
+        ("embeddings", {"method": "lelp", "embeddings": X[:5]}),
+        ("sizes", {"sizes": [1, 2]}),
+        ("device", {"device": "cuda"}),
+        ("robust", {"robust": "krum", "teachers": pytest.fail}),
+    ],
+)
+def test_invalid_argument_is_named(key, arguments):
+    with raises((ValueError, TypeError), key=key):
+        fedkd.distill(**{"teachers": PROBS, "transfer": X} | arguments)
