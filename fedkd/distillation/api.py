@@ -162,14 +162,14 @@ def distill(
     if not len(inputs := read_inputs(transfer, column, "transfer")):
         raise ArgumentError("$key must not be empty.", key="transfer")
     training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
-    config = parse_student(student, is_text=isinstance(inputs, list), **training)
+    config = parse_student(student, inputs, **training)
     is_movable = isinstance(config, ModuleConfig) or config.model == "transformer"
     if torch.device("cpu" if device is None else device).type != "cpu" and not is_movable:
         raise ArgumentError(f"$key must be 'cpu' for a {config.model!r} student.", key="device")
     teachers = by_teacher(teachers, "teachers")
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
     # Trial calls reject invalid options before any slow or paid teacher is queried.
-    width = np.shape(aggregation.get("bias"))[-1:] or (2,)
+    width = np.shape(aggregation.get("bias", 0))[-1:] or (2,)
     soft_labels(np.full((2, len(teachers), *width), 1 / width[0]), sizes=sizes, **aggregation)
     kd_loss(torch.zeros(1, 2), [0], temperature=temperature)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +26,8 @@ from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.registry import parse_config
 from fedkd.student import Prediction, check_texts
 from fedkd.training.trainer import predict_proba
+
+MIN_BOW_STEPS = 120  # the default number of epochs underfits a few hundred texts
 
 
 @dataclass(frozen=True)
@@ -132,8 +135,9 @@ class ModuleConfig(TrainableModel):
         raise NotImplementedError
 
 
-def parse_student(student: Any, *, is_text: bool, **overrides: Any) -> TrainableModel:
+def parse_student(student: Any, inputs: Any, **overrides: Any) -> TrainableModel:
     """Validate the ``student`` argument and apply the ``overrides`` that are not None."""
+    is_text = isinstance(inputs, list)
     given = student if isinstance(student, Mapping) else {"model": student}
     table: dict[str, Any] = {"model": "bow" if is_text else "mlp"}
     table |= {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
@@ -151,4 +155,7 @@ def parse_student(student: Any, *, is_text: bool, **overrides: Any) -> Trainable
         hint = "Use 'bow' for texts and 'mlp' for numbers."
         raise ArgumentError(message, key="student", value=model, hint=hint)
     config.check_files()
+    if model == "bow" and "epochs" not in table:
+        epochs = MIN_BOW_STEPS // math.ceil(len(inputs) / config.batch_size)
+        return config.model_copy(update={"epochs": max(config.epochs, epochs)})
     return config
