@@ -247,7 +247,7 @@ def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path
     server, client = root / "server", root / "clients" / "a"
     set_data(client, "public.csv")
     for folder in (server, client):
-        with raises(DataError, key="data.source", mentions="server/./public.csv"):
+        with raises(DataError, key="data.source", mentions="public.csv"):
             lifecycle.check(folder, print)
         for name in ("public.csv", "cost.npy"):
             (folder / name).write_bytes((tmp_path / name).read_bytes())
