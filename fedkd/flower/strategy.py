@@ -81,8 +81,7 @@ class DistillationStrategy(Strategy):
         self._task, self._shape = describe_task(inputs, classes), (len(inputs), len(classes))
         self._node_ids: list[int] = []
         self._timeout = 3600.0
-        is_text = isinstance(inputs, list)
-        self._model = parse_student(student, is_text=is_text, epochs=options.get("epochs")).model
+        self._model = parse_student(student, inputs, epochs=options.get("epochs")).model
         options |= {"class_names": classes, "input_column": input_column}
         self._distill = partial(distill, transfer=inputs, student=student, **options)
         # A short trial rejects invalid options before any client trains its teacher.
