@@ -141,7 +141,6 @@ def profile_sources(
     for option, name in options.items():
         if name is not None and name not in columns:
             raise unknown_name_error(f"column in {source.spec}", option, name, columns)
-    hint: str | None
     if roles.text is None or roles.label is None:
         role = "text" if roles.text is None else "label"
         message = f"Cannot detect the {role} column of {source.spec} among: {', '.join(columns)}."
@@ -154,8 +153,8 @@ def profile_sources(
     if not 2 <= len(labels) <= _MAX_CLASSES:
         others = [name for name in columns if name not in (roles.text, roles.label)]
         message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
-        hint = f"Choose another with `--label`: {', '.join(others)}." if others else None
-        raise DataError(message, key="--label", value=roles.label, hint=hint)
+        hint = f"Choose another with `--label`: {', '.join(others)}."
+        raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
     return DataProfile(
         num_samples=sum(len(table.text) for table in tables),
         text=roles.text,

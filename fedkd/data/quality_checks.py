@@ -91,7 +91,7 @@ def find_rare_labels(sources: Sequence[EncodedSource], names: Sequence[str]) -> 
 
 def find_disjoint_sources(sources: Sequence[EncodedSource]) -> list[str]:
     """Warn about sources with no class in common, which suggests inconsistent class names."""
-    return [
+    warnings: list[str] = [
         Notice(
             f"{one.source.name} ({format_truncated(one.class_names)}) and {other.source.name} "
             f"({format_truncated(other.class_names)}) have no class in common. "
@@ -100,7 +100,8 @@ def find_disjoint_sources(sources: Sequence[EncodedSource]) -> list[str]:
         )
         for one, other in combinations(sources, 2)
         if not {*one.class_names} & {*other.class_names}
-    ][:_MAX_WARNINGS]
+    ]
+    return warnings[:_MAX_WARNINGS]
 
 
 def find_unknown_names(labels_config: LabelsConfig, names: Sequence[str]) -> list[str]:
