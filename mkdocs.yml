@@ -38,7 +38,6 @@ nav:
       - Extending fedkd: extending.md
   - Standalone API:
       - Distillation losses: losses.md
-      - Optimal transport loss: transport.md
       - Aggregating predictions: aggregation.md
       - Merging topic models: merging-topics.md
       - Flower strategy: flower.md
