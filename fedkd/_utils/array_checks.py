@@ -38,6 +38,15 @@ def as_non_negative(name: str, values: Any, *shapes: tuple[int, ...]) -> Float64
     return array
 
 
+def as_cost(values: Any, num_classes: int) -> Float64Array:
+    """Return a float64 copy of a ground cost, allowing for the rounding errors of ``cdist``."""
+    cost = as_non_negative("cost", values, (num_classes, num_classes))
+    if cost.diagonal().max() > 1e-2 * cost.max() or (num_classes > 1 and not cost.any()):
+        message = "$key must be a nonzero matrix with a zero diagonal."
+        raise ArgumentError(message, key="cost", hint="Pass distances rather than similarities.")
+    return cost
+
+
 def check_distributions(name: str, probs: AnyArray) -> None:
     """Raise ``ArgumentError`` unless the last axis holds probability distributions."""
     sums = probs.sum(axis=-1, dtype=np.float64)

@@ -17,7 +17,13 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
-from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions, check_literal
+from fedkd._utils.array_checks import (
+    as_array,
+    as_cost,
+    as_non_negative,
+    check_distributions,
+    check_literal,
+)
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import ArrayEnsemble
@@ -31,7 +37,7 @@ from fedkd.transport.barycenter import barycenter as solve_barycenter
 from fedkd.transport.kernel import RANGE_FLOAT64
 
 ArrayT = TypeVar("ArrayT", Tensor, AnyArray)
-BarycenterSolver = Literal["auto", "sinkhorn", "pot"]
+Solver = Literal["auto", "sinkhorn", "pot"]
 Rule = Literal["mean", "geometric-mean", RobustEstimator, "barycenter"]
 
 
@@ -220,7 +226,7 @@ def barycenter(
     weights: ArrayLike | None = None,
     *,
     cost: ArrayLike,
-    solver: BarycenterSolver = "auto",
+    solver: Solver = "auto",
     relative_reg: float = 0.05,
 ) -> ArrayT:
     """Compute the teachers' Wasserstein barycenters, shape (num_samples, num_classes).
@@ -244,12 +250,11 @@ def barycenter(
         tensor([1])
     """
     ensemble = _ensemble(probs)
-    check_literal("solver", solver, BarycenterSolver)
-    matrix = as_non_negative("cost", cost, (ensemble.num_classes,) * 2)
+    check_literal("solver", solver, Solver)
+    matrix = as_cost(cost, ensemble.num_classes)
     matrix /= matrix.max() or 1.0
-    is_distance = np.allclose(matrix, matrix.T, atol=1e-3) and matrix.diagonal().max() < 1e-2
-    if not is_distance or (len(matrix) > 1 and not matrix.any()):
-        raise ArgumentError("$key must be symmetric and nonzero, with a zero diagonal.", key="cost")
+    if not np.allclose(matrix, matrix.T, atol=1e-3):
+        raise ArgumentError("$key must be symmetric for barycenters.", key="cost")
     if not _is_between(relative_reg, 1 / RANGE_FLOAT64, 1e6):
         message = f"$key must be between 1/{RANGE_FLOAT64:.0f} and 1e6, got $value."
         raise ArgumentError(message, key="relative_reg", value=relative_reg)

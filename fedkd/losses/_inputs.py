@@ -6,12 +6,12 @@ import math
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
 
-import numpy as np
 import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
-from fedkd._utils.array_checks import SUM_TOLERANCE, check_literal
+from fedkd._utils.array_checks import SUM_TOLERANCE, as_array, check_literal
+from fedkd._utils.arrays import check_shape
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
 TensorLike: TypeAlias = Tensor | ArrayLike
@@ -20,10 +20,10 @@ Reduction = Literal["mean", "sum", "none"]
 
 def as_tensor(key: str, value: TensorLike) -> Tensor:
     """Convert to a tensor. Arrays are copied, since they may be read-only or reversed views."""
-    try:
-        return value if isinstance(value, Tensor) else torch.from_numpy(np.asarray(value).copy())
-    except (TypeError, ValueError, RuntimeError) as error:
-        raise ArgumentTypeError("$key must be a tensor or a numeric array.", key=key) from error
+    # Converting a list of per-teacher batches would silently swap samples and teachers.
+    if isinstance(value, list | tuple) and any(getattr(item, "ndim", 0) for item in value):
+        raise ArgumentTypeError("$key must be one array. Stack teachers along axis 1.", key=key)
+    return value if isinstance(value, Tensor) else torch.from_numpy(as_array(key, value).copy())
 
 
 def as_float(key: str, value: TensorLike, *, minimum: float = -math.inf) -> Tensor:
@@ -58,7 +58,9 @@ def as_targets(value: TensorLike, logits: Tensor) -> Tensor:
             message = f"Class indices in $key must be in the range [0, {num_classes})."
             raise ArgumentError(message, key="targets")
         return torch.nn.functional.one_hot(indices, num_classes).to(logits)
-    check_last_axis("targets", targets, num_classes)
+    if targets.dim() == 1 and len(targets) != num_classes:
+        raise ArgumentError("$key needs integer indices or one column per class.", key="targets")
+    check_shape("targets", targets.shape, (*targets.shape[:-1], num_classes))
     return as_probs("targets", targets, logits)
 
 
@@ -69,13 +71,6 @@ def broadcast(key: str, tensor: Tensor, shape: Sequence[int]) -> Tensor:
     except RuntimeError:
         message = f"$key must be broadcastable to {tuple(shape)}, but has shape $value."
         raise ArgumentError(message, key=key, value=tuple(tensor.shape)) from None
-
-
-def check_last_axis(key: str, tensor: Tensor, size: int) -> None:
-    """Raise ``ValueError`` unless the last axis has the given size."""
-    if tensor.shape[-1:] != (size,):
-        message = f"$key must have shape (..., {size}), got $value."
-        raise ArgumentError(message, key=key, value=tuple(tensor.shape))
 
 
 def check_positive(**values: float) -> None:

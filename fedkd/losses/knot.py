@@ -11,9 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd._utils.array_checks import check_literal
-from fedkd._utils.arrays import check_shape
-from fedkd.aggregation import barycenter
+from fedkd._utils.array_checks import as_cost, check_literal
+from fedkd.aggregation.functional import Solver, barycenter
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
     Reduction,
@@ -29,7 +28,6 @@ from fedkd.transport.base import Transport
 from fedkd.transport.solver import ConvergenceStats, EntropicTransport, build_transport
 
 Objective = Literal["mixture", "sum", "barycenter"]
-Solver = Literal["auto", "sinkhorn", "pot"]
 
 
 def knot_loss(
@@ -86,21 +84,20 @@ def knot_loss(
     logits = as_float("logits", logits)
     device, batch_shape, num_classes = logits.device, logits.shape[:-1], logits.shape[-1]
     logits = logits.cpu() if device.type == "mps" else logits  # MPS has no float64
-    cost = _as_cost(cost, num_classes)
+    cost = as_cost(cost, num_classes)
     probs, weights = _teachers(logits, targets, weights, objective)
     if not len(probs):
         return reduce(logits.sum(dim=-1), reduction).to(device)
     logits = logits.reshape(-1, num_classes)
     backend = logits.device.type
-    with torch.autocast(
-        backend if torch.amp.is_autocast_available(backend) else "cpu", enabled=False
-    ):
+    backend = backend if torch.amp.is_autocast_available(backend) else "cpu"
+    with torch.autocast(backend, enabled=False):
         if objective == "barycenter":
             center = barycenter(probs, weights, cost=cost, solver=solver, relative_reg=relative_reg)
             losses = tempered_cross_entropy(logits, center, 1.0, "none")
             return reduce(losses.view(batch_shape), reduction).to(device)
         transport = _cached_transport(
-            cost.numpy().tobytes(),
+            cost.tobytes(),
             num_classes,
             solver=solver,
             epsilon=relative_reg,
@@ -110,17 +107,6 @@ def knot_loss(
         )
         loss = _transport_loss(transport, logits, probs, weights, reduction).to(device)
     return loss.view(batch_shape) if reduction == "none" else loss
-
-
-def _as_cost(value: TensorLike, num_classes: int) -> Tensor:
-    cost = as_float("cost", value, minimum=0).detach().cpu().double()
-    check_shape("cost", cost.shape, (num_classes, num_classes))
-    diagonal, largest = float(cost.diagonal().max()), float(cost.max())
-    # torch.cdist leaves rounding errors on the diagonal.
-    if diagonal > 1e-2 * largest or (num_classes > 1 and not largest):
-        message = "$key must be a nonzero matrix with a zero diagonal."
-        raise ArgumentError(message, key="cost", hint="Pass distances rather than similarities.")
-    return cost
 
 
 def _teachers(

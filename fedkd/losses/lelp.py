@@ -20,7 +20,6 @@ from fedkd.losses._inputs import (
     as_targets,
     as_tensor,
     broadcast,
-    check_last_axis,
     check_positive,
     reduce,
 )
@@ -132,7 +131,7 @@ def lelp_loss(
         targets: Teacher probabilities p at temperature 1, broadcastable to
             (batch_size, num_classes), or integer class indices, shape (batch_size,).
         subclass_probs: Probabilities r from :class:`SubclassProjection`, shaped like ``logits``.
-            Axes of size 1 are broadcast.
+            Batch and teacher axes of size 1 are broadcast.
         temperature: Softmax temperature τ of the class probabilities.
         objective: ``decoupled``, or ``joint`` as in the paper.
         subclass_weight: Weight λ in the decoupled objective.
@@ -155,7 +154,7 @@ def lelp_loss(
         message = "$key and `subclass_probs` must both have 3 or 4 axes, but have shapes $value."
         hint = "Reshape flat outputs with `logits.unflatten(1, (num_classes, num_subclasses))`."
         raise ArgumentError(message, key="logits", value=(logits.shape, r.shape), hint=hint)
-    check_last_axis("subclass_probs", r, logits.shape[-1])
+    check_shape("subclass_probs", r.shape, (*r.shape[:-2], *logits.shape[-2:]))
     r = broadcast("subclass_probs", r, logits.shape)
     if logits.dim() == 3:
         logits, r = logits[:, None], r[:, None]

@@ -44,7 +44,12 @@ def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLik
     if not np.isfinite(coordinates).all():
         raise ArgumentError("$key contains NaN or infinity.", key="coordinates")
     coordinates = coordinates.reshape(len(coordinates), -1)
-    distance = np.linalg.norm(probs @ coordinates - coordinates[y_true], axis=1)
+    is_hollow = np.array_equal(np.sign(coordinates), 1 - np.eye(len(coordinates)))
+    if is_hollow and np.allclose(coordinates, coordinates.T) and len(np.unique(coordinates)) > 2:
+        raise ArgumentError("$key must be class positions, not a cost matrix.", key="coordinates")
+    # Without renormalization, half-precision errors grow with the distance from the origin.
+    expected = probs @ coordinates / probs.sum(axis=1, keepdims=True, dtype=np.float64)
+    distance = np.linalg.norm(expected - coordinates[y_true], axis=1)
     counts = np.bincount(y_true)
     present = counts > 0
     return float(np.mean(np.bincount(y_true, distance)[present] / counts[present]))

@@ -146,7 +146,7 @@ def test_disjoint_one_hot_votes_give_uniform_labels(rule):
 def test_semantic_distance_matches_formula(case):
     probs = case[0][:, 0]
     labels, stars = np.arange(len(probs)) % 2, np.arange(probs.shape[1])
-    errors = abs(to_numpy(probs) @ stars - labels)
+    errors = abs(case[1][:, 0] @ stars - labels)
     expected = np.mean([errors[labels == label].mean() for label in set(labels)])
     assert semantic_distance(probs, torch.tensor(labels), stars) == pytest.approx(expected)
 
@@ -237,6 +237,16 @@ def test_invalid_option_is_named(function, options, key):
 def test_semantic_distance_names_invalid_argument(key, value):
     with raises(ValueError, key=key):
         semantic_distance(**{"probs": [[1, 0]], "y_true": [0], "coordinates": [0, 1], key: value})
+
+
+def test_semantic_distance_rejects_a_cost_matrix():
+    with raises(ValueError, key="coordinates"):
+        semantic_distance([[1, 0, 0]], [1], [[0, 1, 2], [1, 0, 1], [2, 1, 0]])
+
+
+def test_semantic_distance_is_translation_invariant_in_half_precision():
+    probs = torch.full((1, 3), 1 / 3, dtype=torch.bfloat16)
+    assert semantic_distance(probs, [0], [2020, 2021, 2022]) == pytest.approx(1)
 
 
 def test_documented_examples_run():
