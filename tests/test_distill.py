@@ -10,7 +10,7 @@ import pytest
 import torch
 from datasets import Dataset
 from safetensors.torch import load_model
-from sklearn.datasets import make_blobs
+from sklearn.datasets import load_wine, make_blobs
 from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
@@ -148,6 +148,29 @@ def test_module_student_is_trained_in_place_and_seeded(tmp_path):
     assert (saved.argmax(dim=1).numpy() == Y).mean() > 0.95
 
 
+@pytest.mark.parametrize("hidden_sizes", [[], [16]])
+def test_mlp_is_invariant_to_feature_units(hidden_sizes):
+    first, second = (
+        fedkd.distill(PROBS, x, {"hidden_sizes": hidden_sizes}, method="kd", epochs=5).predict(x)
+        for x in (np.c_[X, 0 * Y], np.c_[X * np.logspace(-3, 4, 8), 0 * Y + 7])
+    )
+    assert first.probabilities == pytest.approx(second.probabilities, abs=1e-4)
+
+
+def test_early_stopping_waits_for_batch_norm_statistics_on_small_tables():
+    x, y = load_wine(return_X_y=True)
+    torch.manual_seed(0)
+    student = nn.Sequential(nn.BatchNorm1d(13), nn.Linear(13, 32), nn.ReLU(), nn.Linear(32, 3))
+    result = fedkd.distill(np.eye(3)[y[::3]], x[::3], student)
+    assert (result.predict(x).probabilities.argmax(axis=1) == y).mean() > 0.9
+
+
+def test_constant_student_warns():
+    with pytest.warns(RuntimeWarning):
+        result = fedkd.distill(PROBS, 0 * X, {"max_steps": 2})
+    assert result.history.best_epoch
+
+
 def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
     cost = pd.DataFrame([[0, 1, 2], [1, 0, 1], [2, 1, 0]], NAMES, NAMES).iloc[[1, 2, 0], [2, 0, 1]]
     student = {"model": network(), "max_steps": 2}
@@ -179,6 +202,8 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
         ("transfer", {"transfer": "texts.csv"}),
         ("transfer", {"transfer": []}),
         ("student", {"student": "bow"}),
+        ("student", {"student": nn.Linear(5, 3)}),
+        ("teachers[0]", {"teachers": network(), "transfer": X.astype(int)}),
         ("student", {"student": network(4)}),
         ("student", {"student": network(), "transfer": TEXTS}),
         ("student", {"student": LogisticRegression()}),

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 import pandas as pd
@@ -40,6 +40,7 @@ from fedkd.losses.kd import soften
 from fedkd.methods.decoupled import subclass_balance
 from fedkd.models import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.mlp.network import MLPNetwork, parse_vectors
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
@@ -48,11 +49,7 @@ from fedkd.training.trainer import History, LossFunction, fit
 
 MethodName = Literal["knot", "cross-entropy", "kd", "lelp"]
 DEFAULT_TEMPERATURES = {"kd": 2.0, "lelp": 4.0}
-METHOD_ARGUMENTS = {
-    "knot": ("cost",),
-    "kd": ("temperature",),
-    "lelp": ("temperature", "embeddings", "head_weights"),
-}
+MAX_CHECKED_SAMPLES = 256
 
 
 @dataclass(frozen=True, eq=False)
@@ -154,9 +151,17 @@ def distill(
         >>> distill([probs], texts, class_names=["good", "bad"]).predict(["awful"]).labels
         ('bad',)
     """
-    _check_method(
-        method, cost=cost, temperature=temperature, embeddings=embeddings, head_weights=head_weights
-    )
+    check_literal("method", method, MethodName)
+    for key, value, methods in (
+        ("cost", cost, ["knot"]),
+        ("temperature", temperature, ["kd", "lelp"]),
+        ("embeddings", embeddings, ["lelp"]),
+        ("head_weights", head_weights, ["lelp"]),
+    ):
+        if value is not None and method not in methods:
+            raise ArgumentError(f"$key does not apply to `method={method!r}`.", key=key)
+    if method == "lelp" and embeddings is None:
+        raise ArgumentError("$key is required with `method='lelp'`.", key="embeddings")
     temperature = DEFAULT_TEMPERATURES.get(method, 1.0) if temperature is None else temperature
     column = input_column if isinstance(input_column, str) else list(input_column)
     if not len(inputs := read_inputs(transfer, column, "transfer")):
@@ -191,17 +196,18 @@ def distill(
     if method == "lelp":
         model = MarginalizedClassifier(len(classes), model, layout)
     trained = TrainedClassifier(model, classes, column)
+    _warn_if_untrained(trained, inputs, labels, history)
     result = model.module if isinstance(config, ModuleConfig) else trained
     return DistillResult(result, labels, classes, history, trained)
 
 
-def _check_method(method: str, **arguments: Any) -> None:
-    check_literal("method", method, MethodName)
-    for key, value in arguments.items():
-        if value is not None and key not in METHOD_ARGUMENTS.get(method, ()):
-            raise ArgumentError(f"$key does not apply to `method={method!r}`.", key=key)
-    if method == "lelp" and arguments["embeddings"] is None:
-        raise ArgumentError("$key is required with `method='lelp'`.", key="embeddings")
+def _warn_if_untrained(model: TrainedClassifier, inputs: Any, labels: Any, log: History) -> None:
+    rows = slice(None, None, 1 + len(inputs) // MAX_CHECKED_SAMPLES)
+    is_constant = len(set(model.predict(inputs[rows]).labels)) == 1
+    if not log.best_epoch or (is_constant and np.ptp(labels[rows].argmax(axis=1))):
+        text = "The student did not improve, or it always predicts the same class. "
+        text += "Standardize numeric inputs, add samples or change `learning_rate`."
+        warnings.warn(Notice(text, code="student_untrained"), RuntimeWarning, stacklevel=3)
 
 
 def _query(
@@ -265,12 +271,14 @@ def _lelp_loss(targets: Tensor, probs: Tensor, layout: OutputLayout, tau: float)
 def _train(
     config: TrainableModel, inputs: Any, loss: LossFunction, width: int, *, seed: int, device: Any
 ) -> tuple[Classifier, History]:
+    if config.model == "mlp":
+        # Columns differ in their units. Unlike the std, the range does not amplify sparse features.
+        ranges = np.ptp(inputs := parse_vectors(inputs), axis=0)
+        inputs = inputs / (ranges := np.where(ranges > 0, ranges, 1))
     model = config.build(width, seed=seed, public_texts=inputs, fit_texts=inputs)
-    if device is not None:
-        model.module.to(device)
+    model.module.to(device=device)
     with torch.enable_grad():
         history = fit(model, inputs, loss, config, seed=seed, progress="student")
-    if not history.best_epoch:
-        text = "No epoch improved the student. Try more samples or a lower `learning_rate`."
-        warnings.warn(Notice(text, code="student_untrained"), RuntimeWarning, stacklevel=3)
+    if config.model == "mlp":
+        cast(MLPNetwork, model.module).fold_input_scale(torch.from_numpy(ranges))
     return model, history

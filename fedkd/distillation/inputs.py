@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -11,25 +10,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from fedkd._utils.array_checks import as_array
-from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.errors import ArgumentError, ArgumentTypeError
-
-
-@dataclass(frozen=True)
-class RawInputs:
-    """Texts, or a numeric array of shape (num_samples, ...), that need no featurizer."""
-
-    values: list[str] | AnyArray
-    lengths: None = None
-
-    def __len__(self) -> int:
-        return len(self.values)
-
-    def batch(self, indices: Int64Array) -> dict[str, Any]:
-        """Return a copy of the samples at ``indices`` under the key ``input``."""
-        values = self.values
-        batch = [values[i] for i in indices] if isinstance(values, list) else values[indices]
-        return {"input": batch}
 
 
 def read_inputs(data: Any, column: str | Sequence[str], key: str) -> Any:

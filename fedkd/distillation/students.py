@@ -8,14 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from safetensors.torch import save_model
 from torch import Tensor, nn
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
-from fedkd.distillation.inputs import RawInputs, read_inputs
+from fedkd.distillation.inputs import read_inputs
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
@@ -25,9 +24,25 @@ from fedkd.models.mlp.network import MLPClassifier
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.registry import parse_config
 from fedkd.student import Prediction, check_texts
-from fedkd.training.trainer import predict_proba
+from fedkd.training.trainer import EVAL_BATCH_SIZE, predict_proba
 
-MIN_BOW_STEPS = 120  # the default number of epochs underfits a few hundred texts
+MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
+
+
+@dataclass(frozen=True)
+class RawInputs:
+    """Texts, or a numeric array of shape (num_samples, ...), that need no featurizer."""
+
+    values: list[str] | AnyArray
+    lengths: None = None
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def batch(self, indices: Int64Array) -> Any:
+        """Return a copy of the samples at ``indices``."""
+        values = self.values
+        return [values[i] for i in indices] if isinstance(values, list) else values[indices]
 
 
 @dataclass(frozen=True)
@@ -52,15 +67,16 @@ class TrainedClassifier:
 def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     """Return a module's logits for a list of texts or an array, which is moved to its device."""
     if not isinstance(batch, list):
-        batch, like = torch.tensor(batch), next(module.parameters(), torch.empty(0))
+        batch, like = torch.from_numpy(batch.copy()), next(module.parameters(), torch.empty(0))
         batch = batch.to(like) if batch.is_floating_point() else batch.to(like.device)
     try:
         output = module(batch)
-    except (TypeError, AttributeError) as error:
-        if not isinstance(batch, list):
+    except (TypeError, AttributeError, RuntimeError) as error:
+        if isinstance(error, torch.OutOfMemoryError):
             raise
-        hint = "Tokenize in `forward`, or pass a Transformers model by its name or directory."
-        raise ArgumentTypeError("$key failed on a list of texts.", key=key, hint=hint) from error
+        hint = "For texts, tokenize in `forward`, or pass a Transformers model by its name."
+        hint = hint if isinstance(batch, list) else f"The batch is {batch.dtype}, {batch.shape}."
+        raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
     logits = getattr(output, "logits", output)
     if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
         message = "$key must return logits of shape (batch_size, num_classes), got $value."
@@ -68,8 +84,9 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     return logits
 
 
-def eval_logits(module: nn.Module, batches: Iterable[Any], key: str) -> Tensor:
+def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
     """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
+    batches = (inputs[i : i + EVAL_BATCH_SIZE] for i in range(0, len(inputs), EVAL_BATCH_SIZE))
     modes = {child: child.training for child in module.modules()}
     try:
         with torch.no_grad():
@@ -100,7 +117,7 @@ class ModuleClassifier:
             for child in self.module.modules():
                 if isinstance(child, nn.modules.batchnorm._BatchNorm):
                     child.train(len(indices) > 1)
-        return forward(self.module, inputs.batch(as_indices(indices))["input"], "student")
+        return forward(self.module, inputs.batch(as_indices(indices)), "student")
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights for ``safetensors.torch.load_model``, and the class names."""
@@ -122,9 +139,7 @@ class ModuleConfig(TrainableModel):
 
     def build(self, num_classes: int, *, fit_texts: Any, **_: Any) -> Classifier:
         """Wrap the module after checking its outputs on a few samples."""
-        batch = RawInputs(fit_texts).batch(np.arange(min(8, len(fit_texts))))["input"]
-        width = eval_logits(self.model, [batch], "student").shape[1]
-        if width != num_classes:
+        if (width := eval_logits(self.model, fit_texts[:8], "student").shape[1]) != num_classes:
             message = f"$key must have {num_classes} outputs, but it has $value."
             raise ArgumentError(message, key="student", value=width)
         return ModuleClassifier(num_classes, self.model)
@@ -145,7 +160,7 @@ def parse_student(student: Any, inputs: Any, **overrides: Any) -> TrainableModel
         raise ArgumentError("$key only applies to teachers.", key=f"student.{min(unused)}")
     model = table["model"]
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
-        return parse_config(ModuleConfig, table, "student")
+        return _extend(parse_config(ModuleConfig, table, "student"), "patience", len(inputs))
     config = MODELS.parse(table, "student") if isinstance(model, str) else None
     if not isinstance(config, TrainableModel):
         message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."
@@ -155,7 +170,10 @@ def parse_student(student: Any, inputs: Any, **overrides: Any) -> TrainableModel
         hint = "Use 'bow' for texts and 'mlp' for numbers."
         raise ArgumentError(message, key="student", value=model, hint=hint)
     config.check_files()
-    if model == "bow" and "epochs" not in table:
-        epochs = MIN_BOW_STEPS // math.ceil(len(inputs) / config.batch_size)
-        return config.model_copy(update={"epochs": max(config.epochs, epochs)})
-    return config
+    return _extend(config, "epochs", len(inputs)) if model == "bow" else config
+
+
+def _extend(config: TrainableModel, key: str, num_samples: int) -> TrainableModel:
+    """Raise a default that is counted in epochs to about ``MIN_STEPS`` optimizer steps."""
+    epochs = max(getattr(config, key), MIN_STEPS // math.ceil(num_samples / config.batch_size or 1))
+    return config if key in config.model_fields_set else config.model_copy(update={key: epochs})

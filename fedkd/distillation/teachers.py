@@ -15,15 +15,12 @@ from torch import Tensor, nn
 
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd.distillation.inputs import RawInputs
 from fedkd.distillation.students import TrainedClassifier, eval_logits
 from fedkd.errors import ArgumentError, ArgumentTypeError, rescope_error_key
-from fedkd.models.inputs import eval_batches
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.student import Prediction
 from fedkd.teachers.base import parse_predictions
 from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training.trainer import EVAL_BATCH_SIZE
 
 Names = tuple[str, ...]
 NamedProbs = tuple[Names | None, AnyArray]
@@ -69,9 +66,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
             names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(inputs)
     elif isinstance(teacher, nn.Module):
-        indices = eval_batches(np.arange(len(inputs)), None, EVAL_BATCH_SIZE)
-        batches = (RawInputs(inputs).batch(rows)["input"] for rows in indices)
-        probs = eval_logits(teacher, batches, key).softmax(dim=1).numpy()
+        probs = eval_logits(teacher, inputs, key).softmax(dim=1).numpy()
         if labels := getattr(getattr(teacher, "config", None), "id2label", None):
             names = [labels[index] for index in range(len(labels))]
     elif hasattr(teacher, "predict_proba"):
@@ -87,7 +82,10 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         with torch.no_grad():
             names, probs = _parse(teacher(copy), key)
     else:
-        _check_index(teacher, transfer, key)
+        if isinstance(teacher, pd.DataFrame) and isinstance(transfer, pd.DataFrame | pd.Series):
+            index = transfer.index if _is_positional(teacher.index) else teacher.index
+            if not index.equals(transfer.index):
+                raise ArgumentError("$key must have the same row index as `transfer`.", key=key)
         names, probs = _parse(teacher, key)
     if probs.shape[:-1] != (len(inputs),) or (names is None and probs.shape[1] < 2):
         message = f"$key must give probabilities of shape ({len(inputs)}, num_classes), got $value."
@@ -112,12 +110,6 @@ def _parse(output: Any, key: str) -> NamedProbs:
 
 def _is_positional(index: Any) -> bool:
     return isinstance(index, pd.RangeIndex) and (index.start, index.step) == (0, 1)
-
-
-def _check_index(probs: Any, transfer: Any, key: str) -> None:
-    indexed = isinstance(probs, pd.DataFrame) and isinstance(transfer, pd.DataFrame | pd.Series)
-    if indexed and not _is_positional(probs.index) and not probs.index.equals(transfer.index):
-        raise ArgumentError("$key must have the same row index as `transfer`.", key=key)
 
 
 def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> Names:

@@ -82,9 +82,8 @@ def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> C
     else:
         hasher = hashlib.sha256(str(inputs.shape).encode())
         # The same features are often float64 for scikit-learn and float32 for PyTorch.
-        hasher.update(
-            np.ascontiguousarray(inputs, "<f4" if inputs.dtype.kind == "f" else "<i8").data
-        )
+        dtype = "<f4" if inputs.dtype.kind == "f" else "<i8"
+        hasher.update(np.ascontiguousarray(inputs, dtype).data)
     return ConfigRecord({"class-names": list(class_names), "transfer-hash": hasher.hexdigest()})
 
 
@@ -93,8 +92,7 @@ def read_reply(
 ) -> tuple[Float32Array, int]:
     """Return an untrusted reply's probabilities and sample count, or raise a structured error."""
     if reply.has_error():
-        message = "The node failed: $value"
-        raise ReleaseError(message, value=reply.error.reason, code="client_error")
+        raise ReleaseError("The node failed: $value", value=reply.error.reason, code="client_error")
     _check_task(reply, task)
     try:
         array = reply.content.array_records["arrays"]["probs"].numpy()

@@ -40,7 +40,7 @@ class DistillationStrategy(Strategy):
         min_replies: Minimum number of valid replies per round.
         min_available_nodes: Number of nodes to wait for, if more than ``min_replies``.
         input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
-        options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``robust``.
+        options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``epochs``.
 
     Attributes:
         distilled: The ``DistillResult`` of the last completed round, or None before the first.
@@ -89,6 +89,9 @@ class DistillationStrategy(Strategy):
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
         with warnings.catch_warnings(action="ignore"):
             self._distill(teachers=[uniform], transfer=sample, student=deepcopy(student), epochs=1)
+        if options.get("robust", "none") != "none" and "max_client_weight" not in options:
+            message = "`robust` requires $key, or one client can overstate its size and dominate."
+            raise ArgumentError(message, key="max_client_weight", hint="Try 1 / num_clients.")
 
     def start(  # noqa: PLR0917 (Flower's signature)
         self,
@@ -150,11 +153,8 @@ class DistillationStrategy(Strategy):
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
         probs, sizes = zip(*sorted(valid, key=lambda v: (v[1], v[0].tobytes())), strict=True)
         self.distilled = self._distill(teachers=probs, sizes=sizes)
-        student = self.distilled.student
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
-        return _weights(
-            student if isinstance(student, nn.Module) else student.model.module
-        ), metrics
+        return _weights(self.distilled._classifier.model.module), metrics
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -162,11 +162,8 @@ class DistillationStrategy(Strategy):
         """Return no messages, since the student stays on the server."""
         return []
 
-    def aggregate_evaluate(
-        self, server_round: int, replies: Iterable[Message]
-    ) -> MetricRecord | None:
+    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> None:
         """Return no metrics, since clients do not evaluate the student."""
-        return None
 
     def summary(self) -> None:
         """Log the size of the transfer set."""

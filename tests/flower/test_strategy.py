@@ -66,7 +66,7 @@ def assert_only_last_node_is_skipped(grid, **fields):
     np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5)
 
 
-@pytest.mark.parametrize("options", [{}, {"robust": "median"}])
+@pytest.mark.parametrize("options", [{}, {"robust": "median", "max_client_weight": 0.4}])
 def test_soft_labels_match_distill_and_a_scenario(options, tmp_path, monkeypatch):
     calls, train = [], StudentTrainer.train_student
     monkeypatch.setattr(StudentTrainer, "train_student", lambda *a: calls.append(a) or train(*a))
@@ -82,6 +82,15 @@ def test_soft_labels_match_distill_and_a_scenario(options, tmp_path, monkeypatch
     direct = fedkd.distill(probs, **task, **options, sizes=sizes, epochs=1)
     for expected in (targets.probs.numpy(), direct.soft_labels):
         np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("cap", [1 / 3, 1 / 10])  # some clients may be absent
+def test_robust_rule_withstands_an_overstated_size(cap):
+    with raises(ArgumentError, key="max_client_weight"):
+        make_strategy(robust="median")
+    strategy = make_strategy(robust="median", max_client_weight=cap, prior_strength=0)
+    strategy.start(make_grid([CLIENTS[0], CLIENTS[0], client(PROBS[1], 10**12)]))
+    np.testing.assert_allclose(strategy.distilled.soft_labels, PROBS[0], atol=1e-5)
 
 
 def test_student_matches_distill():

@@ -126,6 +126,11 @@ class MLPNetwork(nn.Module):
         logits: Tensor = self.out(self.hidden(self.standardize(vectors)))
         return logits
 
+    def fold_input_scale(self, divisors: Tensor) -> None:
+        """Make a network that was trained on ``vectors / divisors`` accept ``vectors``."""
+        self.mean.mul_(divisors)
+        next(self.parameters()).data.div_(divisors)  # the first layer's weight
+
     def standardize(self, vectors: Tensor) -> Tensor:
         """Center the features and divide them by the shared scale."""
         return (vectors - self.mean) / self.scale
