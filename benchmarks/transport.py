@@ -45,7 +45,7 @@ from benchmarks.problems import (  # noqa: E402
 )
 from fedkd.losses import knot_loss  # noqa: E402
 from fedkd.transport.kernel import gibbs_kernel  # noqa: E402
-from fedkd.transport.sinkhorn import sinkhorn, solve  # noqa: E402
+from fedkd.transport.sinkhorn import solve  # noqa: E402
 from fedkd.transport.solver import EntropicTransport  # noqa: E402
 
 QUICK = [
@@ -123,9 +123,9 @@ def per_sample_loss(problem: Problem) -> Tensor:
     """Return fedkd's per-sample loss against the first teacher; the timed call only gives a sum."""
     gibbs = gibbs_kernel(problem.cost, problem.epsilon)
     student = torch.softmax(problem.logits, 1)
-    return sinkhorn(
-        student, problem.targets[:, 0], gibbs, iterations=MAX_ITER, tolerance=TOLERANCE
-    ).detach()
+    return solve(
+        student.detach(), problem.targets[:, 0], gibbs, iterations=MAX_ITER, tolerance=TOLERANCE
+    ).value
 
 
 def rows_of(case: Case, repeats: int) -> list[dict[str, Any]]:

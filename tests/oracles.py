@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import ot
 import torch
@@ -12,7 +14,7 @@ from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.protocol.encoding import decode
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.transport.kernel import GibbsKernel
-from fedkd.transport.sinkhorn import SinkhornOutput
+from fedkd.transport.sinkhorn import SinkhornOutput, solve, weighted_costs
 
 
 def linear_program(a: Float64Array, b: Float64Array, cost: Float64Array) -> Float64Array:
@@ -54,3 +56,9 @@ def reference_probs(predictions: TeacherPredictions) -> Float64Array:
     if predictions.mask is not None:
         probs[~predictions.mask] = 1.0
     return np.asarray(probs / probs.sum(axis=2, keepdims=True))
+
+
+def sinkhorn(a: Tensor, b: Tensor, gibbs: GibbsKernel, **options: Any) -> Tensor:
+    """Return fedkd's entropic cost of each pair of rows, differentiable in ``a``."""
+    solution = solve(a.detach(), b, gibbs, **options)
+    return weighted_costs(a, solution.f, solution.value, torch.ones(len(a), 1))

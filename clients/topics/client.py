@@ -208,8 +208,7 @@ class TopicClient:
             beta = decode_beta(str(fields["beta"]), len(vocabulary.words))
         network, history = train_model(
             self._settings,
-            documents.bags,
-            documents.embeddings,
+            documents,
             seed=derive_seed(config.seed, config.name, int(fields["round"]), "topics"),
             support=np.asarray(documents.bags.sum(axis=0)) > 0,
             beta=beta,
@@ -242,7 +241,7 @@ class TopicClient:
                     self._documents("transfer", public, Vocabulary(words)),
                     query,
                     samples=upload.num_posterior_samples,
-                    top_k=None if upload.encoding == "dense" else upload.top_k,
+                    top_k=upload.effective_top_k,
                     seed=derive_seed(config.seed, config.name, 0, query.name),
                 )
             write_arrays(files[0], summary)

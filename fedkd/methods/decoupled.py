@@ -1,4 +1,4 @@
-"""Subclass targets and a distillation loss with separate class and subclass terms (LELP)."""
+"""Subclass targets and the balance between the class and subclass losses (LELP)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from fedkd.methods.kd import SoftTargets, soft_cross_entropy
+from fedkd.methods.kd import SoftTargets
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,12 +50,3 @@ def subclass_balance(soft: Tensor, subclasses: Tensor, temperature: float) -> fl
 def entropy(masses: Tensor) -> Tensor:
     """Return the entropy −Σ m log m summed over all elements, with 0 log 0 = 0."""
     return -torch.xlogy(masses, masses).sum()
-
-
-def label_head_loss(
-    logits: Tensor, outputs: Tensor, targets: SubclassTargets, indices: Tensor, temperature: float
-) -> Tensor:
-    """Compute the class plus subclass distillation loss for a model with a separate class head."""
-    q = targets.subclasses[indices].to(outputs)
-    within = -(q * torch.log_softmax(outputs, dim=3)).sum() / len(outputs)
-    return soft_cross_entropy(logits, targets, indices, temperature) + targets.weight * within

@@ -21,8 +21,8 @@ from fedkd.methods.base import (
     check_logits,
     concat_chunks,
 )
-from fedkd.methods.decoupled import SubclassTargets, label_head_loss, subclass_balance
-from fedkd.methods.kd import ConsensusMethod, SoftTargets
+from fedkd.methods.decoupled import SubclassTargets, subclass_balance
+from fedkd.methods.kd import ConsensusMethod, SoftTargets, soft_cross_entropy
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
@@ -212,10 +212,12 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         if not len(logits):
             return logits.sum()
         outputs, temperature = targets.layout.subclass_logits(logits), self.temperature
+        p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
         if targets.layout.label_head:
             class_logits = targets.layout.class_logits(logits)
-            return label_head_loss(class_logits, outputs, targets, indices, temperature)
-        p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
+            within = -(q * outputs.log_softmax(dim=3)).sum() / len(outputs)
+            class_loss = soft_cross_entropy(class_logits, targets, indices, temperature)
+            return class_loss + targets.weight * within
         if self.objective == "joint":
             return joint_cross_entropy(outputs, q, temperature).mean()
         return decoupled_cross_entropy(outputs, p, q, temperature, targets.weight).mean()

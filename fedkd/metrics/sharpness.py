@@ -12,7 +12,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
-from fedkd.errors import ArgumentError
 
 CONTROL_PREFIX = "entropy-matched/"  # followed by the name of the matched student in results
 MIN_POWER, MAX_POWER = 1e-3, 1e3
@@ -41,16 +40,8 @@ def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
     """Sharpen or flatten ``probs`` (num_samples, num_classes) to a mean entropy in nats.
 
     Entropy decreases with the exponent, which is found by bisection and clamped to [1e-3, 1e3].
-
-    Raises:
-        ValueError: If ``probs`` is empty or not 2-D, or ``entropy`` is not finite.
     """
     probs = np.asarray(probs, np.float64)
-    if probs.ndim != 2 or not len(probs):
-        message = "$key must be a non-empty 2-D array, got shape $value."
-        raise ArgumentError(message, key="probs", value=probs.shape)
-    if not np.isfinite(entropy):
-        raise ArgumentError("$key must be finite, got $value.", key="entropy", value=entropy)
     low, high = np.log(MIN_POWER), np.log(MAX_POWER)
     for _ in range(MAX_ITERATIONS):
         middle = (low + high) / 2

@@ -154,6 +154,11 @@ class TopicUploadConfig(BaseConfig):
         description="Number of posterior samples averaged for each document's word distribution.",
     )
 
+    @property
+    def effective_top_k(self) -> int | None:
+        """The number of words sent per document, or None for all."""
+        return None if self.encoding == "dense" else self.top_k
+
 
 class TopicsConfig(BaseConfig):
     """Distillation of the clients' topic models into one small topic model."""

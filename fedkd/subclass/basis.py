@@ -55,11 +55,6 @@ class Basis:
     directions: Float64Array
     radius: float
 
-    @property
-    def num_subclasses(self) -> int:
-        """Number of basis directions, one per subclass."""
-        return int(self.directions.shape[1])
-
     def scores(self, embeddings: FloatArray) -> Float64Array:
         """Project embeddings to subclass scores, shape (num_samples, num_subclasses)."""
         centered = np.asarray(embeddings, np.float64) - self.mean
@@ -101,7 +96,7 @@ def random_basis(moments: Moments, num_components: int, generator: np.random.Gen
 
 def rotate(basis: Basis, generator: np.random.Generator) -> Basis:
     """Rotate the axes at random, which makes their variances equal in expectation."""
-    matrix, upper = np.linalg.qr(generator.normal(size=(basis.num_subclasses,) * 2))
+    matrix, upper = np.linalg.qr(generator.normal(size=(basis.directions.shape[1],) * 2))
     # The signs make it uniform over all rotations (Mezzadri 2007).
     return Basis(basis.mean, basis.directions @ (matrix * np.sign(np.diag(upper))), basis.radius)
 

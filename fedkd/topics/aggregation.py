@@ -9,6 +9,7 @@ from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
 from fedkd.errors import QuorumError
+from fedkd.topics.alignment import standardize
 from fedkd.topics.method import TopicWeights
 from fedkd.topics.model.inference import NUM_DRAWS, expected_proportions, log_likelihoods
 
@@ -39,12 +40,8 @@ class TopicConsensus:
         Averaging shrinks the variance of the latents, which the student's batch norm cannot
         reproduce. The irreducible part of the W₂² loss would then distort the student's topics.
         """
-        log_std = np.log(np.maximum(self.std, EPS))
-        return replace(
-            self,
-            mean=(self.mean - self.mean.mean(axis=0)) / np.maximum(self.mean.std(axis=0), EPS),
-            std=np.exp(log_std - log_std.mean(axis=0)),
-        )
+        mean, log_std = standardize(self.mean, np.log(np.maximum(self.std, EPS)))
+        return replace(self, mean=mean, std=np.exp(log_std))
 
     def proportions(self, temperature: float, seed: int) -> Float64Array:
         """Estimate topic proportions from the averaged posterior, shape (num_docs, num_topics)."""

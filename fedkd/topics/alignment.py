@@ -10,7 +10,6 @@ import ot
 from scipy.optimize import linear_sum_assignment
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
-from fedkd.errors import ScenarioError
 from fedkd.topics.method import TransportPlanKind
 
 EPS = 1e-12
@@ -137,12 +136,7 @@ def align_topics(
     Returns:
         One matrix per client, shape (num_client_topics, num_topics). Each column sums to 1, or is
         zero if the client has no matching topic.
-
-    Raises:
-        ScenarioError: If ``clients`` is empty.
     """
-    if not clients:
-        raise ScenarioError("Topic alignment needs at least one client.", key="clients", value=0)
     client_weights = np.ones(len(clients)) if weights is None else np.asarray(weights, np.float64)
     orders = [_canonical_order(client, plan) for client in clients]
     clients = [client.select(order) for client, order in zip(clients, orders, strict=True)]

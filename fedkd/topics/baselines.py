@@ -114,7 +114,9 @@ class BaselineTrainer:
             normalized=method.soft_label == "bn",
         )
         targets = TopicTargets(torch.from_numpy(words))
-        loss = TopicDistillationLoss(targets, alpha=method.alpha, temperature=method.temperature)
+        loss = TopicDistillationLoss(
+            targets, TopicMethod(alpha=method.alpha, temperature=method.temperature)
+        )
         settings = student_settings(self.topics.student, self.topics.encoder)
         return self._evaluate(settings, self._train(settings, "transfer", "topic student", loss))
 
@@ -130,8 +132,7 @@ class BaselineTrainer:
         documents = self._documents(settings, split)
         network, _ = train_model(
             settings,
-            documents.bags,
-            documents.embeddings,
+            documents,
             seed=derive_seed(self.seed, "server", 0, purpose),
             network_class=network_class,
             objective=objective,

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedkd.losses.kd import tempered_cross_entropy
 from fedkd.losses.topics import squared_w2
-from fedkd.topics.method import LatentLoss
+from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import ForwardOutput, TopicNetwork
 from fedkd.topics.model.training import LossTerms, Objective, negative_elbo
@@ -49,50 +49,40 @@ class TopicDistillationLoss:
 
     Attributes:
         targets: Aggregated teacher predictions.
-        alpha: Weight α of the distillation terms.
-        temperature: Softmax temperature T.
-        latent_weight: Weight λ of D (1 in the paper). Ignored if the targets have no latents.
-        latent_loss: Distance used for D.
-        proportions_weight: Weight γ of P (0 in the paper).
-        use_word_loss: Whether to include CE.
+        method: Sets α, T, λ (1 in the paper) and γ (0 in the paper), and selects D.
     """
 
     targets: TopicTargets
-    alpha: float = 0.5
-    temperature: float = 1.0
-    latent_weight: float = 1.0
-    latent_loss: LatentLoss = "w2"
-    proportions_weight: float = 0.0
-    use_word_loss: bool = True
+    method: TopicMethod
 
     def __call__(
         self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
         """Return the summed loss and its terms for the documents at ``indices``."""
         elbo_loss, terms = negative_elbo(network, output, bags, indices)
-        targets = self.targets
+        targets, method = self.targets, self.method
         terms["cross_entropy"] = self._cross_entropy(output.logits, targets.word_probs[indices])
-        distillation = self.temperature**2 * terms["cross_entropy"] * self.use_word_loss
-        if self.latent_weight and targets.mean is not None and targets.std is not None:
+        distillation = method.temperature**2 * terms["cross_entropy"] * method.word_loss
+        if method.latent_weight and targets.mean is not None and targets.std is not None:
             distance = self._latent_distance(output, targets.mean[indices], targets.std[indices])
-            name = "transport" if self.latent_loss == "w2" else "squared_error"
+            name = "transport" if method.latent_loss == "w2" else "squared_error"
             terms[name] = distance.sum()
-            distillation = distillation + self.latent_weight * terms[name]
-        if self.proportions_weight and targets.proportions is not None:
+            distillation = distillation + method.latent_weight * terms[name]
+        if method.proportions_weight and targets.proportions is not None:
             loss = self._cross_entropy(output.z, targets.proportions[indices])
-            terms["proportions"] = self.temperature**2 * loss
-            distillation = distillation + self.proportions_weight * terms["proportions"]
-        return (1 - self.alpha) * elbo_loss + self.alpha * distillation, terms
+            terms["proportions"] = method.temperature**2 * loss
+            distillation = distillation + method.proportions_weight * terms["proportions"]
+        return (1 - method.alpha) * elbo_loss + method.alpha * distillation, terms
 
     def _cross_entropy(self, logits: Tensor, probs: Tensor) -> Tensor:
-        return tempered_cross_entropy(logits, probs, self.temperature, "sum")
+        return tempered_cross_entropy(logits, probs, self.method.temperature, "sum")
 
     def _latent_distance(self, output: ForwardOutput, mean: Tensor, std: Tensor) -> Tensor:
         """Return each document's student-teacher posterior distance over the matched topics."""
         covered = slice(None) if self.targets.covered is None else self.targets.covered
         mean, std = (x[:, covered].to(output.mean.dtype) for x in (mean, std))
         student_mean, log_variance = output.mean[:, covered], output.log_variance[:, covered]
-        if self.latent_loss == "squared-error":
+        if self.method.latent_loss == "squared-error":
             errors = student_mean - mean, log_variance - 2 * torch.log(std)
             return (errors[0] ** 2 + errors[1] ** 2).mean(dim=1)
         return squared_w2(student_mean, torch.exp(0.5 * log_variance), mean, std)

@@ -33,6 +33,7 @@ from fedkd.topics.model.settings import (
     teacher_settings,
 )
 from fedkd.topics.prepare import (
+    CorpusSplit,
     baseline_warnings,
     build_policies,
     build_topic_federation,
@@ -63,9 +64,7 @@ def plan(scenario: Scenario) -> Plan:
     queries, rounds = len(distinct_queries(methods)), scenario.rounds or RoundsConfig(count=1)
     run = scenario.run
     engine = plan_placement(run.backend, count, run.resources, workers=run.num_workers).description
-    corpus = read_corpus(scenario, seed)
-    documents = split_corpus(scenario, corpus, seed)
-    _check_student(topics, corpus, len(documents.public))
+    corpus, documents = _load_corpus(scenario, seed)
     clients: tuple[PlannedClient, ...] = ()
     if run.backend == "remote":
         teacher = _describe_model(teacher_settings(topics.teacher, topics.encoder))
@@ -78,13 +77,7 @@ def plan(scenario: Scenario) -> Plan:
         federation, teachers, warnings = _check_seed(scenario, corpus, seed)
         for other_seed in other_seeds if len(corpus) < SMALL_CORPUS else ():
             with add_seed_to_errors(other_seed):
-                other_corpus = read_corpus(scenario, other_seed)
-                _check_student(
-                    topics,
-                    other_corpus,
-                    len(split_corpus(scenario, other_corpus, other_seed).public),
-                )
-                _check_seed(scenario, other_corpus, other_seed)
+                _check_seed(scenario, _load_corpus(scenario, other_seed)[0], other_seed)
         names = [client.name for client in federation.clients]
         sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
@@ -143,8 +136,7 @@ def _check_seed(
 def _check_bytes(
     scenario: Scenario, federation: Federation, teachers: list[TopicModelSettings], vocab_size: int
 ) -> None:
-    upload = (scenario.topics or TopicsConfig()).upload
-    top_k = None if upload.encoding == "dense" else upload.top_k
+    top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
     num_queries = len(distinct_queries(parse_topic_methods(scenario.method)))
     limit = None if scenario.privacy is None else scenario.privacy.max_bytes
     row = max(
@@ -160,7 +152,11 @@ def _check_bytes(
         )
 
 
-def _check_student(topics: TopicsConfig, corpus: TopicCorpus, public: int) -> None:
+def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSplit]:
+    """Load and split the corpus, and check that it is large enough for the student."""
+    corpus = read_corpus(scenario, seed)
+    split = split_corpus(scenario, corpus, seed)
+    topics, public = scenario.topics or TopicsConfig(), len(split.public)
     student = student_settings(topics.student, topics.encoder)
     check_topic_count(student.num_topics, corpus, "topics.student.num_topics")
     size = topics.vocabulary.max_size
@@ -177,6 +173,7 @@ def _check_student(topics: TopicsConfig, corpus: TopicCorpus, public: int) -> No
             value=topics.public_fraction,
             hint="Increase `topics.public_fraction` or use fewer topics.",
         )
+    return corpus, split
 
 
 def _plan_clients(
@@ -187,7 +184,7 @@ def _plan_clients(
     query_counts: Sequence[int],
 ) -> Iterator[PlannedClient]:
     """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
-    top_k = None if topics.upload.encoding == "dense" else topics.upload.top_k
+    top_k = topics.upload.effective_top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
         release = ExpectedRelease("", "", len(corpus.vocabulary), teacher.num_topics, top_k)
         counts = np.bincount(client.train.label, minlength=len(federation.class_names))

@@ -13,7 +13,7 @@ from fedkd.topics.metrics.evaluation import evaluate_topics
 from fedkd.topics.report.summary import TOPIC_METRIC_SPECS
 
 
-def selection_metrics() -> dict[str, Metric]:
+def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     """Return the metrics available for model selection, with the recommended one first.
 
     ``transfer/…`` metrics use only public documents. ``test/…`` metrics also use test documents.

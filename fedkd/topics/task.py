@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,6 @@ from typing import Any
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods.compatibility import check_compatibility
 from fedkd.models import check_model_specs
-from fedkd.report.metrics import Metric
 from fedkd.report.results import load_results
 from fedkd.report.summary import Summary
 from fedkd.scenario.config import Scenario
@@ -44,6 +43,8 @@ class TopicTask:
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(baselines.has_baselines)
     add_baselines = staticmethod(baselines.add_baselines)
+    print_table = staticmethod(print_topic_table)
+    selection_metrics = staticmethod(selection.selection_metrics)
     evaluate = staticmethod(selection.evaluate_students)
     open_deployment = staticmethod(deployment.open_deployment)
 
@@ -66,10 +67,6 @@ class TopicTask:
                 hint="Set it to false or use `fedkd run` on one machine.",
             )
 
-    def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
-        """Return the metrics available for model selection."""
-        return selection.selection_metrics()
-
     def client_model(self, scenario: Scenario, index: int, name: str) -> TopicModelConfig:
         """Return a client's ``[topics.teacher]`` settings with overrides applied."""
         return (scenario.topics or TopicsConfig()).teacher.for_client(index, name)
@@ -79,10 +76,6 @@ class TopicTask:
         from fedkd.topics.report.page import write_topic_report  # noqa: PLC0415  # matplotlib
 
         return write_topic_report(folder)
-
-    def print_table(self, folder: Path) -> None:
-        """Print the metrics of students, teachers and baselines."""
-        print_topic_table(folder)
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize each model's metrics across completed seeds."""
@@ -98,7 +91,7 @@ class TopicTask:
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Format the largest topics of each text for the terminal."""
-        return predict.format_predictions(predict.predict_topics(student, texts), texts)
+        return predict.format_predictions(predict.load_predictor(student).predict(texts), texts)
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a topic model as an ONNX graph that outputs topic proportions."""

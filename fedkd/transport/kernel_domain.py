@@ -14,7 +14,7 @@ def solve_kernel_domain(
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Solve a batch of transport problems by Sinkhorn matrix scaling, without over-relaxation.
 
-    The arguments are as in :func:`~fedkd.transport.sinkhorn.sinkhorn`, with the kernel matrix G.
+    The arguments are as in :func:`~fedkd.transport.sinkhorn.solve`, with the kernel matrix G.
 
     Returns:
         G v = exp(−f/ε) and Gᵀ u = exp(−g/ε), shape (num_pairs, num_classes), then the iteration

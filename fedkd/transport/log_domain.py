@@ -20,7 +20,7 @@ def solve_log_domain(
     """Compute dual potentials with ε-scaling (Schmitzer, SIAM J. Sci. Comput. 41(3), 2019).
 
     ε is halved from the largest cost down to ``epsilon``. The other arguments are as in
-    :func:`~fedkd.transport.sinkhorn.sinkhorn`, but ``iterations`` only limits the final ε.
+    :func:`~fedkd.transport.sinkhorn.solve`, but ``iterations`` only limits the final ε.
 
     Returns:
         The float64 potentials f and g, shape (num_pairs, num_classes), then the total iteration

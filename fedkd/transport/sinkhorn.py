@@ -16,7 +16,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.errors import ArgumentError
 from fedkd.transport.kernel import GibbsKernel
 from fedkd.transport.kernel_domain import solve_kernel_domain
 from fedkd.transport.log_domain import solve_log_domain
@@ -26,8 +25,6 @@ try:
     from fedkd.transport._kernels.stabilized import solve_stabilized
 except ImportError:  # Numba is unavailable on this platform
     solve_compiled = solve_stabilized = None  # type: ignore[assignment]  # checked before use
-
-MASS_TOLERANCE = 1e-4
 
 
 @dataclass(frozen=True)
@@ -49,38 +46,21 @@ class SinkhornOutput:
     marginal_error: Tensor
 
 
-def sinkhorn(
-    a: Tensor, b: Tensor, gibbs: GibbsKernel, *, iterations: int = 200, tolerance: float = 1e-3
-) -> Tensor:
-    """Compute the entropic transport cost of each pair of rows, differentiable in ``a`` only.
-
-    Args:
-        a: Source distributions, float32 or float64, shape (num_pairs, num_classes).
-        b: Target distributions with the shape and dtype of ``a``.
-        gibbs: Ground cost and regularization.
-        iterations: Maximum number of iterations.
-        tolerance: Convergence threshold on each pair's L1 marginal error.
-
-    Raises:
-        ValueError: If a shape, dtype or distribution is invalid, or ``b`` requires a gradient.
-    """
-    _check_marginals(a, b, gibbs)
-    if b.requires_grad:
-        hint = "Pass `b.detach()`, or swap `a` and `b`."
-        raise ArgumentError("$key must be False.", key="b.requires_grad", value=True, hint=hint)
-    solution = solve(a.detach(), b, gibbs, iterations=iterations, tolerance=tolerance)
-    surrogate = (a * solution.f).sum(dim=1)
-    return solution.value + (surrogate - surrogate.detach())
-
-
 def solve(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, *, iterations: int = 200, tolerance: float = 1e-3
 ) -> SinkhornOutput:
-    """Solve a batch of transport problems like :func:`sinkhorn`, without validating the inputs.
+    """Solve a batch of transport problems, without validating the inputs.
 
     ``b`` may have n times as many rows as ``a``, which pairs each row of ``a`` with n consecutive
     rows of ``b``. Up to two classes are solved in closed form. Otherwise the kernel domain is tried
     first, and pairs that overflow are solved again in the log domain.
+
+    Args:
+        a: Source distributions, float32 or float64, shape (num_pairs, num_classes).
+        b: Target distributions with the dtype of ``a``.
+        gibbs: Ground cost and regularization.
+        iterations: Maximum number of iterations.
+        tolerance: Convergence threshold on each pair's L1 marginal error.
     """
     repeat = len(b) // max(1, len(a))
     if len(gibbs.cost) <= 2 or not len(b):
@@ -207,29 +187,3 @@ def _centered(
 def _in_dtype(parts: tuple[Tensor, ...], dtype: torch.dtype) -> SinkhornOutput:
     f, g, value, steps, error = parts
     return SinkhornOutput(f.to(dtype), g.to(dtype), value.to(dtype), steps, error.to(dtype))
-
-
-def _check_marginals(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> None:
-    num_classes = len(gibbs.cost)
-    for name, rows in (("a", a), ("b", b)):
-        if rows.dim() != 2 or rows.shape[1] != num_classes or rows.shape != a.shape:
-            message = f"$key must be (batch_size, {num_classes}) for both `a` and `b`, got $value."
-            raise ArgumentError(message, key=f"{name}.shape", value=tuple(rows.shape))
-        if rows.dtype not in (torch.float32, torch.float64) or rows.dtype != a.dtype:
-            message = "`a` and `b` must both be float32 or both be float64, but $key is $value."
-            raise ArgumentError(message, key=f"{name}.dtype", value=str(rows.dtype))
-        check_distributions(name, rows)
-
-
-def check_distributions(name: str, probs: Tensor) -> None:
-    """Raise ``ValueError`` unless ``probs`` is non-negative and sums to 1 along its last axis."""
-    detached = probs.detach()
-    deviation = float((detached.sum(dim=-1) - 1).abs().max()) if len(probs) else 0.0
-    minimum = float(detached.min()) if len(probs) else 0.0
-    if not (deviation <= MASS_TOLERANCE and minimum >= 0):
-        raise ArgumentError(
-            f"$key must define non-negative probabilities that sum to 1 (±{MASS_TOLERANCE}), but "
-            f"the smallest is {minimum:g} and a sum is off by {deviation:g}.",
-            key=name,
-            value=(minimum, deviation),
-        )

@@ -110,8 +110,7 @@ class TopicStudentTrainer:
                 objective, callback = self._objective(method, settings.num_topics)
                 network, history = train_model(
                     settings,
-                    self.documents.transfer.bags,
-                    self.documents.transfer.embeddings,
+                    self.documents.transfer,
                     seed=derive_seed(
                         self.seed, "server", self.predictions.round_index, "topic student"
                     ),
@@ -145,15 +144,7 @@ class TopicStudentTrainer:
     ) -> tuple[Objective, EpochCallback | None]:
         if not method.alpha:
             return negative_elbo, None
-        objective = TopicDistillationLoss(
-            self._targets(method, num_topics),
-            alpha=method.alpha,
-            temperature=method.temperature,
-            latent_weight=method.latent_weight,
-            latent_loss=method.latent_loss,
-            proportions_weight=method.proportions_weight,
-            use_word_loss=method.word_loss,
-        )
+        objective = TopicDistillationLoss(self._targets(method, num_topics), method)
         if method.distill_epochs is None:
             return objective, None
         schedule = DistillationSchedule(objective, method.distill_epochs)

@@ -122,7 +122,7 @@ class TopicProtocol:
                     vocabulary.id,
                     len(vocabulary.words),
                     int(metrics["num_topics"]),
-                    None if upload.encoding == "dense" else upload.top_k,
+                    upload.effective_top_k,
                 )
                 for client, metrics in trained.items()
                 if metrics["round"] == round_index

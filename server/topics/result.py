@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array, softmax
+from fedkd._utils.arrays import AnyArray, Int64Array, softmax
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.errors import DataError
 from fedkd.report.results import SeedResult
@@ -54,35 +54,15 @@ class TopicRound:
     students: Mapping[str, TopicStudent]
 
 
-@dataclass(frozen=True)
-class GroundTruth:
-    """Document labels and ownership, used only for evaluation.
-
-    Attributes:
-        public: Class index of each public document.
-        test: Class index of each test document.
-        owner: Index in ``clients`` of the client that each test document belongs to.
-        clients: Client names.
-    """
-
-    public: Int64Array
-    test: Int64Array
-    owner: Int64Array
-    clients: tuple[str, ...]
-
-
 def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) -> SeedResult:
     """Evaluate students and teachers, and write their topics to ``topics.json``."""
     outcome = history[-1]
     folder, store = outcome.folder, outcome.trainer.predictions
-    arrays = read_arrays(folder.test_labels)
-    public, test, owner = (
-        np.asarray(arrays[name], np.int64) for name in ("transfer", "test", "client")
-    )
-    truth = GroundTruth(public, test, owner, context.clients)
     reference = read_rows(folder.root / "reference.jsonl")["text"]
     evaluator = TopicEvaluator.from_texts(reference, store.vocabulary.words)
-    students = {m.key: _evaluate_student(outcome, m, evaluator, truth) for m in outcome.methods}
+    students = {
+        m.key: _evaluate_student(outcome, m, evaluator, context.clients) for m in outcome.methods
+    }
     teachers = {f"teacher/{c}": _evaluate_teacher(outcome, c, evaluator) for c in store.clients}
     clients = {}
     for client, trained in store.clients.items():
@@ -159,11 +139,12 @@ def _test_perplexity(metrics: Mapping[str, float]) -> float | None:
 
 
 def _evaluate_student(
-    outcome: TopicRound, method: TopicMethod, evaluator: TopicEvaluator, truth: GroundTruth
+    outcome: TopicRound, method: TopicMethod, evaluator: TopicEvaluator, clients: Sequence[str]
 ) -> dict[str, Any]:
     trainer, student = outcome.trainer, outcome.students[method.key]
     likelihood = evaluate_likelihood(student.network, trainer.documents.test)
-    client_masks = {name: truth.owner == index for index, name in enumerate(truth.clients)}
+    labels = read_arrays(outcome.folder.test_labels)
+    client_masks = {name: labels["client"] == index for index, name in enumerate(clients)}
     history = read_json(student.folder / "history.json")
     metrics = evaluator.evaluate(top_words(student.topics)) | {
         "perplexity": likelihood.perplexity(),
@@ -172,7 +153,7 @@ def _evaluate_student(
             for client, documents in client_masks.items()
             if likelihood.num_tokens[documents].sum()
         },
-        "accuracy": _accuracy(student, trainer, truth),
+        "accuracy": _accuracy(student, trainer, labels),
         "parameters": count_parameters(
             trainer.settings(method), student.network.config, trainer.predictions.public.texts
         ),
@@ -180,19 +161,20 @@ def _evaluate_student(
     }
     true_topics = load_true_topics(outcome.folder, trainer.predictions.vocabulary.words)
     if true_topics is not None:
-        metrics["true_topics"] = asdict(evaluate_recovery(softmax(student.topics), true_topics))
+        metrics["true_topics"] = evaluate_recovery(softmax(student.topics), true_topics)
     return metrics
 
 
 def _accuracy(
-    student: TopicStudent, trainer: TopicStudentTrainer, truth: GroundTruth
+    student: TopicStudent, trainer: TopicStudentTrainer, labels: Mapping[str, AnyArray]
 ) -> float | None:
     """Return the test accuracy of a linear classifier on the student's topic proportions."""
     documents = trainer.documents.transfer, trainer.documents.test
     theta = np.concatenate([infer_proportions(student.network, d) for d in documents])
     splits = np.repeat(["train", "test"], [len(d) for d in documents])
+    y_true = np.concatenate([labels["transfer"], labels["test"]]).astype(np.int64)
     try:
-        return downstream_accuracy(theta, np.concatenate([truth.public, truth.test]), splits)
+        return downstream_accuracy(theta, y_true, splits)
     except DataError:
         return None
 

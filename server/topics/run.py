@@ -127,8 +127,8 @@ class TopicServer:
         }
         if history and self.context.rounds.reuse_stale_predictions:
             last = history[-1]
-            clients = {p: dict(f) for p, f in last.trainer.predictions.clients.items()} | clients
-            teachers = {p: dict(f) for p, f in last.teacher_metrics.items()} | teachers
+            clients = {c: dict(m) for c, m in last.trainer.predictions.clients.items()} | clients
+            teachers = {c: dict(m) for c, m in last.teacher_metrics.items()} | teachers
         return {
             "vocabulary": list(vocabulary.words),
             "vocabulary_id": vocabulary.id,

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from fedkd.transport.kernel import gibbs_kernel
-from fedkd.transport.sinkhorn import SinkhornOutput, sinkhorn, solve
-from tests.oracles import linear_program, transport_cost
+from fedkd.transport.sinkhorn import SinkhornOutput, solve
+from tests.oracles import linear_program, sinkhorn, transport_cost
 
 Problem = tuple[Tensor, Tensor, Tensor]
 property_settings = settings(max_examples=25, deadline=None, derandomize=True)
@@ -44,7 +44,7 @@ def projected_gradient(problem: Problem, epsilon: float = 0.1) -> Tensor:
     a, b, cost = problem
     leaf = a.clone().requires_grad_()
     (grad,) = torch.autograd.grad(
-        sinkhorn(leaf, b, gibbs_kernel(cost, epsilon), **PRECISE).sum(),  # type: ignore[arg-type]
+        sinkhorn(leaf, b, gibbs_kernel(cost, epsilon), **PRECISE).sum(),
         leaf,
     )
     return grad - grad.mean(dim=1, keepdim=True)

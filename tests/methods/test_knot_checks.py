@@ -24,9 +24,9 @@ from fedkd.transport.base import Transport
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.kernel import gibbs_kernel
-from fedkd.transport.sinkhorn import sinkhorn, solve
+from fedkd.transport.sinkhorn import solve
 from fedkd.transport.solver import GeomlossCompat, build_transport
-from tests.oracles import linear_program, transport_cost
+from tests.oracles import linear_program, sinkhorn, transport_cost
 
 STARS = ("1", "2", "3", "4", "5")
 SCORES = (-2.0, -1.0, 0.0, 1.0, 2.0)

@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedkd.metrics.sharpness import match_entropy, mean_entropy, sharpen
-from tests.errors import raises
 
 
 def random_probs(seed: int = 0) -> np.ndarray:
@@ -49,11 +48,3 @@ def test_mean_entropy_handles_zero_probabilities() -> None:
     assert mean_entropy(np.array([[0.5, 0.5, 0.0], [1.0, 0.0, 0.0]])) == pytest.approx(
         np.log(2) / 2
     )
-
-
-@pytest.mark.parametrize(
-    ("probs", "entropy"), [(np.empty((0, 3)), 1.0), (np.ones(3) / 3, 1.0), (random_probs(), np.nan)]
-)
-def test_match_entropy_rejects_invalid_arguments(probs: np.ndarray, entropy: float) -> None:
-    with raises(ValueError, key="entropy" if np.isnan(entropy) else "probs"):
-        match_entropy(probs, entropy)

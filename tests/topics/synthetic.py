@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 from scipy.sparse import csr_array
+from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array, softmax
-from fedkd.topics.model.inputs import DocumentInputs
+from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.settings import TopicArchitecture
 
 VOCAB_SIZE, EMBEDDING_DIM, NUM_TOPICS = 40, 6, 4
@@ -59,3 +60,9 @@ def make_sentences(count: int, seed: int = 0) -> list[str]:
         " ".join([*rng.choice(subjects[rng.integers(3)], 2), *rng.choice(common, length)])
         for length in rng.integers(1, 11, count)
     ]
+
+
+def to_dense(bags: SparseBowBatch) -> Tensor:
+    """Return the counts as a dense tensor of shape (batch_size, vocab_size)."""
+    zero = bags.count.new_zeros(len(bags.length), bags.vocab_size)
+    return zero.index_put((bags.row, bags.word), bags.count)

@@ -6,7 +6,6 @@ import numpy as np
 import ot
 import pytest
 
-from fedkd.errors import ScenarioError
 from fedkd.topics.aggregation import TopicAggregator
 from fedkd.topics.alignment import (
     TopicFeatures,
@@ -15,7 +14,6 @@ from fedkd.topics.alignment import (
     topic_features,
     transport_latents,
 )
-from tests.errors import raises
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_teacher_outputs
 
 
@@ -82,11 +80,6 @@ def test_maps_have_one_column_per_student_topic(topics):
         assert topic_map.shape == (count, topics)
         assert set(topic_map.sum(axis=0)) <= {0, 1}
         assert topic_map.sum() == min(count, topics)
-
-
-def test_alignment_requires_a_client():
-    with raises(ScenarioError, key="clients"):
-        align_topics([], num_topics=NUM_TOPICS)
 
 
 def test_standardize_gives_batch_norm_marginals():

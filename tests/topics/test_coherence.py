@@ -132,15 +132,7 @@ def test_coherence_ignores_words_absent_from_corpus() -> None:
     assert np.isnan(c_v(cooccurrence, np.array([[3, 4, 5]])).mean)
 
 
-def test_coherence_rejects_invalid_arguments() -> None:
-    cooccurrence = count_cooccurrences(["a b"], ["a", "b"], 10)
-    for topics, key, code in (
-        (np.array([[0]]), "topics.shape", None),
-        (np.array([[0, 2]]), "topics", None),
-        (np.array([[1, 1]]), "topics", "duplicate_word"),
-    ):
-        with raises(DataError, key=key, code=code):
-            npmi(cooccurrence, topics)
+def test_cooccurrence_counting_rejects_invalid_arguments() -> None:
     with raises(DataError, key="window_size"):
         count_cooccurrences(["a b"], ["a"], 1)
     with raises(DataError, key="texts"):

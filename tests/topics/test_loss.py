@@ -9,11 +9,23 @@ import torch
 from fedkd.models.determinism import fork_rng
 from fedkd.topics.aggregation import TopicAggregator
 from fedkd.topics.loss import DistillationSchedule, TopicDistillationLoss, TopicTargets
+from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import infer_posterior, raw_logits, word_distributions
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import negative_elbo, train_network
-from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents
+from tests.topics.synthetic import (
+    NUM_TOPICS,
+    VOCAB_SIZE,
+    make_architecture,
+    make_documents,
+    to_dense,
+)
+
+
+def make_loss(targets, temperature=1.0, **options):
+    method = TopicMethod(temperature=temperature, latent_weight=1.0, **options)
+    return TopicDistillationLoss(targets, method)
 
 
 def paper_loss(student, output, dense, teacher, *, alpha, temperature):
@@ -71,11 +83,11 @@ def test_single_teacher_loss_and_gradient_match_paper(soft_label):
     targets = TopicTargets(
         *(torch.from_numpy(x) for x in (consensus.word_probs, consensus.mean, consensus.std))
     )
-    loss, terms = TopicDistillationLoss(targets, alpha=0.6, temperature=2.0)(
+    loss, terms = make_loss(targets, alpha=0.6, temperature=2.0)(
         student, output, bags, torch.arange(len(data))
     )
     teacher_output = (torch.from_numpy(mean), torch.from_numpy(log_variance), soft)
-    paper = paper_loss(student, output, bags.to_dense(), teacher_output, alpha=0.6, temperature=2.0)
+    paper = paper_loss(student, output, to_dense(bags), teacher_output, alpha=0.6, temperature=2.0)
     torch.testing.assert_close(loss, paper, rtol=1e-10, atol=1e-10)
     parameters = list(student.parameters())
     gradients = torch.autograd.grad(loss, parameters, retain_graph=True)
@@ -121,20 +133,20 @@ def test_optional_losses_match_reference_implementation():
     alpha, temperature = 0.6, 2.0
     teacher = mean, log_variance, words, z
     published = paper_options(
-        student, output, bags.to_dense(), teacher, alpha=alpha, temperature=temperature
+        student, output, to_dense(bags), teacher, alpha=alpha, temperature=temperature
     )
     vectors_targets = TopicTargets(words, proportions=torch.softmax(z / temperature, dim=1))
-    topic_vectors = TopicDistillationLoss(
+    topic_vectors = make_loss(
         vectors_targets,
         alpha=alpha,
         temperature=temperature,
         proportions_weight=temperature**2,  # The reference code multiplies by T² twice.
-        use_word_loss=False,
+        word_loss=False,
     )
     # The reference code does not scale the ELBO by 1 − α, so alpha and the loss are rescaled.
     latent_targets = TopicTargets(words, mean=mean, std=torch.exp(log_variance / 2))
-    latents = TopicDistillationLoss(
-        latent_targets, alpha=alpha / (1 + alpha), latent_loss="squared-error", use_word_loss=False
+    latents = make_loss(
+        latent_targets, alpha=alpha / (1 + alpha), latent_loss="squared-error", word_loss=False
     )
     parameters = list(student.parameters())
     for objective, factor, expected in zip(
@@ -163,9 +175,7 @@ def test_consensus_proportions_approach_softmax_of_mean_at_low_variance():
 @pytest.mark.parametrize("epochs", [0, 2, 5])
 def test_schedule_distills_only_in_initial_epochs(epochs):
     data, settings = make_documents(), TrainingSettings(5, 32)
-    distillation = TopicDistillationLoss(
-        TopicTargets(uniform(range(len(data)), VOCAB_SIZE)), alpha=0.9
-    )
+    distillation = make_loss(TopicTargets(uniform(range(len(data)), VOCAB_SIZE)), alpha=0.9)
     schedule = DistillationSchedule(distillation, epochs)
     history = train_network(
         build_network(make_architecture(), 2),
@@ -184,7 +194,7 @@ def test_schedule_distills_only_in_initial_epochs(epochs):
 
 def test_zero_alpha_reduces_loss_to_negative_elbo(forward_pass):
     targets = TopicTargets(uniform(forward_pass[3], VOCAB_SIZE))
-    loss, _ = TopicDistillationLoss(targets, alpha=0.0)(*forward_pass)
+    loss, _ = make_loss(targets, alpha=0.0)(*forward_pass)
     assert torch.equal(loss, negative_elbo(*forward_pass)[0])
 
 
@@ -193,7 +203,7 @@ def test_distillation_reduces_kl_to_teacher():
     teacher = build_network(make_architecture("combined"), 1)
     train_network(teacher, data, TrainingSettings(30, 32), seed=1)
     soft = word_distributions(teacher, *infer_posterior(teacher, data), samples=4, seed=0)
-    distillation = TopicDistillationLoss(TopicTargets(torch.from_numpy(soft)), alpha=0.9)
+    distillation = make_loss(TopicTargets(torch.from_numpy(soft)), alpha=0.9)
     divergence = []
     for objective in (negative_elbo, distillation):
         student = build_network(make_architecture(), 2)

@@ -12,7 +12,7 @@ from fedkd.topics.model.mixtures import ETM, NeuralLDA
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import negative_elbo, train_network
-from tests.topics.synthetic import NUM_TOPICS, make_architecture, make_documents
+from tests.topics.synthetic import NUM_TOPICS, make_architecture, make_documents, to_dense
 
 
 @pytest.mark.parametrize("kind", [NeuralLDA, ETM])
@@ -40,7 +40,7 @@ def test_etm_loss_matches_paper():
     with fork_rng(7):
         output = network(bags, None)
         loss = negative_elbo(network, output, bags, torch.arange(len(data)))[0].item()
-    dense = bags.to_dense()
+    dense = to_dense(bags)
     frequencies = dense / dense.sum(dim=1, keepdim=True)
     hidden = torch.nn.functional.softplus(frequencies @ state["word_in"] + state["first_bias"])
     mean, log_variance = (

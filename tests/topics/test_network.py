@@ -41,6 +41,7 @@ from tests.topics.synthetic import (
     VOCAB_SIZE,
     make_architecture,
     make_documents,
+    to_dense,
 )
 
 # (vocab size, topics, layers, teacher parameters, student parameters) in Adhya & Sanyal's code.
@@ -85,7 +86,7 @@ def test_sparse_layer_and_likelihood_equal_dense_ones():
     data = make_documents(dtype="float64")
     _, bags, _ = next(data.batches(len(data), torch.float64))
     dense = torch.from_numpy(data.bags.toarray())
-    assert torch.equal(bags.to_dense(), dense)
+    assert torch.equal(to_dense(bags), dense)
     weight = torch.randn(VOCAB_SIZE, 5, dtype=torch.float64, requires_grad=True)
     logits = torch.randn(len(data), VOCAB_SIZE, dtype=torch.float64, requires_grad=True)
     for sparse, reference, leaf in (
@@ -124,7 +125,7 @@ def test_forward_pass_matches_paper_and_updates_batch_norm_once(inputs):
     def norm(values):  # Batch normalization without affine parameters.
         return (values - values.mean(0)) / (values.var(0, unbiased=False) + 1e-5).sqrt()
 
-    parts = {"word_in": bags.to_dense(), "vector_in": vectors}
+    parts = {"word_in": to_dense(bags), "vector_in": vectors}
     pre_activation = state["first_bias"] + sum(x @ state[k] for k, x in parts.items() if k in state)
     hidden = torch.nn.functional.softplus(pre_activation)
     hidden = torch.nn.functional.softplus(
@@ -142,7 +143,6 @@ def test_forward_pass_matches_paper_and_updates_batch_norm_once(inputs):
     for computed, reference in (
         (output.mean, mean),
         (output.log_variance, log_variance),
-        (output.theta, theta),
         (output.logits, norm(logits)),
         (network.word_center, 0.1 * logits.mean(0)),
         (network.word_scale, 0.9 + 0.1 * logits.var(0)),

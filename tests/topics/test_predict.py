@@ -24,9 +24,10 @@ from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.factory import train_model
 from fedkd.topics.model.files import save_topic_model
+from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.lsa import WEIGHTS_FILE, load_lsa
 from fedkd.topics.model.network import build_network
-from fedkd.topics.model.predict import filter_to_vocabulary, predict_topics
+from fedkd.topics.model.predict import filter_to_vocabulary, load_predictor
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.model.text_encoder import fit_text_encoder, load_text_encoder
 from tests.errors import raises
@@ -45,25 +46,29 @@ def student(tmp_path_factory) -> Path:
     settings = student_settings(config, "lsa:64")
     encoder = fit_text_encoder(settings.encoder, texts)
     with single_thread():
-        network, _ = train_model(settings, vocabulary.to_bow(texts), encoder.embed(texts), seed=0)
+        network, _ = train_model(
+            settings, DocumentInputs(vocabulary.to_bow(texts), encoder.embed(texts)), seed=0
+        )
     folder = tmp_path_factory.mktemp("student")
     save_topic_model(network, folder, vocabulary.words, encoder)
     return folder
 
 
 def test_top_words_of_a_topic_are_assigned_to_that_topic(student):
-    words = predict_topics(student, [""]).top_words
-    prediction = predict_topics(student, [" ".join(row).upper() + ", indeed." for row in words])
+    words = load_predictor(student).predict([""]).top_words
+    prediction = load_predictor(student).predict(
+        [" ".join(row).upper() + ", indeed." for row in words]
+    )
     assert (prediction.proportions.argmax(axis=1) == np.arange(NUM_TOPICS)).sum() >= 8
     np.testing.assert_allclose(prediction.proportions.sum(axis=1), 1)
     assert (prediction.proportions > 0).all() and prediction.has_known_words.all()
 
 
 def test_prediction_is_independent_of_batch(student):
-    texts = [" ".join(row) for row in predict_topics(student, [""]).top_words]
-    batched = predict_topics(student, texts).proportions
+    texts = [" ".join(row) for row in load_predictor(student).predict([""]).top_words]
+    batched = load_predictor(student).predict(texts).proportions
     for text, proportions in zip(texts, batched, strict=True):
-        single = predict_topics(student, ["zzz", text])
+        single = load_predictor(student).predict(["zzz", text])
         np.testing.assert_allclose(single.proportions[1], proportions, atol=1e-5)
         assert not single.has_known_words[0] and np.isnan(single.proportions[0]).all()
 
@@ -79,7 +84,9 @@ def test_lsa_inference_matches_sklearn_without_importing_it(
         lsa.transform(texts), reference.transform(texts) @ lsa.components.T
     )
     monkeypatch.setitem(sys.modules, "sklearn.feature_extraction.text", None)
-    assert predict_topics(student, texts).has_known_words.tolist() == [True] * 50 + [False] * 2
+    assert (
+        load_predictor(student).predict(texts).has_known_words.tolist() == [True] * 50 + [False] * 2
+    )
 
 
 def test_model_card_example_runs(student):
@@ -89,8 +96,8 @@ def test_model_card_example_runs(student):
     assert names["prediction"].probabilities.shape == (1, NUM_TOPICS)
 
 
-def test_load_student_matches_predict_topics(student):
-    expected = predict_topics(student, ["rocket orbit", "…"])
+def test_load_student_matches_predictor(student):
+    expected = load_predictor(student).predict(["rocket orbit", "…"])
     prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])
     np.testing.assert_array_equal(prediction.probabilities, expected.proportions)
     assert prediction.classes[0] == " ".join(expected.top_words[0])
@@ -98,9 +105,9 @@ def test_load_student_matches_predict_topics(student):
 
 
 def test_out_of_vocabulary_texts_have_nan_proportions(student):
-    prediction = predict_topics(student, ["", "42 !!"])
+    prediction = load_predictor(student).predict(["", "42 !!"])
     assert not prediction.has_known_words.any() and np.isnan(prediction.proportions).all()
-    assert predict_topics(student, []).proportions.shape == (0, NUM_TOPICS)
+    assert load_predictor(student).predict([]).proportions.shape == (0, NUM_TOPICS)
     (line,) = predict_texts(student, ["xyzzy"])
     assert line.split()[0] == "–" and line.endswith("| xyzzy")
 
@@ -143,7 +150,7 @@ def test_corrupt_or_missing_lsa_weights_are_reported(student, tmp_path):
     broken = shutil.copytree(student, tmp_path / "broken")
     (broken / WEIGHTS_FILE).write_bytes(b"short")
     with raises(ModelError, code="invalid_encoder"):
-        predict_topics(broken, ["moon"])
+        load_predictor(broken).predict(["moon"])
     (broken / WEIGHTS_FILE).unlink()
     with raises(ModelError, code="invalid_encoder"):
         predict_texts(broken, ["moon"])
@@ -155,12 +162,14 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     network = build_network(make_architecture(embedding_dim=32), 0).eval()
     save_topic_model(network, student, vocabulary, fit_text_encoder(str(bert), []))
     text = ["Word3 word7 unseen"]
-    prediction = predict_topics(student, text)
+    prediction = load_predictor(student).predict(text)
     assert prediction.has_known_words.all()
     shutil.move(bert, student / "encoder")
-    np.testing.assert_array_equal(predict_topics(student, text).proportions, prediction.proportions)
+    np.testing.assert_array_equal(
+        load_predictor(student).predict(text).proportions, prediction.proportions
+    )
     shutil.rmtree(student / "encoder")
     write_tiny_bert(student / "encoder", ["other texts", "than before"])
     load_sentence_encoder.cache_clear()
     with raises(ModelError, key="encoder"):
-        predict_topics(student, text)
+        load_predictor(student).predict(text)

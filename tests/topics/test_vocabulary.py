@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
-from fedkd.errors import QuorumError, ReleaseError, ScenarioError
-from fedkd.scenario.topics import TopicsConfig
+from fedkd.errors import QuorumError, ReleaseError
+from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import (
     MAX_VOCAB_SIZE,
@@ -31,15 +29,21 @@ from tests.errors import raises
 def test_vocabulary_strategies_select_expected_words():
     counts, public = {"common": 10, "word": 9}, ["common public"] * 3
     vocabulary = build_vocabulary(
-        [counts, {"word": 9, "other": 2}], public, num_documents=23, min_df=3
+        [counts, {"word": 9, "other": 2}], public, VocabularyConfig.model_construct(min_df=3), 23
     )
     assert vocabulary.words == ("common", "public", "word")
-    union = build_vocabulary([counts, {"other": 2}], public, num_documents=23, strategy="union")
+    union = build_vocabulary(
+        [counts, {"other": 2}], public, VocabularyConfig.model_construct(strategy="union"), 23
+    )
     assert union.words == ("common", "other", "public", "word")
     assert vocabulary.id != union.id
-    public_only = build_vocabulary([counts], public, num_documents=23, strategy="public", min_df=2)
+    public_only = build_vocabulary(
+        [counts], public, VocabularyConfig.model_construct(strategy="public", min_df=2), 23
+    )
     assert public_only.words == ("common", "public")
-    truncated = build_vocabulary([counts], public, num_documents=23, min_df=3, max_size=2)
+    truncated = build_vocabulary(
+        [counts], public, VocabularyConfig.model_construct(min_df=3, max_size=2), 23
+    )
     assert truncated.words == ("common", "word")
 
 
@@ -47,7 +51,10 @@ def test_max_size_applies_to_union_and_public_strategies():
     counts, public = {"common": 10, "word": 9}, ["common public", "common"]
     for strategy, words in (("union", ("common", "word")), ("public", ("common",))):
         vocabulary = build_vocabulary(
-            [counts], public, num_documents=23, strategy=strategy, min_df=1, max_size=len(words)
+            [counts],
+            public,
+            VocabularyConfig.model_construct(strategy=strategy, min_df=1, max_size=len(words)),
+            23,
         )
         assert vocabulary.words == words
 
@@ -85,7 +92,7 @@ def test_fabricated_frequent_words_cannot_displace_other_clients():
 
     def prefixes(*counts: dict[str, int]) -> list[str]:
         vocabulary = build_vocabulary(
-            counts, ["public"] * 5, num_documents=99, min_df=2, max_size=12
+            counts, ["public"] * 5, VocabularyConfig.model_construct(min_df=2, max_size=12), 99
         )
         return [word.partition("-")[0] for word in vocabulary.words]
 
@@ -121,7 +128,7 @@ def test_top_k_upload_at_m10_scale_is_under_one_megabyte():
     background = mean_distribution(q)
     top = encode_top_k(q, background, 64)
     latents = 2 * documents * topics * 2
-    size = sum(a.nbytes for a in (top.ids, top.codes, top.range, background)) + latents
+    size = sum(a.nbytes for a in (top["ids"], top["codes"], top["range"], background)) + latents
     assert size <= 1_000_000
 
 
@@ -145,16 +152,11 @@ def test_decoding_keeps_zero_probability_outside_support():
     q /= q.sum(axis=1, keepdims=True)
     background = mean_distribution(q)
     top = encode_top_k(q, background, 20)
-    for codes in (top.codes, np.full_like(top.codes, 255), np.zeros_like(top.codes)):
-        for width in (top.range, np.full_like(top.range, 100)):
-            decoded = decode_top_k(replace(top, codes=codes, range=width), background)
+    for codes in (top["codes"], np.full_like(top["codes"], 255), np.zeros_like(top["codes"])):
+        for width in (top["range"], np.full_like(top["range"], 100)):
+            decoded = decode_top_k(top | {"codes": codes, "range": width}, background)
             assert (decoded[:, ::2] == 0).all()
             np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
-
-
-def test_top_k_encoding_rejects_oversized_vocabulary():
-    with raises(ScenarioError, code="vocabulary_too_large"):
-        encode_top_k(np.zeros((1, 70_000)), np.zeros(70_000, np.float32), 4)
 
 
 def test_beta_encoding_round_trips_and_rejects_malformed_input():

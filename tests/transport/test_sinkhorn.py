@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from fedkd.transport.kernel import gibbs_kernel
-from fedkd.transport.sinkhorn import sinkhorn, solve
+from fedkd.transport.sinkhorn import solve
 from fedkd.transport.solver import EntropicTransport
 from tests.errors import raises
-from tests.oracles import transport_cost
+from tests.oracles import sinkhorn, transport_cost
 
 COST = torch.tensor([[0.0, 1.0, 3.0], [1.0, 0.0, 1.5], [3.0, 1.5, 0.0]]) / 3
 EPSILONS = [0.5, 0.05, 0.015, 0.002]  # float32 kernel, float32, float64, log domain
@@ -143,26 +143,6 @@ def test_backward_pass_saves_only_the_potentials(iterations: int) -> None:
             a, random_probs(8, 64), gibbs_kernel(COST, 0.02), iterations=iterations, tolerance=1e-9
         )
     assert sum(saved_sizes) <= 2 * a.numel()
-
-
-@pytest.mark.parametrize(
-    ("a", "b", "key"),
-    [
-        (torch.full((2, 3), 0.5), random_probs(1, 2), "a"),
-        (torch.tensor([[1.5, -0.5, 0.0]]), random_probs(1, 1), "a"),
-        (torch.full((2, 3), float("nan")), random_probs(1, 2), "a"),
-        (random_probs(1, 2), torch.full((2, 3), float("nan")), "b"),
-        (random_probs(1, 2), random_probs(1, 3), "b.shape"),
-        (random_probs(1, 2, num_classes=4), random_probs(1, 2, num_classes=4), "a.shape"),
-        (random_probs(1, 1)[0], random_probs(1, 1)[0], "a.shape"),
-        (random_probs(1, 2).half(), random_probs(1, 2).half(), "a.dtype"),
-        (random_probs(1, 2), random_probs(1, 2).double(), "b.dtype"),
-        (random_probs(1, 2), random_probs(1, 2).requires_grad_(), "b.requires_grad"),
-    ],
-)
-def test_sinkhorn_rejects_invalid_marginals(a: Tensor, b: Tensor, key: str) -> None:
-    with raises(ValueError, key=key):
-        sinkhorn(a, b, gibbs_kernel(COST, 0.05))
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import tomllib
-from dataclasses import dataclass
-from functools import cache
 from itertools import chain
 from pathlib import Path
 
@@ -21,20 +19,6 @@ BACKGROUND_WEIGHT = 0.15  # Mass of each topic on common words. The rest follows
 CLASS_TOPIC_ALPHA, OTHER_TOPIC_ALPHA = 1.5, 0.04  # Dirichlet prior of the topic proportions.
 
 
-@dataclass(frozen=True)
-class GenerativeModel:
-    """Parameters of the LDA model that generates the synthetic corpus.
-
-    ``topics`` contains word distributions, shape (num_topics, vocab_size), and ``concentration``
-    the Dirichlet parameters of each class, shape (num_classes, num_topics).
-    """
-
-    vocabulary: tuple[str, ...]
-    topics: Float64Array
-    concentration: Float64Array
-    classes: tuple[str, ...]
-
-
 def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str, ...]]:
     """Sample 2,000 documents from 10 topics and return them with their 220-word vocabulary.
 
@@ -42,27 +26,27 @@ def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str,
     θ ~ Dir(α_class) and w ~ Σ_k θ_k β_k. Documents have about 30 words and at least 8. Each of the
     five classes favors two topics. β is returned in the documents' ``topics`` attribute.
     """
-    model = _load_model()
+    vocabulary, topics, concentration, classes = _load_model()
     rng = make_rng(seed, "topics", 0, "documents")
     splits = tuple(split for split, size in SPLIT_SIZES.items() for _ in range(size))
-    labels = rng.integers(len(model.classes), size=len(splits))
-    words = np.array(model.vocabulary)
+    labels = rng.integers(len(classes), size=len(splits))
+    words = np.array(vocabulary)
     tokens = []
     for label in labels:
-        theta = rng.dirichlet(model.concentration[label])
+        theta = rng.dirichlet(concentration[label])
         length = max(8, int(rng.poisson(MEAN_DOCUMENT_LENGTH)))
-        probs = theta @ model.topics
+        probs = theta @ topics
         sampled = rng.choice(len(words), length, p=probs / probs.sum())
         tokens.append(tuple(words[sampled].tolist()))
     origins = tuple((NAME, row) for row in range(1, len(tokens) + 1))
     documents = TokenizedDocuments(
-        tuple(tokens), splits, origins, labels.astype(np.int64), model.classes, topics=model.topics
+        tuple(tokens), splits, origins, labels.astype(np.int64), classes, topics=topics
     )
-    return documents, model.vocabulary
+    return documents, vocabulary
 
 
-@cache
-def _load_model() -> GenerativeModel:
+def _load_model() -> tuple[tuple[str, ...], Float64Array, Float64Array, tuple[str, ...]]:
+    """Return the vocabulary, the topics β, each class's Dirichlet prior α and the class names."""
     text = Path(__file__).with_name("themes.toml").read_text(encoding="utf-8")
     values = tomllib.loads(text)
     themes: dict[str, list[str]] = values["themes"]
@@ -79,4 +63,4 @@ def _load_model() -> GenerativeModel:
     concentration = np.full((len(classes), len(names)), OTHER_TOPIC_ALPHA)
     for row, favored in enumerate(classes.values()):
         concentration[row, [names.index(theme) for theme in favored]] = CLASS_TOPIC_ALPHA
-    return GenerativeModel(vocabulary, topics, concentration, tuple(classes))
+    return vocabulary, topics, concentration, tuple(classes)

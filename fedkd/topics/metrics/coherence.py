@@ -7,7 +7,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array, IntegerArray
-from fedkd.errors import DataError
 from fedkd.topics.metrics.windows import Cooccurrence
 
 # Standard sliding window sizes (Röder et al., WSDM 2015).
@@ -61,7 +60,6 @@ def c_v(cooccurrence: Cooccurrence, topics: IntegerArray) -> Coherence:
 
 def _pair_npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> tuple[Float64Array, BoolArray]:
     """Return pairwise NPMI, shape (num_topics, top_k, top_k), and a mask of words that occur."""
-    _check_top_words(topics, len(cooccurrence.counts))
     counts = cooccurrence.counts[topics[:, :, None], topics[:, None, :]]
     joint = counts / float(cooccurrence.num_windows)
     marginal = np.diagonal(joint, axis1=1, axis2=2)
@@ -70,16 +68,3 @@ def _pair_npmi(cooccurrence: Cooccurrence, topics: IntegerArray) -> tuple[Float6
     joint = joint + _EPSILON
     values = np.log(joint / (safe[:, :, None] * safe[:, None, :])) / -np.log(joint)
     return values, occurs
-
-
-def _check_top_words(topics: IntegerArray, vocab_size: int) -> None:
-    if topics.ndim != 2 or topics.shape[0] < 1 or topics.shape[1] < 2:
-        raise DataError(
-            "$key must be (num_topics, top_k >= 2), got $value.",
-            key="topics.shape",
-            value=topics.shape,
-        )
-    if topics.min() < 0 or topics.max() >= vocab_size:
-        raise DataError(f"$key must contain word indices from 0 to {vocab_size - 1}.", key="topics")
-    if (np.diff(np.sort(topics, axis=1), axis=1) == 0).any():
-        raise DataError("A row of $key repeats a word.", key="topics", code="duplicate_word")

@@ -15,52 +15,41 @@ def top_words(topics: FloatArray, top_k: int = TOP_K) -> Int64Array:
 
     ``topics`` contains word scores, shape (num_topics, vocab_size). Ties go to the lower index.
     """
-    _check_shape(topics, top_k)
-    return np.argsort(-topics, axis=1, kind="stable")[:, :top_k].astype(np.int64)
-
-
-def diversity(topics: IntegerArray, top_k: int = TOP_K) -> float:
-    """Return the fraction of unique words among the top ``top_k`` words of all topics.
-
-    See Dieng et al., "Topic Modeling in Embedding Spaces", TACL 2020. ``topics`` contains ranked
-    word indices from :func:`top_words`. Ranges from 1 / num_topics (identical topics) to 1.
-    """
-    _check_shape(topics, top_k)
-    words = topics[:, :top_k]
-    return len(np.unique(words)) / words.size
-
-
-def irbo(topics: IntegerArray, top_k: int = TOP_K, p: float = 0.9) -> float:
-    """Return inverted rank-biased overlap (RBO): 1 minus the mean RBO over all topic pairs.
-
-    See Bianchi et al., "Pre-training is a Hot Topic", ACL 2021. Uses extrapolated RBO at depth
-    k = ``top_k`` (Webber et al., TOIS 2010, eq. 32): X_k/k · p^k + (1 - p)/p · Σ_d X_d/d · p^d,
-    where X_d is the overlap of two top-d lists. Ranges from 0 (identical rankings) to 1 (disjoint).
-    Raises :class:`DataError` for fewer than two topics or ``p`` outside (0, 1).
-    """
-    _check_shape(topics, top_k)
-    words = topics[:, :top_k]
-    if len(words) < 2:
-        raise DataError("IRBO needs at least 2 topics, got $value.", key="topics", value=len(words))
-    if not 0 < p < 1:
-        raise DataError("$key must be in (0, 1), got $value.", key="p", value=p)
-    unique, column = np.unique(words, return_inverse=True)
-    column = column.reshape(words.shape)
-    occurrence = np.zeros((len(words), len(unique)))
-    first, second = np.triu_indices(len(words), 1)
-    overlap = np.zeros(len(first))
-    for depth in range(1, top_k + 1):
-        occurrence[np.arange(len(words)), column[:, depth - 1]] = 1
-        agreement = (occurrence @ occurrence.T)[first, second] / depth
-        overlap += (1 - p) / p * agreement * p**depth
-    overlap += agreement * p**top_k
-    return float(1 - overlap.mean())
-
-
-def _check_shape(topics: FloatArray | IntegerArray, top_k: int) -> None:
     if topics.ndim != 2 or not len(topics) or topics.shape[1] < top_k or top_k < 1:
         raise DataError(
             f"Cannot take the top {top_k} words per topic from an array of shape $value.",
             key="topics.shape",
             value=topics.shape,
         )
+    return np.argsort(-topics, axis=1, kind="stable")[:, :top_k].astype(np.int64)
+
+
+def diversity(topics: IntegerArray) -> float:
+    """Return the fraction of unique words among the top words of all topics.
+
+    See Dieng et al., "Topic Modeling in Embedding Spaces", TACL 2020. ``topics`` contains ranked
+    word indices from :func:`top_words`. Ranges from 1 / num_topics (identical topics) to 1.
+    """
+    return len(np.unique(topics)) / topics.size
+
+
+def irbo(topics: IntegerArray, p: float = 0.9) -> float:
+    """Return inverted rank-biased overlap (RBO): 1 minus the mean RBO over all topic pairs.
+
+    See Bianchi et al., "Pre-training is a Hot Topic", ACL 2021. Uses extrapolated RBO at depth
+    k = ``top_k`` (Webber et al., TOIS 2010, eq. 32): X_k/k · p^k + (1 - p)/p · Σ_d X_d/d · p^d,
+    where X_d is the overlap of two top-d lists. Ranges from 0 (identical rankings) to 1 (disjoint).
+    ``topics`` contains ranked word indices, shape (num_topics >= 2, top_k).
+    """
+    top_k = topics.shape[1]
+    unique, column = np.unique(topics, return_inverse=True)
+    column = column.reshape(topics.shape)
+    occurrence = np.zeros((len(topics), len(unique)))
+    first, second = np.triu_indices(len(topics), 1)
+    overlap = np.zeros(len(first))
+    for depth in range(1, top_k + 1):
+        occurrence[np.arange(len(topics)), column[:, depth - 1]] = 1
+        agreement = (occurrence @ occurrence.T)[first, second] / depth
+        overlap += (1 - p) / p * agreement * p**depth
+    overlap += agreement * p**top_k
+    return float(1 - overlap.mean())

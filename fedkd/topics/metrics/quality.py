@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import linear_sum_assignment
@@ -15,45 +13,24 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import DataError
 from fedkd.topics.metrics.diversity import TOP_K, top_words
 
-_SIMPLEX_TOLERANCE = 1e-3
 
-
-@dataclass(frozen=True)
-class TopicRecovery:
-    """Similarity of learned topics to the ground truth, from 0 to 1.
-
-    ``overlap`` is the mean of Σ_v min(β_v, β*_v) over the true topics, and ``top_overlap`` is the
-    mean fraction of shared top-10 words. Unmatched true topics score 0.
-    """
-
-    overlap: float
-    top_overlap: float
-
-
-def evaluate_recovery(topics: Float64Array, true_topics: Float64Array) -> TopicRecovery:
+def evaluate_recovery(topics: Float64Array, true_topics: Float64Array) -> dict[str, float]:
     """Score learned topics against true topics, matched one-to-one to maximize total overlap.
 
-    Rows of both matrices must be distributions over one vocabulary, or ``DataError`` is raised.
+    Rows of both matrices must be distributions over one vocabulary. ``overlap`` is the mean of
+    Σ_v min(β_v, β*_v) over the true topics, and ``top_overlap`` is the mean fraction of shared
+    top-10 words. Unmatched true topics score 0.
     """
-    for name, values in (("topics", topics), ("true_topics", true_topics)):
-        if values.ndim != 2 or values.shape[1] != true_topics.shape[1] or not len(values):
-            raise DataError(
-                f"$key must be (num_topics, {true_topics.shape[-1]}), got $value.",
-                key=f"{name}.shape",
-                value=values.shape,
-            )
-        if not (values.min() >= 0 and np.abs(values.sum(axis=1) - 1).max() <= _SIMPLEX_TOLERANCE):
-            raise DataError("Each row of $key must be non-negative and sum to 1.", key=name)
     shared = np.array([np.minimum(topic, true_topics).sum(axis=1) for topic in topics])
     rows, columns = linear_sum_assignment(shared, maximize=True)
     top_k = min(TOP_K, true_topics.shape[1])
     words, true_words = top_words(topics, top_k)[rows], top_words(true_topics, top_k)[columns]
     pairs = zip(words, true_words, strict=True)
     top_shared = np.array([len(np.intersect1d(a, b)) / top_k for a, b in pairs])
-    return TopicRecovery(
-        float(shared[rows, columns].sum() / len(true_topics)),
-        float(top_shared.sum() / len(true_topics)),
-    )
+    return {
+        "overlap": float(shared[rows, columns].sum() / len(true_topics)),
+        "top_overlap": float(top_shared.sum() / len(true_topics)),
+    }
 
 
 def downstream_accuracy(theta: Float64Array, labels: Int64Array, splits: NDArray[np.str_]) -> float:

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import BoolArray, FloatArray
 from fedkd.errors import DataError, ModelError
@@ -79,8 +78,7 @@ def count_parameters(
 
 def train_model(
     settings: TopicModelSettings,
-    bags: csr_array,
-    vectors: FloatArray | None,
+    documents: DocumentInputs,
     *,
     seed: int,
     support: BoolArray | None = None,
@@ -94,8 +92,7 @@ def train_model(
 
     Args:
         settings: Architecture and training settings.
-        bags: Word counts, float32 CSR matrix of shape (num_docs, vocab_size).
-        vectors: Text embeddings, shape (num_docs, embedding_dim), or None for ProdLDA.
+        documents: Training documents.
         seed: Random seed for initialization and training.
         support: Mask of the words that the model may predict, shape (vocab_size,). Defaults to all.
         beta: Initial topic-word weights, shape (num_topics, vocab_size).
@@ -110,13 +107,14 @@ def train_model(
     Raises:
         DataError: If there are fewer non-empty documents or allowed words than topics.
     """
+    bags, vectors = documents.bags, documents.embeddings
     non_empty = np.flatnonzero(np.diff(bags.indptr))
     words = bags.shape[1] if support is None else int(support.sum())
     sizes = {"non-empty documents": len(non_empty), "distinct in-vocabulary words": words}
     check_num_topics(settings.num_topics, sizes)
     if objective is negative_elbo:
-        bags, vectors = bags[non_empty], None if vectors is None else vectors[non_empty]
-    dim = 0 if vectors is None or settings.inputs == "bow" else int(vectors.shape[1])
+        documents = documents.select(non_empty)
+    dim = 0 if vectors is None else int(vectors.shape[1])
     network = build_network(settings.architecture(int(bags.shape[1]), dim), seed, network_class)
     if support is not None:
         network.restrict_vocabulary(torch.from_numpy(support))
@@ -126,7 +124,7 @@ def train_model(
             network.beta[:count] = torch.from_numpy(np.asarray(beta[:count], np.float32))
     history = train_network(
         network,
-        DocumentInputs(bags, vectors if settings.inputs != "bow" else None),
+        documents,
         settings.training,
         seed=seed,
         objective=objective,

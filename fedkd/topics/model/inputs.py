@@ -32,11 +32,6 @@ class SparseBowBatch:
     length: Tensor
     vocab_size: int
 
-    def to_dense(self) -> Tensor:
-        """Return the counts as a dense tensor of shape (batch_size, vocab_size)."""
-        zero = self.count.new_zeros(len(self.length), self.vocab_size)
-        return zero.index_put((self.row, self.word), self.count)
-
 
 @dataclass(frozen=True)
 class DocumentInputs:

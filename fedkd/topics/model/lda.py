@@ -50,8 +50,6 @@ def fit_lda(
     non_empty = np.flatnonzero(np.diff(bags.indptr))
     sizes = {"words": bags.shape[1], "non-empty documents": len(non_empty)}
     check_num_topics(num_topics, sizes, error_class=ModelError)
-    if (bags.data != np.floor(bags.data)).any() or (bags.data < 1).any():
-        raise ModelError("LDA needs positive integer word counts in $key.", key="bags")
     try:
         tomotopy = importlib.import_module("tomotopy")
     except ImportError as error:

@@ -21,8 +21,6 @@ from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.settings import TopicArchitecture
 
 PUBLISHED_UNUSED_SIZE = 100  # Width of an unused layer in the original CombinedTM code.
-MOMENTUM = 0.1
-EPSILON = 1e-5
 
 
 @dataclass(frozen=True)
@@ -33,14 +31,12 @@ class ForwardOutput:
         mean: Mean of the variational posterior q(z | document), shape (batch_size, num_topics).
         log_variance: Log variance of the posterior, shape (batch_size, num_topics).
         z: One posterior sample, shape (batch_size, num_topics).
-        theta: Topic proportions softmax(z) after dropout, shape (batch_size, num_topics).
         logits: Word logits, shape (batch_size, vocab_size).
     """
 
     mean: Tensor
     log_variance: Tensor
     z: Tensor
-    theta: Tensor
     logits: Tensor
 
 
@@ -129,7 +125,7 @@ class TopicNetwork(nn.Module):
         std = torch.exp(0.5 * log_variance)
         z = torch.addcmul(mean, torch.randn_like(std), std)
         theta = F.dropout(torch.softmax(z, dim=1), self.config.dropout, self.training)
-        return ForwardOutput(mean, log_variance, z, theta, self.decode(theta))
+        return ForwardOutput(mean, log_variance, z, self.decode(theta))
 
     def kl(self, mean: Tensor, log_variance: Tensor) -> Tensor:
         """Return KL(posterior ‖ prior) between diagonal Gaussians, summed over the batch."""
@@ -140,9 +136,7 @@ class TopicNetwork(nn.Module):
 
     def _batch_norm(self, name: str, values: Tensor) -> Tensor:
         center, scale = getattr(self, f"{name}_center"), getattr(self, f"{name}_scale")
-        return F.batch_norm(
-            values, center, scale, training=self.training, momentum=MOMENTUM, eps=EPSILON
-        )
+        return F.batch_norm(values, center, scale, training=self.training)
 
 
 def build_network(

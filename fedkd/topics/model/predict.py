@@ -96,11 +96,6 @@ def load_predictor(folder: Path) -> TopicPredictor:
     return TopicPredictor(network, vocabulary, encoder)
 
 
-def predict_topics(folder: Path, texts: Sequence[str]) -> TopicPrediction:
-    """Load a saved topic model and infer the topics of raw texts."""
-    return load_predictor(folder).predict(texts)
-
-
 def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:
     """Tokenize each text and drop out-of-vocabulary words.
 

@@ -7,38 +7,16 @@ client's mean word distribution. The other words are reconstructed from the back
 from __future__ import annotations
 
 import base64
-from dataclasses import dataclass
+from collections.abc import Mapping
 
 import numpy as np
 
-from fedkd._utils.arrays import (
-    Float16Array,
-    Float32Array,
-    Float64Array,
-    FloatArray,
-    UInt8Array,
-    UInt16Array,
-)
-from fedkd.errors import ReleaseError, ScenarioError
+from fedkd._utils.arrays import AnyArray, Float16Array, Float32Array, Float64Array, FloatArray
+from fedkd.errors import ReleaseError
 
 MAX_VOCAB_SIZE = 65_535
 QUANTIZATION_LEVELS = 255
 EPS = 1e-12
-
-
-@dataclass(frozen=True)
-class TopWords:
-    """Word distributions q encoded as their top-k deviations from a background distribution.
-
-    Attributes:
-        ids: Word indices in ascending order, shape (num_docs, top_k).
-        codes: log(q / background) quantized to 8 bits over ±``range``, shape (num_docs, top_k).
-        range: Maximum |log(q / background)| of each document, shape (num_docs,).
-    """
-
-    ids: UInt16Array
-    codes: UInt8Array
-    range: Float16Array
 
 
 def mean_distribution(words: FloatArray) -> Float32Array:
@@ -47,17 +25,13 @@ def mean_distribution(words: FloatArray) -> Float32Array:
     return background
 
 
-def encode_top_k(words: FloatArray, background: Float32Array, top_k: int) -> TopWords:
+def encode_top_k(words: FloatArray, background: Float32Array, top_k: int) -> dict[str, AnyArray]:
     """Encode the ``top_k`` probabilities of each document that differ most from the background.
 
-    ``words`` has shape (num_docs, vocab_size). Raises ``ScenarioError`` above 65,535 words.
+    Returns:
+        The ascending word ``ids`` and their ``codes``, both of shape (num_docs, top_k), and each
+        document's ``range``. A code is log(words / background) quantized to 8 bits over ±``range``.
     """
-    if words.shape[1] > MAX_VOCAB_SIZE:
-        raise ScenarioError(
-            f"Top-k encoding supports at most {MAX_VOCAB_SIZE:,} words, got {words.shape[1]:,}.",
-            code="vocabulary_too_large",
-            hint="Set `topics.vocabulary.max_size`, for example to 20000.",
-        )
     top_k = min(top_k, words.shape[1])
     difference = np.abs(words - background)
     ids = np.sort(np.argpartition(-difference, top_k - 1, axis=1)[:, :top_k], axis=1)
@@ -66,18 +40,18 @@ def encode_top_k(words: FloatArray, background: Float32Array, top_k: int) -> Top
     largest = np.maximum(np.abs(ratio).max(axis=1), 1e-3).astype(np.float16)
     scaled = np.clip(ratio / largest.astype(np.float64)[:, None], -1, 1)
     codes = np.rint((scaled + 1) * (QUANTIZATION_LEVELS / 2))
-    return TopWords(ids.astype(np.uint16), codes.astype(np.uint8), largest)
+    return {"ids": ids.astype(np.uint16), "codes": codes.astype(np.uint8), "range": largest}
 
 
-def decode_top_k(top: TopWords, background: Float32Array) -> Float32Array:
+def decode_top_k(top: Mapping[str, AnyArray], background: Float32Array) -> Float32Array:
     """Reconstruct word distributions, shape (num_docs, vocab_size).
 
     The remaining mass is spread over the omitted words in proportion to the background.
     """
-    ids = top.ids.astype(np.int64)
+    ids = top["ids"].astype(np.int64)
     base_probs = np.maximum(background.astype(np.float64), EPS)[ids]
     probs = base_probs * np.exp(
-        (top.codes / (QUANTIZATION_LEVELS / 2) - 1) * top.range.astype(np.float64)[:, None]
+        (top["codes"] / (QUANTIZATION_LEVELS / 2) - 1) * top["range"].astype(np.float64)[:, None]
     )
     probs[background[ids] <= 0] = 0  # Words that the client never saw keep zero probability.
     probs /= np.maximum(probs.sum(axis=1, keepdims=True), 1)

@@ -13,7 +13,6 @@ from fedkd.topics.model.inference import infer_posterior, topic_word_scores, wor
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.protocol.encoding import (
-    TopWords,
     compression_error,
     decode_top_k,
     encode_top_k,
@@ -72,8 +71,7 @@ def predict_for_query(
     if top_k is None:
         arrays["words"] = words.astype(np.float16)
     else:
-        top = encode_top_k(words, background, top_k)
-        arrays |= {"ids": top.ids, "codes": top.codes, "range": top.range}
+        arrays |= encode_top_k(words, background, top_k)
     return summary, arrays, compression_error(words, decode_word_probs(arrays, background))
 
 
@@ -83,9 +81,4 @@ def decode_word_probs(arrays: Mapping[str, GenericArray], background: Float32Arr
         words = np.asarray(arrays["words"], np.float32)
         distributions: Float32Array = words / words.sum(axis=1, keepdims=True)
         return distributions
-    top = TopWords(
-        np.asarray(arrays["ids"], np.uint16),
-        np.asarray(arrays["codes"], np.uint8),
-        np.asarray(arrays["range"], np.float16),
-    )
-    return decode_top_k(top, background)
+    return decode_top_k(arrays, background)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 
@@ -19,7 +18,6 @@ from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
 
-VocabularyStrategy = Literal["threshold", "union", "public"]
 SEPARATOR = b"\n"
 TOP_WORDS = 10  # Number of words that a client sends to describe each topic.
 
@@ -94,35 +92,27 @@ def release_word_counts(
 def build_vocabulary(
     counts: Sequence[Mapping[str, int]],
     public: Sequence[str],
-    *,
+    config: VocabularyConfig,
     num_documents: int,
-    strategy: VocabularyStrategy = "threshold",
-    min_df: int = 5,
-    max_df: float = 1.0,
-    max_size: int | None = None,
 ) -> Vocabulary:
     """Select a sorted vocabulary from client and public document frequencies.
 
     Args:
         counts: Document frequencies released by each client.
         public: Public documents.
+        config: Selection strategy and frequency limits.
         num_documents: Total number of private and public documents.
-        strategy: ``threshold`` filters by total document frequency, ``public`` by frequency in the
-            public documents only, and ``union`` keeps every released or public word.
-        min_df: Minimum number of documents containing a word. Ignored by ``union``.
-        max_df: Maximum fraction of documents containing a word. Ignored by ``union``.
-        max_size: Maximum vocabulary size. The most frequent words are kept.
     """
     public_counts = document_frequencies(public)
     total: Counter[str] = Counter(public_counts)
-    if strategy == "public":
+    if config.strategy == "public":
         counts, num_documents = (), len(public)
     for released in counts:
         total.update(released)
     words = set(total)
-    if strategy != "union":
-        words = {w for w, count in total.items() if min_df <= count <= max_df * num_documents}
-    words = _most_frequent(words, total, counts, public_counts.keys(), max_size)
+    if config.strategy != "union":
+        words = {w for w, n in total.items() if config.min_df <= n <= config.max_df * num_documents}
+    words = _most_frequent(words, total, counts, public_counts.keys(), config.max_size)
     return Vocabulary(tuple(sorted(words)))
 
 
@@ -184,15 +174,8 @@ def build_shared_vocabulary(
         for client, words in counts.items()
     ]
     config = topics.vocabulary
-    vocabulary = build_vocabulary(
-        capped,
-        public,
-        num_documents=len(public) + sum(sizes[client] for client in counts),
-        strategy=config.strategy,
-        min_df=config.min_df,
-        max_df=config.max_df,
-        max_size=config.max_size,
-    )
+    num_documents = len(public) + sum(sizes[client] for client in counts)
+    vocabulary = build_vocabulary(capped, public, config, num_documents)
     full_size, warnings = len(vocabulary.words), []
     if full_size > MAX_VOCAB_SIZE:
         support = Counter(word for words in capped for word in words)

@@ -42,15 +42,8 @@ def write_topic_report(config_folder: Path) -> Path:
     write_text(config_folder / "summary.md", markdown_table(summary))
     write_model_cards(results, summary)
     student = load_student_topics(results[0], summary.baseline)
-    return write_page(config_folder, render_topic_report(results, summary, student))
-
-
-def render_topic_report(
-    results: Sequence[SeedResult], summary: Summary, student: StudentTopics
-) -> str:
-    """Render the HTML report with the metrics of all models and the topics of one student."""
     shown = student.clients[:MAX_COMPARED]
-    return render_page(
+    page = render_page(
         "pages/topics.html",
         results,
         title=summary.scenario,
@@ -68,6 +61,7 @@ def render_topic_report(
         alignment=draw_alignment(student),
         rounds=rounds_section(results),
     )
+    return write_page(config_folder, page)
 
 
 def load_student_topics(result: SeedResult, student: str) -> StudentTopics:

@@ -10,12 +10,7 @@ from pathlib import Path
 from fedkd.report.formatting import DASH, format_interval, format_number, join_words
 from fedkd.report.metrics import Metric
 from fedkd.report.results import SeedResult, load_results
-from fedkd.report.summary import (
-    TEACHER_PREFIX,
-    Summary,
-    SummaryRow,
-    summarize_metrics,
-)
+from fedkd.report.summary import TEACHER_PREFIX, Summary, SummaryRow, summarize_metrics
 from fedkd.report.terminal.table import print_table
 
 TOPIC_METRIC_SPECS = {
@@ -66,9 +61,9 @@ def headline(summary: Summary) -> str:
     )
 
 
-def print_topic_table(config_folder: Path) -> None:
+def print_topic_table(folder: Path) -> None:
     """Print the median and range of each model's metrics across completed seeds."""
-    summary = summarize_topics(load_results(config_folder))
+    summary = summarize_topics(load_results(folder))
     print_table(
         ["model", *(metric.title for metric in TOPIC_METRIC_SPECS.values())],
         [[row.name, *_cells(row)] for row in summary.models],
