@@ -38,19 +38,16 @@ def init(
     ] = None,
     clients: Annotated[int | None, typer.Option(min=1, help="Number of clients.")] = None,
     teacher: Annotated[
-        str | None,
-        typer.Option(help="Pretrained classifier or predictions file to distill without labels."),
+        list[str] | None,
+        typer.Option(help="Classifier or predictions file to distill without labels. Repeatable."),
     ] = None,
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or prompted for."""
     from fedkd._utils.files import check_writable, slugify
     from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_sources, read_columns
     from fedkd.data.readers.sources import find_client_files, resolve_sources
-    from fedkd.experiment.scaffold import (
-        DEFAULT_NUM_CLIENTS,
-        default_num_clients,
-        scaffold_scenario,
-    )
+    from fedkd.experiment.scaffold import default_num_clients, scaffold_unlabeled
+    from fedkd.report.terminal.table import print_text
     from fedkd.scenario.paths import relative_path
 
     interactive = sys.stdin.isatty() and sys.stdout.isatty() and text is None and label is None
@@ -75,22 +72,37 @@ def init(
     domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
     given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
     roles = infer_column_roles(columns, given)
-    if teacher is not None:
+    name = slugify(target.stem) or "mine"
+    sources = [relative_path(source, target.parent) for source in sources]
+    if teacher:
         if label or clients or given.domain:
             message = "$key cannot be combined with --label, --domain or --clients."
             raise ScenarioError(message, key="--teacher")
-        _init_unlabeled(target, sources, roles.text or "text", teacher)
+        teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teacher]
+        draft = scaffold_unlabeled(name, sources, text := roles.text or "text", teachers)
+        plan = _plan_draft(draft, target)
+        print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
+        print_text(f"classes   {', '.join(plan.class_names)}")
+        _write_scenario(target, draft, plan)
         return
     if interactive:
         roles = _ask_roles(columns, roles)
     profile = profile_sources(resolved, tuple(columns), roles)
     if interactive and clients is None and profile.domain is None and len(sources) == 1:
         clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
-    name = slugify(target.stem) or "mine"
-    sources = [relative_path(source, target.parent) for source in sources]
+    draft, plan = _draft_labeled(target, name, sources, profile, clients)
+    _print_summary(data, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
+    _write_scenario(target, draft, plan)
+
+
+def _draft_labeled(
+    target: Path, name: str, sources: list[str], profile: DataProfile, clients: int | None
+) -> tuple[str, Plan]:
+    from fedkd.experiment.scaffold import DEFAULT_NUM_CLIENTS, scaffold_scenario
+
     draft = scaffold_scenario(name, sources, profile, clients)
     try:
-        plan = _plan_draft(draft, target)
+        return draft, _plan_draft(draft, target)
     except DataError as error:
         if clients is not None or len(profile.domain_counts) <= DEFAULT_NUM_CLIENTS:
             raise
@@ -102,24 +114,6 @@ def init(
             value=profile.domain,
             hint=f"Pass --clients {DEFAULT_NUM_CLIENTS} so that each has training samples.",
         ) from error
-    _print_summary(data, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
-    _write_scenario(target, draft, plan)
-
-
-def _init_unlabeled(target: Path, sources: list[str], text: str, teacher: str) -> None:
-    from fedkd._utils.files import slugify
-    from fedkd.experiment.scaffold import scaffold_unlabeled
-    from fedkd.report.terminal.table import print_text
-    from fedkd.scenario.paths import relative_path
-
-    sources = [relative_path(source, target.parent) for source in sources]
-    if Path(teacher).exists():  # otherwise it is a Hub ID
-        teacher = relative_path(teacher, target.parent)
-    draft = scaffold_unlabeled(slugify(target.stem) or "mine", sources, text, teacher)
-    plan = _plan_draft(draft, target)
-    print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
-    print_text(f"classes   {', '.join(plan.class_names)}")
-    _write_scenario(target, draft, plan)
 
 
 def _find_source(data: Path) -> str:

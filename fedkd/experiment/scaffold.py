@@ -56,16 +56,15 @@ def scaffold_scenario(
     )
 
 
-def scaffold_unlabeled(name: str, sources: Sequence[str], text_column: str, teacher: str) -> str:
-    """Return a TOML scenario that distills a pretrained model or a file of its predictions."""
+def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers: list[str]) -> str:
+    """Return a TOML scenario that distills pretrained models or files of their predictions."""
     return render_template(
         "unlabeled.toml.jinja",
         schema_file=SCHEMA_FILE,
         name=name,
-        sources=[_quote(source) for source in sources],
+        sources=map(_quote, sources),
         text_column=text_column,
-        teacher=teacher,
-        is_table=teacher.endswith((".csv", ".parquet", ".npz")),
+        teachers=teachers,
         quote=_quote,
     )
 

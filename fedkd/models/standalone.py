@@ -13,16 +13,17 @@ import numpy as np
 import torch
 from torch import nn
 
-from fedkd._utils.files import write_json
+from fedkd._utils.files import read_json, write_json
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.encoder_network import EncoderClassifier, load_encoder_classifier
+from fedkd.models.hf.encoder_network import MODULES_DIR, EncoderClassifier, load_encoder_classifier
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.static_embeddings import StaticBackbone
 from fedkd.models.hf.static_network import StaticClassifier, load_static
-from fedkd.models.serialization import ONNX_USAGE, read_metadata, update_readme
+from fedkd.models.serialization import METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, read_layout
 
-_MODULES_DIR, _MODULES_FILE = "sentence_modules", "modules.json"
+_MODULES_FILE = "modules.json"
+_LOADERS: dict[str, Any] = {"encoder": load_encoder_classifier, "static": load_static}
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 _LOGITS_CODE = {
     "sentence-transformers": """from sentence_transformers import SentenceTransformer
@@ -43,11 +44,14 @@ def make_standalone(folder: Path) -> None:
 
     This copies the sentence encoder, if any, so it is only meant for final students.
     """
-    _remove_modules(folder)  # of a student that was saved here before
     metadata, title = read_metadata(folder), "Usage without fedkd"
+    has_copy = metadata.values.get("encoder") == MODULES_DIR
+    if (folder / MODULES_DIR).is_dir() and not has_copy:  # of a student that was saved here before
+        (folder / _MODULES_FILE).unlink(missing_ok=True)
+        shutil.rmtree(folder / MODULES_DIR)
     if metadata.kind == "transformer":
         library = "transformers"
-    elif metadata.kind in ("encoder", "static") and _save_sentence_transformer(folder):
+    elif metadata.kind in _LOADERS and _save_sentence_transformer(folder, has_copy):
         library = "sentence-transformers"
     else:
         if metadata.kind in ("bow", "mlp", "encoder", "static"):
@@ -69,23 +73,25 @@ def make_standalone(folder: Path) -> None:
 
 
 @torch.no_grad()
-def _save_sentence_transformer(folder: Path) -> bool:
-    """Add sentence-transformers modules if they reproduce the student; return whether they do."""
-    student: Any
-    if read_metadata(folder).kind == "static":
-        student = load_static(folder)
-    else:
-        student = load_encoder_classifier(folder)
-        student = replace(student, encoder=replace(student.encoder, precision=None))
-    entries = []
+def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
+    """Save sentence-transformers modules, and return whether they reproduce the student."""
+    entries, root, metadata = [], folder / MODULES_DIR, read_json(folder / METADATA_FILE)
+    student: Any = _LOADERS[metadata["kind"]](folder)
     with quiet_transformers(), fork_rng(0):
+        encoder, head = _to_modules(student)
         # SentenceTransformer.save would overwrite the student's own model.safetensors.
-        for index, module in enumerate(_to_modules(student)):
-            name = type(module).__name__
-            path, kind = f"{_MODULES_DIR}/{index}_{name}", f"{module.__module__}.{name}"
-            (folder / path).mkdir(parents=True, exist_ok=True)
-            module.save(str(folder / path))
+        for index, module in enumerate(encoder + head):
+            name, kind = type(module).__name__, f"{module.__module__}.{type(module).__name__}"
+            path = "" if name == "Transformer" else f"{index}_{name}"
+            (root / path).mkdir(parents=True, exist_ok=True)
+            if not has_copy or module in head:  # an interrupted write would lose the only copy
+                module.save(str(root / path))
             entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
+        if isinstance(student, EncoderClassifier):  # from now on, fedkd loads the copy too
+            write_json(root / _MODULES_FILE, entries[: len(encoder)])
+            write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})
+            student = replace(student, encoder=replace(student.encoder, precision=None))
+        entries = [e | {"path": f"{MODULES_DIR}/{e['path']}".rstrip("/")} for e in entries]
         write_json(folder / _MODULES_FILE, entries)
         model = import_module("sentence_transformers").SentenceTransformer(
             str(folder), device="cpu"
@@ -95,23 +101,16 @@ def _save_sentence_transformer(folder: Path) -> bool:
     if torch.allclose(actual.softmax(dim=1), expected.softmax(dim=1), atol=1e-4):
         return True
     # The library preprocesses texts differently for some encoders, such as with a chat template.
-    _remove_modules(folder)
+    (folder / _MODULES_FILE).unlink()
     return False
 
 
-def _remove_modules(folder: Path) -> None:
-    if (folder / _MODULES_DIR).is_dir():
-        (folder / _MODULES_FILE).unlink(missing_ok=True)
-        shutil.rmtree(folder / _MODULES_DIR)
-
-
-def _to_modules(student: EncoderClassifier | StaticClassifier) -> list[Any]:
-    """Convert a classifier to stock sentence-transformers modules that output its logits."""
+def _to_modules(student: EncoderClassifier | StaticClassifier) -> tuple[list[Any], list[Any]]:
+    """Convert a classifier's encoder and its head to stock sentence-transformers modules."""
     stock = import_module("sentence_transformers.sentence_transformer.modules")
 
     def dense(weight: torch.Tensor, bias: torch.Tensor, activation: nn.Module | None = None) -> Any:
-        rows, columns = weight.shape
-        return stock.Dense(columns, rows, True, activation, weight, bias)
+        return stock.Dense(weight.shape[1], len(weight), True, activation, weight, bias)
 
     source = student if isinstance(student, StaticClassifier) else student.encoder
     tokenizer = copy.deepcopy(source.tokenizer)
@@ -128,7 +127,7 @@ def _to_modules(student: EncoderClassifier | StaticClassifier) -> list[Any]:
         else:
             modules[0] = copy.copy(modules[0])
             modules[0].processor, modules[0].do_lower_case = tokenizer, False
-    modules.append(stock.LayerNorm((head.hidden or head.out).in_features))
+    layers = [stock.LayerNorm((head.hidden or head.out).in_features)]
     if head.hidden is not None:
-        modules.append(dense(head.hidden.weight, head.hidden.bias, nn.ReLU()))
-    return [*modules, dense(head.out.weight, head.out.bias)]
+        layers.append(dense(head.hidden.weight, head.hidden.bias, nn.ReLU()))
+    return modules, [*layers, dense(head.out.weight, head.out.bias)]

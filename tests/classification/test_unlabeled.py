@@ -150,5 +150,6 @@ def test_invalid_settings_are_refused_before_the_run(overrides, key):
 
 def test_init_writes_valid_paths_to_another_directory():
     Path("configs").mkdir()
-    cli("init texts.csv configs/job.toml --teacher probs.csv")
-    assert fedkd.plan("configs/job.toml").num_transfer == 100
+    cli("init texts.csv configs/job.toml --teacher probs.csv --teacher probs.csv")
+    plan = fedkd.plan("configs/job.toml")
+    assert (plan.num_transfer, len(plan.clients)) == (100, 2)

@@ -49,6 +49,7 @@ def test_class_names_are_sorted_or_taken_from_labels_json(write) -> None:
     ("train", "names"),
     [
         ([("a", 0), ("b", 2)], '["zero", "one"]'),
+        ([("a", 0), ("b", "?")], '["zero", "one"]'),
         ([("a", 0), ("b", -1)], '["zero", "one"]'),
         ([("a", "zero"), ("b", "two")], '["zero", "one"]'),
         ([("a", "zero"), ("b", "")], ""),
@@ -57,7 +58,7 @@ def test_class_names_are_sorted_or_taken_from_labels_json(write) -> None:
 def test_unknown_label_error_reports_row_number(write, train: list, names: str) -> None:
     with raises(DataError, code="bad_rows", mentions="train.csv") as caught:
         load(write_dataset(write, "a", train, [("x", train[0][1])], names))
-    assert 2 in caught.value.value
+    assert caught.value.value == [2]
 
 
 def test_class_only_in_test_set_is_rejected_unless_declared(write) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -92,10 +93,25 @@ def test_examples_reproduce_the_students_without_fedkd(tiny_bert, tmp_path):
         np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
 
 
-def test_modules_that_do_not_reproduce_the_student_are_removed(tiny_bert, tmp_path, monkeypatch):
+def test_modules_that_do_not_reproduce_the_student_are_unlisted(tiny_bert, tmp_path, monkeypatch):
     monkeypatch.setattr(standalone.nn, "ReLU", torch.nn.Tanh)
     save_random(tmp_path, EncoderModel(name=tiny_bert))
-    assert not list(tmp_path.glob("*modules*"))
+    assert not (tmp_path / "modules.json").exists()
+    assert fedkd.load_student(tmp_path).predict(PROBES).labels
+
+
+def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
+    static = save_random(tmp_path / "static", StaticEmbeddingModel(name=tiny_bert))
+    for encoder in (shutil.copytree(tiny_bert, tmp_path / "bert"), static):
+        model, folder = EncoderModel(name=str(encoder), max_length=16), tmp_path / "student"
+        model.build(3, seed=0, public_texts=TEXTS, fit_texts=TEXTS).save(folder, LABELS)
+        expected = fedkd.load_student(folder).predict(PROBES).probabilities
+        standalone.make_standalone(folder)
+        shutil.rmtree(encoder)
+        standalone.make_standalone(folder)  # as calibration does
+        actual = fedkd.load_student(folder).predict(PROBES).probabilities
+        np.testing.assert_array_equal(actual, expected)
+        assert not any(str(tmp_path) in file.read_text() for file in folder.rglob("*.json"))
 
 
 def test_only_the_final_student_contains_the_encoder(tiny_bert, tmp_path):
@@ -110,5 +126,5 @@ def test_only_the_final_student_contains_the_encoder(tiny_bert, tmp_path):
     }
     fedkd.run(scenario | {"teacher": model, "student": model})
     (student,) = tmp_path.glob("small/*/0/student")
-    assert {path.resolve().parent for path in tmp_path.rglob("modules.json")} == {student.resolve()}
-    assert not any(tiny_bert in file.read_text() for file in student.glob("*modules/*/*.json"))
+    assert {path.resolve().parent for path in tmp_path.rglob("*_modules")} == {student.resolve()}
+    assert not any(tiny_bert in file.read_text() for file in student.rglob("*.json"))

@@ -79,18 +79,19 @@ def clean_tables(
 def match_class_names(labels: Iterable[str], declared: Sequence[str] | None) -> dict[str, str]:
     """Map each valid raw label to its class name.
 
-    If all labels are integers and no declared name is, they are read as zero-based indices into
-    ``declared``. Raises :class:`DataError` if they appear to be one-based.
+    If no label is a declared name and no name is an integer, integer labels are zero-based indices
+    into ``declared``. Raises :class:`DataError` if they appear to be one-based.
     """
     distinct = {label for label in labels if label}
     if declared is None or distinct <= set(declared):
         return {label: label for label in distinct}
-    if all(map(_INDEX.fullmatch, distinct)) and not any(map(_INDEX.fullmatch, declared)):
-        if "0" not in distinct and max(map(int, distinct)) == len(declared):
+    if distinct.isdisjoint(declared) and not any(map(_INDEX.fullmatch, declared)):
+        indices = {int(label) for label in distinct if _INDEX.fullmatch(label)}
+        if 0 not in indices and max(indices, default=None) == len(declared):
             message = f"Labels must index the classes {format_truncated(declared)} from 0, not 1."
             hint = "Use class names as labels, or add a class name for label 0."
             raise DataError(message, code="one_based_labels", hint=hint)
-        return {label: declared[int(label)] for label in distinct if int(label) < len(declared)}
+        return {str(index): name for index, name in enumerate(declared) if index in indices}
     return {name: name for name in declared}
 
 

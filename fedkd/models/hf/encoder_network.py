@@ -25,6 +25,8 @@ from fedkd.models.serialization import (
     write_weights,
 )
 
+MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
+
 
 def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> EncoderClassifier:
     """Load a saved classification head and its sentence encoder, preferring a bundled copy.
@@ -34,22 +36,24 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
     """
     metadata, bundled = read_metadata(folder), folder / "encoder"
     name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
-    precision = metadata.values.get("dtype")
-    encoder = load_sentence_encoder(name, metadata.get_int("max_length")).with_precision(precision)
-    if encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
+    load: Callable[[str, int], SentenceEncoder] = load_sentence_encoder
+    if is_copy := metadata.values.get("encoder") == MODULES_DIR:
+        # Bypass the cache, because another student may have been saved here since.
+        name, load = str(folder.resolve() / MODULES_DIR), load_sentence_encoder.__wrapped__
+    encoder = load(name, metadata.get_int("max_length"))
+    encoder = encoder.with_precision(metadata.values.get("dtype"))
+    if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
         raise ModelError(
             "The encoder $value differs from the one that the classifier was trained with.",
             key="encoder",
             value=name,
             hint=f"Copy the original encoder to {bundled}.",
         )
+    num_classes = len(metadata.class_names)
     with fork_rng(0):
-        module = EncoderHead(
-            encoder.embedding_dim, metadata.get_int("hidden_size"), len(metadata.class_names)
-        )
+        module = EncoderHead(encoder.embedding_dim, metadata.get_int("hidden_size"), num_classes)
     module.load_state_dict(read_weights(folder))
-    module.eval()
-    return EncoderClassifier(len(metadata.class_names), encoder, module, cache_dir)
+    return EncoderClassifier(num_classes, encoder, module.eval(), cache_dir)
 
 
 class EncoderHead(nn.Module):
