@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pandas as pd
 from pydantic import BaseModel, create_model
 from torch import nn
@@ -67,10 +66,8 @@ def open_scenario(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> 
         except DataError as error:
             for file, key in files.items():
                 if file in str(error):  # name the argument rather than its snapshot
-                    message = str(error).replace(file, "$key")
-                    raise ArgumentError(
-                        message, key=key, value=error.value, code=error.code
-                    ) from None
+                    text = str(error).replace(file, "$key")
+                    raise ArgumentError(text, key=key, value=error.value, code=error.code) from None
             raise
 
 
@@ -104,7 +101,7 @@ def _copy(value: Any) -> Any:
         return {key: _copy(item) for key, item in value.items()}
     if isinstance(value, list | tuple | range):
         return [_copy(item) for item in value]
-    if isinstance(value, np.ndarray | np.generic | pd.Series):
+    if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
         return value.tolist()
     return str(value) if isinstance(value, Path) else value
 
@@ -125,7 +122,7 @@ def _expand_shorthands(values: Table) -> None:
             raise ArgumentTypeError("$key cannot be an nn.Module here.", key=key, hint=hint)
         if isinstance(model, str):
             values[key] = {"model": model}
-    teacher = values.get("teacher")
+    teacher = getattr(values.get("teacher"), "predict_proba", values.get("teacher"))
     if callable(teacher):
         values["teacher"] = {"function": teacher}
     elif isinstance(teacher, list):
@@ -170,29 +167,19 @@ def _bind_teachers(values: Table, session: Session) -> bool:
 
 def _bind_methods(values: Table, session: Session) -> None:
     """Replace method classes with names, and register those that are not built in."""
-    script = filter(_is_method, vars(sys.modules["__main__"]).values())
-    in_script = {kind.model_fields["name"].default: kind for kind in script}
     names: dict[type, str] = {}
     for table in values.get("method", ()):
         kind = table.get("name")
-        if isinstance(kind, str) and METHODS.find(kind) is None:
-            kind = in_script.get(kind)
-        if not _is_method(kind):
+        if not (isinstance(kind, type) and issubclass(kind, Method)):
             continue
         name = kind.model_fields["name"].default
         if kind not in names and METHODS.find(str(name)) is not kind:
             if not isinstance(name, str) or METHODS.find(name):  # undeclared or inherited
                 name = kind.__name__
             if METHODS.find(name):
-                raise ArgumentError(
-                    "Two method classes are named $value.", key="method", value=name
-                )
+                raise ArgumentError("Two methods are named $value.", key="method", value=name)
             session.classes[name] = create_model(kind.__name__, __base__=kind, name=(str, name))
         table["name"] = names.setdefault(kind, name)
-
-
-def _is_method(value: Any) -> bool:
-    return isinstance(value, type) and issubclass(value, Method)
 
 
 def _bind_partitioner(values: Table, session: Session) -> None:

@@ -9,7 +9,6 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
     from pydantic import Field
     from torch import Tensor
 
-    from fedkd.aggregation.chunks import weighted_sum
     from fedkd.methods.base import Method, Targets, concat_chunks
     from fedkd.protocol.predictions import TeacherPredictions
     from fedkd.transport.ground_cost import LabelSpace
@@ -23,7 +22,7 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
             num_classes, chunks = predictions.num_classes, []
             for probs, weights in self.iter_chunks(predictions):
                 votes = np.eye(num_classes)[probs.argmax(axis=2)]  # one-hot, shaped like probs
-                chunks.append(weighted_sum(weights, votes))
+                chunks.append((weights[..., None] * votes).sum(axis=1))
             fractions = concat_chunks(chunks)
             return Targets((1 - self.smoothing) * fractions + self.smoothing / num_classes)
 
@@ -157,7 +156,7 @@ class Method(BaseConfig):
             return None
         # Evaluation and co-distillation need normalized probabilities.
         method = self.model_copy(update={"normalize_weights": True})
-        return method.build_targets(predictions, space).probs.numpy()
+        return checked_targets(method, predictions, space).probs.numpy()
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Compute the scalar loss of a batch. The default is cross-entropy to ``targets.probs``.
@@ -173,8 +172,9 @@ class Method(BaseConfig):
     def iter_chunks(
         self, predictions: TeacherPredictions
     ) -> Iterator[tuple[Float32Array, Float32Array]]:
-        """Yield the teachers' probabilities and weights for consecutive chunks of samples."""
-        return iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
+        """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers)."""
+        chunks = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
+        return ((probs.swapaxes(0, 1), weights.T) for probs, weights in chunks)
 
     @property
     def key(self) -> str:
@@ -219,6 +219,17 @@ def follow_up_queries(
 ) -> tuple[FollowUpQuery, ...]:
     """Return a method's queries for subclasses or embeddings, if it has any."""
     return method.follow_up_queries(predictions, space) if isinstance(method, FollowUpMixin) else ()
+
+
+def checked_targets(method: Method, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    """Build and validate a method's targets. Rows need not sum to 1 (``normalize_weights``)."""
+    targets = method.build_targets(predictions, space)
+    probs = getattr(targets, "probs", None)
+    shape = (predictions.num_samples, predictions.num_classes)
+    if not (isinstance(probs, Tensor) and probs.shape == shape and probs.min() >= 0):
+        message = f"$key $value must return `Targets` with a probability tensor of shape {shape}."
+        raise ArgumentError(message, key="method", value=method.key)
+    return targets
 
 
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:

@@ -10,7 +10,7 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from fedkd.aggregation.chunks import weighted_sum
+from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import (
@@ -76,7 +76,8 @@ class SymmetricKL(Method):
     ) -> DivergenceTargets:
         """Precompute the weighted sums over teachers that the loss needs."""
         chunks = []
-        for probs, weights in self.iter_chunks(predictions):
+        by_teacher = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
+        for probs, weights in by_teacher:
             logs = np.log(probs)
             chunks.append(
                 (

@@ -190,11 +190,11 @@ class KNOT(Method):
         weights = np.empty((predictions.num_samples, len(predictions.clients)), np.float32)
         start = 0
         for probs, chunk_weights in self.iter_chunks(predictions):
-            chunk = transport.prepare(torch.from_numpy(probs)).numpy().transpose(1, 0, 2)
+            chunk = transport.prepare(torch.from_numpy(probs)).numpy()
             if prepared is None:
                 prepared = _allocate(predictions, chunk.shape[1:])
             rows = slice(start, start + len(chunk))
-            prepared[rows], weights[rows], start = chunk, chunk_weights.T, rows.stop
+            prepared[rows], weights[rows], start = chunk, chunk_weights, rows.stop
         assert prepared is not None
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 

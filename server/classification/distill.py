@@ -18,7 +18,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import TextDataset
 from fedkd.engines.workers import parallel_starmap
 from fedkd.errors import ModelError, Notice
-from fedkd.methods.base import Method, Targets, TunableMixin
+from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, TrainableModel, classifier
@@ -135,7 +135,7 @@ class StudentTrainer:
             "events", {"event": "targets", "method": method.key, "prior_strength": strength}
         )
         tuned = self.tune(method, predictions, space)
-        targets = tuned.build_targets(predictions, space)
+        targets = checked_targets(tuned, predictions, space)
         write_subclasses(
             self.folder,
             method.key,
@@ -185,7 +185,7 @@ class StudentTrainer:
         split = train_val_split(self.num_train or len(inputs), TUNING_FRACTION, self.student_seed)
         scores = [
             self._score_candidate(
-                candidate, candidate.build_targets(predictions, space), inputs, split
+                candidate, checked_targets(candidate, predictions, space), inputs, split
             )
             for candidate in candidates
         ]

@@ -21,6 +21,7 @@ from fedkd._utils.files import read_json
 from fedkd.classification.prepare import build_federation, input_hashes
 from fedkd.experiment.python_inputs import open_scenario
 from fedkd.methods import METHODS
+from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.baselines import CrossEntropy
 from tests.errors import raises
 
@@ -137,7 +138,7 @@ def test_student_follows_a_mutated_teacher(by_name, monkeypatch):
     teacher = {"model": "callable", "function": "__main__:teach"}
     for labels in (LABELS, LABELS[::-1]):
         model.fit(FRAME.review, labels)
-        result = fedkd.run(BASE, {"teacher": teacher if by_name else model.predict_proba})
+        result = fedkd.run(BASE, {"teacher": teacher if by_name else model})
         assert list(result.student.predict(FRAME).labels) == labels
 
 
@@ -193,6 +194,33 @@ def test_method_subclass_does_not_resolve_to_its_built_in_parent():
 def test_invalid_inputs_name_the_argument(function, overrides, error, key):
     with raises(error, key=key):
         function(BASE, overrides)
+
+
+def test_custom_methods_receive_samples_first():
+    class Mean(Method):
+        def build_targets(self, predictions, space):
+            chunks = self.iter_chunks(predictions)
+            return Targets(concat_chunks(np.einsum("stc,st->sc", *chunk) for chunk in chunks))
+
+    nll = fedkd.run(BASE, {"method": [Mean, "cross-entropy"]}).metrics.nll
+    assert nll["Mean"] == pytest.approx(nll["cross-entropy"], abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    "targets", [torch.ones(80, 2), Targets(torch.ones(2, 2)), Targets(-torch.ones(80, 2))]
+)
+def test_invalid_targets_name_the_method(targets):
+    class Broken(Method):
+        def build_targets(self, predictions, space):
+            return targets
+
+    with raises(ValueError, key="method", value="Broken"):
+        fedkd.run(BASE, {"method": Broken})
+
+
+def test_plan_accepts_pandas_arrays_and_displays_its_summary():
+    plan = fedkd.plan(BASE, {"data.transfer": pd.array(BASE["data.transfer"])})
+    assert (plan.num_transfer, repr(plan)) == (80, str(plan))
 
 
 def test_dataframe_example():

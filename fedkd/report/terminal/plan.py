@@ -63,7 +63,7 @@ class Plan:
     students: tuple[PlanItem, ...]
     warnings: tuple[str, ...]
 
-    def __str__(self) -> str:
+    def __repr__(self) -> str:
         return format_plan(self)
 
 
