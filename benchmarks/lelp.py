@@ -164,6 +164,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     from fedkd.scenario.config import LabelsConfig
     from fedkd.scenario.labels import build_label_space
     from fedkd.training import trainer
+    from fedkd.training.optimizer import Optimizer
 
     torch.set_num_threads(1)
     rng, num_samples = np.random.default_rng(0), len(texts)
@@ -188,7 +189,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
             targets = method.build_targets(store, space)
             outputs = targets.layout.num_outputs(2)
             student = model.build(outputs, seed=0, public_texts=texts, fit_texts=texts)
-            optimizer = trainer.make_optimizer(student.module, model)
+            optimizer = Optimizer(student.module, model.learning_rate, model.weight_decay)
             runs[key] = (method, targets, student, student.featurize(texts), optimizer)
     results: dict[str, list[float]] = {key: [] for key in runs}
     for repeat in range(5):

@@ -35,7 +35,7 @@ from fedkd._utils.processes import terminate_tree
 from fedkd.deploy import lifecycle
 from fedkd.deploy.daemon import script_environment
 from fedkd.deploy.settings import installed_code_version
-from fedkd.protocol.messages import max_reply_bytes, refusal_reason, request_content
+from fedkd.protocol.messages import max_reply_bytes, read_refusal, request_content
 from tests.system.deployment import Deployment, deployed, free_ports
 from tests.system.small import run as run_inline
 from tests.system.small import small
@@ -85,7 +85,7 @@ def time_messages(deployment: Deployment, count: int, send: SendFunction) -> lis
             assert len(replies) == len(deployment.names), (
                 f"{len(replies)} replies to message {repeat}"
             )
-            assert not any(refusal_reason(reply.content) for reply in replies)
+            assert not any(read_refusal(reply.content) for reply in replies)
 
     with connect_control(deployment.address, deployment.ca, deployment.token) as control:
         run = control.submit(

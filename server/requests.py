@@ -6,7 +6,7 @@ import logging
 import re
 import time
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import islice
@@ -107,6 +107,7 @@ class RequestDispatcher:
         backoff: Delay before the first retry in seconds; it doubles with each retry.
         nodes: Flower node IDs by client name.
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
+        out_of_budget: Clients that have exhausted their privacy budget.
     """
 
     grid: Grid
@@ -116,7 +117,7 @@ class RequestDispatcher:
     backoff: float = 0.0
     nodes: dict[str, int] = field(default_factory=dict)
     registry: ClientRegistry | None = field(init=False)
-    _out_of_budget: set[str] = field(default_factory=set)
+    out_of_budget: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)
@@ -165,23 +166,14 @@ class RequestDispatcher:
 
         self.send(requests, accept, title)
 
-    @property
-    def out_of_budget(self) -> frozenset[str]:
-        """Clients that have exhausted their privacy budget."""
-        return frozenset(self._out_of_budget)
-
-    def mark_out_of_budget(self, clients: Iterable[str]) -> None:
-        """Mark clients as having exhausted their privacy budget, when resuming a run."""
-        self._out_of_budget.update(clients)
-
     def _would_overspend(self, request: Request) -> bool:
         rules = REQUESTS[request_kind(request.message_type)]
-        return rules.spends_budget and request.client in self._out_of_budget
+        return rules.spends_budget and request.client in self.out_of_budget
 
     def _is_final(self, request: Request, failure: Failure) -> bool:
         """Return whether a request failed permanently (policy or budget); log exhausted budgets."""
-        if failure.error == BudgetError.__name__ and request.client not in self._out_of_budget:
-            self._out_of_budget.add(request.client)
+        if failure.error == BudgetError.__name__ and request.client not in self.out_of_budget:
+            self.out_of_budget.add(request.client)
             self.folder.log(
                 "events",
                 {

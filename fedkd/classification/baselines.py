@@ -5,15 +5,13 @@ They need data that a real server never sees, so they are only computed in simul
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays
 from fedkd._utils.seeds import derive_seed
-from fedkd.data.samples import normalize_text
+from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.engines.workers import parallel_starmap
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import get_baseline_method, per_class_scores, score_by_client
@@ -26,14 +24,6 @@ from fedkd.training import trainer
 
 TRANSFER_BASELINE = "student-transfer-labels"
 CENTRALIZED_BASELINE = "centralized"
-
-
-@dataclass(frozen=True)
-class LabeledText:
-    """Texts and their ground-truth class indices."""
-
-    text: Sequence[str]
-    label: Int64Array
 
 
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
@@ -49,7 +39,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
     datasets = {CENTRALIZED_BASELINE: pool_private_data(folder, scenario.clients.count)}
     if (labels >= 0).all():
-        datasets = {TRANSFER_BASELINE: LabeledText(transfer, labels), **datasets}
+        labeled = TextDataset(tuple(transfer), labels, ("",) * len(labels))
+        datasets = {TRANSFER_BASELINE: labeled, **datasets}
     missing = [key for key in datasets if not (folder.baselines / f"{key}.npz").is_file()]
     tasks = ((scenario.student, seed, folder, key, datasets[key]) for key in missing)
     for _ in parallel_starmap(train_baseline, tasks):
@@ -82,7 +73,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     replace(result, baselines=scores, per_class=per_class).write()
 
 
-def pool_private_data(folder: RunDirectory, num_clients: int) -> LabeledText:
+def pool_private_data(folder: RunDirectory, num_clients: int) -> TextDataset:
     """Pool all clients' training data, excluding texts that also occur in the test set."""
     columns = [read_rows(folder.client(index) / "private.jsonl") for index in range(num_clients)]
     test_texts = {normalize_text(text) for text in folder.public_texts("test")}
@@ -93,11 +84,12 @@ def pool_private_data(folder: RunDirectory, num_clients: int) -> LabeledText:
         for text, label in zip(column["text"], column["label"], strict=True)
         if normalize_text(text) not in test_texts
     )
-    return LabeledText([t for t, _ in samples], np.array([y for _, y in samples], np.int64))
+    labels = np.array([label for _, label in samples], np.int64)
+    return TextDataset(tuple(text for text, _ in samples), labels, ("",) * len(labels))
 
 
 def train_baseline(
-    model_spec: ModelSpec, seed: int, folder: RunDirectory, key: str, data: LabeledText
+    model_spec: ModelSpec, seed: int, folder: RunDirectory, key: str, data: TextDataset
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
     num_classes = len(folder.read_manifest().class_names)

@@ -19,9 +19,9 @@ from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
-from fedkd.data.samples import TextDataset, normalize_text
+from fedkd.data.samples import TextDataset
 from fedkd.data.server_data import split_server_data
-from fedkd.data.transfer import TransferSplit, split_transfer_set
+from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, split_transfer_set
 from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
@@ -68,10 +68,7 @@ class ClassifierDeployment:
         table, warnings = read_table(file.path, file.raw_path, columns, class_names)
         label = np.array([class_names.index(name) for name in table.label or ()], np.int64)
         dataset = TextDataset(table.text, label, table.domain)
-        transfer = {normalize_text(text) for text in self.public.transfer.text}
-        private = [
-            row for row, text in enumerate(table.text) if normalize_text(text) not in transfer
-        ]
+        private = exclude_texts(dataset, normalized_texts(self.public.transfer))
         if not private:
             raise DataError(
                 "Every text in $value is in the public transfer set. Point $key to private data.",
@@ -81,7 +78,7 @@ class ClassifierDeployment:
         if dropped := len(table.text) - len(private):
             note = f"Dropped {dropped} samples of {file.raw_path} that are in the transfer set."
             warnings = (*warnings, Notice(note, code="transfer_overlap", count=dropped))
-        return dataset.select(private), warnings
+        return private, warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Calibrate a client's DP noise for all seeds, and allow only necessary server requests."""

@@ -44,6 +44,8 @@ class ClassificationTask:
     selection_metrics = staticmethod(selection_metrics)
     evaluate = staticmethod(evaluate_students)
     open_deployment = staticmethod(open_deployment)
+    print_table = staticmethod(print_results)
+    headline = staticmethod(headline)
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Validate the methods and models without loading any data."""
@@ -102,17 +104,9 @@ class ClassificationTask:
 
         return write_report(folder)
 
-    def print_table(self, folder: Path) -> None:
-        """Print a results table with one row per baseline and method."""
-        print_results(folder)
-
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize the metrics of all methods and baselines across completed seeds."""
         return summarize(load_results(folder))
-
-    def headline(self, summary: Summary) -> Sequence[str]:
-        """Summarize a run's results in a few sentences for the top of its report."""
-        return headline(summary)
 
     def load_student(self, folder: Path) -> TrainedClassifier:
         """Load a saved classifier and its class names."""

@@ -13,7 +13,6 @@ from fedkd.data.class_names import (
     EncodedSource,
     encode_labels,
     filter_class_names,
-    get_class_names,
     is_alphabetical,
     merge_class_names,
     merge_coordinates,
@@ -183,13 +182,8 @@ def load_labeled(
     domain = data.domain_column if domains and data.domain_column != "source" else None
     columns = _columns(data, text, label, domain)
     content = read_source(resolved, columns, ("train",))
-    source_classes = get_class_names(content)
-    encoded = encode_labels(
-        content, {old: new for old, new in labels_config.rename.items() if old in source_classes}
-    )
-    unknown = {encoded.class_names[label] for label in encoded.labels["train"].tolist()} - set(
-        names
-    )
+    encoded = encode_labels(content, labels_config.rename)
+    unknown = {encoded.class_names[label] for label in encoded.labels["train"]} - set(names)
     if unknown and labels_config.keep is None:
         message = f"$key has classes that `data.source` lacks: {format_truncated(sorted(unknown))}."
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import tomllib
 from bisect import bisect_right
-from dataclasses import dataclass
-from functools import cache
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -19,49 +20,8 @@ SPLIT_SIZES = {"train": 4000, "test": 1000}
 NEIGHBOR_SCALE = 0.37  # larger values use more words of nearby emotions
 NEGATION_RATE = 0.2
 DOMAIN_SKEW = 3.0  # relative frequency of a domain's likely emotions
+_SLOTS = {"{n}": "nouns", "{w}": "who", "{t}": "when"}  # placeholder -> word list of a domain
 CumulativeProbs = tuple[float, ...]
-
-
-@dataclass(frozen=True)
-class Domain:
-    """Vocabulary and class distribution of one domain, such as travel or food.
-
-    Attributes:
-        name: Domain name.
-        weight: Relative frequency of the domain.
-        emotions: Cumulative class probabilities.
-        slots: Candidate words for each template placeholder.
-        words: Words that express each emotion, in class order.
-    """
-
-    name: str
-    weight: float
-    emotions: CumulativeProbs
-    slots: dict[str, tuple[str, ...]]
-    words: tuple[tuple[str, ...], ...]
-
-
-@dataclass(frozen=True)
-class Grammar:
-    """The sentence grammar defined in ``moods.toml``.
-
-    Attributes:
-        emotions: Class names.
-        coordinates: The (valence, arousal) point of each emotion.
-        neighbor_probs: For each emotion, cumulative probabilities of using each emotion's words.
-        opposite: Index of the farthest emotion from each emotion.
-        domains: The five domains.
-        templates: Sentence templates that state an emotion.
-        negated_templates: Sentence templates that negate the opposite emotion.
-    """
-
-    emotions: tuple[str, ...]
-    coordinates: dict[str, tuple[float, ...]]
-    neighbor_probs: tuple[CumulativeProbs, ...]
-    opposite: tuple[int, ...]
-    domains: tuple[Domain, ...]
-    templates: tuple[str, ...]
-    negated_templates: tuple[str, ...]
 
 
 def generate_moods(
@@ -76,51 +36,46 @@ def generate_moods(
         DataError: If ``columns`` names a column other than text, label and domain.
     """
     columns.check_generated("generated:moods")
-    grammar = _grammar()
-    sentences: set[str] = set()
-    tables = {
-        split: _table(grammar, split, size, seed, sentences) for split, size in SPLIT_SIZES.items()
+    grammar = tomllib.loads(Path(__file__).with_name("moods.toml").read_text(encoding="utf-8"))
+    seen: set[str] = set()
+    tables = {}
+    for split, size in SPLIT_SIZES.items():
+        samples = _sample_sentences(grammar, make_rng(seed, "moods", 0, split), seen)
+        text, label, domain = zip(*islice(samples, size), strict=True)
+        rows, names = tuple(range(1, size + 1)), ("text", "label", "domain")
+        tables[split] = Table(f"generated:moods {split}", text, label, domain, rows, names)
+    coordinates = {name: tuple(point) for name, point in grammar["coordinates"].items()}
+    return tables, tuple(coordinates), coordinates
+
+
+def _sample_sentences(
+    grammar: dict[str, Any], rng: np.random.Generator, seen: set[str]
+) -> Iterator[tuple[str, str, str]]:
+    """Yield (sentence, emotion, domain) for sentences not yet in ``seen``, and add them to it."""
+    emotions, domains = list(grammar["coordinates"]), list(grammar["domains"].items())
+    points = np.array(list(grammar["coordinates"].values()))
+    distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
+    neighbor_cdfs = [_cumulative_probs(row) for row in np.exp(-distance / NEIGHBOR_SCALE)]
+    domain_cdf = _cumulative_probs(np.array([domain["weight"] for _, domain in domains]))
+    emotion_cdfs = {
+        name: _cumulative_probs(np.where(np.isin(emotions, domain["likely"]), DOMAIN_SKEW, 1.0))
+        for name, domain in domains
     }
-    return tables, grammar.emotions, grammar.coordinates
-
-
-def _table(grammar: Grammar, split: str, num_samples: int, seed: int, sentences: set[str]) -> Table:
-    rng = make_rng(seed, "moods", 0, split)
-    domain_cdf = _cumulative_probs(np.array([domain.weight for domain in grammar.domains]))
-    text: list[str] = []
-    label: list[str] = []
-    names: list[str] = []
-    while len(text) < num_samples:
-        domain = grammar.domains[_sample_index(domain_cdf, rng)]
-        emotion = _sample_index(domain.emotions, rng)
-        sentence = _sentence(grammar, domain, emotion, rng)
-        if sentence not in sentences:
-            sentences.add(sentence)
-            text.append(sentence)
-            label.append(grammar.emotions[emotion])
-            names.append(domain.name)
-    return Table(
-        origin=f"generated:moods {split}",
-        text=tuple(text),
-        label=tuple(label),
-        domain=tuple(names),
-        row_numbers=tuple(range(1, num_samples + 1)),
-        columns=("text", "label", "domain"),
-    )
-
-
-def _sentence(grammar: Grammar, domain: Domain, emotion: int, rng: np.random.Generator) -> str:
-    patterns = grammar.negated_templates if rng.random() < NEGATION_RATE else grammar.templates
-    words = patterns[int(rng.integers(len(patterns)))].split(" ")
-    for index, word in enumerate(words):
-        if word in ("{m}", "{o}"):
-            target = grammar.opposite[emotion] if word == "{o}" else emotion
-            words[index] = _pick(
-                domain.words[_sample_index(grammar.neighbor_probs[target], rng)], rng
-            )
-        elif word in domain.slots:
-            words[index] = _pick(domain.slots[word], rng)
-    return " ".join(words)
+    while True:
+        name, domain = domains[_sample_index(domain_cdf, rng)]
+        label = _sample_index(emotion_cdfs[name], rng)
+        kind = "negated" if rng.random() < NEGATION_RATE else "plain"
+        words = _pick(grammar["patterns"][kind], rng).split(" ")
+        for index, word in enumerate(words):
+            if word in ("{m}", "{o}"):  # a word for the emotion, or for its opposite
+                target = int(distance[label].argmax()) if word == "{o}" else label
+                emotion = emotions[_sample_index(neighbor_cdfs[target], rng)]
+                words[index] = _pick(grammar["words"][emotion] + 2 * domain[emotion], rng)
+            elif word in _SLOTS:
+                words[index] = _pick(domain[_SLOTS[word]], rng)
+        if (sentence := " ".join(words)) not in seen:
+            seen.add(sentence)
+            yield sentence, emotions[label], name
 
 
 def _cumulative_probs(weights: Float64Array) -> CumulativeProbs:
@@ -133,41 +88,5 @@ def _sample_index(cdf: CumulativeProbs, rng: np.random.Generator) -> int:
     return bisect_right(cdf, rng.random())
 
 
-def _pick(choices: tuple[str, ...], rng: np.random.Generator) -> str:
+def _pick(choices: list[str], rng: np.random.Generator) -> str:
     return choices[int(rng.integers(len(choices)))]
-
-
-@cache
-def _grammar() -> Grammar:
-    text = Path(__file__).with_name("moods.toml").read_text(encoding="utf-8")
-    values = tomllib.loads(text)
-    emotions = tuple(values["coordinates"])
-    points = np.array([values["coordinates"][name] for name in emotions])
-    distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
-    similarity = np.exp(-distance / NEIGHBOR_SCALE)
-    return Grammar(
-        emotions=emotions,
-        coordinates={name: tuple(point) for name, point in values["coordinates"].items()},
-        neighbor_probs=tuple(map(_cumulative_probs, similarity)),
-        opposite=tuple(int(index) for index in distance.argmax(axis=1)),
-        domains=tuple(
-            _domain(name, entry, emotions, values["words"])
-            for name, entry in values["domains"].items()
-        ),
-        templates=tuple(values["patterns"]["plain"]),
-        negated_templates=tuple(values["patterns"]["negated"]),
-    )
-
-
-def _domain(
-    name: str, entry: dict[str, list[str]], emotions: tuple[str, ...], common: dict[str, list[str]]
-) -> Domain:
-    weights = np.array([DOMAIN_SKEW if emotion in entry["likely"] else 1.0 for emotion in emotions])
-    return Domain(
-        name=name,
-        weight=float(entry["weight"]),  # type: ignore[arg-type]  # the only scalar entry
-        emotions=_cumulative_probs(weights),
-        slots={f"{{{slot[0]}}}": tuple(entry[slot]) for slot in ("nouns", "who")}
-        | {"{t}": tuple(entry["when"])},
-        words=tuple((*common[emotion], *entry[emotion] * 2) for emotion in emotions),
-    )

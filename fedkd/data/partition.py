@@ -81,10 +81,8 @@ def partition_test_set(
         quota = largest_remainder(
             len(indices), counts if sum(counts) else [len(t) for t in train_indices]
         )
-        start = 0
-        for client, size in enumerate(quota):
-            assigned[client].extend(indices[start : start + size].tolist())
-            start += size
+        for client, part in enumerate(np.split(indices, np.cumsum(quota)[:-1])):
+            assigned[client].extend(part.tolist())
     return [np.array(sorted(indices), dtype=np.int64) for indices in assigned]
 
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedkd._utils.seeds import make_rng
 from fedkd.data.corpus import Corpus, load_unlabeled
-from fedkd.data.samples import TextDataset, hash_texts, normalize_text
+from fedkd.data.samples import TextDataset, hash_order, normalize_text
 from fedkd.errors import DataError, Notice
 from fedkd.scenario.config import DataConfig
 
@@ -114,11 +114,8 @@ def unique_indices(
 
     ``keys`` are the normalized texts of ``dataset``.
     """
-    hashes = hash_texts(dataset.text, seed, purpose)
     first: dict[str, int] = {}
-    for index in sorted(
-        range(len(dataset)), key=lambda r: (hashes[r], dataset.label[r], dataset.domain[r], r)
-    ):
+    for index in hash_order(dataset, seed, purpose).tolist():
         if keys[index] not in excluded:
             first.setdefault(keys[index], index)
     return list(first.values())

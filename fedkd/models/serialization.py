@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
@@ -26,35 +27,7 @@ README_FILE = "README.md"
 ONNX_USAGE = """`fedkd export DIRECTORY model.onnx --onnx` converts this model for ONNX Runtime.
 It also writes `model.md`, with example code that does not need fedkd."""
 
-_README = """---
-license: unknown
-library_name: fedkd
-pipeline_tag: {task}
-tags:
-- fedkd
-- knowledge-distillation
-- federated-learning
----
-# {title}
-
-{about}
-
-Trained with fedkd. Usage:
-
-```python
-{code}
-```
-
-## License
-
-Before publishing this model, state its license here and in the `license` field above. It depends on
-the licenses of the training data and the base model.
-"""
-_CODE = """import fedkd
-
-prediction = fedkd.load_student("this folder").predict(["a text"])
-print(prediction.labels)  # the predicted class of each text
-print(prediction.probabilities)  # shape (num_texts, num_classes)"""
+_CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
 
 
 def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
@@ -98,7 +71,7 @@ def write_metadata(folder: Path, metadata: ModelMetadata) -> None:
 def write_classifier_readme(folder: Path, kind: str, class_names: Sequence[str]) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
     about = f"Classes, in output order: {', '.join(class_names)}."
-    write_readme(folder, f"Text classifier ({kind})", about, _CODE)
+    write_readme(folder, f"Text classifier ({kind})", about, _CARD["classifier_usage"])
 
 
 def write_readme(
@@ -113,7 +86,7 @@ def write_readme(
 
     ``task`` becomes ``pipeline_tag`` in the front matter.
     """
-    text = _README.format(title=title, about=description, code=code, task=task)
+    text = _CARD["template"].format(title=title, about=description, code=code, task=task)
     (folder / README_FILE).write_text(text, encoding="utf-8")
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
+
+from pydantic import TypeAdapter
 
 from fedkd._utils.files import read_json, read_json_or_none, read_text_or_none, write_json
 from fedkd.errors import DataError, PolicyError
@@ -71,34 +73,18 @@ class ClientConfig:
 
     def write(self, folder: Path) -> None:
         """Write ``client.json`` to the client's directory."""
-        values = asdict(self) | {
-            "teacher": self.teacher.settings,
-            "faults": self.faults.model_dump(exclude_unset=True),
-        }
-        if self.adversary is not None:
-            values["adversary"] = self.adversary.model_dump()
-        if self.rounds is not None:
-            values["rounds"] = self.rounds.model_dump(exclude_unset=True)
-        if self.student is not None:
-            values["student"] = self.student.settings
+        values = _ADAPTER.dump_python(self, exclude_unset=True)
         write_json(folder / CLIENT_CONFIG_FILE, values)
+
+
+_ADAPTER = TypeAdapter(ClientConfig)
 
 
 def read_client_config(folder: Path) -> ClientConfig:
     """Read ``client.json`` from a client's directory and import its plugins."""
     values = read_json(folder / CLIENT_CONFIG_FILE)
     values["plugins"] = load_plugins(values["plugins"])
-    values["class_names"] = tuple(values["class_names"])
-    values["ground_cost"] = tuple(map(tuple, values["ground_cost"]))
-    values["teacher"] = ModelSpec(**values["teacher"])
-    values["faults"] = FaultsConfig(**values["faults"])
-    if values["adversary"] is not None:
-        values["adversary"] = AttackConfig(**values["adversary"])
-    if values["rounds"] is not None:
-        values["rounds"] = RoundsConfig(**values["rounds"])
-    if values["student"] is not None:
-        values["student"] = ModelSpec(**values["student"])
-    return ClientConfig(**values)
+    return _ADAPTER.validate_python(values)
 
 
 def check_transfer_size(num_samples: int) -> None:

@@ -95,12 +95,6 @@ def read_refusal(content: RecordDict) -> Failure | None:
     return Failure(reason, fields.get("error"), fields.get("key"), fields.get("code"))
 
 
-def refusal_reason(content: RecordDict) -> str | None:
-    """Return the text of the refusal in a reply, or None if the client did not refuse."""
-    refusal = read_refusal(content)
-    return None if refusal is None else refusal.reason
-
-
 def check_reply(content: RecordDict) -> None:
     """Validate the structure of an untrusted reply (other than a refusal) before parsing it.
 

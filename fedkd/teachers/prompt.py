@@ -112,7 +112,6 @@ class CausalLM:
 
     tokenizer: Any
     module: Any
-    name: str
 
     def encode(self, text: str) -> list[int]:
         """Return the token IDs of a text, without special tokens."""
@@ -204,4 +203,4 @@ def load_causal_lm(path: Path, mtime: int, name: str) -> CausalLM:
             code="not_causal_lm",
         )
     module = load_model("AutoModelForCausalLM", path, name, config).to(default_device())
-    return CausalLM(load_tokenizer(path, name), module, name)
+    return CausalLM(load_tokenizer(path, name), module)

@@ -111,7 +111,7 @@ def fit(
         indices, val_indices = np.arange(len(inputs)), val_indices[:0]
     generator = make_rng(seed, "", 0, "batches")
     module = classifier.module
-    optimizer = make_optimizer(module, settings)
+    optimizer = Optimizer(module, settings.learning_rate, settings.weight_decay)
     steps, step = settings.epochs * math.ceil(len(indices) / settings.batch_size), 0
     losses = [val_loss_fn()]
     _check_initial_loss(losses[0])
@@ -159,7 +159,7 @@ def _fit_steps(
     _check_not_empty(len(inputs))
     indices, steps = np.arange(len(inputs)), settings.max_steps or 0
     module, generator = classifier.module, make_rng(seed, "", 0, "batches")
-    optimizer = make_optimizer(module, settings)
+    optimizer = Optimizer(module, settings.learning_rate, settings.weight_decay)
     before = mean_loss(classifier, inputs, loss, indices)
     _check_initial_loss(before)
     step, timer = 0, StepTimer()
@@ -252,11 +252,6 @@ def mean_loss(
                 logits = classifier.logits(inputs, batch)
             total += float(loss(logits.float(), torch.from_numpy(batch))) * len(batch)
     return total / len(indices)
-
-
-def make_optimizer(module: torch.nn.Module, settings: TrainableModel) -> Optimizer:
-    """Create an optimizer with the configured learning rate and weight decay."""
-    return Optimizer(module, settings.learning_rate, settings.weight_decay)
 
 
 def training_step(

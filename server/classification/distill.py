@@ -49,15 +49,6 @@ Record = tuple[str, Mapping[str, Any]]
 
 
 @dataclass(frozen=True)
-class DistillationTask:
-    """A distillation method with the transfer predictions and label space that it trains on."""
-
-    method: Method
-    predictions: TeacherPredictions
-    space: LabelSpace
-
-
-@dataclass(frozen=True)
 class BufferedRunDirectory(RunDirectory):
     """A run directory that buffers log records, so that only the main process writes logs."""
 
@@ -105,19 +96,25 @@ class StudentTrainer:
         """Omit the feature cache when pickling; worker processes rebuild it."""
         return {**vars(self), "_inputs": {}}
 
-    def distill_all(self, tasks: Sequence[DistillationTask]) -> dict[str, Float64Array]:
+    def distill_all(
+        self,
+        methods: Sequence[Method],
+        predictions: Mapping[str, TeacherPredictions],
+        spaces: Mapping[str, LabelSpace],
+    ) -> dict[str, Float64Array]:
         """Train all students and return their test probabilities by method key.
 
         Training is parallel if the run has workers. Students from an interrupted run are reused.
         """
-        files = {t.method.key: self.folder.student(t.method.key) / "predictions.npz" for t in tasks}
-        missing = [task for task in tasks if not files[task.method.key].is_file()]
-        results = parallel_starmap(distill_student, ((self, task) for task in missing))
-        for task, (probs, records, seconds) in zip(missing, results, strict=True):
+        files = {m.key: self.folder.student(m.key) / "predictions.npz" for m in methods}
+        missing = [method for method in methods if not files[method.key].is_file()]
+        tasks = ((self, m, predictions[m.key], spaces[m.key]) for m in missing)
+        results = parallel_starmap(distill_student, tasks)
+        for method, (probs, records, seconds) in zip(missing, results, strict=True):
             for name, record in records:
                 self.folder.log(name, record)
-            write_arrays(files[task.method.key], {"test": probs})
-            self.folder.end_stage(f"distill {task.method.key}", seconds)
+            write_arrays(files[method.key], {"test": probs})
+            self.folder.end_stage(f"distill {method.key}", seconds)
         return {key: read_arrays(file)["test"].astype(np.float64) for key, file in files.items()}
 
     def distill(
@@ -343,7 +340,7 @@ class StudentTrainer:
 
 
 def distill_student(
-    trainer: StudentTrainer, task: DistillationTask
+    trainer: StudentTrainer, method: Method, predictions: TeacherPredictions, space: LabelSpace
 ) -> tuple[Float64Array, list[Record], float]:
     """Distill a student in a worker; return its test probabilities, log records and seconds."""
     start = time.perf_counter()
@@ -352,6 +349,6 @@ def distill_student(
     )
     buffered = replace(trainer, folder=folder)
     buffered._inputs.update(trainer._inputs)
-    probs = buffered.distill(task.method, task.predictions, task.space)
+    probs = buffered.distill(method, predictions, space)
     trainer._inputs.update(buffered._inputs)
     return probs, folder.buffer, time.perf_counter() - start

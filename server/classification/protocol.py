@@ -119,15 +119,6 @@ class ClientReplies:
         )
 
 
-@dataclass(frozen=True)
-class TrainedClients:
-    """Dataset sizes of the clients with a trained teacher, and stores for their predictions."""
-
-    sizes: dict[str, int]
-    transfer: PredictionStore
-    test: PredictionStore
-
-
 def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> ClientReplies:
     """Train the teachers and collect their predictions, statistics and local metrics.
 
@@ -138,19 +129,20 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
         QuorumError: If too few clients finish training or deliver a transfer chunk or a statistic.
             Accepted replies are kept, so a resumed run only requests the missing ones.
     """
-    trained = train_clients(dispatcher, settings)
-    clients = list(trained.sizes)
-    _collect(dispatcher, trained.transfer, clients, settings.quorum)
+    sizes = train_clients(dispatcher, settings)
+    transfer, test = settings.stores(dispatcher.folder)
+    clients = list(sizes)
+    _collect(dispatcher, transfer, clients, settings.quorum)
     for name in settings.vectors:
-        clients = _collect_vector(dispatcher, trained, clients, name, settings.num_bias_inputs or 0)
+        clients = _collect_vector(dispatcher, settings, clients, name)
         require_quorum(name, len(clients), settings.quorum)
     if settings.evaluate:
-        _collect(dispatcher, trained.test, clients, 0)  # last, as it may exhaust a query limit
-    sizes = {client: trained.sizes[client] for client in clients}
+        _collect(dispatcher, test, clients, 0)  # last, as it may exhaust a query limit
+    sizes = {client: sizes[client] for client in clients}
     for client in sizes:
-        missing = sum(stop - start for start, stop in trained.transfer.missing_chunks(client))
-        if count := trained.transfer.count_abstentions(client) + missing:
-            total = len(trained.transfer.public)
+        missing = sum(stop - start for start, stop in transfer.missing_chunks(client))
+        if count := transfer.count_abstentions(client) + missing:
+            total = len(transfer.public)
             text = f"{client} has no prediction for {count} of {total} transfer samples."
             notice = Notice(text, code="missing_predictions", client=client, count=count)
             dispatcher.folder.warn(notice)
@@ -159,26 +151,20 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
         requests = [Request(client, "evaluate.teacher", f"evaluate/{client}") for client in clients]
         teachers = collect_replies(dispatcher, requests, parse_local_metrics, "evaluating teachers")
     return ClientReplies.read(
-        *(trained.transfer, trained.test),
-        sizes=sizes,
-        vectors=settings.vectors,
-        teacher_metrics=teachers,
+        transfer, test, sizes=sizes, vectors=settings.vectors, teacher_metrics=teachers
     )
 
 
-def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> TrainedClients:
-    """Discover the clients, send them any public data, and have a quorum train their teachers."""
+def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> dict[str, int]:
+    """Discover the clients, send any public data, train a quorum and return its dataset sizes."""
     sizes = discover_clients(
         dispatcher, settings.clients, settings.quorum, fingerprint(settings.class_names)
     )
     present = [client for client in sizes if client not in settings.absent]
     clients = [client for client in present if client not in settings.trained]
-    stores = settings.stores(dispatcher.folder)
     if settings.send_texts:
-        for store in stores:
-            clients = send_public_texts(
-                dispatcher, replace(store.public, query_range=None), clients
-            )
+        for public in (settings.transfer, settings.test):
+            clients = send_public_texts(dispatcher, replace(public, query_range=None), clients)
     if settings.labeled is not None:
         send_labeled_data(dispatcher, settings.labeled, clients, settings.transfer.chunk_size)
     requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
@@ -187,7 +173,7 @@ def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> 
         clients = sorted([*clients, *(client for client in present if client in settings.trained)])
         clients = send_consensus(dispatcher, settings.consensus, settings.transfer, clients)
     require_quorum("train", len(clients), settings.quorum)
-    return TrainedClients({client: sizes[client] for client in clients}, *stores)
+    return {client: sizes[client] for client in clients}
 
 
 def _collect(
@@ -201,15 +187,14 @@ def _collect(
 
 def _collect_vector(
     dispatcher: RequestDispatcher,
-    trained: TrainedClients,
+    settings: ProtocolSettings,
     clients: Sequence[str],
     name: VectorName,
-    num_bias_inputs: int,
 ) -> list[str]:
     """Request missing bias vectors or density ratios; return the clients that delivered them."""
-    store, test = trained.transfer, trained.test
+    store, test = settings.stores(dispatcher.folder)
     num_transfer = len(store.public.texts)
-    count = {"bias": num_bias_inputs, "domain": num_transfer + len(test.public)}[name]
+    count = {"bias": settings.num_bias_inputs or 0, "domain": num_transfer + len(test.public)}[name]
 
     def accept(request: Request, content: RecordDict) -> Callable[[], None]:
         release = parse_release(content, request.request_id)

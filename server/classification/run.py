@@ -26,7 +26,7 @@ from .agreement import evaluate_agreement
 from .checkpoint import read_checkpoint, write_checkpoint
 from .client_evaluation import evaluate_on_clients
 from .consensus import build_consensus
-from .distill import DistillationTask, StudentTrainer
+from .distill import StudentTrainer
 from .follow_up import request_follow_ups
 from .protocol import ClientReplies, ProtocolSettings, run_protocol
 from .result import evaluate_classifiers
@@ -81,9 +81,7 @@ class ClassificationServer:
             trainer = replace(
                 trainer, transfer=trainer.transfer[rows], vocab_texts=trainer.transfer
             )
-        students = trainer.distill_all(
-            [DistillationTask(m, views[m.key], self.method_spaces[m.key]) for m in self.methods]
-        )
+        students = trainer.distill_all(self.methods, views, self.method_spaces)
         test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)

@@ -52,22 +52,18 @@ def run_secure_protocol(
     Raises:
         QuorumError: If too few clients remain to unmask the aggregate on the transfer set.
     """
-    trained = train_clients(dispatcher, settings)
-    clients, quorum = eligible_members(dispatcher.folder, trained.sizes), settings.quorum
-    members = SecureAggregationServer(dispatcher, trained.transfer, plan, clients, quorum).run()
+    sizes = train_clients(dispatcher, settings)
+    transfer, test = settings.stores(dispatcher.folder)
+    clients, quorum = eligible_members(dispatcher.folder, sizes), settings.quorum
+    members = SecureAggregationServer(dispatcher, transfer, plan, clients, quorum).run()
     sizes = {AGGREGATE_NAME: sum(members.values())}
     with suppress(QuorumError):
         # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
         # Clients only unmask it if it has the same members as the transfer aggregate.
         uniform = replace(plan, weights="uniform")
         if settings.test.texts:
-            SecureAggregationServer(dispatcher, trained.test, uniform, members, quorum).run()
-    return ClientReplies(
-        transfer=trained.transfer.load_predictions(sizes),
-        test=trained.test.load_predictions(sizes),
-        teacher_metrics={},
-        client_sizes=sizes,
-    )
+            SecureAggregationServer(dispatcher, test, uniform, members, quorum).run()
+    return ClientReplies.read(transfer, test, sizes=sizes, vectors=(), teacher_metrics={})
 
 
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:

@@ -9,20 +9,21 @@ from typing import Literal
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import write_array
+from fedkd._utils.files import read_arrays, write_array, write_arrays
+from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.weights import bias_vector
-from fedkd.classification.server_model import ServerModelTrainer
+from fedkd.data.samples import TextDataset, concat_datasets
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import random_inputs
 from fedkd.metrics.calibration import negative_log_likelihood
-from fedkd.models import classifier
+from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.statistics import density_ratios
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import ReleaseConfig
 from fedkd.scenario.server import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
-from fedkd.training.trainer import predict_proba
+from fedkd.training.trainer import fit, hard_label_loss, predict_proba
 
 from .distill import StudentTrainer
 
@@ -34,22 +35,21 @@ class ServerTeacher:
         self, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
     ) -> None:
         self.settings, self.release, self.trainer = settings, release, trainer
-        self.model = ServerModelTrainer(
-            trainer.folder.server,
-            trainer.model,
-            trainer.class_names,
-            trainer.seed,
-            trainer.transfer,
-            trainer.test,
-            trainer.folder.root / "cache",
-        ).load_or_train(settings.model_path)
-        self.validation = ServerDataset.read(trainer.folder.server).validation
+        folder, path = trainer.folder.server, settings.model_path
+        data = ServerDataset.read(folder)
+        self.validation = data.validation
+        self.dataset = data.train if path is None else data.validation
+        self.model_dir = folder / "model" if path is None else Path(path)
+        file = folder / "predictions.npz"
+        if not file.is_file():
+            write_arrays(file, self._train_and_predict(data))
+        self.probs = {name: array.astype(np.float64) for name, array in read_arrays(file).items()}
 
     def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
         """Return ``trainer`` with the configured warm start, model selection and calibration."""
         return replace(
             trainer,
-            init_from=self.model.folder if self.settings.warm_start else None,
+            init_from=self.model_dir if self.settings.warm_start else None,
             validation=self.validation if self.settings.select_on_validation else None,
             calibration_set=self.validation if self.settings.calibrate else None,
         )
@@ -58,8 +58,8 @@ class ServerTeacher:
     def baselines(self) -> dict[str, Float64Array]:
         """Test probabilities of the models trained on the server's data, by baseline name."""
         return {
-            SERVER_MODEL: self.model.test_probs,
-            SERVER_LABELS_BASELINE: self.model.server_only_probs,
+            SERVER_MODEL: self.probs["test_probs"],
+            SERVER_LABELS_BASELINE: self.probs["server_only_probs"],
         }
 
     def add_predictions(
@@ -68,7 +68,7 @@ class ServerTeacher:
         """Add the server model's predictions to the clients' if ``use_as_teacher`` is set."""
         if not self.settings.use_as_teacher:
             return predictions
-        probs = self.model.transfer_probs if name == "transfer" else self.model.test_probs
+        probs = self.probs[f"{name}_probs"]
         file = predictions.folder / SERVER / "probs.npy"
         file.parent.mkdir(parents=True, exist_ok=True)
         write_array(file, probs.astype(np.float32))
@@ -77,7 +77,7 @@ class ServerTeacher:
         return replace(
             predictions,
             clients=(*predictions.clients[:index], SERVER, *predictions.clients[index:]),
-            client_sizes=np.insert(predictions.client_sizes, index, len(self.model.dataset)),
+            client_sizes=np.insert(predictions.client_sizes, index, len(self.dataset)),
             bias=None if bias is None else np.insert(bias, index, self._bias(), axis=0),
             density_ratios=(
                 None if ratios is None else np.insert(ratios, index, self._ratios(name), axis=0)
@@ -92,16 +92,48 @@ class ServerTeacher:
             probs = predict_proba(model, self.validation.text)
         return -negative_log_likelihood(probs, self.validation.label)
 
+    @single_thread()
+    def _train_and_predict(self, data: ServerDataset) -> dict[str, Float64Array]:
+        """Train the server model unless it is pretrained, and a baseline on all server data."""
+        trainer = self.trainer
+        if self.settings.model_path is None:
+            self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
+        model = classifier.load_classifier(self.model_dir, trainer.folder.root / "cache")
+        pooled = concat_datasets([data.validation, data.train])
+        baseline = self._train(pooled, SERVER_LABELS_BASELINE)
+        return {
+            "transfer_probs": predict_proba(model, trainer.transfer),
+            "test_probs": predict_proba(model, trainer.test),
+            "server_only_probs": predict_proba(baseline, trainer.test),
+        }
+
+    def _train(self, dataset: TextDataset, name: str) -> Classifier:
+        trainer = self.trainer
+        # The seed label is fixed: changing it would change the trained weights.
+        seed = derive_seed(trainer.seed, SERVER, 0, "global" if name == SERVER_MODEL else name)
+        model = trainer.model.build(
+            len(trainer.class_names),
+            seed=seed,
+            public_texts=trainer.transfer,
+            fit_texts=[*trainer.transfer, *dataset.text],
+            cache_dir=trainer.folder.root / "cache",
+        )
+        loss = hard_label_loss(dataset.label)
+        fit(model, dataset.text, loss, trainer.model, seed=seed, progress=name)
+        return model
+
     def _bias(self) -> Float64Array:
         inputs = random_inputs(
             self.trainer.transfer, self.release.num_bias_inputs, self.trainer.seed
         )
-        return bias_vector(self.model.predict(inputs), self.release.bias_estimator)
+        with single_thread():
+            probs = predict_proba(classifier.load_classifier(self.model_dir), inputs)
+        return bias_vector(probs, self.release.bias_estimator)
 
     def _ratios(self, name: str) -> Float64Array:
         stream = NoiseKey(self.trainer.seed, SERVER).stream("", "")  # unused: no noise is added
         ratios = density_ratios(
-            self.model.dataset.text, self.trainer.transfer, self.trainer.test, None, stream
+            self.dataset.text, self.trainer.transfer, self.trainer.test, None, stream
         )
         split = len(self.trainer.transfer)
         return ratios[:split] if name == "transfer" else ratios[split:]

@@ -52,7 +52,7 @@ class TopicServer:
             if not file.is_file():
                 write_json(file, self._query_clients(draw, history))
             checkpoint = read_json(file)
-        self.protocol.dispatcher.mark_out_of_budget(checkpoint.get("out_of_budget", ()))
+        self.protocol.dispatcher.out_of_budget.update(checkpoint.get("out_of_budget", ()))
         trainer = self._trainer(draw.round_index, history, checkpoint)
         students = {}
         for method in self.methods:

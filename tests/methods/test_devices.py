@@ -16,7 +16,6 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
-from fedkd.models.hf import transformer_network
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs, as_indices
 from fedkd.models.mlp.config import MLP
@@ -119,7 +118,7 @@ def test_transformer_student_training_matches_across_devices(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on_cpu = weights(KNOT(objective="sum"), TRANSFORMER)
-    monkeypatch.setattr(transformer_network, "default_device", lambda: SECOND)
+    monkeypatch.setattr("fedkd.models.hf.transformer.default_device", lambda: SECOND)
     with SecondDevice():
         on_device = weights(KNOT(objective="sum"), TRANSFORMER)
     for one, other in zip(on_cpu, on_device, strict=True):

@@ -19,6 +19,7 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.scenario.config import ModelSpec
 from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
+from fedkd.training.optimizer import Optimizer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
 
@@ -83,7 +84,7 @@ def test_gradient_accumulation_matches_full_batch_and_clipping_bounds_norm() -> 
     def gradient(**settings: Any) -> torch.Tensor:
         model = Transformer(num_layers=1, hidden_size=16, vocab_size=300, max_steps=1, **settings)
         classifier = make(model, TEXTS)  # in evaluation mode, so without dropout
-        optimizer = trainer.make_optimizer(classifier.module, model)
+        optimizer = Optimizer(classifier.module, model.learning_rate, model.weight_decay)
         loss, inputs = trainer.hard_label_loss(Y_TRUE), classifier.featurize(TEXTS)
         indices = np.arange(len(TEXTS))
         trainer.training_step(

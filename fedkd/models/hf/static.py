@@ -8,12 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
+import numpy as np
+import torch
 from pydantic import Field
 
+from fedkd._utils.seeds import derive_seed
 from fedkd.models.base import Epochs, LearningRate, MaxLength, TrainableModel, WeightDecay
+from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import sentence_encoder, static_network
+from fedkd.models.hf.loading import is_static, resolve_model_dir
+from fedkd.models.hf.static_embeddings import tokenizer_from_json
 from fedkd.scenario.base import PositiveInt
 
 
@@ -59,14 +65,21 @@ class StaticEmbeddingModel(TrainableModel):
         cache_dir: Path | None = None,
     ) -> static_network.StaticClassifier:
         """Build a classifier with pretrained token embeddings and an untrained head."""
-        return static_network.build_static(
-            self.name,
-            num_classes,
-            seed=seed,
-            embedding_dim=self.embedding_dim,
-            hidden_size=self.hidden_size,
-            max_tokens=self.max_length,
-        )
+        encoder = sentence_encoder.load_sentence_encoder(self.name, self.max_length)
+        backbone: Any = encoder.backbone
+        vectors = backbone.get_input_embeddings().weight.detach().cpu().numpy()
+        if not is_static(resolve_model_dir(self.name)):
+            vectors = static_network.sif_weighted_pca(vectors, self.embedding_dim)
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            module = static_network.StaticNetwork(
+                len(vectors), vectors.shape[1], self.hidden_size, num_classes
+            )
+        # The head is scale-invariant, but the learning rate is tuned for unit-RMS embeddings.
+        scale = np.sqrt(np.square(vectors, dtype=np.float64).mean()) or 1.0
+        with torch.no_grad():
+            module.table.weight.copy_(torch.from_numpy(vectors / np.float32(scale)))
+        tokenizer = tokenizer_from_json(encoder.tokenizer.backend_tokenizer.to_str())
+        return static_network.StaticClassifier(num_classes, tokenizer, module, self.max_length)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> static_network.StaticClassifier:

@@ -14,19 +14,15 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import write_json
-from fedkd._utils.seeds import derive_seed
 from fedkd.models.base import EMPTY_INPUT_KEY, DenseNetwork, ExportSpec
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder_network import EncoderHead
-from fedkd.models.hf.loading import is_static, resolve_model_dir
-from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.static_embeddings import (
     EMBEDDINGS_KEY,
     MODEL2VEC,
     load_static_tokenizer,
-    tokenizer_from_json,
 )
 from fedkd.models.hf.tokenization import token_export_spec, tokenize
 from fedkd.models.inputs import Inputs, as_indices
@@ -41,25 +37,6 @@ from fedkd.models.serialization import (
 )
 
 SIF_COEFFICIENT = 1e-4  # a token with this relative frequency gets weight 0.5
-
-
-def build_static(
-    name: str, num_classes: int, *, seed: int, embedding_dim: int, hidden_size: int, max_tokens: int
-) -> StaticClassifier:
-    """Build a classifier from the token embeddings of the model ``name`` and an untrained head."""
-    encoder = load_sentence_encoder(name, max_tokens)
-    backbone: Any = encoder.backbone
-    vectors = backbone.get_input_embeddings().weight.detach().cpu().numpy()
-    if not is_static(resolve_model_dir(name)):
-        vectors = sif_weighted_pca(vectors, embedding_dim)
-    with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-        module = StaticNetwork(len(vectors), vectors.shape[1], hidden_size, num_classes)
-    # The head is scale-invariant, but the learning rate is tuned for embeddings with unit RMS.
-    scale = np.sqrt(np.square(vectors, dtype=np.float64).mean()) or 1.0
-    with torch.no_grad():
-        module.table.weight.copy_(torch.from_numpy(vectors / np.float32(scale)))
-    tokenizer = tokenizer_from_json(encoder.tokenizer.backend_tokenizer.to_str())
-    return StaticClassifier(num_classes, tokenizer, module, max_tokens)
 
 
 def load_static(folder: Path) -> StaticClassifier:

@@ -20,8 +20,16 @@ from fedkd.models.base import (
     StepConfig,
     TrainableModel,
 )
+from fedkd.models.determinism import default_device, fork_rng
 from fedkd.models.hf import transformer_network
-from fedkd.models.hf.loading import resolve_model_dir
+from fedkd.models.hf.loading import (
+    import_transformers,
+    load_config,
+    load_tokenizer,
+    resolve_model_dir,
+    token_limit,
+)
+from fedkd.models.hf.tokenization import train_tokenizer
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 
 
@@ -119,23 +127,36 @@ class Transformer(TrainableModel):
         A new tokenizer is trained on ``public_texts``, never on private data.
         """
         seed = derive_seed(seed, "", 0, "initial weights")
+        head = {"num_labels": num_classes, "problem_type": "single_label_classification"}
         if self.name is not None:
-            classifier = transformer_network.load_pretrained(
-                self.name, num_classes, seed=seed, max_tokens=self.max_length
-            )
+            folder = resolve_model_dir(self.name)
+            config = load_config(folder, self.name, **head)
+            tokenizer = load_tokenizer(folder, self.name)
+            config.pad_token_id = tokenizer.pad_token_id
+            tokenizer.model_max_length = token_limit(tokenizer, config, self.max_length)
+            with fork_rng(seed):
+                module = transformer_network.load_with_new_head(folder, self.name, config)
         else:
-            classifier = transformer_network.build_bert(
-                public_texts,
-                num_classes,
-                seed=seed,
-                vocab_size=self.vocab_size,
-                max_tokens=self.max_length,
+            tokenizer = train_tokenizer(public_texts, self.vocab_size, self.max_length)
+            config = import_transformers().BertConfig(
+                vocab_size=len(tokenizer),
+                pad_token_id=tokenizer.pad_token_id,
+                max_position_embeddings=self.max_length,
+                type_vocab_size=1,
                 num_hidden_layers=self.num_layers,
                 hidden_size=self.hidden_size,
                 num_attention_heads=self.num_heads,
                 intermediate_size=4 * self.hidden_size,
+                **head,
             )
-        return classifier.prepare_for_training(self.dtype, self.lora_rank, seed)
+            with fork_rng(seed):
+                module = import_transformers().BertForSequenceClassification(config)
+        module = module.eval().to(default_device())  # LoRA adapters inherit the device
+        if self.lora_rank is not None:
+            module = transformer_network.add_lora_adapters(module, self.lora_rank, seed)
+        return transformer_network.TransformerClassifier(
+            num_classes, tokenizer, module, tokenizer.model_max_length, self.dtype
+        )
 
     @classmethod
     def load(

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,9 +22,8 @@ from fedkd.models.hf.loading import (
     load_tokenizer,
     quiet_transformers,
     resolve_model_dir,
-    token_limit,
 )
-from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
+from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize
 from fedkd.models.inputs import as_indices
 from fedkd.models.serialization import (
     ModelMetadata,
@@ -34,49 +33,6 @@ from fedkd.models.serialization import (
 )
 
 AUTO_CLASS = "AutoModelForSequenceClassification"
-_TASK = {"problem_type": "single_label_classification"}
-
-
-def load_pretrained(
-    name: str, num_classes: int, *, seed: int, max_tokens: int
-) -> TransformerClassifier:
-    """Load a pretrained transformer by Hub ID or local path, with a new classification head."""
-    folder = resolve_model_dir(name)
-    config = load_config(folder, name, num_labels=num_classes, **_TASK)
-    tokenizer = load_tokenizer(folder, name)
-    config.pad_token_id = tokenizer.pad_token_id
-    limit = token_limit(tokenizer, config, max_tokens)
-    with fork_rng(seed):
-        module = load_with_new_head(folder, name, config)
-    return TransformerClassifier(num_classes, tokenizer, module, limit)
-
-
-def build_bert(
-    public_texts: Sequence[str],
-    num_classes: int,
-    *,
-    seed: int,
-    vocab_size: int,
-    max_tokens: int,
-    **shape: int,
-) -> TransformerClassifier:
-    """Build a randomly initialized BERT with a tokenizer trained on ``public_texts``.
-
-    Additional keyword arguments are passed to ``BertConfig``.
-    """
-    tokenizer = train_tokenizer(public_texts, vocab_size, max_tokens)
-    config = import_transformers().BertConfig(
-        vocab_size=len(tokenizer),
-        pad_token_id=tokenizer.pad_token_id,
-        max_position_embeddings=max_tokens,
-        type_vocab_size=1,
-        num_labels=num_classes,
-        **shape,
-        **_TASK,
-    )
-    with fork_rng(seed):
-        module = import_transformers().BertForSequenceClassification(config)
-    return TransformerClassifier(num_classes, tokenizer, module, max_tokens)
 
 
 def load_transformer(folder: Path) -> TransformerClassifier:
@@ -124,16 +80,6 @@ class TransformerClassifier:
     module: torch.nn.Module
     max_tokens: int
     precision: Precision | None = None
-
-    def prepare_for_training(
-        self, precision: Precision | None, lora_rank: int | None, seed: int
-    ) -> Self:
-        """Move the model to the default device, set its precision and optionally add LoRA."""
-        self.tokenizer.model_max_length = self.max_tokens
-        module = self.module.eval().to(default_device())  # LoRA adapters inherit the device
-        if lora_rank is not None:
-            module = add_lora_adapters(module, lora_rank, seed)
-        return replace(self, module=module, precision=precision)
 
     def featurize(self, texts: Sequence[str]) -> TokenInputs:
         """Tokenize texts."""

@@ -6,9 +6,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
+import numpy as np
+import torch
 from pydantic import Field
 
+from fedkd._utils.seeds import derive_seed
+from fedkd.errors import ModelError
 from fedkd.models.base import Epochs, LearningRate, Patience, TrainableModel
+from fedkd.models.determinism import fork_rng
 from fedkd.models.mlp import network
 from fedkd.scenario.base import PositiveInt
 
@@ -41,8 +46,20 @@ class MLP(TrainableModel):
         fit_texts: Sequence[str],
         cache_dir: Path | None = None,
     ) -> network.MLPClassifier:
-        """Build an untrained MLP whose input normalization is fit on ``fit_texts``."""
-        return network.build_mlp(num_classes, fit_texts, seed=seed, hidden_sizes=self.hidden_sizes)
+        """Build an untrained MLP whose input normalization is fit on ``fit_texts``.
+
+        The head is initialized last, so the hidden layers do not depend on its size.
+        """
+        vectors = network.parse_vectors(fit_texts)
+        if not len(vectors):
+            raise ModelError("An MLP needs at least one training sample.", key="fit_texts")
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            module = network.MLPNetwork(vectors.shape[1], self.hidden_sizes, num_classes)
+        std = vectors.std(axis=0, dtype=np.float64)
+        scale = float(np.sqrt((std[std > 0] ** 2).mean())) if std.any() else 1.0
+        module.mean.copy_(torch.from_numpy(vectors.mean(axis=0, dtype=np.float64)))
+        module.scale.fill_(scale)
+        return network.MLPClassifier(num_classes, module)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> network.MLPClassifier:

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Int64Array
-from fedkd._utils.seeds import derive_seed, make_rng
-from fedkd.errors import ArgumentError, DataError, ModelError
+from fedkd._utils.seeds import make_rng
+from fedkd.errors import ArgumentError, DataError
 from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Inputs, VectorInputs, as_indices
@@ -30,25 +30,6 @@ from fedkd.models.serialization import (
 )
 
 _DECIMAL_COMMA = re.compile(r"\d,\d+\s+[+-]?\d+,\d")
-
-
-def build_mlp(
-    num_classes: int, fit_texts: Sequence[str], *, seed: int, hidden_sizes: Sequence[int]
-) -> MLPClassifier:
-    """Build an untrained MLP whose input normalization is fit on ``fit_texts``.
-
-    The head is initialized last, so students with different heads start with equal hidden layers.
-    """
-    vectors = parse_vectors(fit_texts)
-    if not len(vectors):
-        raise ModelError("An MLP needs at least one training sample.", key="fit_texts")
-    with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-        module = MLPNetwork(vectors.shape[1], hidden_sizes, num_classes)
-    std = vectors.std(axis=0, dtype=np.float64)
-    scale = float(np.sqrt((std[std > 0] ** 2).mean())) if std.any() else 1.0
-    module.mean.copy_(torch.from_numpy(vectors.mean(axis=0, dtype=np.float64)))
-    module.scale.fill_(scale)
-    return MLPClassifier(num_classes, module)
 
 
 def load_mlp(folder: Path) -> MLPClassifier:
