@@ -16,6 +16,8 @@ from fedkd._utils.progress import (
     track,
 )
 
+PATCH = pytest.MonkeyPatch()
+
 
 class Terminal(io.StringIO):
     def isatty(self) -> bool:
@@ -35,11 +37,30 @@ class Clock:
         return self.now
 
 
+def use_display(stream: io.StringIO, clock: Clock | None = None) -> ProgressDisplay:
+    """Send progress output to ``stream`` until the end of the test."""
+    PATCH.setattr("sys.stderr", stream)
+    PATCH.setattr("fedkd._utils.progress.monotonic", clock or Clock())
+    PATCH.setattr("fedkd._utils.progress._DISPLAY", display := ProgressDisplay())
+    return display
+
+
+@pytest.fixture(autouse=True)
+def restore_display():
+    yield
+    PATCH.undo()
+
+
+def num_bars(display: ProgressDisplay) -> int:
+    return 0 if display._bars is None else len(display._bars.tasks)
+
+
 def printed(label: str | None, seconds: float, stream: io.StringIO, steps: int = 60) -> str:
     """Return the progress output of a task that takes ``seconds`` per step."""
     clock = Clock()
+    use_display(stream, clock)
     items = []
-    for item in track(range(steps), label, display=ProgressDisplay(stream, clock)):
+    for item in track(range(steps), label):
         clock.now += seconds
         items.append(item)
     assert items == list(range(steps))
@@ -53,7 +74,7 @@ def test_fast_task_prints_no_progress():
 
 def test_progress_ignores_a_full_disk():
     assert printed("Slow", 1.0, FullDisk()) == ""
-    ProgressDisplay(FullDisk()).write_persistent("a stage")
+    use_display(FullDisk()).write_persistent("a stage")
 
 
 def test_progress_bar_without_title_prints_nothing():
@@ -68,9 +89,9 @@ def test_progress_is_logged_at_most_every_ten_seconds():
 
 def test_consecutive_tasks_share_the_log_rate_limit():
     clock, stream = Clock(), io.StringIO()
-    display = ProgressDisplay(stream, clock)
+    use_display(stream, clock)
     for _ in range(10):
-        with Progress("Part", 1, display=display) as progress:
+        with Progress("Part", 1) as progress:
             clock.now += 3
             progress.advance(postfix="still going")
     assert stream.getvalue().splitlines() == ["Part: 1/1, 3 s, still going"] * 3
@@ -92,33 +113,33 @@ def test_disable_progress_applies_only_inside_its_context(capsys, monkeypatch):
 
 
 def test_progress_bar_is_closed_on_error():
-    display = ProgressDisplay(Terminal(), clock := Clock())
-    with pytest.raises(RuntimeError), Progress("Doomed", 9, display=display) as progress:
+    display = use_display(Terminal(), clock := Clock())
+    with pytest.raises(RuntimeError), Progress("Doomed", 9) as progress:
         clock.now = 5
         progress.advance()
-        assert display.num_bars == 1
+        assert num_bars(display) == 1
         raise RuntimeError
-    assert display.num_bars == 0
+    assert num_bars(display) == 0
 
 
 def test_nested_tasks_have_separate_progress_bars():
-    display = ProgressDisplay(Terminal(), clock := Clock())
-    with Progress("Outer", 2, display=display) as outer:
+    display = use_display(Terminal(), clock := Clock())
+    with Progress("Outer", 2) as outer:
         clock.now = 5
         outer.advance()
-        with Progress("Inner", 3, display=display) as inner:
+        with Progress("Inner", 3) as inner:
             clock.now = 10
             inner.advance()
-            assert display.num_bars == 2
-        assert display.num_bars == 1
-    assert display.num_bars == 0
+            assert num_bars(display) == 2
+        assert num_bars(display) == 1
+    assert num_bars(display) == 0
 
 
 def test_completed_stage_always_logs_its_duration():
     stream, clock = io.StringIO(), Clock()
-    display = ProgressDisplay(stream, clock)
+    use_display(stream, clock)
     for name, seconds in (("clients", 0.5), ("distill knot", 90.0)):
-        with Progress(name, 1, stage=True, display=display) as progress:
+        with Progress(name, 1, stage=True) as progress:
             clock.now += seconds
             progress.advance()
     lines = ["     0.5 s  clients", "distill knot: 1/1, 90 s", "    90.0 s  distill knot"]
@@ -126,22 +147,22 @@ def test_completed_stage_always_logs_its_duration():
 
 
 def test_failed_stage_logs_no_duration():
-    stream = io.StringIO()
+    use_display(stream := io.StringIO())
     with (
         pytest.raises(RuntimeError),
-        Progress("Doomed", stage=True, display=ProgressDisplay(stream)),
+        Progress("Doomed", stage=True),
     ):
         raise RuntimeError
     assert stream.getvalue() == ""
 
 
 def test_logging_a_stage_keeps_active_progress_bars():
-    display = ProgressDisplay(terminal := Terminal(), clock := Clock())
-    with Progress("Outer", 2, display=display) as outer:
+    display = use_display(terminal := Terminal(), clock := Clock())
+    with Progress("Outer", 2) as outer:
         clock.now = 5
         outer.advance()
-        log_stage("[inner]", 3.0, display=display)
-        assert display.num_bars == 1
+        log_stage("[inner]", 3.0)
+        assert num_bars(display) == 1
     assert "     3.0 s  [inner]\n" in terminal.getvalue()
 
 

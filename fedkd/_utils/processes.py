@@ -21,10 +21,15 @@ def terminate_tree(process: psutil.Process) -> None:
     tree |= {child for member in tree for child in _descendants(member)}
     for member in tree - {process}:
         _ignore_if_exited(member.terminate)
-    survivors = wait_for_exit(tree)
+    wait_or_kill(tree)
+
+
+def wait_or_kill(processes: Collection[psutil.Process], timeout: float = STOP_TIMEOUT) -> None:
+    """Wait up to ``timeout`` seconds for processes to exit, then kill those still running."""
+    survivors = wait_for_exit(processes, timeout)
     for member in survivors:
         _ignore_if_exited(member.kill)
-    wait_for_exit(survivors)
+    wait_for_exit(survivors, timeout)
 
 
 def wait_for_exit(

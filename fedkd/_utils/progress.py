@@ -8,10 +8,10 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Self, TextIO, TypeVar
+from time import monotonic
+from typing import TYPE_CHECKING, Self, TypeVar
 
 if TYPE_CHECKING:
     from rich.progress import Progress as RichProgress
@@ -25,26 +25,12 @@ LOG_INTERVAL_SECONDS = 10.0
 
 
 class ProgressDisplay:
-    """Output target shared by all progress bars and progress messages of a process.
+    """Output target shared by all progress bars and progress messages of a process."""
 
-    Args:
-        stream: Output stream. Defaults to standard error.
-        clock: Function that returns the current time in seconds.
-    """
-
-    def __init__(
-        self, stream: TextIO | None = None, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self.clock = clock
+    def __init__(self) -> None:
         self.muted = 0
-        self._stream = stream
         self._last_line = float("-inf")
         self._bars: RichProgress | None = None
-
-    @property
-    def num_bars(self) -> int:
-        """Number of progress bars currently displayed."""
-        return 0 if self._bars is None else len(self._bars.tasks)
 
     def draw_bar(self, bar: TaskID | None, text: str, completed: int, total: int | None) -> TaskID:
         """Update a progress bar, or create one if ``bar`` is None, and return its ID."""
@@ -52,7 +38,7 @@ class ProgressDisplay:
             from rich.console import Console  # noqa: PLC0415  # short tasks never need it
             from rich.progress import Progress as RichProgress  # noqa: PLC0415
 
-            console = Console(file=self._stream or sys.stderr)
+            console = Console(file=sys.stderr)
             self._bars = RichProgress(console=console, transient=True, refresh_per_second=4)
             self._bars.start()
         if bar is None:
@@ -70,25 +56,25 @@ class ProgressDisplay:
 
     def write_throttled(self, text: str) -> None:
         """Write a line unless one was written in the last ``LOG_INTERVAL_SECONDS``."""
-        if self.clock() - self._last_line >= LOG_INTERVAL_SECONDS:
-            self._last_line = self.clock()
+        if monotonic() - self._last_line >= LOG_INTERVAL_SECONDS:
+            self._last_line = monotonic()
             self._print(text)
 
     def write_persistent(self, text: str) -> None:
         """Write a permanent line above any progress bars."""
-        self._last_line = self.clock()
+        self._last_line = monotonic()
         if self._bars is None:
             self._print(text)
         else:
             self._bars.console.print(text, markup=False, highlight=False)
 
+    def is_terminal(self) -> bool:
+        """Return whether standard error is a terminal, which Rich hides while it draws bars."""
+        return self._bars is not None or sys.stderr.isatty()
+
     def _print(self, text: str) -> None:
         with suppress(OSError):  # logging to a full disk must not abort training
-            print(text, file=self._stream or sys.stderr, flush=True)
-
-    def is_terminal(self) -> bool:
-        """Return whether the output stream is a terminal."""
-        return (self._stream or sys.stderr).isatty()
+            print(text, file=sys.stderr, flush=True)
 
 
 _DISPLAY = ProgressDisplay()
@@ -123,10 +109,10 @@ def spinner(text: str) -> Iterator[None]:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
-def log_stage(name: str, seconds: float, *, display: ProgressDisplay = _DISPLAY) -> None:
+def log_stage(name: str, seconds: float) -> None:
     """Print the duration and name of a completed stage of a run."""
-    if not display.muted:
-        display.write_persistent(f"{seconds:8.1f} s  {name}")
+    if not _DISPLAY.muted:
+        _DISPLAY.write_persistent(f"{seconds:8.1f} s  {name}")
 
 
 class Progress:
@@ -136,58 +122,47 @@ class Progress:
         label: Task description. None disables the output.
         total: Total number of steps, if known.
         stage: Print a permanent line with the duration when the task succeeds.
-        display: Output target.
     """
 
-    def __init__(
-        self,
-        label: str | None,
-        total: int | None = None,
-        *,
-        stage: bool = False,
-        display: ProgressDisplay = _DISPLAY,
-    ) -> None:
+    def __init__(self, label: str | None, total: int | None = None, *, stage: bool = False) -> None:
         self._label = label
         self._stage = stage
         self._total = total
-        self._display = display
-        self._start = display.clock()
+        self._start = monotonic()
         self._done = 0
         self._bar: TaskID | None = None
 
     def __enter__(self) -> Self:
-        self._start = self._display.clock()
+        self._start = monotonic()
         return self
 
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:
         if self._bar is not None:
-            self._display.remove_bar(self._bar)
+            _DISPLAY.remove_bar(self._bar)
             self._bar = None
         if self._stage and self._label is not None and error is None:
-            seconds = self._display.clock() - self._start
-            log_stage(self._label, seconds, display=self._display)
+            seconds = monotonic() - self._start
+            log_stage(self._label, seconds)
 
     def advance(self, steps: int = 1, postfix: str = "") -> None:
         """Advance the counter by ``steps`` and show ``postfix`` next to it."""
         self._done += steps
-        seconds = self._display.clock() - self._start
-        if self._label is None or self._display.muted or seconds < BAR_DELAY_SECONDS:
+        seconds = monotonic() - self._start
+        if self._label is None or _DISPLAY.muted or seconds < BAR_DELAY_SECONDS:
             return
-        if self._display.is_terminal():
+        if _DISPLAY.is_terminal():
             text = f"{self._label} {postfix}".rstrip()
-            self._bar = self._display.draw_bar(self._bar, text, self._done, self._total)
+            self._bar = _DISPLAY.draw_bar(self._bar, text, self._done, self._total)
         else:
             count = str(self._done) if self._total is None else f"{self._done}/{self._total}"
             text = ", ".join(part for part in (count, f"{seconds:.0f} s", postfix) if part)
-            self._display.write_throttled(f"{self._label}: {text}")
+            _DISPLAY.write_throttled(f"{self._label}: {text}")
 
 
-def track(
-    items: Iterable[T], label: str | None, *, display: ProgressDisplay = _DISPLAY
-) -> Iterator[T]:
+def track(items: Iterable[T], label: str | None) -> Iterator[T]:
     """Iterate over ``items`` while showing a :class:`Progress` bar."""
     total = len(items) if isinstance(items, Sized) else None
-    with Progress(label, total, display=display) as progress:
+    with Progress(label, total) as progress:
         for item in items:
             yield item
             progress.advance()

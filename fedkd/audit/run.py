@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from pathlib import Path
 from typing import Any
 
@@ -292,9 +293,7 @@ def _identify(
 ) -> dict[str, float | str]:
     if secure_aggregation or not predictions:
         return {"clients": 0, "reason": _AGGREGATE_NOTE if secure_aggregation else "none"}
-    common = np.arange(max(received.indices.max() for received in predictions.values()) + 1)
-    for received in predictions.values():
-        common = np.intersect1d(common, received.indices)
+    common = reduce(np.intersect1d, (received.indices for received in predictions.values()))
     aligned = {
         client: received.probs[np.searchsorted(received.indices, common)]
         for client, received in predictions.items()

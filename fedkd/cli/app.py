@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 import logging
 import os
 import shutil
@@ -26,7 +27,6 @@ from fedkd.cli.export import export
 from fedkd.cli.init import init
 from fedkd.cli.listing import list_results, show
 from fedkd.cli.push import push
-from fedkd.cli.schema import schema
 from fedkd.cli.sweep import sweep
 from fedkd.errors import FedkdError
 from fedkd.logs import configure_logging
@@ -266,6 +266,25 @@ def ledger(
             check_ledgers_match(comparison)
 
 
+@app.command()
+def schema(
+    key: Annotated[
+        str | None, typer.Argument(help="Key or table, such as labels.geometry or method.knot.")
+    ] = None,
+    *,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Schema for editors.")] = False,
+) -> None:
+    """List the keys of a scenario with their defaults, or explain one of them."""
+    from fedkd.cli.schema import explain_key, json_schema, scenario_lines
+
+    if as_json:
+        typer.echo(json.dumps(json_schema(), indent=1, ensure_ascii=False))
+    elif key is None:
+        typer.echo("\n".join(scenario_lines()))
+    else:
+        typer.echo("\n".join(explain_key(key)))
+
+
 app.command()(init)
 app.command("list")(list_results)
 app.command()(show)
@@ -273,7 +292,6 @@ app.command()(compare)
 app.command()(calibrate)
 app.command()(export)
 app.command()(push)
-app.command()(schema)
 app.command()(sweep)
 
 

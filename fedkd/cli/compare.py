@@ -45,16 +45,17 @@ def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -
     folders = {run.name: run.results[0].folder.root.parent for run in runs}
     for run in runs:
         typer.echo(f"{run.name}  {folders[run.name]}, seeds {join_words(run.metrics.seeds)}")
-    for setting in settings:
-        values = zip(folders, setting.values, strict=True)
+    for key, row in settings.items():
+        values = zip(folders, row, strict=True)
         shown = ", ".join(f"{name} {shorten(value, 30)}" for name, value in values)
-        typer.echo(f"   {setting.key}: {shown}")
+        typer.echo(f"   {key}: {shown}")
     typer.echo()
     print_comparison(runs, students)
     common_parent = os.path.commonpath([folder.resolve().parent for folder in folders.values()])
     file = output or Path(os.path.relpath(common_parent)) / "comparison.html"
     names = {name: str(folder) for name, folder in folders.items()}
-    write_text(file, comparison_page(runs, students, [(s.key, *s.values) for s in settings], names))
+    rows = [(key, *row) for key, row in settings.items()]
+    write_text(file, comparison_page(runs, students, rows, names))
     if latex is not None:
         write_text(latex, latex_table(merge_metrics(runs)))
         typer.echo(f"table    {latex}")

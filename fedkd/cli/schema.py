@@ -2,41 +2,25 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Any
 
-import typer
+from pydantic import BaseModel
 
 from fedkd.errors import ScenarioError, closest
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
+from fedkd.methods import METHODS
+from fedkd.models import MODELS, is_pretrained
+from fedkd.privacy.mechanisms import MECHANISMS
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.schema import format_key, format_schema
+from fedkd.topics.method import TopicMethod
+from fedkd.validation import nested_config_type
 
 _MAX_NAMES = 12
 
 
-def schema(
-    key: Annotated[
-        str | None, typer.Argument(help="Key or table, such as labels.geometry or method.knot.")
-    ] = None,
-    *,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Schema for editors.")] = False,
-) -> None:
-    """List the keys of a scenario with their defaults, or explain one of them."""
-    if as_json:
-        typer.echo(json.dumps(json_schema(), indent=1, ensure_ascii=False))
-    elif key is None:
-        typer.echo("\n".join(scenario_lines()))
-    else:
-        typer.echo("\n".join(_explain_key(key)))
-
-
 def scenario_lines() -> Iterator[str]:
     """Yield the documentation of all scenario keys, including methods, mechanisms and models."""
-    from fedkd.scenario.config import Scenario
-    from fedkd.scenario.schema import format_schema
-
     yield from format_schema(Scenario)
     for tables, key, classes in (
         ("[[method]]", "name", _methods()),
@@ -52,7 +36,7 @@ def scenario_lines() -> Iterator[str]:
             yield from (line for line in format_schema(kind) if not line.startswith(f"{key} ="))
 
 
-def _explain_key(key: str) -> Iterator[str]:
+def explain_key(key: str) -> Iterator[str]:
     """Yield the documentation of every key or table that matches ``key``."""
     entries = _entries()
     query = key.strip("[]. ").lower()
@@ -81,9 +65,6 @@ def _explain_key(key: str) -> Iterator[str]:
 
 def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
     """Map the dotted path of every key and table to its (heading, documentation lines) pairs."""
-    from fedkd.scenario.config import Scenario
-    from fedkd.scenario.schema import format_schema
-
     entries: dict[str, list[tuple[str, tuple[str, ...]]]] = {}
 
     def add(path: str, heading: str, lines: Iterable[str]) -> None:
@@ -107,9 +88,6 @@ def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
 
 def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str]]]:
     """Recursively yield the dotted path and documentation lines of each key in a table."""
-    from fedkd.scenario.schema import format_key, format_schema
-    from fedkd.validation import nested_config_type
-
     for name, field in model.model_fields.items():
         path = f"{prefix}{field.alias or name}"
         table = nested_config_type(field.annotation)
@@ -122,8 +100,6 @@ def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str
 
 def json_schema() -> dict[str, Any]:
     """Return the scenario's JSON Schema, which TOML editors load through ``#:schema FILE``."""
-    from fedkd.scenario.config import Scenario
-
     schema = Scenario.model_json_schema(by_alias=True)
     tables, models = schema["$defs"], _models(pretrained=False)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
@@ -161,22 +137,15 @@ def _tagged_union(
 
 
 def _methods() -> dict[str, type[BaseModel]]:
-    from fedkd.methods import METHODS
-    from fedkd.topics.method import TopicMethod
-
     return {**METHODS.built_in(), "topics": TopicMethod}
 
 
 def _mechanisms(*, private: bool | None = None) -> dict[str, type[BaseModel]]:
-    from fedkd.privacy.mechanisms import MECHANISMS
-
     kinds = MECHANISMS.built_in().items()
     return {name: kind for name, kind in kinds if private in (None, kind.unit is not None)}
 
 
 def _models(*, pretrained: bool) -> dict[str, type[BaseModel]]:
-    from fedkd.models import MODELS, is_pretrained
-
     return {
         name: kind for name, kind in MODELS.built_in().items() if is_pretrained(name) == pretrained
     }

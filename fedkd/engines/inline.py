@@ -28,6 +28,19 @@ _CLIENT_EXCEPTION = 2
 class SimulationGrid(Grid):
     """Base class for Flower grids that work without a SuperLink."""
 
+    _run: Run | None = None
+
+    def set_run(self, run: Run) -> None:
+        """Set the run this grid belongs to."""
+        self._run = run
+
+    @property
+    def run(self) -> Run:
+        """Return the run this grid belongs to."""
+        if self._run is None:
+            raise RuntimeError("Call set_run() before accessing the grid's run.")
+        return self._run
+
     def create_message(
         self,
         content: RecordDict,
@@ -57,7 +70,6 @@ class InlineGrid(SimulationGrid):
     ) -> None:
         self._app = app
         self._on_message = on_message
-        self._run: Run | None = None
         self._replies: dict[str, Message] = {}
         self._num_sent = 0
         set_identity(_SERVER_NODE, _RUN_ID)
@@ -71,17 +83,6 @@ class InlineGrid(SimulationGrid):
             )
             for index in range(num_clients)
         }
-
-    def set_run(self, run: Run) -> None:
-        """Set the run this grid belongs to."""
-        self._run = run
-
-    @property
-    def run(self) -> Run:
-        """Return the run this grid belongs to."""
-        if self._run is None:
-            raise RuntimeError("Call set_run() before accessing the grid's run.")
-        return self._run
 
     def get_node_ids(self) -> Iterable[int]:
         """Return one node ID per client."""

@@ -20,7 +20,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.simulation import run_simulation
 
-from fedkd._flower.runtime import Run, disable_telemetry
+from fedkd._flower.runtime import disable_telemetry
 from fedkd._utils.files import read_json
 from fedkd.engines.apps import code_hash
 from fedkd.engines.inline import GridFactory, SimulationGrid, UserConfig
@@ -35,7 +35,6 @@ from fedkd.engines.ray_cluster import (
 from fedkd.engines.ray_worker import (
     CODE_MISMATCH_PREFIX,
     ROOT,
-    Assignment,
     DriverInfo,
     RayClientApp,
     code_location,
@@ -62,15 +61,6 @@ class RayGrid(SimulationGrid):
     def __init__(self, grid: Grid, check_running: Callable[[], None]) -> None:
         self._grid = grid
         self._check_running = check_running
-
-    def set_run(self, run: Run) -> None:
-        """Set the run this grid belongs to."""
-        self._grid.set_run(run)
-
-    @property
-    def run(self) -> Run:
-        """Return the run this grid belongs to."""
-        return self._grid.run
 
     def get_node_ids(self) -> Iterable[int]:
         """Return the IDs of the client nodes that the simulation has created so far."""
@@ -126,16 +116,15 @@ def open_ray(
     slots = plan_placement("ray", num_clients, resources).concurrency
     disable_telemetry()
     origin = DriverInfo(code_location(), code_hash(), str(Path.cwd()))
-    assignment = Assignment(order=tuple(range(num_clients)))
-    app = RayClientApp(origin, client_app, assignment)
+    app = RayClientApp(origin, client_app, num_clients)
     with open_cluster(resources, slots) as cluster:
         if resources.address is not None:
             check_cluster(resources)
         with _simulation(cluster, app, num_clients, client_resources(resources)) as grid:
 
             def grid_for(folder: RunDirectory, config: UserConfig) -> Grid:
-                assignment.config = dict(config)
-                assignment.order = sort_clients_by_cost(folder)
+                app.config = dict(config)
+                app.order = sort_clients_by_cost(folder)
                 return grid
 
             yield grid_for

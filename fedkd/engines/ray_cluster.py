@@ -23,7 +23,7 @@ import ray
 from ray.actor import ActorHandle
 from ray.exceptions import RayError
 
-from fedkd._utils.processes import wait_for_exit
+from fedkd._utils.processes import wait_or_kill
 from fedkd.engines.ray_worker import ROOT
 from fedkd.errors import EngineError, ScenarioError
 from fedkd.scenario.config import ResourcesConfig
@@ -75,15 +75,6 @@ class Cluster:
         """Record the Ray processes now, since they cannot be identified once orphaned."""
         self.processes = list({*self.processes, *self._ray_processes()})
 
-    def shutdown(self) -> None:
-        """Disconnect, wait for the Ray processes to exit, and kill any that remain."""
-        ray.shutdown()
-        remaining = wait_for_exit(self.processes, EXIT_TIMEOUT)
-        for process in remaining:
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
-        wait_for_exit(remaining, EXIT_TIMEOUT)
-
     def _ray_processes(self) -> list[psutil.Process]:
         processes = []
         for child in psutil.Process().children():
@@ -112,7 +103,8 @@ def open_cluster(resources: ResourcesConfig, slots: int | None) -> Iterator[Clus
     finally:
         with ignore_interrupts():
             cluster.track_processes()
-            cluster.shutdown()
+            ray.shutdown()
+            wait_or_kill(cluster.processes, EXIT_TIMEOUT)
             shutil.rmtree(folder, ignore_errors=True)
             os.environ.clear()
             os.environ.update(saved_environment)
@@ -185,10 +177,8 @@ def _kill_actors() -> None:
 
 def _start(folder: Path, slots: int, resources: ResourcesConfig) -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), *filter(None, sys.path)])
-    arguments: dict[str, Any] = {"num_cpus": slots, "_temp_dir": str(folder)}
-    if not resources.num_gpus:
-        arguments["num_gpus"] = 0
-    _init(folder, address="local", **arguments)
+    num_gpus = None if resources.num_gpus else 0  # None lets Ray detect them.
+    _init(folder, address="local", num_cpus=slots, num_gpus=num_gpus, _temp_dir=str(folder))
 
 
 def _connect(folder: Path, address: str) -> None:

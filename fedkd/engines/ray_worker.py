@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
@@ -29,34 +29,27 @@ class DriverInfo:
     working_dir: str
 
 
-@dataclass
-class Assignment:
-    """The run configuration and node mapping: ``order[i]`` is the client on Flower's node i."""
-
-    config: dict[str, bool | float | int | str] = field(default_factory=dict)
-    order: tuple[int, ...] = ()
-
-
 class RayClientApp(ClientApp):
     """A ClientApp wrapper that injects the run configuration and the client index.
 
     Flower's simulation gives clients no run configuration. Ray pickles this object for every
-    message, so actors always receive the current ``assignment``.
+    message, so actors always receive the current ``config`` and ``order``.
     """
 
-    def __init__(self, origin: DriverInfo, app: ClientApp | None, assignment: Assignment) -> None:
+    def __init__(self, origin: DriverInfo, app: ClientApp | None, num_clients: int) -> None:
         super().__init__()
         self.origin = origin
         self.app = app
-        self.assignment = assignment
+        self.config: dict[str, bool | float | int | str] = {}
+        self.order = tuple(range(num_clients))  # the client on each of Flower's nodes
 
     def __call__(self, message: Message, context: Context) -> Message:
         """Handle one message, then release cached GPU memory."""
         check_same_code(self.origin)
         app = self.app or client_app()
         node = int(str(context.node_config[_PARTITION]))
-        config = {**context.node_config, _PARTITION: self.assignment.order[node]}
-        run_config = dict(self.assignment.config)
+        config = {**context.node_config, _PARTITION: self.order[node]}
+        run_config = dict(self.config)
         context = Context(context.run_id, context.node_id, config, context.state, run_config)
         try:
             return app(message, context)

@@ -9,12 +9,7 @@ from pathlib import Path
 from fedkd._utils.files import read_rows
 from fedkd.errors import DataError
 from fedkd.experiment.results import find_config_dir
-from fedkd.experiment.settings import (
-    SettingDiff,
-    diff_settings,
-    flatten_settings,
-    read_scenario_values,
-)
+from fedkd.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.report.comparison import ComparedRun
 from fedkd.report.results import SeedResult, load_results
 from fedkd.task import task_from_results
@@ -42,7 +37,7 @@ def load_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
     return tuple(runs)
 
 
-def compare_settings(runs: Sequence[ComparedRun]) -> tuple[SettingDiff, ...]:
+def compare_settings(runs: Sequence[ComparedRun]) -> dict[str, tuple[str, ...]]:
     """Return the settings that differ between the runs and can affect their results."""
     return diff_settings([_settings(run.results[0]) for run in runs])
 
@@ -64,8 +59,9 @@ def _check_same_data(first: ComparedRun, other: ComparedRun, paths: tuple[str, s
         raise DataError(message, key="runs", value=paths, code="teacher_mismatch", hint=hint)
     if first.metrics.titles == other.metrics.titles and _test_set(left) == _test_set(right):
         return
-    data = [s for s in compare_settings([first, other]) if s.key.startswith(("data", "labels"))]
-    details = "; ".join(f"{s.key} is {s.values[0]} and {s.values[1]}" for s in data[:4])
+    settings = compare_settings([first, other])
+    keys = [key for key in settings if key.startswith(("data", "labels"))]
+    details = "; ".join(f"{key} is {' and '.join(settings[key])}" for key in keys[:4])
     seeds = [[result.seed for result in run.results] for run in (first, other)]
     fallback = "the data files changed" if common else f"the seeds {seeds} do not overlap"
     message = f"The runs $value were evaluated on different test sets ({details or fallback})."

@@ -115,7 +115,9 @@ def distinguishing_settings(runs: Sequence[RunInfo]) -> dict[Path, str]:
         group = [run for run in runs if run.scenario == name and run.state != "incompatible"]
         settings = diff_settings([run.settings for run in group])
         for index, run in enumerate(group):
-            differences[run.folder] = " ".join(f"{s.key}={s.values[index]}" for s in settings)
+            differences[run.folder] = " ".join(
+                f"{key}={row[index]}" for key, row in settings.items()
+            )
     return differences
 
 

@@ -47,23 +47,12 @@ def run_scenario(
     check_output_dir(scenario.run.output_dir)
     plan_placement(scenario.run.backend, scenario.clients.count, scenario.run.resources)
     base = scenario.folder()
-    with lock_run_directory(base):
+    with lock_run_directory(base), ExitStack() as engines:
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
-        return _run_seeds(scenario, log, on_message, client_app)
-
-
-def _run_seeds(
-    scenario: Scenario,
-    log: LogFunction,
-    on_message: MessageHook | None,
-    client_app: ClientApp | None,
-) -> RunResults:
-    task, base = get_task(scenario), scenario.folder()
-    folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
-    reused = tuple(int(folder.root.name) for folder in folders if folder.done)
-    with ExitStack() as engines:
+        folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
+        reused = tuple(int(folder.root.name) for folder in folders if folder.done)
         grid_for: GridFactory | None = None
         for seed, folder in zip(scenario.seeds, folders, strict=True):
             if folder.done and (not scenario.run.baselines or task.has_baselines(scenario, folder)):
@@ -82,7 +71,8 @@ def _run_seeds(
             if scenario.run.baselines:
                 with folder.stage("baselines"):
                     task.add_baselines(scenario, seed, folder)
-    return RunResults(base, tuple(folders), task.write_report(base), reused)
+        engines.close()
+        return RunResults(base, tuple(folders), task.write_report(base), reused)
 
 
 def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +12,6 @@ from fedkd._utils.files import read_text_or_none
 
 _ABSENT = "absent"
 _IGNORED_KEYS = ("name", "seeds", "run", "sweep")  # These do not affect the metrics.
-
-
-@dataclass(frozen=True)
-class SettingDiff:
-    """A scenario key that differs between runs, with its value in each run."""
-
-    key: str
-    values: tuple[str, ...]
 
 
 def read_scenario_values(file: Path) -> dict[str, Any]:
@@ -37,11 +28,11 @@ def flatten_settings(scenario: Mapping[str, Any]) -> dict[str, str]:
     return {key: json.dumps(value, ensure_ascii=False, default=str) for key, value in keys}
 
 
-def diff_settings(scenarios: Sequence[Mapping[str, str]]) -> tuple[SettingDiff, ...]:
-    """Return the keys whose values differ between flattened scenarios."""
+def diff_settings(scenarios: Sequence[Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
+    """Map each key that differs between flattened scenarios to its value in each of them."""
     keys = dict.fromkeys(key for scenario in scenarios for key in scenario)
     values = {key: tuple(scenario.get(key, _ABSENT) for scenario in scenarios) for key in keys}
-    return tuple(SettingDiff(key, row) for key, row in values.items() if len(set(row)) > 1)
+    return {key: row for key, row in values.items() if len(set(row)) > 1}
 
 
 def flatten_keys(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
-from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_arrays, read_rows
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, PairedDifference, holm_correction
@@ -137,12 +136,13 @@ def _bootstrap_errors(
         if labels is None or before is None:
             continue
         new, old = _load_test_set(result), _load_test_set(before)
-        if new is None or old is None or not np.array_equal(new.y_true, old.y_true):
+        if new is None or old is None or not np.array_equal(new["y_true"], old["y_true"]):
             continue
-        bootstrap = make_bootstrap(new.y_true, labels.cost, labels.coordinates)
+        bootstrap = make_bootstrap(new["y_true"], labels.cost, labels.coordinates)
         for name, reference in pairs.items():
-            if name in new.probs and reference in old.probs:
-                replicates = map(bootstrap.replicate, (new.probs[name], old.probs[reference]))
+            if f"probs/{name}" in new and f"probs/{reference}" in old:
+                pair = new[f"probs/{name}"], old[f"probs/{reference}"]
+                replicates = (bootstrap.replicate(probs.astype(np.float64)) for probs in pair)
                 errors[name].append(paired_bootstrap_errors(*replicates))
     return {
         name: {metric: fmean(seed[metric] for seed in seeds) for metric in seeds[0]}
@@ -151,15 +151,7 @@ def _bootstrap_errors(
     }
 
 
-@dataclass(frozen=True)
-class SortedTestSet:
-    """Test labels and each student's probabilities, in an order independent of the partition."""
-
-    y_true: Int64Array
-    probs: Mapping[str, Any]
-
-
-def _load_test_set(result: SeedResult) -> SortedTestSet | None:
+def _load_test_set(result: SeedResult) -> dict[str, AnyArray] | None:
     """Load a seed's test predictions sorted by text, or return None if they were not stored."""
     file = result.folder.public / "test.jsonl"
     if not file.is_file() or not result.folder.predictions_file.is_file():
@@ -168,9 +160,5 @@ def _load_test_set(result: SeedResult) -> SortedTestSet | None:
     y_true = arrays["y_true"].astype(np.int64)
     samples = read_rows(file)["text"]
     order = sorted(range(len(samples)), key=lambda i: (str(samples[i]), y_true[i]))
-    probs = {
-        name.removeprefix("probs/"): values[order].astype(np.float64)
-        for name, values in arrays.items()
-        if name.startswith("probs/")
-    }
-    return SortedTestSet(y_true[order], probs)
+    probs = {name: values[order] for name, values in arrays.items() if name.startswith("probs/")}
+    return {"y_true": y_true[order], **probs}

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean
 
+from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.report.charts.clients import (
@@ -15,12 +16,7 @@ from fedkd.report.charts.clients import (
     draw_partition,
     draw_stage_times,
 )
-from fedkd.report.charts.methods import (
-    compare_methods,
-    predictions_to_plot,
-    reliability_caption,
-    reliability_curve,
-)
+from fedkd.report.charts.methods import MAX_PANELS, compare_methods, predictions_to_plot
 from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.formatting import format_bytes, format_interval, format_number
 from fedkd.report.layout import describe_seeds, render_page, write_page
@@ -107,8 +103,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         clients=_clients(summary),
         controlled=[METRIC_SPECS[name] for name in _CONTROL_METRICS],
         controls=[_control_group(control) for control in find_sharpness_controls(summary)],
-        reliability=[reliability_curve(name, pooled) for name, pooled in predictions.items()],
-        reliability_caption=reliability_caption(len(predictions), len(summary.methods)),
+        reliability={name: calibration_curve(p.probs, p.y_true) for name, p in predictions.items()},
+        max_panels=MAX_PANELS,
         confusions=build_confusion_section(predictions, labels),
         label_header=label_header,
         label_scores=label_scores,

@@ -11,11 +11,12 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from io import StringIO
+from itertools import pairwise
 from typing import Any
 from urllib.parse import quote
 
 from jinja2 import Environment, PackageLoader, StrictUndefined, select_autoescape
-from markupsafe import Markup, escape
+from markupsafe import Markup
 
 from fedkd.report.formatting import MINUS
 from fedkd.report.metrics import Metric, ScoreGroup
@@ -51,11 +52,8 @@ def add_word_breaks(text: object) -> Markup:
     """Escape a name and insert ``<wbr>`` line break opportunities. Markup is returned unchanged."""
     if isinstance(text, Markup):
         return text
-    pieces, end = [], 0
-    for match in _BREAKS.finditer(str(text)):
-        pieces.append(escape(str(text)[end : match.end()]))
-        end = match.end()
-    return Markup("<wbr>").join([*pieces, escape(str(text)[end:])])
+    ends = [match.end() for match in _BREAKS.finditer(str(text))]
+    return Markup("<wbr>").join(str(text)[start:end] for start, end in pairwise([0, *ends, None]))
 
 
 def csv_data_uri(rows: Iterable[Sequence[object]]) -> str:

@@ -97,15 +97,10 @@ class Summary:
         return [row for row in self.methods if row.is_method]
 
     @property
-    def ranked(self) -> list[tuple[float, SummaryRow]]:
-        """(mean of the primary metric, row) for each student that has it, in scenario order."""
-        metric = self.primary_metric
-        return [(mean, row) for row in self.students if (mean := row.mean(metric)) is not None]
-
-    @property
     def best(self) -> SummaryRow | None:
         """The method with the best mean of the primary metric."""
-        ranked = self.ranked
+        metric = self.primary_metric
+        ranked = [(mean, row) for row in self.students if (mean := row.mean(metric)) is not None]
         choose = max if self.titles[self.primary_metric].higher_is_better else min
         return choose(ranked, key=lambda pair: pair[0])[1] if ranked else None
 

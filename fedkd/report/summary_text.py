@@ -36,7 +36,8 @@ ECE_WARNING_THRESHOLD = 0.1
 
 def headline(summary: Summary) -> tuple[str, ...]:
     """Return sentences on the best method, its difference from the baseline and any caveats."""
-    metric, ranked, best = summary.primary_metric, summary.ranked, summary.best
+    metric, best = summary.primary_metric, summary.best
+    ranked = [row for row in summary.students if row.mean(metric) is not None]
     if best is None:
         return ("No method has finished.",)
     if metric == "agreement":
@@ -55,7 +56,7 @@ def headline(summary: Summary) -> tuple[str, ...]:
     difference = best.paired.get(metric)
     if difference is None:
         return (first, *gap)
-    compared = [row for _, row in ranked if metric in row.paired]
+    compared = [row for row in ranked if metric in row.paired]
     p_values = holm_correction([row.paired[metric].p_value for row in compared])
     return (
         first,

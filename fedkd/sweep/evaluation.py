@@ -13,8 +13,9 @@ from fedkd.experiment.integrity import describe_crash, report_corruption
 from fedkd.experiment.runner import copy_baselines, run_scenario
 from fedkd.registry import load_plugins
 from fedkd.report.metrics import Metric
-from fedkd.report.results import read_result, seed_guarantee
+from fedkd.report.results import mean_bytes_sent, read_result, seed_guarantee
 from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
 from fedkd.sweep.points import Trial
 from fedkd.task import get_task
 
@@ -25,15 +26,6 @@ COST_METRICS = {
     "seconds": Metric("Seconds", False, "seconds", "seconds", 1),
 }
 StudentMetrics = Mapping[str, Mapping[str, float]]  # Keyed by student, in method order.
-
-
-@dataclass(frozen=True)
-class TrialJob:
-    """A trial to run, the metrics to compute, and another trial whose baselines it can reuse."""
-
-    trial: Trial
-    metric_names: tuple[str, ...]
-    baseline_source: Trial | None = None
 
 
 @dataclass(frozen=True)
@@ -58,14 +50,18 @@ def is_complete(trial: Trial) -> bool:
     )
 
 
-def run_job(job: TrialJob) -> TrialResult:
+def run_trial(
+    trial: Trial, metric_names: Collection[str], baseline_source: Trial | None
+) -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and evaluate it.
 
     Errors other than a full disk are returned in the result, so that the sweep can continue.
     """
     try:
-        with report_corruption(job.trial.scenario.folder()):
-            return _run_job(job)
+        with report_corruption(trial.scenario.folder()):
+            _run_if_incomplete(trial, baseline_source)
+            seeds = trial.scenario.seeds
+            return TrialResult({s: _evaluate_seed(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:
         return TrialResult({}, str(error))
     except Exception as error:
@@ -74,28 +70,26 @@ def run_job(job: TrialJob) -> TrialResult:
         return TrialResult({}, describe_crash(error))
 
 
-def _run_job(job: TrialJob) -> TrialResult:
-    scenario = job.trial.scenario
+def _run_if_incomplete(trial: Trial, baseline_source: Trial | None) -> None:
+    scenario = trial.scenario
     load_plugins(scenario.plugins)
-    if not is_complete(job.trial):
-        if job.baseline_source is not None:
+    if not is_complete(trial):
+        if baseline_source is not None:
             for seed in scenario.seeds:
-                copy_baselines(job.baseline_source.scenario, scenario, seed)
+                copy_baselines(baseline_source.scenario, scenario, seed)
         # The workers already run trials in parallel, so each trial runs its clients serially.
         run = scenario.run.model_copy(update={"num_workers": 1})
         with disable_progress():
             run_scenario(scenario.model_copy(update={"run": run}))
-    return TrialResult({seed: _evaluate_seed(job, seed) for seed in scenario.seeds})
 
 
-def _evaluate_seed(job: TrialJob, seed: int) -> StudentMetrics:
-    scenario = job.trial.scenario
+def _evaluate_seed(scenario: Scenario, seed: int, metric_names: Collection[str]) -> StudentMetrics:
     folder = RunDirectory(scenario.folder(seed))
-    names = [name for name in job.metric_names if name not in COST_METRICS]
+    names = [name for name in metric_names if name not in COST_METRICS]
     students = get_task(scenario).evaluate(scenario, seed, names)
-    costs = _costs(folder, job.metric_names)
+    costs = _costs(folder, metric_names)
     metrics = {key: {**student, **costs} for key, student in students.items()}
-    if "size" in job.metric_names:
+    if "size" in metric_names:
         for key, student in metrics.items():
             weights = folder.student(key).glob("*.safetensors")
             student["size"] = float(sum(file.stat().st_size for file in weights))
@@ -109,8 +103,7 @@ def _costs(folder: RunDirectory, names: Collection[str]) -> dict[str, float]:
     """Return a run's upload bytes, duration and epsilon (if all clients use DP), as requested."""
     costs: dict[str, float] = {}
     if "bytes" in names:
-        traffic = read_result(folder).bytes.values()
-        costs["bytes"] = float(sum(directions.get("up", 0) for directions in traffic))
+        costs["bytes"] = mean_bytes_sent([read_result(folder)])
     if "seconds" in names:
         costs["seconds"] = float(sum(read_result(folder).seconds.values()))
     if "epsilon" in names:

@@ -60,7 +60,7 @@ def _facts(results: SweepResults) -> list[tuple[str, str]]:
         ("Trials", str(len(results.trials))),
         ("Seeds", str(len(results.seeds))),
         ("Runs", str(runs)),
-        ("Student", results.method_names[results.method]),
+        ("Student", results.method_name),
         ("Objective", results.objective),
     ]
 

@@ -68,7 +68,6 @@ class SweepPlan:
         """
         current = self._signature()
         previous = read_json_or_none(self.folder / MANIFEST_FILE) or current
-        self.folder.mkdir(parents=True, exist_ok=True)
         write_json(self.folder / MANIFEST_FILE, current)
         return sorted(key for key in previous | current if previous.get(key) != current.get(key))
 

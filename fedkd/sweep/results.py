@@ -72,10 +72,10 @@ class SweepResults:
         """Whether the objective or the trade-off metric is computed on the test set."""
         return any(name.startswith("test/") for name in (self.objective, self.cost_metric))
 
-    def get_stats(self, trial_index: int, name: str, method: int | None = None) -> MetricStats:
-        """Aggregate one metric of a trial over seeds, by default for the sweep's method."""
-        result, index = self.trials[trial_index].result, self.method if method is None else method
-        return aggregate_seeds([result.score(seed, index, name) for seed in self.seeds])
+    def get_stats(self, trial_index: int, name: str) -> MetricStats:
+        """Aggregate one metric of a trial over seeds, for the sweep's method."""
+        result = self.trials[trial_index].result
+        return aggregate_seeds([result.score(seed, self.method, name) for seed in self.seeds])
 
     def mean(self, trial_index: int, name: str) -> float | None:
         """Return the mean of a metric over seeds, or None if any seed lacks it."""
@@ -120,16 +120,12 @@ class SweepResults:
         return front
 
     @cached_property
-    def method_names(self) -> list[str]:
-        """Each method's display name: its student's name, unless that varies across trials."""
+    def method_name(self) -> str:
+        """The evaluated student's name, or its method's if the former varies across trials."""
         keys = [tuple(seed) for entry in self.trials for seed in entry.result.seeds.values()]
-        methods = self.trials[0].trial.scenario.method
-        return [
-            names.pop()
-            if len(names := {students[index] for students in keys if index < len(students)}) == 1
-            else method.name
-            for index, method in enumerate(methods)
-        ]
+        names = {students[self.method] for students in keys if self.method < len(students)}
+        method = self.trials[0].trial.scenario.method[self.method]
+        return names.pop() if len(names) == 1 else method.name
 
     def to_dict(self) -> dict[str, Any]:
         """Return the JSON-serializable contents of ``sweep.json``."""

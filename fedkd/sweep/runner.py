@@ -11,7 +11,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.engines.workers import parallel_starmap, worker_pool
 from fedkd.errors import DataError
 from fedkd.run_directory import lock_run_directory
-from fedkd.sweep.evaluation import TrialJob, TrialResult, run_job
+from fedkd.sweep.evaluation import TrialResult, run_trial
 from fedkd.sweep.page import write_sweep_page
 from fedkd.sweep.plan import SweepPlan
 from fedkd.sweep.points import Trial, TrialParams
@@ -35,11 +35,9 @@ class SweepRunner:
         """Run trials and return their results in order. Duplicate trials are run only once."""
         unique = {trial.scenario.folder(): trial for trial in trials}
         names = tuple(self.plan.metrics)
-        jobs = [
-            (TrialJob(trial, names, self._baseline_source(trial)),) for trial in unique.values()
-        ]
+        jobs = [(trial, names, self._baseline_source(trial)) for trial in unique.values()]
         results = {}
-        for folder, result in zip(unique, parallel_starmap(run_job, jobs), strict=True):
+        for folder, result in zip(unique, parallel_starmap(run_trial, jobs), strict=True):
             self.progress.advance(postfix=unique[folder].name)
             results[folder] = result
         return [results[trial.scenario.folder()] for trial in trials]

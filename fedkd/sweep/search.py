@@ -99,8 +99,7 @@ class OptunaSearch:
         seed = derive_seed(self.seed, "", number, "sweep") % 2**32
         if self.settings.sampler == "random":
             return samplers.RandomSampler(seed=seed)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Optuna marks constant_liar as experimental.
+        with warnings.catch_warnings(action="ignore"):  # constant_liar is marked experimental.
             return samplers.TPESampler(
                 seed=seed, n_startup_trials=NUM_STARTUP_TRIALS, constant_liar=True
             )

@@ -94,8 +94,8 @@ def test_comparison_page_lists_differing_settings_and_escapes_paths(tmp_path, fi
         file.write_text(file.read_text() + "\n[teacher]\nepochs = 7\n")
     runs = load_runs([five_seeds, other])
     settings = compare_settings(runs)
-    assert [(s.key, s.values) for s in settings] == [("teacher.epochs", ("absent", "7"))]
-    lines = [(s.key, *s.values) for s in settings]
+    assert settings == {"teacher.epochs": ("absent", "7")}
+    lines = [(key, *values) for key, values in settings.items()]
     page = comparison_page(runs, compare_runs(runs), lines, {"A": "runs/a", "B": "runs/<b>"})
     assert "teacher.epochs" in page and "runs/&lt;b&gt;" in page
 

@@ -7,7 +7,8 @@ import tomllib
 import pytest
 from jsonschema import Draft7Validator
 
-from fedkd.cli.schema import json_schema, schema
+from fedkd.cli.app import schema
+from fedkd.cli.schema import json_schema
 from fedkd.errors import ScenarioError
 from fedkd.scenario.load import example_scenarios
 from tests.errors import raises

@@ -148,25 +148,6 @@ class Matrix:
     rows: tuple[tuple[str, tuple[MatrixCell, ...]], ...] = ()
 
 
-@dataclass(frozen=True)
-class Dot:
-    """A point of a reliability diagram, with coordinates in [0, 1] and a radius in pixels."""
-
-    x: float
-    y: float
-    radius: float
-    tooltip: str
-
-
-@dataclass(frozen=True)
-class Curve:
-    """A reliability diagram: connected dots over histogram bars given as (left, width, height)."""
-
-    title: str
-    dots: tuple[Dot, ...]
-    bars: tuple[tuple[float, float, float], ...]
-
-
 def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
     """Return a chart point with a metric's mean, error bar and per-seed values, if it has data."""
     interval = stats.interval

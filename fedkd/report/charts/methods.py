@@ -4,16 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedkd.metrics.calibration import calibration_curve
-from fedkd.report.charts.html import (
-    Curve,
-    Dot,
-    LegendEntry,
-    Mark,
-    StripChart,
-    StripRow,
-    interval_marks,
-)
+from fedkd.report.charts.html import LegendEntry, Mark, StripChart, StripRow, interval_marks
 from fedkd.report.results import LabelGeometry, Predictions, SeedResult, load_predictions
 from fedkd.report.summary import MAX_TEACHERS, Summary, SummaryRow
 
@@ -62,34 +53,3 @@ def predictions_to_plot(
         for name, pooled in predictions.items()
         if pooled is not None and (labels is None or pooled.probs.shape[1] == len(labels.names))
     }
-
-
-def reliability_caption(panels: int, methods: int) -> str:
-    """Return the caption of the reliability diagrams, given the numbers of panels and methods."""
-    if not panels:
-        return "Reliability diagrams are not shown because predictions.npz is missing or invalid."
-    limit = f" Showing {MAX_PANELS - 1} of {methods} methods." if methods >= MAX_PANELS else ""
-    return (
-        "Reliability diagrams: accuracy (y) against confidence (x), pooled over clients and seeds. "
-        "A model is overconfident below the diagonal and underconfident above it; `fedkd calibrate`"
-        f" corrects both. Gray bars and dot sizes show the fraction of samples per bin.{limit}"
-    )
-
-
-def reliability_curve(name: str, predictions: Predictions) -> Curve:
-    """Build the top-label reliability diagram of one model."""
-    bins = calibration_curve(predictions.probs, predictions.y_true)
-    width = float(bins.edges[1] - bins.edges[0])
-    hist = bins.counts / bins.counts.sum()
-    dots = [
-        Dot(
-            float(confidence),
-            float(accuracy),
-            1.6 + 4.5 * float(mass) ** 0.5,
-            f"confidence {confidence:.2f}, accuracy {accuracy:.2f}: {100 * mass:.0f} % of samples",
-        )
-        for confidence, accuracy, mass in zip(bins.confidence, bins.accuracy, hist, strict=True)
-        if mass
-    ]
-    bars = [(float(e), width, float(p)) for e, p in zip(bins.edges[:-1], hist, strict=True) if p]
-    return Curve(name, tuple(dots), tuple(bars))

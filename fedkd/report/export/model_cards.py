@@ -31,10 +31,11 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         for row in summary.methods
     }
     for index, result in enumerate(results):
-        students = dict(_students(result))
-        if not students:
+        if not result.folder.scenario.is_file():
             continue
         scenario = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8"))
+        if not (students := dict(_students(result, scenario))):
+            continue
         data, privacy = data_section(scenario, result), privacy_section(result.folder)
         for key, tables in students.items():
             metrics = by_method.get(key, {})
@@ -148,12 +149,9 @@ def card_metadata(
     return ({"datasets": hosted} if hosted else {}) | ({"model-index": [index]} if metrics else {})
 
 
-def _students(result: SeedResult) -> Iterator[tuple[str, dict[str, Any]]]:
+def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the name of each saved student and the scenario tables that configured it."""
-    if not result.folder.scenario.is_file():
-        return
-    scenario, prefix = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8")), "student "
-    keys = [name.removeprefix(prefix) for name in result.fingerprints if name.startswith(prefix)]
+    keys = result.hashes.get("student", {})
     model = {"student": scenario["student"]} if "student" in scenario else {}
     for key, method in zip(keys, scenario.get("method", ()), strict=False):
         if (result.folder.student(key) / README_FILE).is_file():

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Iterator, Mapping
-from io import StringIO
 from pathlib import Path
 
-import pyarrow as pa
-import pyarrow.parquet as pq
+import pandas as pd
 
 from fedkd._utils.files import write_text
-from fedkd.metrics.intervals import PairedDifference
 from fedkd.metrics.scores import GAP_METRICS
 from fedkd.report.formatting import MINUS, format_interval, join_words
-from fedkd.report.metrics import Metric, MetricStats
+from fedkd.report.metrics import Metric
 from fedkd.report.summary import Summary, SummaryRow
 
 Cell = str | float | None
@@ -28,35 +24,24 @@ _LATEX = {
 
 def write_csv(metrics: Summary, file: Path) -> None:
     """Write one row per model, client and metric, at full precision."""
-    columns = metric_columns(metrics)
-    text = StringIO(newline="")
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(columns)
-    writer.writerows(zip(*columns.values(), strict=True))
-    write_text(file, text.getvalue())
+    write_text(file, _metrics_frame(metrics).to_csv(index=False))
 
 
 def write_parquet(metrics: Summary, file: Path) -> None:
     """Write the table of :func:`write_csv` as a Parquet file with typed columns."""
-    text_columns = ("model", "kind", "client", "metric")
-    columns = {
-        name: pa.array(values, pa.string() if name in text_columns else pa.float64())
-        for name, values in metric_columns(metrics).items()
-    }
     file.parent.mkdir(parents=True, exist_ok=True)
-    pq.write_table(pa.table(columns), file)
+    _metrics_frame(metrics).to_parquet(file)
 
 
-def metric_columns(metrics: Summary) -> dict[str, list[Cell]]:
-    """Return the metrics as a long-format table, keyed by column name.
+def _metrics_frame(metrics: Summary) -> pd.DataFrame:
+    """Return the metrics as a long-format table.
 
     The columns are ``model``, ``kind`` (method or baseline), ``client`` (empty for the pooled test
     set), ``metric``, ``mean`` with the 95 % interval ``low`` to ``high``, the paired ``difference``
     from the baseline method with its interval, and one column per seed.
     """
-    lines = [line for model in metrics.models for line in _records(model, metrics)]
-    names = dict.fromkeys(name for line in lines for name in line)
-    return {name: [line[name] for line in lines] for name in names}
+    frame = pd.DataFrame(row for model in metrics.models for row in _records(model, metrics))
+    return frame.astype(dict.fromkeys(frame.loc[:, "mean":], float))
 
 
 def _records(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
@@ -67,28 +52,14 @@ def _records(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
             if stats.interval is None:
                 continue
             difference = None if client else model.paired.get(name)
-            yield {
-                **{"model": model.name, "kind": kind, "client": client, "metric": name},
-                **_interval_columns(stats, difference),
-                **{
-                    f"seed {seed}": value
-                    for seed, value in zip(metrics.seeds, stats.values, strict=True)
-                },
-            }
-
-
-def _interval_columns(stats: MetricStats, difference: PairedDifference | None) -> dict[str, Cell]:
-    values: dict[str, Cell] = {}
-    intervals = {
-        "": stats.interval,
-        "difference": None if difference is None else difference.interval,
-    }
-    for name, interval in intervals.items():
-        low, high = (None, None) if interval is None else interval.bounds or (None, None)
-        values[name or "mean"] = None if interval is None else interval.mean
-        prefix = f"{name} " if name else ""
-        values |= {f"{prefix}low": low, f"{prefix}high": high}
-    return values
+            change = difference.interval if difference else None
+            row: dict[str, Cell] = {"model": model.name, "kind": kind, "client": client}
+            row |= {"metric": name, "mean": stats.interval.mean}
+            row["low"], row["high"] = stats.interval.bounds or (None, None)
+            row["difference"] = change.mean if change else None
+            bounds = change.bounds if change else None
+            row["difference low"], row["difference high"] = bounds or (None, None)
+            yield row | {f"seed {s}": v for s, v in zip(metrics.seeds, stats.values, strict=True)}
 
 
 def latex_table(metrics: Summary) -> str:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from statistics import fmean
-from typing import Any
 
 from fedkd.privacy.guarantee import weakest_guarantee
 from fedkd.privacy.ledger import LEDGER_FILE
@@ -31,10 +30,10 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
 def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Summarize the privacy audit's strongest attacks. Empty if no seed was audited."""
     audits = [result.audit for result in results if result.audit]
-    best = max((_membership(audit) for audit in audits), default=None, key=lambda pair: pair[0])
+    pooled = [item for audit in audits for item in (audit.get("membership_pooled") or {}).items()]
     sentences = []
-    if best is not None and best[0] > 0:
-        auc, attack = best
+    if pooled:
+        auc, attack = max((metrics["auc"], attack) for attack, metrics in pooled)
         sentences.append(
             f"The strongest membership inference attack ({attack}) has AUC {auc:.2f} (chance 0.50)."
         )
@@ -48,9 +47,3 @@ def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
             f"variation, {verdict} without its predictions ({baseline_tv:.2f})."
         )
     return tuple(sentences)
-
-
-def _membership(audit: Mapping[str, Any]) -> tuple[float, str]:
-    """Return the AUC and name of the strongest membership attack on the pooled clients."""
-    pooled = audit.get("membership_pooled") or {}
-    return max(((metrics["auc"], attack) for attack, metrics in pooled.items()), default=(0.0, ""))

@@ -43,18 +43,9 @@ def _render(data: Mapping[str, Any], seed: int) -> str:
     return render_template(
         "sections/subclasses.html",
         title=f"{data['method']}, seed {seed}",
-        usage=compare_usage(
-            np.asarray(data["usage"], np.float64), list(data["heads"]), class_names
-        ),
-        truncation="".join(
-            f" Showing the first {limit} of {len(names)} {kind}."
-            for kind, names, limit in (
-                ("teachers", data["heads"], MAX_HEADS),
-                ("classes", class_names, MAX_CLASSES),
-            )
-            if len(names) > limit
-        ),
-        projection=draw_projection(data["map"], list(data["heads"]), class_names),
+        usage=compare_usage(np.asarray(data["usage"], np.float64), data["heads"], class_names),
+        limits=[("teachers", data["heads"], MAX_HEADS), ("classes", class_names, MAX_CLASSES)],
+        projection=draw_projection(data["map"], data["heads"], class_names),
         examples=[
             (label, number, shorten(text, 150))
             for label, subclasses in zip(class_names, data["examples"], strict=True)

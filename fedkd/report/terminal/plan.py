@@ -119,7 +119,7 @@ def _client_tables(plan: Plan) -> Iterator[str]:
     clients, *others = columns
     part = [clients]
     for column in others:
-        if len(part) > 1 and _width([*part, column]) > WIDTH:
+        if len(part) > 1 and cell_len(_table([*part, column]).partition("\n")[0]) > WIDTH:
             yield f"{_table(part)}\n"
             part = [clients]
         part.append(column)
@@ -133,13 +133,5 @@ def _table(columns: Sequence[Sequence[str]]) -> str:
 
 
 def _pad_column(cells: Sequence[str], *, right: bool = False) -> list[str]:
-    width = _widest(cells)
+    width = max(map(cell_len, cells))
     return [pad(cell, width, right=right) for cell in cells]
-
-
-def _width(columns: Sequence[Sequence[str]]) -> int:
-    return sum(map(_widest, columns)) + 2 * (len(columns) - 1)
-
-
-def _widest(cells: Sequence[str]) -> int:
-    return max(map(cell_len, cells))

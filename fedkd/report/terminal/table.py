@@ -66,7 +66,7 @@ def print_table(
     lines += [[Text(cell) if isinstance(cell, str) else cell for cell in row] for row in rows]
     for line in lines:
         line[0] = Text(sanitize(line[0].plain), line[0].style)
-    widths = [max(map(_width, column)) for column in zip(*lines, strict=True)]
+    widths = [max(cell.cell_len for cell in column) for column in zip(*lines, strict=True)]
     available = console.width if console.is_terminal else None
     complete = not essential or available is None or _table_width(widths) <= available
     if not complete:
@@ -94,10 +94,6 @@ def _table_width(widths: Sequence[int]) -> int:
     return sum(widths) + len(_GAP) * (len(widths) - 1)
 
 
-def _width(cell: Text) -> int:
-    return cell_len(cell.plain)
-
-
 def _fit_widths(max_widths: Sequence[int], min_widths: Sequence[int], available: int) -> list[int]:
     """Distribute the ``available`` width over columns. The name column gets 0 if it cannot fit."""
     widths = [min(max_widths[0], _MIN_NAME_WIDTH), *min_widths[1:]]
@@ -117,7 +113,7 @@ def _truncate_name(name: Text, width: int, console_width: int) -> Text:
         return Text(shorten(name.plain, console_width), name.style)
     text, limit = name.plain, _MAX_NAME_LINES * width
     while len(lines := _wrap(Text(text), width)) > _MAX_NAME_LINES or any(
-        _width(line) > width for line in lines
+        line.cell_len > width for line in lines
     ):
         text, limit = shorten(name.plain, limit), limit - 1
     return Text(text, name.style)
