@@ -54,6 +54,8 @@ def check_texts(texts: Any, column: str = "text") -> list[str]:
             hint = "Select the text column: `predict(df[name])`."
             raise ArgumentError(message, key="texts", value=list(names), hint=hint)
         texts = texts[column]
+    elif hasattr(texts, "iloc") and column in texts.index:  # one row of a DataFrame
+        texts = [texts[column]]
     if isinstance(texts, str | Mapping) or not isinstance(texts, Iterable):
         message, hint = "$key must be a list, got $value.", "For one text, use `predict([text])`."
         raise ArgumentTypeError(message, key="texts", value=texts, hint=hint)

@@ -103,6 +103,8 @@ def test_module_teacher_is_evaluated_and_keeps_its_mode():
 
 
 def test_transformers_directory_as_student_and_teacher(tmp_path):
+    from transformers import pipeline
+
     from tests.tiny_bert import write_tiny_bert
 
     student = {"model": "transformer", "name": write_tiny_bert(tmp_path / "base", TEXTS)}
@@ -110,6 +112,14 @@ def test_transformers_directory_as_student_and_teacher(tmp_path):
     result.save(tmp_path / "tuned")
     (tmp_path / "tuned" / "fedkd.json").unlink()
     assert uncorrected(tmp_path / "tuned", TEXTS) == result.predict(TEXTS).probabilities
+    classifier = pipeline("text-classification", str(tmp_path / "tuned"))
+    assert uncorrected(classifier, TEXTS) == result.predict(TEXTS).probabilities
+
+
+def test_student_predicts_only_the_text_of_a_dataframe_row():
+    student = fedkd.distill(FRAME, TEXTS).student
+    row = pd.Series({"shop": "low", "text": "a high price"})
+    assert student.predict(row).labels == ("high",)
 
 
 @pytest.mark.parametrize("method", ["knot", "cross-entropy", "kd", "lelp"])
@@ -215,6 +225,7 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
         ("embeddings", {"method": "lelp"}),
         ("embeddings", {"method": "lelp", "embeddings": X[:5]}),
         ("sizes", {"sizes": [1, 2]}),
+        ("lr", {"lr": 0.1}),
         ("device", {"device": "cuda"}),
         ("robust", {"robust": "krum", "teachers": pytest.fail}),
     ],

@@ -115,7 +115,7 @@ def distill(
         teachers: One teacher, a list or dict of them, or probabilities of shape (num_samples,
             num_teachers, num_classes). A teacher is an array or DataFrame of probabilities, a
             function that returns one, a scikit-learn classifier, a module that returns logits, a
-            fedkd student, or a Hugging Face Hub ID or model directory.
+            fedkd student, a Transformers pipeline, or a Hugging Face Hub ID or model directory.
         transfer: Texts, an array or tensor of shape (num_samples, ...), a DataFrame or a Dataset.
         student: A built-in model type, a module that returns logits and is trained in place, or a
             dict of ``[student]`` keys. The default is ``bow`` for texts and ``mlp`` for numbers.

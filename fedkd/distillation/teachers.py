@@ -77,6 +77,12 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
     elif isinstance(teacher, TrainedClassifier):
         by_name = isinstance(transfer, pd.DataFrame) and not isinstance(teacher.input_column, str)
         names, probs = _parse(teacher.predict(transfer if by_name else inputs), key)
+    elif getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
+        # A Transformers pipeline sorts each sample's classes by score.
+        names = [name for _, name in sorted(teacher.model.config.id2label.items())]
+        outputs = teacher(inputs, top_k=None, truncation=True)
+        scores = [{item["label"]: item["score"] for item in output} for output in outputs]
+        probs = pd.DataFrame(scores)[names].to_numpy()
     elif callable(teacher):
         copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
         with torch.no_grad():
