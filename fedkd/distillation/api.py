@@ -6,6 +6,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from inspect import getfullargspec
 from pathlib import Path
 from typing import Any, Literal, cast
 
@@ -34,7 +35,7 @@ from fedkd.distillation.teachers import (
     infer_classes,
     predict_teacher,
 )
-from fedkd.errors import ArgumentError, Notice
+from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.losses import SubclassProjection, kd_loss, knot_loss, lelp_loss
 from fedkd.losses.kd import soften
 from fedkd.methods.decoupled import subclass_balance
@@ -46,6 +47,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
 from fedkd.student import Prediction
 from fedkd.training.trainer import History, LossFunction, fit
+from fedkd.validation import suggest
 
 MethodName = Literal["knot", "cross-entropy", "kd", "lelp"]
 DEFAULT_TEMPERATURES = {"kd": 2.0, "lelp": 4.0}
@@ -173,6 +175,7 @@ def distill(
         raise ArgumentError(f"$key must be 'cpu' for a {config.model!r} student.", key="device")
     teachers = by_teacher(teachers, "teachers")
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
+    _check_option_names(aggregation)
     # Trial calls reject invalid options before any slow or paid teacher is queried.
     width = np.shape(aggregation.get("bias", 0))[-1:] or (2,)
     soft_labels(np.full((2, len(teachers), *width), 1 / width[0]), sizes=sizes, **aggregation)
@@ -208,6 +211,14 @@ def _warn_if_untrained(model: TrainedClassifier, inputs: Any, labels: Any, log: 
         text = "The student did not improve, or it always predicts the same class. "
         text += "Standardize numeric inputs, add samples or change `learning_rate`."
         warnings.warn(Notice(text, code="student_untrained"), RuntimeWarning, stacklevel=3)
+
+
+def _check_option_names(options: Mapping[str, Any]) -> None:
+    valid = getfullargspec(distill).kwonlyargs + getfullargspec(soft_labels).kwonlyargs
+    for key in options:
+        if key not in valid:
+            message = "`distill` has no argument $key."
+            raise ArgumentTypeError(message, key=key, suggestion=suggest(key, valid))
 
 
 def _query(

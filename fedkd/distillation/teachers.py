@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from functools import partial
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
@@ -56,8 +57,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
 
     ``inputs`` are the texts or array that were read from the user's ``transfer`` argument.
     """
-    if getattr(teacher, "__name__", None) == "predict_proba":
-        teacher = getattr(teacher, "__self__", teacher)
+    teacher = _unwrap(teacher)
     names: Any = None
     if isinstance(teacher, str | PathLike):
         if not isinstance(inputs, list) and not Path(teacher, METADATA_FILE).is_file():
@@ -77,12 +77,6 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
     elif isinstance(teacher, TrainedClassifier):
         by_name = isinstance(transfer, pd.DataFrame) and not isinstance(teacher.input_column, str)
         names, probs = _parse(teacher.predict(transfer if by_name else inputs), key)
-    elif getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
-        # A Transformers pipeline sorts each sample's classes by score.
-        names = [name for _, name in sorted(teacher.model.config.id2label.items())]
-        outputs = teacher(inputs, top_k=None, truncation=True)
-        scores = [{item["label"]: item["score"] for item in output} for output in outputs]
-        probs = pd.DataFrame(scores)[names].to_numpy()
     elif callable(teacher):
         copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
         with torch.no_grad():
@@ -98,6 +92,21 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         raise ArgumentError(message, key=key, value=probs.shape)
     check_distributions(key, probs)
     return None if names is None else as_names(names, key), probs
+
+
+def _unwrap(teacher: Any) -> Any:
+    """Replace a bound ``predict_proba`` or a Transformers pipeline so that classes have names."""
+    if getattr(teacher, "__name__", None) == "predict_proba":
+        return getattr(teacher, "__self__", teacher)
+    if getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
+        return partial(_predict_pipeline, teacher)
+    return teacher
+
+
+def _predict_pipeline(pipeline: Any, texts: list[str]) -> Any:
+    outputs = pipeline(texts, top_k=None, truncation=True)  # sorted by score, not by class
+    scores = pd.DataFrame([{item["label"]: item["score"] for item in row} for row in outputs])
+    return scores[[name for _, name in sorted(pipeline.model.config.id2label.items())]]
 
 
 def _parse(output: Any, key: str) -> NamedProbs:
