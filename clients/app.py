@@ -34,6 +34,7 @@ from fedkd.requests import REQUESTS, request_kind
 from fedkd.scenario.load import run_dir_from_run_config
 
 from .classification.client import ClassifierClient
+from .classification.follow_up import store_consensus
 from .classification.pretraining import store_labeled_chunk
 from .classification.secure_aggregation import SecureAggregationClient
 from .classification.student import read_student_metrics, store_student_chunk
@@ -189,7 +190,7 @@ def release_density_ratios(client: Client, fields: Fields) -> Release:
 @gated
 def receive_consensus(client: Client, fields: Fields) -> RecordDict:
     """Store a chunk of aggregated soft labels, sent ahead of a subclass or embedding query."""
-    return metrics_content(ClassifierClient(client).receive_consensus(fields))
+    return metrics_content({"num_samples": store_consensus(client, fields)})
 
 
 @app.query("follow_up")

@@ -22,7 +22,7 @@ from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.deploy.settings import read_client_settings
 from fedkd.models.serialization import read_metadata
-from fedkd.privacy.laplace_threshold import event
+from fedkd.privacy.laplace_threshold import WordNoise
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.policy import merge_policies
 from fedkd.protocol.release import PrivacyCost, Release, check_release
@@ -117,7 +117,7 @@ def _lock_twice() -> None:
 
 
 def _exceed_budget() -> None:
-    cost = PrivacyCost("laplace-threshold", event=event(2.0, 1e-6).to_dict())
+    cost = PrivacyCost("laplace-threshold", event=WordNoise(2.0, 1e-6, 1).event.to_dict())
     word_release_cost(cost, (), PrivacyPolicy(vocabulary_epsilon=1.0), repeated=False)
 
 

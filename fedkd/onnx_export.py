@@ -6,7 +6,6 @@ import json
 import logging
 import shutil
 import warnings
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,13 +20,7 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import ModelError
 from fedkd.models import classifier
-from fedkd.models.base import (
-    CLASS_NAMES_KEY,
-    OUTPUT_NAME,
-    Classifier,
-    ExportableClassifier,
-    ExportSpec,
-)
+from fedkd.models.base import CLASS_NAMES_KEY, OUTPUT_NAME, ExportableClassifier, ExportSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
@@ -104,7 +97,10 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             build_graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
         )
         texts = spec.probe_texts or probe_texts()
-        difference = _compare(model, staged, texts)
+        with single_thread():
+            original = trainer.predict_proba(model, texts)
+        _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)
+        difference = check_outputs(exported, original, TOLERANCE)
         file.parent.mkdir(parents=True, exist_ok=True)
         for source in Path(folder).iterdir():
             shutil.copyfile(source, file.with_name(source.name))
@@ -174,13 +170,6 @@ def probe_texts() -> list[str]:
     sizes = rng.integers(1, 9, (NUM_PROBE_SAMPLES, 40))
     synthetic = [" ".join("".join(rng.choice(letters, size)) for size in row) for row in sizes]
     return [*SAMPLE_TEXTS, *synthetic]
-
-
-def _compare(model: Classifier, file: Path, texts: Sequence[str]) -> float:
-    with single_thread():
-        original = trainer.predict_proba(model, texts)
-    _, exported = FrozenTeacher(name=str(file)).predict_raw(texts)
-    return check_outputs(exported, original, TOLERANCE)
 
 
 def check_outputs(exported: FloatArray, original: FloatArray, tolerance: float) -> float:

@@ -45,7 +45,6 @@ class RequestSpec:
         public_set: Public set on which the teacher is queried, if any.
         is_individual: Whether the reply exposes a single client's output. Clients that require
             secure aggregation refuse such requests.
-        follow_up: Whether some methods send this request after collecting class probabilities.
         fault_stages: Values of ``faults.stages`` that inject faults into this request.
         not_covered_by: Protection types that do not cover the reply. Clients using them refuse.
     """
@@ -54,7 +53,6 @@ class RequestSpec:
     reply_description: str = ""
     public_set: Literal["transfer", "test"] | None = None
     is_individual: bool = False
-    follow_up: bool = False
     fault_stages: tuple[FaultStage, ...] = ()
     not_covered_by: tuple[Protection, ...] = ()
 
@@ -120,7 +118,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         ("query.send_consensus",),
         reply_description="number of consensus soft labels received",
         is_individual=True,
-        follow_up=True,
         fault_stages=("send_consensus",),
         not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
     ),
@@ -128,7 +125,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         ("query.follow_up",),
         public_set="transfer",
         is_individual=True,
-        follow_up=True,
         fault_stages=("follow_up",),
         not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
     ),

@@ -50,7 +50,7 @@ from .codistillation import (
     store_consensus_chunk,
     train_on_consensus,
 )
-from .follow_up import compute_follow_up, read_consensus, store_consensus
+from .follow_up import compute_follow_up, read_consensus
 from .pretrained import (
     get_pretrained_teacher,
     predict_pretrained,
@@ -156,10 +156,8 @@ class ClassifierClient:
             raise ReleaseError(
                 "The teacher made no predictions to estimate its bias from.", code="no_predictions"
             )
-        usage, processing = (
-            self._describe_usage(inputs),
-            f"{config.bias_estimator} over {len(inputs)}",
-        )
+        usage = self._describe_usage(inputs)
+        processing = f"{config.bias_estimator} over {len(inputs)}"
         return Release(
             "statistic",
             {"bias": bias_vector(probs, config.bias_estimator).astype(np.float32)},
@@ -211,10 +209,6 @@ class ClassifierClient:
             origin="" if noise is None else client.get_noise_origin(stream),
         )
 
-    def receive_consensus(self, fields: Fields) -> Metrics:
-        """Store a chunk of soft labels for a subclass or embedding query; report its length."""
-        return {"num_samples": store_consensus(self.client, fields)}
-
     def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
         """Release subclass probabilities or embeddings for a range of the transfer set.
 
@@ -265,10 +259,8 @@ class ClassifierClient:
 
     def evaluate_round_teacher(self) -> Metrics:
         """Evaluate this round's teacher on the local test set."""
-        test, pretrained = (
-            self.client.load_private_data("test"),
-            get_pretrained_teacher(self.client),
-        )
+        test = self.client.load_private_data("test")
+        pretrained = get_pretrained_teacher(self.client)
         if not test.get("text") or (pretrained is not None and pretrained.sends_texts):
             return {"num_samples": 0}
         if pretrained is not None:
@@ -293,16 +285,11 @@ class ClassifierClient:
             return {"num_samples": len(label)}
         model, num_classes = parse_model(config.teacher, "teacher"), len(config.class_names)
         layout = OutputLayout(1, model.num_subclasses or 1)
+        num_outputs = layout.num_outputs(num_classes)
         no_subclasses = layout == DEFAULT_LAYOUT
         with single_thread():
             teacher = (
-                model.build(
-                    layout.num_outputs(num_classes),
-                    seed=setup.seed,
-                    public_texts=public,
-                    fit_texts=data["text"],
-                    cache_dir=client.cache_dir,
-                )
+                setup.build(public, fit_texts=data["text"], num_outputs=num_outputs)
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, data["text"], client.cache_dir)
             )
@@ -359,10 +346,8 @@ class ClassifierClient:
     def _cache_key(self) -> str:
         """Return a cache key that identifies the teacher and the privacy mechanism."""
         self.train()
-        mechanism, pretrained = (
-            get_mechanism(self.client.policy),
-            get_pretrained_teacher(self.client),
-        )
+        mechanism = get_mechanism(self.client.policy)
+        pretrained = get_pretrained_teacher(self.client)
         teacher_hash = self.client.teacher_hash
         if pretrained is not None:
             teacher_hash = pretrained.content_hash(teacher_context(self.client, pretrained))

@@ -113,13 +113,7 @@ def pretrain(client: Client) -> Path | None:
     label = np.asarray(columns["label"], np.int64)[indices]
     model = parse_model(config.teacher, "teacher")
     with single_thread():
-        teacher = model.build(
-            len(config.class_names),
-            seed=client.teacher_setup.seed,
-            public_texts=public,
-            fit_texts=[*public, *texts],
-            cache_dir=client.cache_dir,
-        )
+        teacher = client.teacher_setup.build(public, fit_texts=[*public, *texts])
         trainer.fit(
             teacher,
             texts,

@@ -12,7 +12,7 @@ from fedkd._utils.files import hash_directory, read_arrays, read_json, write_arr
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.laplace_threshold import NAME, UNIT
+from fedkd.privacy.laplace_threshold import NAME, UNIT, WordNoise
 from fedkd.protocol.messages import Fields, Metrics
 from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange, fingerprint
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -30,7 +30,7 @@ from fedkd.topics.protocol.client_config import (
 )
 from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE, decode_beta
 from fedkd.topics.protocol.predictions import NamedArrays, predict_for_query
-from fedkd.topics.protocol.vocabulary import WordNoise, pack_words, release_word_counts
+from fedkd.topics.protocol.vocabulary import pack_words, release_word_counts
 
 from ..client import Client
 
@@ -56,12 +56,8 @@ class TopicClient:
         public_id = str(fields["transfer_id"])
         self.client.check_public_set("transfer", public_id)
         texts, min_df = self.client.texts("private"), self.config.vocabulary.min_client_df
-        mechanism, noise, cost = (
-            f"words in at least {min_df} private documents",
-            None,
-            PrivacyCost(),
-        )
-        origin = ""
+        mechanism = f"words in at least {min_df} private documents"
+        noise, cost, origin = None, PrivacyCost(), ""
         settings: WordNoise | None = None
         if self.config.vocabulary.strategy == "public":
             texts, mechanism = [], "no words (public vocabulary only)"

@@ -147,7 +147,7 @@ def _up_server(folder: Path, log: LogFunction) -> None:
     was_running = _is_reachable(address, ca)
     if not was_running:
         host = address.rpartition(":")[0].strip("[]")
-        check_port_free(host, settings.port, "Stop the process that uses it, or change the port.")
+        check_port_free(host, settings.port)
         daemon.start(folder / SERVER_SCRIPT, lambda: _is_reachable(address, ca), _START_SECONDS)
     with connect_control(address, ca, folder / TOKEN_FILE) as control:
         reconcile_nodes(folder, control, log)

@@ -41,7 +41,7 @@ def check_server(address: str, ca: Path) -> None:
         raise unreachable_error(address, error) from error
 
 
-def check_port_free(host: str, port: int, hint: str) -> None:
+def check_port_free(host: str, port: int) -> None:
     """Raise :class:`DeployError` if the port is already in use."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -49,9 +49,9 @@ def check_port_free(host: str, port: int, hint: str) -> None:
         try:
             probe.bind((host, port))
         except OSError as error:
-            raise DeployError(
-                "The port $value is in use.", key="port", value=join_address(host, port), hint=hint
-            ) from error
+            message, address = "The port $value is in use.", join_address(host, port)
+            hint = "Stop the process that uses it, or change the port."
+            raise DeployError(message, key="port", value=address, hint=hint) from error
 
 
 def _tls_context(ca: Path) -> ssl.SSLContext:

@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path, PurePosixPath
 
@@ -30,18 +29,9 @@ _PENDING_SECONDS = 180.0
 UNRESPONSIVE_TIMEOUT, RETRY_SECONDS = 30.0, 1.0
 
 
-@dataclass(frozen=True)
-class SubmittedRun:
-    """A completed remote run. ``folder`` is relative to the server's deployment directory."""
-
-    seed: int
-    run: int
-    folder: PurePosixPath
-
-
 def run_remote(
     scenario: Scenario, server: str, ca: Path, token: Path, *, log: LogFunction = lambda line: None
-) -> tuple[SubmittedRun, ...]:
+) -> tuple[PurePosixPath, ...]:
     """Run every seed on a deployed server. Interrupting this call stops the current run.
 
     Args:
@@ -50,6 +40,9 @@ def run_remote(
         ca: CA certificate used to verify the server.
         token: File that contains the deployment's control token.
         log: Called with each line of the run's log.
+
+    Returns:
+        Each seed's run directory, relative to the server's deployment directory.
 
     Raises:
         DeployError: If the server is unreachable over TLS or a run fails.
@@ -72,17 +65,17 @@ def run_remote(
                 failure = unreachable_error(server, error)
                 failure.add_hint("Then repeat this command to resume the run.")
                 raise failure from error
-            runs.append(SubmittedRun(seed, run, PurePosixPath("work", folder)))
+            runs.append(PurePosixPath("work", folder))
     return tuple(runs)
 
 
-def result_locations(submitted: tuple[SubmittedRun, ...], server: str) -> list[str]:
+def result_locations(folders: tuple[PurePosixPath, ...], server: str) -> list[str]:
     """Return lines that explain how to find and copy the results on the server."""
     host, _ = split_address(server)
-    base = submitted[0].folder.parent
+    base = folders[0].parent
     return [
         f"Results are on {host}, in the server's deployment directory (DIR):",
-        *(f"  seed {r.seed}   {r.folder}/   student {r.folder}/student/" for r in submitted),
+        *(f"  seed {folder.name}   {folder}/   student {folder}/student/" for folder in folders),
         f"Report   fedkd report {base}   (on the server)",
         f"Copy     scp -r USER@{host}:DIR/{base} .",
         "Run `fedkd deploy status DIR` on the server for absolute paths.",

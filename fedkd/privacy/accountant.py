@@ -160,17 +160,6 @@ def calibrate_noise(
     return high
 
 
-def calibrate_randomized_response(
-    count: int, num_classes: int, epsilon: float, delta: float
-) -> float:
-    """Return the largest per-query epsilon at which ``count`` randomized labels are (ε, δ)-DP."""
-    return 1 / calibrate_noise(
-        lambda noise: PrivacyEvent("randomized-response", 1 / noise, count, labels=num_classes),
-        epsilon,
-        delta,
-    )
-
-
 def keep_probability(epsilon: float, num_classes: int) -> float:
     """Return the probability e^ε/(e^ε + k − 1) that k-ary randomized response keeps a label."""
     return 1 / (1 + (num_classes - 1) * math.exp(-epsilon))

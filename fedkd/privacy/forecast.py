@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -32,16 +33,8 @@ def max_queries_within_budget(
     event: Callable[[int], PrivacyEvent], epsilon: float, delta: float
 ) -> int:
     """Return the largest n, up to ``MAX_QUERIES``, for which ``event(n)`` is (ε, δ)-DP."""
-    low, high = 0, 1
-    while high <= MAX_QUERIES and epsilon_rdp([event(high)], delta) <= epsilon:
-        low, high = high, 2 * high
-    while high - low > 1:
-        middle = (low + high) // 2
-        if epsilon_rdp([event(middle)], delta) <= epsilon:
-            low = middle
-        else:
-            high = middle
-    return min(low, MAX_QUERIES)
+    counts = range(1, MAX_QUERIES + 1)
+    return bisect_right(counts, epsilon, key=lambda count: epsilon_rdp([event(count)], delta))
 
 
 def expected_vote_accuracy(

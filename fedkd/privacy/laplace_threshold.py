@@ -12,6 +12,7 @@ al., WWW 2009; Gopi et al., ICML 2020). A higher threshold and rounding preserve
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from typing import Final
 
 from fedkd._utils.arrays import Float64Array
@@ -22,18 +23,35 @@ NAME: Final = "laplace-threshold"
 UNIT = "document"
 
 
-def threshold(epsilon: float, delta: float, max_words_per_doc: int) -> float:
-    """Return the minimum noisy count at which a word is released (at least 1)."""
-    return max(1.0, 1 + max_words_per_doc / epsilon * math.log(max_words_per_doc / (2 * delta)))
+@dataclass(frozen=True)
+class WordNoise:
+    """Thresholded Laplace mechanism for word counts, with document-level (ε, δ)-DP.
 
+    To bound the sensitivity, only a document's first ``max_words_per_doc`` distinct words count.
+    """
 
-def event(epsilon: float, delta: float) -> PrivacyEvent:
-    """Return the privacy event for releasing one word list."""
-    return PrivacyEvent(NAME, 1 / epsilon, delta=delta)
+    epsilon: float
+    delta: float
+    max_words_per_doc: int
 
+    @property
+    def threshold(self) -> float:
+        """Minimum noisy count for a word to be released (at least 1)."""
+        sensitivity = self.max_words_per_doc
+        return max(1.0, 1 + sensitivity / self.epsilon * math.log(sensitivity / (2 * self.delta)))
 
-def add_noise(
-    counts: Float64Array, epsilon: float, max_words_per_doc: int, stream: NoiseStream
-) -> Float64Array:
-    """Add Laplace noise of scale ``max_words_per_doc / epsilon`` to document frequencies."""
-    return counts + max_words_per_doc / epsilon * stream.laplace(counts.shape)
+    @property
+    def stream_id(self) -> str:
+        """The DP parameters as a string that seeds the noise; reformatting it changes the noise."""
+        return (
+            f"WordNoise(epsilon={self.epsilon}, delta={self.delta}, cap={self.max_words_per_doc})"
+        )
+
+    @property
+    def event(self) -> PrivacyEvent:
+        """Privacy cost of one release of word counts."""
+        return PrivacyEvent(NAME, 1 / self.epsilon, delta=self.delta)
+
+    def add_noise(self, counts: Float64Array, stream: NoiseStream) -> Float64Array:
+        """Add Laplace noise of scale ``max_words_per_doc / epsilon`` to document frequencies."""
+        return counts + self.max_words_per_doc / self.epsilon * stream.laplace(counts.shape)

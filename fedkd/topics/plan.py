@@ -19,6 +19,7 @@ from fedkd.errors import (
     ScenarioError,
     add_seed_to_errors,
 )
+from fedkd.privacy.laplace_threshold import WordNoise
 from fedkd.report.formatting import format_bytes
 from fedkd.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
 from fedkd.scenario.config import Scenario
@@ -46,7 +47,6 @@ from fedkd.topics.prepare import (
 from fedkd.topics.protocol.encoding import encode_beta
 from fedkd.topics.protocol.release import ExpectedRelease
 from fedkd.topics.protocol.vocabulary import (
-    WordNoise,
     build_shared_vocabulary,
     document_frequencies,
     release_word_counts,

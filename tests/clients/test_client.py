@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from clients.classification.client import ClassifierClient
+from clients.classification.follow_up import store_consensus
 from clients.client import Client, load_client
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, write_json
@@ -136,7 +137,7 @@ def test_deployed_client_refuses_follow_up_queries_outside_its_scenario(client):
 
 
 def test_client_limits_size_and_number_of_stored_consensus_versions(client):
-    deployed = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
+    deployed = replace(client, config=replace(client.config, deployed=True))
     queries = [
         {"kind": kind, **SubclassConfig().to_fields()} for kind in ("subclasses", "embeddings")
     ]
@@ -145,10 +146,10 @@ def test_client_limits_size_and_number_of_stored_consensus_versions(client):
     def send(index: int, start: int, rows: int) -> object:
         chunk = encode_membership(np.zeros((rows, len(client.config.class_names)), np.float16))
         name = f"subclasses-{index:012x}"
-        return deployed.receive_consensus({"name": name, "start": start, "membership": chunk})
+        return store_consensus(deployed, {"name": name, "start": start, "membership": chunk})
 
     accepted = (0, 20, 40), (0, 20, 40), (1, 0, 150), (2, 0, 1)
-    assert [send(*chunk) for chunk in accepted] == [{"num_samples": rows} for *_, rows in accepted]
+    assert [send(*chunk) for chunk in accepted] == [rows for *_, rows in accepted]
     for start, rows in ((20, 39), (0, 21), (140, 11), (-1, 1), (10**9, 1)):
         overlaps = start in (0, 20)
         with raises(ReleaseError, key="row_range" if overlaps else "start"):

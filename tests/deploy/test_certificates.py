@@ -243,5 +243,5 @@ def test_check_port_free_raises_only_while_port_is_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
         with raises(DeployError, key="port", value=f"127.0.0.1:{port}"):
-            check_port_free("127.0.0.1", port, "Use another port.")
-    check_port_free("127.0.0.1", port, "Use another port.")
+            check_port_free("127.0.0.1", port)
+    check_port_free("127.0.0.1", port)

@@ -16,11 +16,11 @@ from fedkd.errors import FedkdError
 from fedkd.privacy.accountant import (
     PrivacyEvent,
     calibrate_noise,
-    calibrate_randomized_response,
     epsilon_pld,
     epsilon_rdp,
     keep_probability,
 )
+from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 from tests.errors import raises
 
 DELTA = 1e-5
@@ -145,7 +145,7 @@ def test_calibrate_noise_spends_just_under_target_epsilon(name, epsilon):
 
 
 def test_calibrated_randomized_response_spends_just_under_target_epsilon():
-    per_query = calibrate_randomized_response(500, 4, 3.0, DELTA)
+    per_query = RandomizedResponse().calibrate(500, 4, 3.0, DELTA).event(500, 4).noise
     spent = epsilon_rdp([PrivacyEvent("randomized-response", per_query, 500, labels=4)], DELTA)
     assert 2.9 < spent <= 3.0
 

@@ -128,7 +128,7 @@ class FiveClients:
             (done,) = run_remote(
                 deployment.scenario, deployment.address, deployment.ca, deployment.token
             )
-            run = RunDirectory(deployment.server / Path(done.folder))
+            run = RunDirectory(deployment.server / done)
             return run, compare_ledgers(
                 run.root, [deployment.client(name) / "state" for name in names]
             )

@@ -68,7 +68,7 @@ def remote(deployment: Deployment) -> RunDirectory:
     (submitted,) = run_remote(
         deployment.scenario, deployment.address, deployment.ca, deployment.token
     )
-    return RunDirectory(deployment.server / Path(submitted.folder))
+    return RunDirectory(deployment.server / submitted)
 
 
 def test_deployed_predictions_and_student_weights_match_inline(

@@ -63,7 +63,7 @@ def test_topic_run_is_identical_across_backends(tmp_path: Path) -> None:
         (submitted,) = run_remote(
             deployment.scenario, deployment.address, deployment.ca, deployment.token
         )
-        run = RunDirectory(deployment.server / Path(submitted.folder))
+        run = RunDirectory(deployment.server / submitted)
         assert_same_run(inline, run)
         assert write_topic_report(run.root.parent).is_file()
         ledgers = [deployment.client(name) / "state/ledger.jsonl" for name in NAMES]

@@ -84,7 +84,7 @@ def test_multi_round_deployment_matches_inline(tmp_path: Path) -> None:
         (submitted,) = run_remote(
             deployment.scenario, deployment.address, deployment.ca, deployment.token
         )
-        remote = RunDirectory(deployment.server / Path(submitted.folder))
+        remote = RunDirectory(deployment.server / submitted)
         hashes = [read_json(folder.result)["hashes"] for folder in (deployment.inline, remote)]
         assert hashes[0] == hashes[1]
         assert student_metrics(deployment.inline) == student_metrics(remote)

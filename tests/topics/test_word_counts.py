@@ -19,6 +19,7 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_pld, epsilon_rdp
 from fedkd.privacy.guarantee import guarantees_by_client
 from fedkd.privacy.keystream import NoiseKey
+from fedkd.privacy.laplace_threshold import WordNoise
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.privacy.policy import merge_policies, write_policy
@@ -28,7 +29,6 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.task import make_plan
 from fedkd.topics.protocol.vocabulary import (
-    WordNoise,
     document_frequencies,
     release_word_counts,
     unpack_words,

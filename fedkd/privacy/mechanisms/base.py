@@ -47,7 +47,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import PolicyError
-from fedkd.models import parse_model
+from fedkd.models import Classifier, parse_model
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.requests import Protection
@@ -84,6 +84,18 @@ class TeacherSetup:
     init_from: Path | None = None
     lr_scale: float = 1.0
     cache_dir: Path | None = None
+
+    def build(
+        self, public: Sequence[str], *, fit_texts: Sequence[str], num_outputs: int | None = None
+    ) -> Classifier:
+        """Build an untrained teacher with features fitted on ``fit_texts``."""
+        return parse_model(self.model, "teacher").build(
+            num_outputs or len(self.class_names),
+            seed=self.seed,
+            public_texts=public,
+            fit_texts=fit_texts,
+            cache_dir=self.cache_dir,
+        )
 
 
 class Mechanism(BaseConfig):

@@ -20,7 +20,7 @@ from pydantic import Field
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import hash_directory, read_json, write_json
 from fedkd.errors import PolicyError
-from fedkd.models import Classifier, classifier, parse_model
+from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
@@ -85,13 +85,7 @@ class DPSGD(Mechanism):
         event = self.training_event(setup)
         with single_thread():
             teacher = (
-                parse_model(setup.model, "teacher").build(
-                    len(setup.class_names),
-                    seed=setup.seed,
-                    public_texts=public,
-                    fit_texts=public,
-                    cache_dir=setup.cache_dir,
-                )
+                setup.build(public, fit_texts=public)
                 if setup.init_from is None
                 else classifier.load_classifier(setup.init_from, setup.cache_dir)
             )

@@ -78,13 +78,7 @@ class PATE(OutputPerturbation):
             indices = np.flatnonzero(shard_ids == index)
             shard = [texts[int(row)] for row in indices] or list(public[:1])
             with single_thread():
-                teacher = model.build(
-                    len(setup.class_names),
-                    seed=setup.seed,
-                    public_texts=public,
-                    fit_texts=shard,
-                    cache_dir=setup.cache_dir,
-                )
+                teacher = setup.build(public, fit_texts=shard)
                 if len(indices):
                     loss = trainer.hard_label_loss(label[indices])
                     trainer.fit(teacher, shard, loss, model, seed=setup.seed)

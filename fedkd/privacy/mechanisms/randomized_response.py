@@ -13,7 +13,7 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_randomized_response, keep_probability
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, keep_probability
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.mechanisms.base import Mechanism, require_calibrated
 from fedkd.scenario.base import PositiveFloat
@@ -41,7 +41,11 @@ class RandomizedResponse(Mechanism):
 
     def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
         """Return a copy with the largest per-query epsilon that stays within the total budget."""
-        epsilon_per_query = calibrate_randomized_response(num_samples, num_classes, epsilon, delta)
+
+        def event(noise: float) -> PrivacyEvent:
+            return PrivacyEvent("randomized-response", 1 / noise, num_samples, labels=num_classes)
+
+        epsilon_per_query = 1 / calibrate_noise(event, epsilon, delta)
         return self.model_copy(update={"epsilon_per_query": epsilon_per_query})
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:

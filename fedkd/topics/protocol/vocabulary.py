@@ -4,51 +4,20 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
 
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray, UInt8Array
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
-from fedkd.privacy import laplace_threshold
-from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseStream
+from fedkd.privacy.laplace_threshold import WordNoise
 from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
 
 SEPARATOR = b"\n"
 TOP_WORDS = 10  # Number of words that a client sends to describe each topic.
-
-
-@dataclass(frozen=True)
-class WordNoise:
-    """Thresholded Laplace mechanism for word counts, with document-level (ε, δ)-DP.
-
-    To bound the sensitivity, only a document's first ``max_words_per_doc`` distinct words count.
-    """
-
-    epsilon: float
-    delta: float
-    max_words_per_doc: int
-
-    @property
-    def threshold(self) -> float:
-        """Minimum noisy count for a word to be released."""
-        return laplace_threshold.threshold(self.epsilon, self.delta, self.max_words_per_doc)
-
-    @property
-    def stream_id(self) -> str:
-        """The DP parameters as a string that seeds the noise; reformatting it changes the noise."""
-        return (
-            f"WordNoise(epsilon={self.epsilon}, delta={self.delta}, cap={self.max_words_per_doc})"
-        )
-
-    @property
-    def event(self) -> PrivacyEvent:
-        """Privacy cost of one release of word counts."""
-        return laplace_threshold.event(self.epsilon, self.delta)
 
 
 def document_frequencies(
@@ -82,9 +51,7 @@ def release_word_counts(
     values = np.array([counts[name] for name in names], np.float64)
     if noise is not None:
         settings, stream = noise
-        values = laplace_threshold.add_noise(
-            values, settings.epsilon, settings.max_words_per_doc, stream
-        )
+        values = settings.add_noise(values, stream)
         cutoff = max(cutoff, settings.threshold)
     return {name: round(v) for name, v in zip(names, values.tolist(), strict=True) if v >= cutoff}
 
