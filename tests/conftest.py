@@ -34,14 +34,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def honest(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+def completed_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """A completed run of the small scenario with honest clients and no injected faults.
 
     The directory is shared by all tests. Copy it before modifying it.
     """
     from tests.system.small import run, small  # Importing torch takes seconds.
 
-    return run(small(tmp_path_factory.mktemp("honest")))
+    return run(small(tmp_path_factory.mktemp("completed_run")))
 
 
 @pytest.fixture(autouse=True)

@@ -42,25 +42,25 @@ def test_plan_lists_all_clients():
     assert all(client.name in str(plan) for client in plan.clients)
 
 
-def test_loaded_student_predicts_labels_and_probabilities(honest: RunDirectory):
-    prediction = fedkd.load_student(honest.root).predict(["so glad", "so sad"])
+def test_loaded_student_predicts_labels_and_probabilities(completed_run: RunDirectory):
+    prediction = fedkd.load_student(completed_run.root).predict(["so glad", "so sad"])
     assert prediction.probabilities.shape == (2, len(prediction.classes))
     np.testing.assert_allclose(prediction.probabilities.sum(axis=1), 1)
     assert set(prediction.labels) <= set(prediction.classes)
     generator = (text for text in ["so glad", "so sad"])
-    assert fedkd.load_student(honest.root).predict(generator).labels == prediction.labels
+    assert fedkd.load_student(completed_run.root).predict(generator).labels == prediction.labels
 
 
 @pytest.mark.parametrize(
     ("texts", "key"), [("so glad", "texts"), ([None], "texts[0]"), (["so glad", 1.0], "texts[1]")]
 )
-def test_predict_requires_a_list_of_strings(honest: RunDirectory, texts, key):
+def test_predict_requires_a_list_of_strings(completed_run: RunDirectory, texts, key):
     with raises(TypeError, key=key):
-        fedkd.load_student(honest.root).predict(texts)
+        fedkd.load_student(completed_run.root).predict(texts)
 
 
-def test_loading_a_custom_student_requires_its_plugin(honest: RunDirectory, tmp_path: Path):
-    folder = Path(shutil.copytree(honest.root / "student", tmp_path / "student"))
+def test_loading_a_custom_student_requires_its_plugin(completed_run: RunDirectory, tmp_path: Path):
+    folder = Path(shutil.copytree(completed_run.root / "student", tmp_path / "student"))
     metadata = (folder / "fedkd.json").read_text()
     (folder / "fedkd.json").write_text(metadata.replace('"bow"', '"mine"'))
     with raises(ModelError, key="kind", value="mine"):

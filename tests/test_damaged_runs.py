@@ -19,7 +19,7 @@ INVALID_VALUES: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, floa
 
 
 @pytest.fixture(scope="module")
-def completed_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def project_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with a two-client scenario and its completed run."""
     folder = tmp_path_factory.mktemp("finished")
     scenario = (
@@ -61,15 +61,15 @@ def mutate(value: Any, rng: random.Random) -> Any:
 
 
 def run_on_corrupted_copies(
-    completed_run: Path, work: Path, trials: range, *commands: tuple[str, ...]
+    project_dir: Path, work: Path, trials: range, *commands: tuple[str, ...]
 ) -> list[CliResult]:
     """Run the commands on one randomly corrupted copy of a run per trial."""
-    files = [f for f in sorted(completed_run.rglob("*")) if f.is_file() and f.name != "tiny.toml"]
+    files = [f for f in sorted(project_dir.rglob("*")) if f.is_file() and f.name != "tiny.toml"]
     results = []
     for trial in trials:
         rng, copy = random.Random(trial), work / str(trial)
-        shutil.copytree(completed_run, copy, symlinks=True)
-        file = copy / rng.choice(files).relative_to(completed_run)
+        shutil.copytree(project_dir, copy, symlinks=True)
+        file = copy / rng.choice(files).relative_to(project_dir)
         if not file.is_symlink():
             corrupt(file, files, rng)
         if rng.random() < 0.5:
@@ -96,10 +96,10 @@ def read_commands(run: str) -> tuple[tuple[str, ...], ...]:
 
 
 def test_commands_report_corrupted_runs_without_crashing(
-    honest: RunDirectory, tmp_path: Path
+    completed_run: RunDirectory, tmp_path: Path
 ) -> None:
     results = run_on_corrupted_copies(
-        honest.root.parents[2], tmp_path, range(6), *read_commands("small")
+        completed_run.root.parents[2], tmp_path, range(6), *read_commands("small")
     )
     assert {result.returncode for result in results} == {0, 2}
     assert all("fedkd: " in result.stderr for result in results if result.returncode)
@@ -108,7 +108,7 @@ def test_commands_report_corrupted_runs_without_crashing(
 @pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize("part", range(5))
-def test_resuming_corrupted_runs_never_crashes(completed_run, tmp_path, part: int) -> None:
+def test_resuming_corrupted_runs_never_crashes(project_dir, tmp_path, part: int) -> None:
     trials = range(100 * part, 100 * (part + 1))
     commands = *read_commands("runs/tiny"), ("run", "tiny.toml", "--quiet")
-    assert len(run_on_corrupted_copies(completed_run, tmp_path, trials, *commands)) == 800
+    assert len(run_on_corrupted_copies(project_dir, tmp_path, trials, *commands)) == 800

@@ -71,13 +71,13 @@ def test_probability_formats_are_equivalent(teachers):
     assert uncorrected(teachers) == PROBS
 
 
-def test_sizes_are_matched_by_teacher_name():
+def test_training_set_sizes_are_matched_by_teacher_name():
     teachers = {"a": PROBS, "b": PROBS[::-1]}
     assert uncorrected(teachers, sizes={"b": 1, "a": 3}) == (3 * PROBS + PROBS[::-1]) / 4
 
 
 @pytest.mark.parametrize(("labels", "columns"), [(NAMES[Y], [2, 1]), (Y, [1, 2])])
-def test_pipeline_that_lacks_a_class_is_aligned(labels, columns):
+def test_sklearn_teacher_missing_a_class_is_aligned_to_all_classes(labels, columns):
     teacher = make_pipeline(CountVectorizer(), LogisticRegression())
     teacher.fit(np.array(TEXTS)[Y > 0], labels[Y > 0])
     expected = np.zeros((120, 3))
@@ -135,7 +135,7 @@ def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_pat
 
 
 @pytest.mark.parametrize("values", [TEXTS, X.tolist()], ids=["texts", "vectors"])
-def test_transfer_formats_give_the_same_student(values):
+def test_transfer_set_formats_give_the_same_student(values):
     table = pd.DataFrame({"text": "decoy", "x": values}, index=range(120, 0, -1))
     first, *others = (
         fedkd.distill(PROBS, data, input_column="x", epochs=2).predict(data).probabilities
@@ -175,7 +175,7 @@ def test_early_stopping_waits_for_batch_norm_statistics_on_small_tables():
     assert (result.predict(x).probabilities.argmax(axis=1) == y).mean() > 0.9
 
 
-def test_constant_student_warns():
+def test_warns_if_student_predictions_are_constant():
     with pytest.warns(RuntimeWarning):
         result = fedkd.distill(PROBS, 0 * X, {"max_steps": 2})
     assert result.history.best_epoch
@@ -230,6 +230,6 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
         ("robust", {"robust": "krum", "teachers": pytest.fail}),
     ],
 )
-def test_invalid_argument_is_named(key, arguments):
+def test_error_names_the_invalid_argument(key, arguments):
     with raises((ValueError, TypeError), key=key):
         fedkd.distill(**{"teachers": PROBS, "transfer": X} | arguments)

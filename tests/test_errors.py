@@ -15,7 +15,7 @@ from tests.errors import raises, run_cli
 from tests.test_cli import fedkd
 
 
-def test_message_rendering_snapshot():
+def test_error_message_rendering_snapshot():
     first = DataError("Unknown key $key.", key="a.lr", line=12, suggestion="learning_rate")
     second = DataError("$value costs $5.", value="$key", file="a.csv", line=3, hint="Fix it.")
     assert str(DataError.from_errors([first, second, first])).splitlines() == [
@@ -28,7 +28,7 @@ def test_message_rendering_snapshot():
     ("key", "rescoped"),
     [("model", "student"), ("model.name", "student.name"), ("models", "models")],
 )
-def test_rescoping_replaces_whole_key_segments(key, rescoped):
+def test_renaming_config_key_in_error_replaces_whole_dotted_segments(key, rescoped):
     with raises(DataError, key=rescoped, mentions=rescoped), rescope_error_key("model", "student"):
         raise DataError("$key is wrong.", key=key)
 
@@ -64,7 +64,7 @@ def test_unknown_keys_are_reported_before_missing_keys():
     assert (first.key, first.code, first.suggestion) == ("dataset", "unknown_key", "data")
 
 
-def test_synonyms_are_suggested_only_where_they_are_valid():
+def test_config_key_synonyms_are_suggested_only_where_they_are_valid():
     assert suggest("lr", ["epochs", "learning_rate"]) == "learning_rate"
     assert suggest("lr", ["epochs"]) is None
 

@@ -59,7 +59,7 @@ def test_commands_refuse_incompatible_runs(command, finished, version, tmp_path)
             invoke(command, folder)
 
 
-def test_incompatible_run_is_not_resumed(version, tmp_path):
+def test_incompatible_run_format_is_not_resumed(version, tmp_path):
     scenario = small(tmp_path)
     write_incompatible_run(scenario.folder(0), version)
     with raises(DataError, key=VERSION_KEY):
@@ -75,7 +75,7 @@ def test_list_marks_incompatible_runs(version, tmp_path):
     assert invoke("show {}", tmp_path / "name").exit_code == 0
 
 
-def test_incompatible_models_are_refused(version, tmp_path):
+def test_incompatible_model_formats_are_refused(version, tmp_path):
     write_json(tmp_path / "fedkd.json", {"schema": 1, **version})
     for command in STUDENT_COMMANDS:
         with raises(ModelError, key=VERSION_KEY):

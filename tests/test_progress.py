@@ -87,7 +87,7 @@ def test_progress_is_logged_at_most_every_ten_seconds():
     assert lines[0] == "Slow: 2/60, 2 s"
 
 
-def test_consecutive_tasks_share_the_log_rate_limit():
+def test_consecutive_progress_bars_share_the_log_rate_limit():
     clock, stream = Clock(), io.StringIO()
     use_display(stream, clock)
     for _ in range(10):

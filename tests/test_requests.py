@@ -49,5 +49,5 @@ def test_default_allowed_requests_depend_on_the_privacy_mechanism(mechanism, ref
     assert set(REQUESTS) - set(PrivacyPolicy(mechanism=mechanism).effective_requests) == refused
 
 
-def test_default_fault_stages_exclude_follow_up_requests():
+def test_default_fault_stages_exclude_embedding_and_subclass_requests():
     assert FaultsConfig().stages == ("describe", "train", "predict", "bias", "evaluate")

@@ -3,7 +3,7 @@
 from fedkd._utils.seeds import seed_material
 
 
-def test_respelled_client_name_does_not_collide_with_another_client():
+def test_seed_derivation_distinguishes_client_name_from_its_encoded_form():
     respelled = seed_material("client-1").decode()
     assert respelled != "client-1"
     assert seed_material("0", respelled, "noise") != seed_material("0", "client-1", "noise")

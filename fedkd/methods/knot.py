@@ -77,7 +77,7 @@ class KNOT(Method):
         description="Minimize the transport cost to each teacher (`sum`) or to their weighted mean "
         "(`mixture`), or the cross-entropy to their Wasserstein barycenter (`barycenter`).",
     )
-    geometry: Geometry | None = Field(None, description="Per-method override of `labels.geometry`.")
+    geometry: Geometry | None = Field(None, description="Ground cost; overrides `labels.geometry`.")
     relative_reg: PositiveFloat = Field(
         0.05, description="Entropic regularization, as a fraction of the largest ground cost."
     )

@@ -97,7 +97,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         True, description="Project embeddings onto the null space of the teacher's output layer."
     )
     rotation: Rotation = Field(
-        "random", description="Rotation of the PCA axes. `random` evens out their variances."
+        "random", description="Rotation of the subclass PCA axes. `random` evens out variances."
     )
 
     @model_validator(mode="before")

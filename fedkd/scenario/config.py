@@ -40,12 +40,12 @@ LabelName = Annotated[str, Field(coerce_numbers_to_str=True, min_length=1)]
 class TransferConfig(BaseConfig):
     """The public, unlabeled transfer set on which teachers are queried."""
 
-    from_: str = Field("train", alias="from", description="Split that supplies the transfer set.")
+    from_: str = Field("train", alias="from", description="Dataset split to distill on.")
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
     )
     max_samples: PositiveInt | None = Field(
-        None, description="Maximum size of the transfer set. Unlimited by default."
+        None, description="Maximum number of public samples to distill on. Unlimited by default."
     )
     delivery: Literal["local", "server"] = Field(
         "local",
@@ -137,7 +137,7 @@ class LabelsConfig(BaseConfig):
     encoder: str | None = Field(
         None, description="Sentence encoder that embeds the class names for the embedding geometry."
     )
-    power: PositiveFloat = Field(1.0, description="Exponent of the distance in the ground cost.")
+    power: PositiveFloat = Field(1.0, description="Ground cost is class distance to this power.")
     normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")
     keep: tuple[LabelName, ...] | None = Field(
         None, description="Classes to use, in order. Samples of other classes are dropped."

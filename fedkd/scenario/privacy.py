@@ -183,7 +183,7 @@ class PrivacyOverride(OverrideConfig, BaseConfig):
         description="Minimum number of training samples that these clients need to participate.",
     )
     allow_codistillation: bool | None = Field(
-        None, description="Allow training these clients' teachers on the consensus ([rounds])."
+        None, description="Allow training these clients' teachers on aggregated predictions."
     )
     allow_pretraining: bool | None = Field(
         None, description="Allow pretraining these clients' teachers on the server's labeled data."

@@ -33,7 +33,7 @@ class RoundsConfig(BaseConfig):
     ``reuse_stale_predictions`` and ``early_stopping``.
     """
 
-    count: PositiveInt = Field(3, description="Number of rounds; 1 is one-shot distillation.")
+    count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
     samples_per_round: PositiveInt | None = Field(
         None,
         description="Number of new transfer samples queried in each round, as in DS-FL. By "
@@ -64,7 +64,7 @@ class RoundsConfig(BaseConfig):
     )
     digest_epochs: PositiveInt = Field(
         5,
-        description="Maximum epochs of training on the consensus per round (FedMD's digest phase).",
+        description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest).",
     )
     revisit_epochs: PositiveInt = Field(
         5,
@@ -72,7 +72,7 @@ class RoundsConfig(BaseConfig):
     )
     uniformity_weight: PositiveFloat = Field(
         0.7,
-        description="Regularization ρ that pulls each client's teacher weights toward uniform.",
+        description="Regularization ρ that pulls personalized aggregation weights toward uniform.",
     )
 
     @model_validator(mode="after")

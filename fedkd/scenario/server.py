@@ -17,7 +17,7 @@ class ServerConfig(BaseConfig):
     In the KNOT paper, this model initializes the student and acts as an additional teacher.
     """
 
-    from_: str = Field("train", alias="from", description="Split that supplies the server's data.")
+    from_: str = Field("train", alias="from", description="Dataset split for the server's data.")
     source: str | None = Field(
         None,
         description="Separate dataset whose training split supplies the server's labeled data. In "
@@ -31,9 +31,9 @@ class ServerConfig(BaseConfig):
         0.25, description="Fraction of the server's labeled data held out as a validation set."
     )
     model_path: str | None = Field(
-        None, description="Directory of a saved student to use as a pretrained server model."
+        None, description="Directory of a saved student to use as the server's pretrained model."
     )
-    use_as_teacher: bool = Field(True, description="Use the server model as an additional teacher.")
+    use_as_teacher: bool = Field(True, description="Add the server-trained model as a teacher.")
     warm_start: bool = Field(
         True, description="Initialize students from the model trained on server data."
     )

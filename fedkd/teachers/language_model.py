@@ -21,10 +21,10 @@ class PromptedTeacher(PretrainedTeacher):
 
     instruction: str = Field(
         "Choose the label of each text: {labels}.\n\n",
-        description="Instruction that starts the prompt. {labels} is replaced by the class words.",
+        description="Instruction that starts the prompt. {labels} expands to the possible labels.",
     )
     template: str = Field(
-        "Text: {text}\nLabel:", description="Prompt template for each {text}, up to its class word."
+        "Text: {text}\nLabel:", description="Prompt for each {text}, to be completed with a label."
     )
     verbalizer: dict[str, str] = Field(
         {}, description="Maps class names to words used in the prompt, as in { pos = 'positive' }."

@@ -40,7 +40,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
         "probabilities", description="Type of the values in the predictions file."
     )
     transfer_hash: Annotated[str, Field(min_length=8)] | None = Field(
-        None, description="Prefix of the transfer set's hash. Required if rows are matched by `id`."
+        None, description="Hash prefix of the public texts. Required if rows are matched by `id`."
     )
 
     def files(self) -> Iterable[Path]:

@@ -76,7 +76,7 @@ def assert_matches(actual, probs, expected, atol=0.0):
 
 @property_settings
 @given(inputs())
-def test_rules_match_unweighted_formulas_on_repeated_teachers(case):
+def test_aggregation_rules_match_unweighted_formulas_on_repeated_teachers(case):
     probs, p, weights = case
     counts = 5 * np.broadcast_to(weights, p.shape[:2])  # makes 20% a whole number of teachers
     for rule, formula in {
@@ -151,7 +151,7 @@ def test_semantic_distance_matches_formula(case):
     assert semantic_distance(probs, torch.tensor(labels), stars) == pytest.approx(expected)
 
 
-def test_soft_labels_equal_targets_of_scenario(tmp_path, monkeypatch):
+def test_soft_labels_equal_distillation_targets_of_a_federated_run(tmp_path, monkeypatch):
     calls, build = [], KNOT.build_targets
 
     def record(self, predictions, *args):
@@ -169,7 +169,7 @@ def test_soft_labels_equal_targets_of_scenario(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("robust", get_args(RobustRule))
 @pytest.mark.parametrize("weighting", ["size", "bias"])
-def test_options_match_aggregation_config(make_predictions, robust, weighting):
+def test_soft_label_options_match_aggregation_config(make_predictions, robust, weighting):
     rng = np.random.default_rng(0)
     logits = 2 * rng.normal(size=(60, 1, 3)) + rng.normal(size=(60, 5, 3))
     logits[:, 0] *= -1
@@ -225,7 +225,7 @@ def test_invalid_probabilities_are_rejected(function):
         (soft_labels, {"max_client_weight": 0}, "max_client_weight"),
     ],
 )
-def test_invalid_option_is_named(function, options, key):
+def test_aggregation_error_names_the_invalid_option(function, options, key):
     with raises(ValueError, key=key):
         function(PROBS, **options)
 

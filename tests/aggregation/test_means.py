@@ -51,7 +51,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize("encoding", ENCODERS)
 @pytest.mark.parametrize("num_classes", [3, 16, 21, 48])
-def test_means_match_reference_for_every_encoding(
+def test_prediction_averages_match_reference_for_every_encoding(
     encoding: str, num_classes: int, tmp_path: Path
 ) -> None:
     predictions, weights = write_predictions(tmp_path, encoding, num_classes), SIZES / SIZES.sum()

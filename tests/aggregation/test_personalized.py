@@ -29,7 +29,7 @@ def test_learned_weights_favor_similar_teachers(probs):
     assert (weights[2:, 2:].sum(axis=1) > 0.9).all()
 
 
-def test_learned_weights_minimize_the_objective(probs):
+def test_learned_teacher_weights_minimize_the_objective(probs):
     weights = knowledge_coefficients(probs, 0.7)
     best, rng = objective(weights, probs, 0.7), np.random.default_rng(1)
     for weight in (0.3, 0.01):

@@ -85,7 +85,7 @@ def test_apply_same_aggregation_reuses_transfer_set_priors(make_predictions) -> 
     assert apply_same_aggregation(make_predictions(other[:2]), combined) is None
 
 
-def test_ensemble_is_none_for_methods_with_follow_up_queries(make_predictions) -> None:
+def test_ensemble_is_none_for_methods_that_query_teacher_embeddings(make_predictions) -> None:
     class WithFollowUp(CrossEntropy):
         @property
         def requirements(self):
@@ -134,7 +134,9 @@ def expected_loss(probs: np.ndarray, priors: np.ndarray, strength: float) -> flo
     )
 
 
-def test_tuned_strength_is_largest_within_accuracy_tolerance(make_predictions) -> None:
+def test_tuned_prior_correction_strength_is_largest_within_accuracy_tolerance(
+    make_predictions,
+) -> None:
     probs = random_probs()
     predictions = make_predictions(probs)
     priors = mean_predictions(predictions)
@@ -147,7 +149,7 @@ def test_tuned_strength_is_largest_within_accuracy_tolerance(make_predictions) -
     assert tune_prior_strength(mirrored, priors[::-1, ::-1]) == strength
 
 
-def test_tuned_strength_is_one_for_balanced_classes(make_predictions) -> None:
+def test_tuned_prior_correction_strength_is_one_for_balanced_classes(make_predictions) -> None:
     probs = random_probs()
     balanced = np.concatenate([np.roll(probs, shift, axis=2) for shift in range(3)], axis=1)
     predictions = make_predictions(balanced)

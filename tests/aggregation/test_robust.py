@@ -34,7 +34,7 @@ def teachers(count: int, seed: int = 0, noise: float = 1.0) -> np.ndarray:
     return softmax(np.log(TRUTH) + rng)
 
 
-def test_influence_equals_leave_one_out_total_variation(make_predictions):
+def test_teacher_influence_equals_leave_one_out_total_variation(make_predictions):
     predictions = replace(
         make_predictions(teachers(4)), client_sizes=np.array([4.0, 1.0, 2.0, 1.0])
     )

@@ -176,7 +176,7 @@ def test_embedding_attack_interval_keeps_coverage_with_few_private_samples():
     assert identical["low"] < 0.05 and identical["high"] > 0.95
 
 
-def test_challenge_set_is_class_matched_and_disjoint():
+def test_membership_inference_challenge_set_is_class_matched_and_disjoint():
     private = {"text": [f"row {i}" for i in range(60)], "label": [i % 3 for i in range(60)]}
     held_out = {
         "text": ["ROW  1", "row 2", *(f"new {i}" for i in range(20))],

@@ -69,7 +69,7 @@ def test_held_out_predictions_change_the_score_but_not_the_student(run):
         load_runs([run.folder, flipped.folder])
 
 
-def test_results_claim_neither_accuracy_nor_a_training_set_size(run):
+def test_unlabeled_run_reports_neither_accuracy_nor_a_training_set_size(run):
     seed = run.seeds[0]
     assert '"accuracy' not in seed.result.read_text() + (run.folder / "summary.json").read_text()
     assert "model-index" not in (seed.root / "student" / "README.md").read_text()
@@ -84,11 +84,11 @@ def test_results_claim_neither_accuracy_nor_a_training_set_size(run):
         "sweep texts.toml --grid student.epochs=[1,2]",
     ],
 )
-def test_command_succeeds(run, command):
+def test_cli_commands_accept_a_run_on_unlabeled_data(run, command):
     assert cli(command.format(run.folder))
 
 
-def test_audit_and_deployment_are_refused(run):
+def test_audit_and_deployment_are_refused_for_unlabeled_data(run):
     with raises(DataError, code="no_test_set"):
         audit_run(run.folder)
     with raises(FedkdError, key="data.labeled"):
@@ -109,7 +109,7 @@ def test_audit_and_deployment_are_refused(run):
         },
     ],
 )
-def test_function_is_distilled_on_a_dataframe(overrides):
+def test_callable_teacher_is_distilled_on_a_dataframe(overrides):
     data = {"source": pd.DataFrame({"text": TEXTS}), "labeled": False}
     result = fedkd.run({"data": data, "teacher": teach}, overrides)
     assert list(result.metrics) == ["agreement", "kl"]

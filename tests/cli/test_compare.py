@@ -60,7 +60,7 @@ def test_p_values_are_holm_corrected_across_students(tmp_path):
     assert all(corrected >= p for corrected, p in zip(adjusted, raw, strict=True))
 
 
-def test_unmatched_method_is_compared_with_the_baseline(tmp_path):
+def test_method_absent_from_first_run_is_compared_with_the_baseline(tmp_path):
     first = write_fake_run(tmp_path / "one", methods=METHODS, rows=60)
     second = write_fake_run(tmp_path / "two", methods=("logit-average",), rows=60)
     *_, student = compare_runs(load_runs([first, second]))

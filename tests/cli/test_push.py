@@ -117,9 +117,9 @@ def test_push_uploads_model_files_privately_without_run_artifacts(hub: Hub, mode
 
 
 def test_push_warns_about_clients_without_a_privacy_guarantee(
-    honest: RunDirectory, tmp_path: Path
+    completed_run: RunDirectory, tmp_path: Path
 ) -> None:
-    run = shutil.copytree(honest.root.parent, tmp_path / "run", symlinks=True)
+    run = shutil.copytree(completed_run.root.parent, tmp_path / "run", symlinks=True)
     write_model_cards(load_results(run), task_from_results(run).load_metrics(run))
     result = fedkd("push", "run", "hub:owner/moods", "--dry-run", cwd=tmp_path)
     names = ", ".join(sorted(load_results(run)[0].clients))

@@ -65,7 +65,7 @@ def test_query_and_byte_limits_apply_across_runs(limit, deployed):
     assert_refused(reply, PolicyError, key=next(iter(limit)))
 
 
-def test_deployed_noise_depends_on_secret_key_and_bound_context(client):
+def test_deployed_dp_noise_depends_on_secret_key_and_key_derivation_context(client):
     key = load_client(client.directory(RUN_A)).noise_key
     assert len(key.secret) == 32 and key.secret == (client.state / "noise.key").read_bytes()
     streams = [key, replace(key, secret=b""), key.bind(b"a"), key.bind(b"b")]

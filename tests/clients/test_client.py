@@ -119,7 +119,7 @@ def test_subclass_query_requires_complete_consensus(client, teacher):
         teacher.release_follow_up(fields, (0, 5), transfer_id)
 
 
-def test_deployed_client_refuses_follow_up_queries_outside_its_scenario(client):
+def test_deployed_client_refuses_embedding_and_subclass_queries_outside_its_scenario(client):
     teacher = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
     transfer_id = fingerprint(client.public_texts("transfer"))
     write_json(

@@ -44,7 +44,7 @@ def test_each_file_is_one_client_in_the_listed_order(clients):
 
 
 @pytest.mark.parametrize("clients", [{"count": 2}, {"partition": {"by": "iid"}}])
-def test_another_count_or_partition_pools_the_files(clients):
+def test_client_files_are_pooled_if_client_count_or_partition_is_overridden(clients):
     assert all(files == set(NAMES) for _, files in origins(scenario(clients)))
 
 

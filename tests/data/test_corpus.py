@@ -103,7 +103,9 @@ def test_multiple_sources_align_classes_by_name(write) -> None:
     assert same.class_names == ("neg", "pos")
 
 
-def test_class_positions_survive_rename_and_keep(write, tmp_path, monkeypatch) -> None:
+def test_class_coordinates_survive_class_renaming_and_filtering(
+    write, tmp_path, monkeypatch
+) -> None:
     rows = [(f"text {n}", n) for n in range(4)]
     write_dataset(write, "amazon_stars", rows, rows)
     monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
@@ -146,7 +148,7 @@ def test_warns_about_rare_classes(write) -> None:
 
 
 @pytest.mark.parametrize("key", ["values", "coordinates"])
-def test_position_lists_require_ordered_classes(write, key: str) -> None:
+def test_class_coordinate_lists_require_ordered_classes(write, key: str) -> None:
     moods = ["very bad", "bad", "fine"]
     listed = (-1, 0, 1) if key == "values" else ((-1,), (0,), (1,))
     rows = [(f"text {name}", name) for name in moods]

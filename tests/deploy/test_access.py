@@ -160,7 +160,7 @@ def test_unauthenticated_local_user_is_denied_on_every_flower_route(
 
 
 @pytest.mark.slow
-def test_up_synchronizes_registered_nodes_with_key_files(server: Path, nodes: Path) -> None:
+def test_deploy_up_synchronizes_registered_nodes_with_key_files(server: Path, nodes: Path) -> None:
     def keys() -> set[bytes]:
         with connect_control(address, server / "ca.crt", server / TOKEN_FILE) as control:
             return {node.key for node in control.nodes()}

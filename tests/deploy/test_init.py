@@ -197,7 +197,7 @@ def test_invalid_client_settings_error_identifies_file_and_key(
 
 
 @pytest.mark.parametrize("folder", ["server", "clients/food"])
-def test_up_rejects_flower_version_mismatch_before_starting(
+def test_deploy_up_rejects_flower_version_mismatch_before_starting(
     folder: str, scenario_file: Path, tmp_path: Path
 ) -> None:
     init_deployment(tmp_path / "new", CLIENTS, "localhost", 8443, scenario_file)

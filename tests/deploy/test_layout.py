@@ -320,7 +320,7 @@ def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> Non
         resolve_run(client, approved)
 
 
-def test_up_applies_changed_policy_without_restarting_client(
+def test_deploy_up_applies_changed_policy_without_restarting_client(
     deployment: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = deployment / "clients" / "food"

@@ -58,10 +58,10 @@ class WorkerClient:
 
 @pytest.fixture(scope="module")
 def worker_client(
-    honest: RunDirectory, tmp_path_factory: pytest.TempPathFactory
+    completed_run: RunDirectory, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[WorkerClient]:
     state = tmp_path_factory.mktemp("state")
-    shutil.copytree(honest.client(0), state / "0123456789ab" / "0")
+    shutil.copytree(completed_run.client(0), state / "0123456789ab" / "0")
     write_agreement(state, None, ["0123456789ab/0"])
     client = WorkerClient(Worker(state))
     yield client

@@ -99,7 +99,7 @@ def test_dataset_dict_keeps_splits_selection_and_class_order():
     assert {t for c in result.clients for t in c.test.text} == set(FRAME.review[[70, 79]])
 
 
-def test_one_frame_per_client():
+def test_each_dataframe_becomes_one_client():
     frames = {"south": FRAME[:30], "north": {"train": FRAME[30:70], "test": FRAME[70:]}}
     south, north = federation({"data.source": frames, "clients": None}).clients
     assert (south.name, north.name) == ("south", "north")
@@ -132,7 +132,7 @@ def test_continuous_partitioner_orders_values_numerically():
 
 
 @pytest.mark.parametrize("by_name", [False, True])
-def test_student_follows_a_mutated_teacher(by_name, monkeypatch):
+def test_student_is_retrained_after_teacher_is_refitted_in_place(by_name, monkeypatch):
     model = make_pipeline(CountVectorizer(), MultinomialNB())
     monkeypatch.setattr(sys.modules["__main__"], "teach", model.predict_proba, raising=False)
     teacher = {"model": "callable", "function": "__main__:teach"}
@@ -150,7 +150,7 @@ def test_plugin_edited_after_import_is_refused():
         resolve(BASE, {"plugins": ["plugin.py"]})
 
 
-def test_code_version_enables_reuse():
+def test_code_version_enables_reuse_of_cached_results():
     pinned = {"method": Signed, "run.code_version": "1"}
     assert resolve(BASE, pinned).folder() == resolve(BASE, pinned).folder()
     assert resolve(BASE, {"method": Signed}).folder() != resolve(BASE, {"method": Signed}).folder()
@@ -196,7 +196,7 @@ def test_invalid_inputs_name_the_argument(function, overrides, error, key):
         function(BASE, overrides)
 
 
-def test_custom_methods_receive_samples_first():
+def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classes():
     class Mean(Method):
         def build_targets(self, predictions, space):
             chunks = self.iter_chunks(predictions)
@@ -223,6 +223,6 @@ def test_plan_accepts_pandas_arrays_and_displays_its_summary():
     assert (plan.num_transfer, repr(plan)) == (80, str(plan))
 
 
-def test_dataframe_example():
+def test_dataframe_example_predicts_correct_sentiment():
     new = runpy.run_path(str(Path(__file__).parents[2] / "examples/dataframe.py"))["new"]
     assert list(new.predicted) == list(new.sentiment)

@@ -43,18 +43,18 @@ def random_content(size: int) -> RecordDict:
 
 
 @pytest.mark.parametrize("name", [module.name for module in pkgutil.iter_modules(_flower.__path__)])
-def test_imported_internals_exist(name: str) -> None:
+def test_imported_flower_internals_exist(name: str) -> None:
     import_module(f"{_flower.__name__}.{name}")
 
 
-def test_serialization_round_trip() -> None:
+def test_flower_serialization_round_trip() -> None:
     content = random_content(5)
     data = encode_content(content)
     assert len(data) == content_bytes(content)
     assert decode_content(data)["arrays"]["values"].data == content["arrays"]["values"].data
 
 
-def test_identity_and_message_id_reach_the_metadata() -> None:
+def test_node_run_and_message_ids_are_set_in_flower_metadata() -> None:
     set_identity(1, run_id=42)
     request = Message(RecordDict(), 7, "query")
     set_message_id(request, "first")

@@ -85,7 +85,7 @@ def test_soft_labels_match_distill_and_a_scenario(options, tmp_path, monkeypatch
 
 
 @pytest.mark.parametrize("cap", [1 / 3, 1 / 10])  # some clients may be absent
-def test_robust_rule_withstands_an_overstated_size(cap):
+def test_robust_aggregation_withstands_an_overstated_dataset_size(cap):
     with raises(ArgumentError, key="max_client_weight"):
         make_strategy(robust="median")
     strategy = make_strategy(robust="median", max_client_weight=cap, prior_strength=0)
@@ -93,7 +93,7 @@ def test_robust_rule_withstands_an_overstated_size(cap):
     np.testing.assert_allclose(strategy.distilled.soft_labels, PROBS[0], atol=1e-5)
 
 
-def test_student_matches_distill():
+def test_flower_strategy_student_matches_distill():
     options = {"method": "knot", "cost": [[0, 1, 4], [1, 0, 1], [4, 1, 0]], "epochs": 5}
     weights = make_strategy(**options).start(make_grid()).arrays.to_torch_state_dict()
     expected = fedkd.distill(list(PROBS), FEATURES, linear(), sizes=SIZES, **options).student

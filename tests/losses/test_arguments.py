@@ -63,7 +63,7 @@ CALLS = [
 
 
 @pytest.mark.parametrize(("function", "key", "values"), INVALID)
-def test_invalid_argument_is_named(function, key, values):
+def test_error_names_the_invalid_argument(function, key, values):
     for value in values:
         with raises((ValueError, TypeError), key=key):
             function(**VALID[function] | {key: value})

@@ -109,7 +109,7 @@ def test_rkd_loss_is_invariant_to_translation_scale_and_rotation():
     assert criterion(normal(NUM_SAMPLES, STUDENT_DIM, seed=1), indices).item() > 0.1
 
 
-def test_distances_and_angles_equal_their_definitions():
+def test_rkd_distances_and_angles_equal_their_definitions():
     points = normal(5, 3)
     distances, cosine = pairwise_distances(points), triplet_angles(points)
     plain = torch.cdist(points, points)

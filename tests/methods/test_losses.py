@@ -76,7 +76,9 @@ def student_probs(indices: list[int]) -> Float64Array:
     return np.asarray(torch.softmax(student_logits()[indices], dim=1).numpy())
 
 
-def test_sum_and_mixture_equal_the_linear_program(make_predictions: MakePredictions) -> None:
+def test_knot_sum_and_mixture_losses_equal_the_linear_program(
+    make_predictions: MakePredictions,
+) -> None:
     predictions, indices = make_predictions(teacher_probs(), SIZES), [5, 0, 2]
     probs, cost = reference_probs(predictions)[:, indices], make_space().cost
     separate = sum(

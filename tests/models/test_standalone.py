@@ -93,7 +93,9 @@ def test_examples_reproduce_the_students_without_fedkd(tiny_bert, tmp_path):
         np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
 
 
-def test_modules_that_do_not_reproduce_the_student_are_unlisted(tiny_bert, tmp_path, monkeypatch):
+def test_sentence_transformers_config_is_omitted_if_predictions_differ(
+    tiny_bert, tmp_path, monkeypatch
+):
     monkeypatch.setattr(standalone.nn, "ReLU", torch.nn.Tanh)
     save_random(tmp_path, EncoderModel(name=tiny_bert))
     assert not (tmp_path / "modules.json").exists()

@@ -224,7 +224,7 @@ def test_compare_ledgers_raises_if_no_ledger_exists(tmp_path):
         compare_ledgers(tmp_path)
 
 
-def test_comparable_fields_exclude_chain_metadata_and_description(tmp_path):
+def test_ledger_comparable_fields_exclude_chain_metadata_and_description(tmp_path):
     path = make_ledger(tmp_path / "ledger.jsonl").path
     for line in read_jsonl(path):
         assert set(line) - set(comparable_fields(line)) == {

@@ -45,7 +45,7 @@ def test_release_serialization_round_trip():
     assert content_bytes(decode_content(data)) == len(data)
 
 
-def test_release_for_another_request_is_rejected():
+def test_client_reply_for_another_request_is_rejected():
     with raises(ReleaseError, key="request_id", value="another"):
         parse_release(release_content(RELEASE, "another"), "r")
 
@@ -87,7 +87,7 @@ def test_read_refusal_returns_none_for_other_replies():
     assert read_refusal(metrics_content({"num_samples": 3})) is None
 
 
-def test_metric_names_include_description_fields():
+def test_metric_names_include_client_metadata_fields():
     assert get_metric_names(description_content({"client": "a", "num_samples": 3})) == [
         "client",
         "num_samples",

@@ -85,7 +85,7 @@ def test_tampered_receipt_fails_verification(change, clients, tmp_path):
     assert not verify_receipt(public, comparable_fields(entry), Receipt(**values))
 
 
-def test_registry_rejects_wrong_signer_or_run(clients, tmp_path):
+def test_receipt_registry_rejects_wrong_signer_or_run(clients, tmp_path):
     registry = ClientRegistry({name: key for name, (_, key) in clients.items()}, tmp_path)
     signed = signed_entry(clients["b"][0], tmp_path / "ledger.jsonl")
     receipt = Receipt(**signed["receipt"])

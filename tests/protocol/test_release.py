@@ -46,7 +46,7 @@ def check(message: Release, kind: Any = None) -> None:
     ],
     ids=lambda message: message.kind,
 )
-def test_valid_release_is_accepted(valid):
+def test_valid_client_reply_is_accepted(valid):
     check(valid)
 
 
@@ -81,7 +81,7 @@ def test_valid_release_is_accepted(valid):
         (release("masked", masked=np.zeros((NUM_SAMPLES, NUM_CLASSES), np.uint32)), "masked.shape"),
     ],
 )
-def test_release_with_invalid_arrays_is_rejected(message, key):
+def test_client_reply_with_invalid_arrays_is_rejected(message, key):
     with raises(ReleaseError, key=key):
         check(message)
 
@@ -95,7 +95,7 @@ def test_release_with_invalid_arrays_is_rejected(message, key):
         ({"row_range": (1, NUM_SAMPLES + 1)}, "row_range"),
     ],
 )
-def test_release_with_mismatched_header_is_rejected(change, key):
+def test_client_reply_with_mismatched_header_is_rejected(change, key):
     with raises(ReleaseError, key=key):
         check(replace(release("probabilities", probs=PROBS), **change))
     with raises(ReleaseError, key="kind"):

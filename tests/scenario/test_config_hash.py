@@ -24,7 +24,7 @@ def hash_of(changes: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("name", example_scenarios())
-def test_hash_survives_saving_and_loading(name):
+def test_config_hash_survives_saving_and_loading(name):
     scenario = load_scenario(name)
     saved = parse_scenario(tomllib.loads(dump_scenario(scenario)))
     assert saved.config_hash == scenario.config_hash

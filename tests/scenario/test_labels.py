@@ -40,7 +40,7 @@ def test_ordinal_cost_is_the_distance_to_the_power(power: float) -> None:
     np.testing.assert_array_equal(result.coordinates, [[0], [1], [3]])
 
 
-def test_values_by_name_match_values_in_class_order() -> None:
+def test_ordinal_values_by_name_match_values_in_class_order() -> None:
     by_name = {"sadness": 3, "anger": 0, "joy": 1, "another": 9}
     named, listed = (space(geometry="ordinal", values=v) for v in (by_name, (0, 1, 3)))
     np.testing.assert_array_equal(named.cost, listed.cost)
@@ -59,7 +59,7 @@ def test_coordinates_by_name_are_order_independent() -> None:
         np.testing.assert_allclose(cost, distances(listed))
 
 
-def test_hybrid_adds_the_squared_distances() -> None:
+def test_hybrid_ground_cost_adds_the_squared_distances() -> None:
     result = space(geometry="hybrid", coordinates=COORDINATES, normalize=False)
     both = distances(tuple(COORDINATES.values())) ** 2 + 2 * (1 - np.eye(3))
     np.testing.assert_allclose(result.cost**2, both)
@@ -74,7 +74,7 @@ def test_embeddings_are_scaled_to_unit_length() -> None:
 
 
 @pytest.mark.parametrize("suffix", ["csv", "npy"])
-def test_matrix_is_read_relative_to_the_current_directory(
+def test_cost_matrix_is_read_relative_to_the_current_directory(
     suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -97,7 +97,7 @@ def test_normalization_rescales_cost_and_points_to_unit_maximum(geometry: str) -
     np.testing.assert_allclose(result.cost, distances(result.points), atol=1e-12)
 
 
-def test_scenario_positions_override_catalog() -> None:
+def test_scenario_class_coordinates_override_dataset_defaults() -> None:
     explicit = space(geometry="ordinal", values=(0, 1, 2), given={"values": (5, 9, 1)})
     np.testing.assert_array_equal(explicit.coordinates, [[0], [1], [2]])
     fallback = space(geometry="onehot", given={"coordinates": COORDINATES | {"fear": (0, 1)}})

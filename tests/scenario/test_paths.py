@@ -56,7 +56,7 @@ def write(changes=None):
         ("topics.teacher.override", [{"clients": [0], "encoder": "x.py"}]),
     ],
 )
-def test_input_is_read_beside_the_file_and_never_from_the_working_directory(key, value):
+def test_input_paths_are_relative_to_scenario_file_not_working_directory(key, value):
     write({key: value})
     Path("x.py").touch()
     with raises(ScenarioError, code="path_in_working_dir", value="x.py", suggestion="../x.py"):
@@ -69,7 +69,7 @@ def test_input_is_read_beside_the_file_and_never_from_the_working_directory(key,
         assert load_scenario("s.toml").config_hash == scenario.config_hash
 
 
-def test_names_are_not_paths():
+def test_dataset_and_model_names_are_not_resolved_as_paths():
     Path("project/sst2").mkdir()
     sources, teacher = ("sst2", "hub:a/b@v1.0"), {"model": "endpoint", "name": "sst2"}
     write({"data.source": sources, "teacher": teacher, "labels.encoder": "a/b-v1.5"})
@@ -78,7 +78,7 @@ def test_names_are_not_paths():
     assert scenario.teacher.settings["name"] == "sst2"
 
 
-def test_overrides_are_relative_to_the_working_directory():
+def test_path_overrides_are_relative_to_the_working_directory():
     expected = load_scenario(write())
     assert load_scenario(FILE, ["data.source=project/data.csv"]) == expected
     for source in (FILE, expected):
@@ -87,7 +87,7 @@ def test_overrides_are_relative_to_the_working_directory():
                 assert scenario == expected
 
 
-def test_sweep_axes_are_relative_to_where_they_are_written():
+def test_swept_paths_are_relative_to_where_they_are_written():
     shutil.copy("project/data.csv", "data.csv")
     values = {"data.source": "data.csv"}
     plan = plan_sweep(write({"sweep.grid": {"data.source": ["data.csv"]}}))
@@ -110,7 +110,7 @@ def test_moved_project_reuses_its_results_until_the_data_change(backend):
             fedkd.run("s.toml")
 
 
-def test_deployed_copies_agree_without_having_every_file():
+def test_deployed_scenario_copies_share_config_hash_despite_missing_input_files():
     Path("project/mini").mkdir()
     teacher = {"model": "encoder", "name": "mini", "epochs": None, "num_features": None}
     write({"teacher": teacher, "data.transfer.source": str(Path("project/data.csv").resolve())})

@@ -93,7 +93,7 @@ def test_policy_refusal_is_not_retried(tmp_path):
     assert failures(server, "error") == ["PolicyError"] * 3
 
 
-def test_client_out_of_budget_only_receives_free_requests(tmp_path):
+def test_client_out_of_budget_only_receives_requests_without_privacy_cost(tmp_path):
     received = []
 
     def reply(client, fields):
@@ -114,7 +114,7 @@ def test_client_out_of_budget_only_receives_free_requests(tmp_path):
     assert codes(server.folder.warnings()) == ["budget_exhausted"]
 
 
-def test_refusal_fields_reach_the_event_log_without_the_value(tmp_path):
+def test_client_refusal_is_logged_without_the_offending_value(tmp_path):
     error = PolicyError("No.", key="allowed_requests", value="secret", code="forbidden")
     content = refusal_content(Failure.from_error(error))
     server = dispatcher(tmp_path, lambda client, fields: content)
@@ -126,7 +126,7 @@ def test_refusal_fields_reach_the_event_log_without_the_value(tmp_path):
     assert "secret" not in repr(content)
 
 
-def test_hostile_refusal_fields_are_sanitized(tmp_path):
+def test_malicious_client_error_fields_are_sanitized(tmp_path):
     text = "\x1b\n" * 2000
     content = refusal_content(Failure(text, text, text, text))
     server = dispatcher(tmp_path, lambda client, fields: content, retries=0)

@@ -41,7 +41,7 @@ def test_discovery_maps_client_names_to_nodes(tmp_path):
         ({"label_id": "other"}, "label_id"),
     ],
 )
-def test_client_with_invalid_description_is_excluded(change, key, tmp_path):
+def test_client_with_invalid_metadata_is_excluded(change, key, tmp_path):
     def reply(client, fields):
         return description_content(
             {**DESCRIPTION, "client": client} | (change if client == "c" else {})

@@ -31,7 +31,7 @@ def test_valid_secure_aggregation_replies_are_accepted():
     check_revealed_shares(ROSTER, "a", {"shares": shares_json("a", "b", "c")})
 
 
-def test_deployment_reuses_members_of_first_seed(tmp_path):
+def test_deployed_secure_aggregation_reuses_participants_of_first_seed(tmp_path):
     first, later = (RunDirectory(tmp_path / str(seed)) for seed in range(2))
     sizes = {"a": 3, "b": 4, "c": 5, "d": 6}
     write_json(first.root / "secure" / "transfer-0" / "opened.json", {"clients": ["a", "b", "c"]})

@@ -44,7 +44,7 @@ def test_absent_client_contributes_its_previous_predictions(tmp_path):
     assert merge_stale(now, before, second) == pytest.approx([0.75, 0.5], abs=1e-5)
 
 
-def test_partially_linked_stale_predictions_are_cleared(tmp_path, monkeypatch):
+def test_hard_links_to_previous_round_predictions_are_cleared_after_crash(tmp_path, monkeypatch):
     """Writing new predictions to a leftover hard link would corrupt the earlier round."""
     first, second = RunDirectory(tmp_path).at_round(0), RunDirectory(tmp_path).at_round(1)
     before, now, link = store_replies(first, a=0.25, b=0.5), store_replies(second, a=0.75), os.link

@@ -119,7 +119,7 @@ def test_bias_vectors_are_validated_and_loaded_in_client_order(tmp_path):
     )
 
 
-def test_missing_follow_up_predictions_are_nan(tmp_path):
+def test_missing_subclass_predictions_are_nan(tmp_path):
     store = follow_up_store(tmp_path)
     values = np.full((4, NUM_CLASSES, NUM_SUBCLASSES), 1 / NUM_SUBCLASSES, np.float32)
     accept(store, "a", release("subclasses", CHUNKS[1], subclasses=values))

@@ -71,7 +71,7 @@ def test_subclass_distribution_is_uniform_for_balanced_targets():
     np.testing.assert_allclose(frequencies[0], 1 / NUM_SUBCLASSES, atol=0.02)
 
 
-def test_examples_are_top_scoring_samples_of_the_class():
+def test_subclass_examples_are_top_scoring_samples_of_the_class():
     class_probs = np.where(np.arange(NUM_SAMPLES) < 60, 0.9, 0.2)
     conditional = np.full((NUM_SAMPLES, NUM_SUBCLASSES), 0.3)
     conditional[[5, 70], 1] = 0.6, 0.9
@@ -109,7 +109,7 @@ def test_report_section_is_omitted_for_missing_or_corrupt_summary(run, tmp_path)
     assert not (tmp_path / "subclasses").exists()
 
 
-def test_non_text_inputs_have_no_examples(tmp_path):
+def test_non_text_inputs_have_no_subclass_examples(tmp_path):
     write(RunDirectory(tmp_path), "lelp", targets(1), [])
     summary = read_json(tmp_path / "subclasses" / "lelp.json")
     assert len(summary["heads"]) == 1 and summary["heads"][0] not in ("one", "two")

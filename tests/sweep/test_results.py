@@ -48,7 +48,7 @@ def test_trials_tie_with_best_unless_significantly_worse(tmp_path: Path) -> None
     assert fake_results(tmp_path, [worse, best, similar], [1, 1, 1]).tied_with_best == [2]
 
 
-def test_cost_metric_skips_nearly_constant_metrics(tmp_path: Path) -> None:
+def test_pareto_cost_axis_skips_nearly_constant_metrics(tmp_path: Path) -> None:
     scores = [[0.5], [0.9]]
     assert fake_results(tmp_path, scores, [1000, 1001]).cost_metric == "size"
     results = fake_results(tmp_path, scores, [1000, 1100])

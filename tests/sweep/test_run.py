@@ -29,10 +29,10 @@ TRANSFER_METRICS = ("transfer/agreement", "transfer/cross_entropy")
 
 
 @pytest.fixture
-def finished(honest: RunDirectory, tmp_path: Path) -> Scenario:
+def finished(completed_run: RunDirectory, tmp_path: Path) -> Scenario:
     """A scenario with a writable copy of a completed run."""
     scenario = small(tmp_path)
-    shutil.copytree(honest.root, scenario.folder(0))
+    shutil.copytree(completed_run.root, scenario.folder(0))
     return scenario
 
 

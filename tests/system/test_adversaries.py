@@ -8,8 +8,8 @@ from fedkd._utils.files import read_json
 from tests.system.small import run, small
 
 
-def test_honest_clients_are_not_flagged_as_outliers(honest):
-    clients = read_json(honest.result)["clients"].values()
+def test_honest_clients_are_not_flagged_as_outliers(completed_run):
+    clients = read_json(completed_run.result)["clients"].values()
     assert [client["outlier"] for client in clients] == [False] * 4
 
 

@@ -37,10 +37,12 @@ def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
             assert reported == pytest.approx({key: scores[key] for key in reported}, abs=6e-4)
 
 
-def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(honest, tmp_path):
+def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(
+    completed_run, tmp_path
+):
     folder = run(small(tmp_path, clients=CLIENTS))
     check_metrics(folder, {"withheld": [], "absent": []})
-    assert same_result(honest, folder)
+    assert same_result(completed_run, folder)
 
 
 @pytest.fixture(scope="module")

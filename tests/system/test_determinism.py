@@ -23,12 +23,12 @@ def list_files(folder: Path) -> dict[str, bytes]:
     }
 
 
-def test_repeated_run_gives_identical_predictions_and_students(honest, tmp_path):
+def test_repeated_run_gives_identical_predictions_and_students(completed_run, tmp_path):
     again = run(small(tmp_path))
-    assert list_files(honest.transfer_predictions) == list_files(again.transfer_predictions)
-    assert list_files(honest.students) == list_files(again.students)
-    assert same_result(honest, again)
-    assert read_json(honest.result)["bytes"] == read_json(again.result)["bytes"]
+    assert list_files(completed_run.transfer_predictions) == list_files(again.transfer_predictions)
+    assert list_files(completed_run.students) == list_files(again.students)
+    assert same_result(completed_run, again)
+    assert read_json(completed_run.result)["bytes"] == read_json(again.result)["bytes"]
 
 
 def test_results_are_independent_of_client_order(tmp_path):
@@ -45,9 +45,9 @@ def test_results_are_independent_of_client_order(tmp_path):
     assert hashes[0] == hashes[1]
 
 
-def test_different_seeds_give_different_students(honest, tmp_path):
+def test_different_seeds_give_different_students(completed_run, tmp_path):
     other = read_json(run(small(tmp_path, seeds=[1])).result)["hashes"]
-    first = read_json(honest.result)["hashes"]
+    first = read_json(completed_run.result)["hashes"]
     assert other["teacher_predictions"] != first["teacher_predictions"]
     assert not set(other["student"].values()) & set(first["student"].values())
 
@@ -64,9 +64,9 @@ def copy_incomplete(folder: RunDirectory, out: Path) -> RunDirectory:
 @pytest.mark.parametrize(
     "deleted", ["students/cross-entropy", "teacher_predictions", "test_predictions"]
 )
-def test_resume_recreates_deleted_artifacts_identically(honest, tmp_path, deleted):
-    shutil.rmtree(copy_incomplete(honest, tmp_path).root / deleted)
-    assert same_result(honest, run(small(tmp_path)))
+def test_resume_recreates_deleted_artifacts_identically(completed_run, tmp_path, deleted):
+    shutil.rmtree(copy_incomplete(completed_run, tmp_path).root / deleted)
+    assert same_result(completed_run, run(small(tmp_path)))
 
 
 def test_rerun_skips_completed_seed_and_retrains_deleted_baselines(tmp_path):

@@ -14,7 +14,7 @@ from tests.system.small import run, small
 
 @pytest.mark.parametrize(("encoding", "names"), [("uint8", None), ("top-k", ("label", "code"))])
 def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
-    encoding: Encoding, names: tuple[str, ...] | None, honest, tmp_path: Path
+    encoding: Encoding, names: tuple[str, ...] | None, completed_run, tmp_path: Path
 ) -> None:
     folder = run(small(tmp_path, release={"encoding": encoding, "top_k": 3}))
     for client in read_json(folder.result)["clients"]:
@@ -22,7 +22,7 @@ def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
         assert stored.names == names and (names or stored == np.uint8)
     released = [entry["processing"] for entry in folder.records("ledger") if entry["row_range"]]
     assert set(released) == {describe_encoding("none", encoding, 3, 7)} != {"none"}
-    baseline, quantized = read_json(honest.result), read_json(folder.result)
+    baseline, quantized = read_json(completed_run.result), read_json(folder.result)
     for client, counts in quantized["bytes"].items():
         assert counts["up"] < baseline["bytes"][client]["up"]
     for method, scores in baseline["methods"].items():

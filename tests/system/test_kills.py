@@ -25,17 +25,17 @@ SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (5, 12, 17,
 
 
 @pytest.mark.parametrize("message", [0, 25, 90, *SLOW])
-def test_run_resumes_after_server_crash_between_messages(message, honest, tmp_path):
+def test_run_resumes_after_server_crash_between_messages(message, completed_run, tmp_path):
     scenario = small(tmp_path)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
     assert not RunDirectory(scenario.folder(0)).done
-    assert same_result(honest, run(scenario))
+    assert same_result(completed_run, run(scenario))
 
 
 @pytest.mark.parametrize("stage", ["write_result", "link_main_student"])
 def test_resumed_run_does_not_request_stored_predictions_again(
-    stage, honest, tmp_path, monkeypatch
+    stage, completed_run, tmp_path, monkeypatch
 ):
     scenario = small(tmp_path)
     folder = RunDirectory(scenario.folder(0))
@@ -48,12 +48,12 @@ def test_resumed_run_does_not_request_stored_predictions_again(
         with pytest.raises(PowerCutError):
             run(scenario)
     before = count_prediction_messages(folder)
-    assert same_result(honest, run(scenario))
+    assert same_result(completed_run, run(scenario))
     assert count_prediction_messages(folder) == before > 0
 
 
 @pytest.mark.slow
-def test_run_resumes_after_sigkill(honest, tmp_path):
+def test_run_resumes_after_sigkill(completed_run, tmp_path):
     code = (
         "import sys; from pathlib import Path; from tests.system.small import run, small\n"
         "run(small(Path(sys.argv[1])))"
@@ -71,10 +71,10 @@ def test_run_resumes_after_sigkill(honest, tmp_path):
     process.kill()
     assert process.wait() == -signal.SIGKILL, "the run exited before SIGKILL"
     assert not folder.done and not folder.checkpoint.is_file(), "killed after the prediction stage"
-    assert same_result(honest, run(scenario))
+    assert same_result(completed_run, run(scenario))
 
 
-def test_full_disk_raises_and_run_resumes(honest, tmp_path, monkeypatch):
+def test_full_disk_raises_and_run_resumes(completed_run, tmp_path, monkeypatch):
     scenario = small(tmp_path)
 
     def full(*arguments: object, **options: object) -> None:
@@ -84,10 +84,10 @@ def test_full_disk_raises_and_run_resumes(honest, tmp_path, monkeypatch):
         patch.setattr("server.store.append_jsonl", full)
         with pytest.raises(OSError, match="No space left"):
             run(scenario)
-    assert same_result(honest, run(scenario))
+    assert same_result(completed_run, run(scenario))
 
 
-def test_server_delivery_of_transfer_set_gives_identical_results(honest, tmp_path):
+def test_server_delivery_of_transfer_set_gives_identical_results(completed_run, tmp_path):
     data = {
         "source": "generated:moods",
         "domain_column": "domain",
@@ -95,7 +95,7 @@ def test_server_delivery_of_transfer_set_gives_identical_results(honest, tmp_pat
         "max_samples": 800,
     }
     folder = run(small(tmp_path, data=data))
-    assert same_result(honest, folder)
+    assert same_result(completed_run, folder)
     assert (folder.client(2) / "public" / "transfer.jsonl").is_file()
     sent = [r for r in folder.records("wire") if r.get("kind") == "query.send_public_data"]
     assert sent

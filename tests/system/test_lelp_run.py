@@ -83,7 +83,7 @@ def test_each_lelp_variant_trains_a_usable_student(traffic):
         assert line.split()[0] in result["class_names"]
 
 
-def test_follow_up_replies_contain_only_requested_arrays_and_no_head_weights(traffic):
+def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic):
     folder, messages = traffic
     kinds = set()
     for direction, kind, _, data in messages:
@@ -123,7 +123,7 @@ def test_released_embeddings_are_in_null_space_of_classifier_head(traffic):
     assert np.abs(residual).max() < 2e-2 * np.abs(before).max()
 
 
-def test_ledgers_and_byte_counts_include_follow_up_queries(traffic):
+def test_ledgers_and_byte_counts_include_embedding_and_subclass_queries(traffic):
     folder, messages = traffic
     server = list(map(comparable_fields, folder.records("ledger")))
     files = [folder.client(i) / "ledger.jsonl" for i in range(4)]
@@ -148,7 +148,7 @@ def test_ledgers_and_byte_counts_include_follow_up_queries(traffic):
     assert total == sum(len(data) for *_, data in messages)
 
 
-def test_identical_follow_up_requests_are_sent_once(traffic):
+def test_identical_embedding_and_subclass_requests_are_sent_once(traffic):
     folder, _ = traffic
     names = sorted(
         file.name
@@ -159,7 +159,7 @@ def test_identical_follow_up_requests_are_sent_once(traffic):
     assert [name.split("-")[0] for name in names] == ["embeddings", "subclasses"]
 
 
-def test_follow_up_release_is_idempotent_and_rejects_invalid_queries(traffic):
+def test_subclass_release_is_idempotent_and_rejects_invalid_queries(traffic):
     folder, _ = traffic
     client = load_client(folder.client(0))
     (entry,) = {

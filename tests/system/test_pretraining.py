@@ -39,8 +39,8 @@ def accuracies(folder: RunDirectory) -> dict[str, float]:
     return {name: r["accuracy"] for name, r in baselines.items() if name.startswith("teacher/")}
 
 
-def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, honest):
-    before, after = accuracies(honest), accuracies(pretrained_run)
+def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, completed_run):
+    before, after = accuracies(completed_run), accuracies(pretrained_run)
     assert after.pop("teacher/work") == before.pop("teacher/work")
     assert all(after[name] > before[name] + 0.05 for name in before)
     assert events(pretrained_run, code="pretraining_skipped", clients=["work"])

@@ -344,7 +344,7 @@ def test_client_with_revoked_key_cannot_reconnect(deployment: Deployment) -> Non
     assert not processes_of(deployment.client("food"))
 
 
-def test_down_stops_all_processes_and_releases_port(deployment: Deployment) -> None:
+def test_deploy_down_stops_all_processes_and_releases_port(deployment: Deployment) -> None:
     """This test must run last because it shuts down the shared deployment."""
     assert len(processes_of(deployment.root)) >= len(CLIENTS)
     for folder in deployment.folders:

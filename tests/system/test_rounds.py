@@ -48,9 +48,9 @@ def three_rounds(tmp_path_factory) -> RunDirectory:
     return run(rounds_scenario(tmp_path_factory.mktemp("three"), {"count": 3}))
 
 
-def test_single_round_equals_one_shot_run(honest, tmp_path):
+def test_single_round_equals_one_shot_run(completed_run, tmp_path):
     folder = run(small(tmp_path, rounds={"count": 1}))
-    assert same_result(honest, folder)
+    assert same_result(completed_run, folder)
     assert not read_json(folder.result)["rounds"]
 
 

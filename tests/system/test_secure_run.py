@@ -208,7 +208,7 @@ def _session(folder):
     return next(p.name for p in (folder.root / "secure").iterdir() if p.name[:2] == "tr")
 
 
-def test_client_repeats_replies_and_rejects_changed_requests_within_session(secure):
+def test_secure_aggregation_is_idempotent_and_rejects_changed_weights_or_participants(secure):
     folder, messages, _ = secure
     fields = {}
     for direction, metadata, data in messages:

@@ -105,16 +105,18 @@ def test_calibration_does_not_affect_accuracy_in_later_rounds(tmp_path):
     assert accuracies[0] == pytest.approx(accuracies[1], abs=0.003)
 
 
-def test_server_teacher_sends_no_data_to_clients(pretrained, honest):
+def test_server_teacher_sends_no_data_to_clients(pretrained, completed_run):
     folder, recorder = pretrained
     server_data = ServerDataset.read(folder.server)
     assert len(server_data.validation) == 75
     sent = b"".join(data for *_, data in recorder.messages)
     assert b"indeed" not in sent
-    assert sorted(read_json(folder.result)["bytes"]) == sorted(read_json(honest.result)["bytes"])
+    assert sorted(read_json(folder.result)["bytes"]) == sorted(
+        read_json(completed_run.result)["bytes"]
+    )
     assert not list(folder.root.rglob("server/ledger*"))
     for client in read_json(folder.result)["clients"]:
-        expected = honest.transfer_predictions / client / "probs.npy"
+        expected = completed_run.transfer_predictions / client / "probs.npy"
         assert (
             folder.transfer_predictions / client / "probs.npy"
         ).read_bytes() == expected.read_bytes()
@@ -162,8 +164,8 @@ def test_plan_rejects_invalid_server_settings(tmp_path, tables, error, key):
         make_plan(small(tmp_path, **{"server": {"max_samples": 100}} | tables))
 
 
-def test_plan_rejects_server_model_with_mismatched_architecture_or_classes(honest, tmp_path):
-    server = {"max_samples": 100, "model_path": str(honest.student("cross-entropy"))}
+def test_plan_rejects_server_model_with_mismatched_architecture_or_classes(completed_run, tmp_path):
+    server = {"max_samples": 100, "model_path": str(completed_run.student("cross-entropy"))}
     with raises(ModelError, key="server.model_path", code="model_type_mismatch"):
         make_plan(small(tmp_path, server=server, student={"model": "transformer"}))
     student = {"model": "bow", "hidden_size": 8}

@@ -52,7 +52,7 @@ def test_sinkhorn_convergence_warning_is_suppressed(monkeypatch, recwarn):
     assert not recwarn.list
 
 
-def test_index_alignment_is_identity():
+def test_topic_alignment_by_index_is_identity():
     order = np.roll(np.arange(NUM_TOPICS), 1)
     mean, std, words = make_teacher_outputs(1)
     clients = [make_teacher_outputs(0), (mean[:, order], std[:, order], words)]
@@ -71,7 +71,7 @@ def test_alignment_recovers_a_permutation():
 
 
 @pytest.mark.parametrize("topics", [NUM_TOPICS - 1, NUM_TOPICS + 1, NUM_TOPICS + 5])
-def test_maps_have_one_column_per_student_topic(topics):
+def test_topic_alignment_maps_have_one_column_per_student_topic(topics):
     maps = align_topics(
         features([make_teacher_outputs(3), make_teacher_outputs(11, topics=NUM_TOPICS + 2)]),
         num_topics=topics,

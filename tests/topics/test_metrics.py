@@ -71,7 +71,7 @@ def test_sparse_log_likelihoods_match_dense_computation() -> None:
     np.testing.assert_allclose(log_likelihoods(words, csr_array(counts)), expected, rtol=1e-12)
 
 
-def test_recovery_ignores_order_and_penalizes_missing_topics() -> None:
+def test_topic_recovery_ignores_order_and_penalizes_missing_topics() -> None:
     true = np.random.default_rng(0).dirichlet(np.full(60, 0.1), size=8)
     shuffled = np.random.default_rng(1).permutation(true)
     recovery = evaluate_recovery(shuffled, true)

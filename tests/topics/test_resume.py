@@ -65,7 +65,7 @@ def test_injected_faults_do_not_change_teacher_predictions(tmp_path):
     assert hashes[0] == hashes[1]
 
 
-def test_client_repeats_predictions_and_rejects_invalid_requests(recorded):
+def test_topic_client_predicts_idempotently_and_rejects_invalid_requests(recorded):
     folder = recorded.run.seeds[0]
     client, checkpoint = (
         load_topic_client(load_client(folder.client(0))),

@@ -159,7 +159,7 @@ def test_decoding_keeps_zero_probability_outside_support():
             np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
 
 
-def test_beta_encoding_round_trips_and_rejects_malformed_input():
+def test_topic_word_matrix_encoding_round_trips_and_rejects_malformed_input():
     beta = np.arange(6.0).reshape(2, 3)
     np.testing.assert_array_equal(decode_beta(encode_beta(beta), 3), beta)
     for text, words in ((encode_beta(beta), 4), ("?", 3), (encode_beta(beta * np.nan), 3)):

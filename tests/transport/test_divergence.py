@@ -94,7 +94,7 @@ def test_debiased_loss_is_minimized_at_the_target() -> None:
     assert distances[True] < 0.1 * distances[False]
 
 
-def test_closed_form_is_used_with_debias_but_not_with_reach() -> None:
+def test_closed_form_is_used_for_debiased_but_not_unbalanced_transport() -> None:
     line = build_label_space(LabelsConfig(geometry="ordinal", values=(0, 1, 3)), list("abc"))
     assert isinstance(build_transport(line.cost, debias=True), ClosedFormTransport)
     assert isinstance(build_transport(line.cost, reach=0.5), SinkhornDivergence)

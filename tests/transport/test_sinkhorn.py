@@ -74,7 +74,7 @@ def test_single_class_has_zero_transport_cost() -> None:
     assert result.marginal_error.tolist() == [0.0] * 4
 
 
-def test_unconverged_pairs_are_counted() -> None:
+def test_sinkhorn_unconverged_pairs_are_counted() -> None:
     a, b = random_probs(1, 300), random_probs(2, 300)
     gibbs = gibbs_kernel(COST, 0.05)
     result = solve(a, b, gibbs, iterations=10, tolerance=1e-4)
