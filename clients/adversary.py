@@ -29,7 +29,7 @@ def poison_probabilities(probs: Float64Array, config: ClientConfig, set_name: st
 
 
 def poison_follow_up(values: Float64Array, config: ClientConfig, query: str) -> Float64Array:
-    """Shuffle an adversary's embeddings or subclass probabilities among the poisoned samples."""
+    """Shuffle embeddings or LELP pseudo-subclass probabilities among the poisoned samples."""
     if config.adversary is None:
         return values
     indices = np.flatnonzero(_poison_mask(len(values), config.adversary, config, query))

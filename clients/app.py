@@ -173,7 +173,7 @@ def predict(client: Client, fields: Fields) -> Release:
 @app.query("bias")
 @gated
 def release_bias(client: Client, fields: Fields) -> Release:
-    """Release the teacher's class bias, estimated on random inputs."""
+    """Release the teacher's class-bias estimate, computed from predictions on random inputs."""
     return ClassifierClient(client).release_bias(str(fields["transfer_id"]))
 
 
@@ -189,14 +189,14 @@ def release_density_ratios(client: Client, fields: Fields) -> Release:
 @app.query("send_consensus")
 @gated
 def receive_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of aggregated soft labels, sent ahead of a subclass or embedding query."""
+    """Store a chunk of soft labels for a later LELP pseudo-subclass or embedding request."""
     return metrics_content({"num_samples": store_consensus(client, fields)})
 
 
 @app.query("follow_up")
 @gated
 def follow_up(client: Client, fields: Fields) -> Release:
-    """Release subclass probabilities or embeddings for a chunk of the transfer set."""
+    """Send LELP pseudo-subclass probabilities or embeddings for a chunk of the transfer set."""
     row_range = (int(fields["start"]), int(fields["stop"]))
     return ClassifierClient(client).release_follow_up(fields, row_range, str(fields["transfer_id"]))
 

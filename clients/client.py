@@ -178,7 +178,7 @@ class Client:
         return public_texts(self.folder, self.config, name)
 
     def texts(self, name: str) -> list[str]:
-        """Return the texts of a private ("private", "own-test") or public set."""
+        """Return the client's training ("private") or test ("own-test") texts, or a public set."""
         if name in PUBLIC_SETS:
             return self.public_texts(name)
         columns = self.load_private_data("test" if name == "own-test" else name)
@@ -187,7 +187,7 @@ class Client:
     def check_codistillation(self, index: int) -> None:
         """Check that the accepted scenario and the policy allow co-distillation in a round."""
         if self.config.rounds is None or not 0 < index < self.config.rounds.count:
-            raise ReleaseError("Round $value has no co-distillation.", key="round", value=index)
+            raise ReleaseError("Co-distillation is off in round $value.", key="round", value=index)
         check_accepts(self.policy, "allow_codistillation", deployed=self.config.deployed)
 
     def check_public_set(

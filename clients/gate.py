@@ -122,7 +122,7 @@ class Gate:
         return content, self.budget.tag_entry(entry, release.origin)
 
     def apply_mechanism(self, release: Release) -> Release:
-        """Apply the privacy mechanism to outgoing class probabilities and bias vectors."""
+        """Apply the privacy mechanism to outgoing class probabilities and class-bias estimates."""
         mechanism = get_mechanism(self.policy or permissive_policy())
         if not mechanism.perturbs_predictions:
             origin = release.origin or _teacher_origin(self.client.last_trained)
@@ -244,7 +244,7 @@ class Gate:
                 )
 
     def _was_released(self, fields: Fields, row_range: RowRange) -> bool:
-        """Return whether any teacher in this run has already released the requested samples."""
+        """Return whether the client already sent predictions for these samples in this run."""
         key = self.budget.run, str(fields.get("transfer_id"))
         released = self.budget.ledger.chunks.items()
         return any(row_range in chunks for (run, _, name), chunks in released if (run, name) == key)
@@ -256,7 +256,7 @@ class Gate:
         after = self.budget.ledger.samples_released + row_range[1] - row_range[0]
         if not repeated and after > policy.max_queries:
             raise PolicyError(
-                f"The client would release {after} samples in total, but $key is $value.",
+                f"The client would send outputs for {after} samples in total, but $key is $value.",
                 key="max_queries",
                 value=policy.max_queries,
                 hint="Use a smaller transfer set or raise the limit.",
@@ -284,7 +284,7 @@ class Gate:
 
 @contextmanager
 def open_gate(client: Client, fields: Fields) -> Iterator[Gate]:
-    """Lock a client's privacy budget across all its runs and yield the gate for one request.
+    """Lock a client's privacy budget across runs; yield its policy enforcer for one request.
 
     Raises:
         PolicyError: If the policy file is invalid.
@@ -298,7 +298,7 @@ def open_gate(client: Client, fields: Fields) -> Iterator[Gate]:
 
 
 def get_gate(client: Client) -> Gate:
-    """Return a client's privacy gate without taking the budget lock."""
+    """Return the enforcer of a client's privacy policy, without locking its privacy budget."""
     return Gate(client, read_policy(client.folder), open_budget(client.root, client.run_name))
 
 

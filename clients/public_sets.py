@@ -78,7 +78,7 @@ def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
         or not 0 <= start <= total - len(chunk)
     ):
         raise PolicyError(
-            f"The {name} set must match its first announcement and have {minimum} or more samples.",
+            f"The {name} set must keep its original size and hash and have >= {minimum} samples.",
             code="public_set_refused",
             hint="Use a new seed or configuration to send a different set.",
         )
@@ -93,7 +93,7 @@ def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
         texts = [text for file in files for text in read_rows(file)["text"]]
         if fingerprint(texts) != fields["transfer_id"]:
             shutil.rmtree(chunk_dir)
-            raise ReleaseError("$key do not match the announced fingerprint.", key="texts")
+            raise ReleaseError("The public $key do not match the server's hash.", key="texts")
         write_rows(public / f"{name}.jsonl", {"text": texts})
     return stored
 

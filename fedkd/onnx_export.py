@@ -118,7 +118,7 @@ def check_export_target(file: Path) -> None:
 
 
 class ProbabilityWrapper(nn.Module):
-    """Wrapper that converts a network's class or subclass logits to class probabilities."""
+    """Wrapper that converts logits of classes or within-class clusters to class probabilities."""
 
     def __init__(self, network: nn.Module, layout: OutputLayout) -> None:
         super().__init__()

@@ -112,7 +112,7 @@ class Task(Protocol):
     def evaluate(
         self, scenario: Scenario, seed: int, names: Collection[str]
     ) -> Mapping[str, Mapping[str, float]]:
-        """Compute the named :meth:`selection_metrics` of a completed seed for each student."""
+        """Compute each student's model selection metrics for a completed seed."""
 
     @property
     def client_config_key(self) -> str:

@@ -177,7 +177,7 @@ def offer_consensus(
     parse: Callable[[RecordDict], Metrics],
     title: str,
 ) -> tuple[dict[str, Metrics], list[str]]:
-    """Ask clients to train on a consensus; return their metrics and the clients that declined."""
+    """Ask clients to co-distill their teachers; return metrics and the clients that declined."""
 
     def metrics_or_reason(content: RecordDict) -> Metrics | Failure:
         fields = {

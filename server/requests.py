@@ -157,7 +157,7 @@ class RequestDispatcher:
     def request_chunk(
         self, store: ReleaseStore, row_range: RowRange, requests: Sequence[Request], title: str
     ) -> None:
-        """Request one chunk from each client, and store the releases that pass validation."""
+        """Request each client's teacher outputs for a range of samples; store valid replies."""
 
         def accept(request: Request, content: RecordDict) -> Callable[[], None]:
             release = parse_release(content, request.request_id)

@@ -54,7 +54,7 @@ class PublicSet:
 
     @cached_property
     def chunks(self) -> tuple[RowRange, ...]:
-        """Index ranges of the chunks to request, in order."""
+        """Sample index ranges to request from a client, one per message, in order."""
         first, last = self.row_range
         starts = range(first, last, self.chunk_size)
         return tuple((start, min(start + self.chunk_size, last)) for start in starts)
@@ -62,7 +62,7 @@ class PublicSet:
 
 @dataclass(frozen=True)
 class ReleaseStore(ABC):
-    """Base class that stores releases chunk by chunk, in one directory per client.
+    """Base class that stores the arrays clients send, in chunks, with one directory per client.
 
     A chunk only counts as received once it is logged, so partial writes are requested again after
     a crash. Subclasses define the validation and the file format.
@@ -119,4 +119,4 @@ class ReleaseStore(ABC):
 
     @abstractmethod
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the release's arrays to the client's directory."""
+        """Save the arrays received from a client in the server's directory for that client."""

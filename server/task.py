@@ -62,4 +62,4 @@ class ServerTask(Protocol[OutcomeT]):
         """Return the early-stopping metric of a round; higher is better."""
 
     def evaluate(self, history: Sequence[OutcomeT]) -> SeedResult:
-        """Evaluate the last round's models. The driver adds the task-independent fields."""
+        """Evaluate the last round's models, filling in only the task-specific result fields."""

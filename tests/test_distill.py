@@ -42,7 +42,7 @@ def network(width=3):
 
 
 @pytest.mark.parametrize("aggregation", [{}, {"robust": "median", "prior_strength": 0.5}])
-def test_soft_labels_match_a_scenario(aggregation, tmp_path, monkeypatch):
+def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_path, monkeypatch):
     seen, build = [], KNOT.build_targets
 
     def record(self, predictions, space):
@@ -116,7 +116,7 @@ def test_transformers_directory_as_student_and_teacher(tmp_path):
     assert uncorrected(classifier, TEXTS) == result.predict(TEXTS).probabilities
 
 
-def test_student_predicts_only_the_text_of_a_dataframe_row():
+def test_student_uses_only_the_text_column_of_a_dataframe_row():
     student = fedkd.distill(FRAME, TEXTS).student
     row = pd.Series({"shop": "low", "text": "a high price"})
     assert student.predict(row).labels == ("high",)

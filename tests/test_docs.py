@@ -73,7 +73,7 @@ def test_documented_toml_blocks_are_valid_scenarios(block: str) -> None:
 
 
 @pytest.mark.parametrize("generator", GENERATORS)
-def test_generated_page_is_up_to_date(generator: ModuleType) -> None:
+def test_generated_docs_page_is_up_to_date(generator: ModuleType) -> None:
     up_to_date = generator.PAGE.read_text(encoding="utf-8") == generator.render()
     assert up_to_date, f"{generator.PAGE.name} is stale. Run `python -m docs`."
 
@@ -183,6 +183,6 @@ def test_update_page_regenerates_only_marked_tables(tmp_path: Path) -> None:
     assert update_page(updated, tmp_path) == updated
 
 
-def test_table_markers_name_known_generators() -> None:
+def test_generated_tables_in_docs_name_known_generator_functions() -> None:
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
     assert {kind for _, kind, _ in TABLE.findall(text)} <= set(TABLES)

@@ -48,7 +48,7 @@ def test_secret_file_is_accessible_only_to_its_owner(tmp_path):
     assert stat.S_IMODE((tmp_path / "key").stat().st_mode) == 0o600
 
 
-def test_invalid_json_raises_or_returns_none_depending_on_the_reader(tmp_path):
+def test_read_json_raises_on_invalid_json_but_read_json_or_none_does_not(tmp_path):
     write_json(tmp_path / "a.json", {"name": "müde"})
     assert read_json(tmp_path / "a.json") == {"name": "müde"}
     (tmp_path / "b.json").write_text("{", encoding="utf-8")

@@ -25,7 +25,7 @@ def test_sinkhorn_rejects_mismatched_marginals(a, b, epsilon):
         solve(torch.ones(a), torch.ones(b), gibbs_kernel(COST, epsilon))
 
 
-def test_padding_rejects_wrong_number_of_classes():
+def test_padding_sinkhorn_marginals_rejects_wrong_number_of_classes():
     with raises(ArgumentError, key="targets"):
         pad_marginals(torch.ones(2, 3, 40), gibbs_kernel(COST, 0.1))
 

@@ -11,7 +11,7 @@ from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.privacy import PrivacyPolicy
 
 
-def test_request_table_covers_all_kinds_and_fault_stages():
+def test_request_specs_cover_all_request_kinds_and_fault_injection_stages():
     assert tuple(REQUESTS) == get_args(RequestKind)
     names = {stage for rules in REQUESTS.values() for stage in rules.fault_stages}
     assert names == {*get_args(FaultStage)}
@@ -25,7 +25,7 @@ def test_prediction_request_kind_depends_on_the_split():
 
 
 @pytest.mark.parametrize("kind", ["send_public_data", "follow_up", "bias"])
-def test_non_prediction_request_kinds_ignore_the_split(kind):
+def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(kind):
     assert request_kind(f"query.{kind}", "test") == kind
 
 
@@ -49,5 +49,5 @@ def test_default_allowed_requests_depend_on_the_privacy_mechanism(mechanism, ref
     assert set(REQUESTS) - set(PrivacyPolicy(mechanism=mechanism).effective_requests) == refused
 
 
-def test_default_fault_stages_exclude_embedding_and_subclass_requests():
+def test_fault_injection_skips_embedding_and_lelp_requests_by_default():
     assert FaultsConfig().stages == ("describe", "train", "predict", "bias", "evaluate")

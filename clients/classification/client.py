@@ -183,7 +183,7 @@ class ClassifierClient:
         test = self.client.check_public_set("test", test_id)
         client = replace(self.client, round=0)  # The private data is the same in every round.
         if not client.config.density_ratios:  # No privacy budget was reserved for them.
-            raise ReleaseError("The accepted scenario does not use density ratios.", key="request")
+            raise ReleaseError("The client never approved density-ratio weighting.", key="request")
         noise = statistics.statistic_noise(client.policy)
         cost = PrivacyCost()
         if noise is not None:
@@ -210,7 +210,7 @@ class ClassifierClient:
         )
 
     def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
-        """Release subclass probabilities or embeddings for a range of the transfer set.
+        """Send teacher embeddings or LELP pseudo-subclass probabilities for a transfer set chunk.
 
         ``fields`` has the query's ``kind``, ``name`` and :class:`SubclassConfig` settings. The
         teacher's output layer weights are used but never sent. All fitting uses public samples, so
@@ -220,15 +220,15 @@ class ClassifierClient:
         kind, name = str(fields["kind"]), str(fields["name"])
         split = SubclassConfig.from_fields(dict(fields))
         if kind not in FOLLOW_UP_KINDS:
-            raise ReleaseError("Unknown follow-up query kind $value.", key="kind", value=kind)
+            raise ReleaseError("Unknown kind of teacher output $value.", key="kind", value=kind)
         if self.client.config.deployed:
             allowed = read_json_or_none(self.client.folder / ALLOWED_QUERIES_FILE) or []
             if {"kind": kind, **split.to_fields()} not in allowed:
-                raise ReleaseError(f"The accepted scenario has no such {kind} query.", key="query")
+                raise ReleaseError(f"The client never approved this {kind} request.", key="query")
         membership = read_consensus(self.client.folder, name)
         if len(membership) != len(texts) or query_name(kind, split, membership) != name:
             raise ReleaseError(
-                f"The consensus is incomplete or corrupt (got $value of {len(texts)} samples).",
+                f"Received incomplete or corrupt soft labels ($value of {len(texts)} samples).",
                 key="consensus",
                 value=len(membership),
             )
@@ -318,7 +318,7 @@ class ClassifierClient:
         return self._cached(f"{name}-{dtype}", self._cache_key(), compute)
 
     def _follow_up_values(self, query: FollowUpQuery, texts: Sequence[str]) -> GenericArray:
-        """Return the teacher's subclass probabilities or embeddings on the transfer set, cached."""
+        """Compute and cache transfer set embeddings or LELP pseudo-subclass probabilities."""
         dtype = value_dtype(self.client.config.encoding)
 
         def compute() -> GenericArray:

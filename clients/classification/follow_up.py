@@ -1,4 +1,4 @@
-"""Handle follow-up queries for a teacher's embeddings or subclass probabilities."""
+"""Handle server requests for a teacher's embeddings or LELP pseudo-subclass probabilities."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MAX_CONSENSUS_VERSIONS = 3  # Per query in a deployment. Client dropouts change 
 def compute_follow_up(
     teacher: Classifier, texts: Sequence[str], query: FollowUpQuery, config: ClientConfig
 ) -> Float64Array:
-    """Compute a teacher's subclass probabilities or embeddings, without returning its weights.
+    """Compute a teacher's LELP pseudo-subclass probabilities or embeddings for the server.
 
     Returns:
         Subclass probabilities of shape (num_samples, num_classes, num_subclasses), or embeddings
@@ -47,7 +47,7 @@ def compute_follow_up(
 
 
 def store_consensus(client: Client, fields: Fields) -> int:
-    """Store a chunk of soft labels for a subclass or embedding query and return its length.
+    """Store soft labels for a LELP pseudo-subclass or embedding request; return their count.
 
     Raises:
         PolicyError: If a deployed client has received too many versions of the consensus.
@@ -60,7 +60,7 @@ def store_consensus(client: Client, fields: Fields) -> int:
         limit = MAX_CONSENSUS_VERSIONS * sum(query["kind"] == kind for query in allowed)
         if len({folder, *folder.parent.glob(f"{kind}-*")}) > limit:
             raise PolicyError(
-                f"This client accepts at most {limit} versions of the consensus for this query.",
+                f"This client accepts at most {limit} sets of ensemble soft labels per query.",
                 key="consensus",
                 hint="Use a new seed or configuration.",
             )
@@ -71,7 +71,7 @@ def store_consensus(client: Client, fields: Fields) -> int:
 
 
 def read_consensus(folder: Path, name: str) -> Float16Array:
-    """Return the soft labels received so far for a query, shape (num_samples, num_classes)."""
+    """Return the soft labels received so far for a LELP pseudo-subclass or embedding request."""
     files = sorted(_consensus_folder(folder, name).glob("*.npy"))
     return np.concatenate([np.load(file) for file in files] or [np.empty((0, 0), np.float16)])
 

@@ -47,7 +47,7 @@ def store_labeled_chunk(client: Client, fields: Fields) -> Metrics:
         ReleaseError: If the chunk is invalid or the teacher does not support pretraining.
     """
     if not client.config.pretrain_teacher:
-        raise ReleaseError("The accepted scenario does not pretrain teachers.", key="request")
+        raise ReleaseError("This client's scenario disables teacher pretraining.", key="request")
     check_accepts(client.policy, "allow_pretraining", deployed=client.config.deployed)
     mechanism, spec = get_mechanism(client.policy), client.config.teacher
     is_ensemble = mechanism.trains_teacher and mechanism.spends_per_release
@@ -57,7 +57,7 @@ def store_labeled_chunk(client: Client, fields: Fields) -> Metrics:
         or "num_subclasses" in spec.settings
     ):
         raise ReleaseError(
-            "Pretraining needs a single, locally trained teacher without subclasses.", key="teacher"
+            "Pretraining needs one locally trained teacher without `num_subclasses`.", key="teacher"
         )
     start, total = int(fields["start"]), int(fields["num_samples"])
     if (client.folder / LABELED_FILE).is_file():
@@ -70,7 +70,7 @@ def store_labeled_chunk(client: Client, fields: Fields) -> Metrics:
     stored += len(chunk["text"])
     if start + len(chunk["text"]) != stored or stored > total or size > MAX_PUBLIC_SET_BYTES:
         raise ReleaseError(
-            "The labeled chunk at $value is out of order or too large.", key="start", value=start
+            "Server data at row $value is out of order or too large.", key="start", value=start
         )
     write_rows(staging / f"{start:012d}.jsonl", chunk)
     if stored == total:

@@ -94,7 +94,7 @@ class SecureAggregationClient:
         """Release the client's weighted, masked predictions for a chunk of a public set."""
         set_name, transfer_id = str(fields["set"]), str(fields["transfer_id"])
         if self.session != f"{set_name}-{transfer_id[:12]}":
-            raise ReleaseError(f"Session {self.session} is for another public set.", key="session")
+            raise ReleaseError(f"Aggregation {self.session} is for another dataset.", key="session")
         names: list[str] = json.loads(str(fields["participants"]))
         roster: dict[str, dict[str, str]] = self._pinned("roster")["keys"]
         self._check_members("participants", names, roster, len(roster))
@@ -120,7 +120,7 @@ class SecureAggregationClient:
         per_release = get_mechanism(self.client.policy).spends_per_release
         if scheme == "bias" and per_release:
             raise ReleaseError(
-                "The DP noise does not cover bias vectors. Set $key to 'norm'.", key="weights"
+                "DP does not cover class-bias estimates. Set $key to 'norm'.", key="weights"
             )
         if strength and per_release:
             raise ReleaseError(
@@ -221,7 +221,7 @@ class SecureAggregationClient:
             signature = advertised.get(SIGNATURE, "")
             if name not in peers or not verify_signature(peers[name], text, signature):
                 raise ReleaseError(
-                    "The keys of $value are not signed by a known peer.", key="keys", value=name
+                    "$value's masking keys lack a known client's signature.", key="keys", value=name
                 )
 
     def _signed_text(self, name: str, keys: Mapping[str, str]) -> bytes:
@@ -240,7 +240,7 @@ class SecureAggregationClient:
                 raise ReleaseError(f"The {name} and {other} sets must not overlap.", key="session")
 
     def _secrets(self) -> dict[str, bytes]:
-        """Return the session's private keys (``mask``, ``seal``) and self-mask seed (``self``)."""
+        """Return this secure aggregation session's two private keys and self-mask seed."""
         names = ("mask", "seal", "self")
         secrets = self._load_or_create(
             "secrets", lambda: {n: masking.generate_secret().hex() for n in names}
@@ -268,7 +268,7 @@ class SecureAggregationClient:
         return masking.derive_shared_key(self._secrets()["seal"], public, f"seal {self.session}")
 
     def _associated_data(self, owner: str, holder: str) -> str:
-        """Return the AEAD associated data that binds a share to its session, owner and holder."""
+        """Return AEAD associated data binding a Shamir share to its session, owner and holder."""
         return json.dumps([self.session, owner, holder])
 
     def _file(self, name: str) -> Path:
@@ -285,7 +285,7 @@ class SecureAggregationClient:
         return dict(read_json(file))
 
     def _pin(self, name: str, values: dict[str, Any]) -> None:
-        """Save session parameters on first use, and reject later requests that change them."""
+        """Save secure aggregation parameters on first use, and reject later changes to them."""
         if self._load_or_create(name, lambda: values) != values:
             raise ReleaseError("Secure aggregation state $key cannot change once set.", key=name)
 

@@ -64,7 +64,7 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
                 file.unlink()
     elif existing["sha256"] != sha256:
         raise PolicyError(
-            "This client accepts only one student per seed and configuration.", key="student"
+            "This client evaluates only one student per seed and configuration.", key="student"
         )
     return {"bytes": stop}
 
@@ -81,7 +81,7 @@ def read_student_metrics(client: Client) -> Metrics:
 def _student_config(client: Client) -> TrainableModel:
     """Check that student evaluation is allowed, and return the student's model configuration."""
     if client.config.student is None:
-        raise ReleaseError("The accepted scenario does not send a student.", key="request")
+        raise ReleaseError("This scenario does not evaluate the student on clients.", key="request")
     check_accepts(client.policy, "allow_student_evaluation", deployed=client.config.deployed)
     return parse_model(client.config.student, "student")
 
@@ -94,7 +94,7 @@ def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:
     received = file.stat().st_size if file.is_file() else 0
     if not 0 <= start <= min(received, size - len(chunk)):
         raise ReleaseError(
-            f"The chunk at byte $value does not fit ({received} of {size} bytes received).",
+            f"Student weight chunk at byte $value is out of range ({received}/{size} received).",
             key="start",
             value=start,
         )
@@ -114,7 +114,7 @@ def _build_student(client: Client, model: TrainableModel, data: bytes, fields: F
             _build_untrained(client, model).save(staging, client.config.class_names)
             if architecture_hash(staging) != fields["structure"]:
                 raise ReleaseError(
-                    "The student's architecture differs from the accepted one.", key="structure"
+                    "The student's architecture was not approved by the client.", key="structure"
                 )
             load_untrusted_weights(staging, data, model.vocab_weight_names)
         shutil.rmtree(client.folder / STUDENT_DIR, ignore_errors=True)

@@ -98,7 +98,7 @@ class TopicClient:
             DataError: If too few private documents or words remain with this vocabulary.
         """
         if int(fields["round"]) or "beta" in fields:
-            raise ReleaseError("Initial training requires $key 0 and no `beta`.", key="round")
+            raise ReleaseError("Initial training needs $key 0 and no student topics.", key="round")
         return self._train(fields)
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
@@ -128,7 +128,7 @@ class TopicClient:
         return _release("topics", chunk, fields, (start, stop), mechanism)
 
     def evaluate(self, fields: Fields) -> Metrics:
-        """Report the encoding error and the log-likelihood of the public and local test sets."""
+        """Report the topic model's upload compression error and test set log-likelihoods."""
         folder = self._round_folder(fields)
         network, words = _load_model(folder)
         error = folder / "upload-error.json"
@@ -225,7 +225,7 @@ class TopicClient:
         if self.client.config.deployed:
             allowed = read_json(self.client.folder / ALLOWED_QUERIES_FILE)["queries"]
             if query.model_dump() not in allowed:
-                raise ReleaseError("The accepted scenario has no such topic query.", key="query")
+                raise ReleaseError("The approved scenario forbids this topic output.", key="query")
         version = hash_directory(folder, "model")[:16]
         files = [folder / f"{part}-{query.name}-{version}.npz" for part in ("summary", "rows")]
         if not all(file.is_file() for file in files):

@@ -80,7 +80,7 @@ class IncomingMessage:
         return self.header.HasField("error") or self.header.content.ByteSize() > 0
 
     def acknowledgment(self, node: Node) -> ConfirmMessageReceivedRequest:
-        """Build the confirmation that lets the SuperLink delete the chunks."""
+        """Build the confirmation that lets the SuperLink delete a received message's chunks."""
         return ConfirmMessageReceivedRequest(
             node=node, run_id=self.header.metadata.run_id, message_object_id=self.tree.object_id
         )

@@ -24,13 +24,13 @@ _current: ContextVar[Session | None] = ContextVar("session", default=None)
 
 
 def current_session() -> Session:
-    """Return the active session, or an empty one."""
+    """Return the Python objects passed to the active ``fedkd.run`` call, or an empty session."""
     return _current.get() or Session()
 
 
 @contextmanager
 def open_session() -> Iterator[Session]:
-    """Activate a new session for the duration of a ``with`` block."""
+    """Activate a new registry of the Python objects passed to ``fedkd.run``."""
     token = _current.set(Session())
     try:
         yield current_session()

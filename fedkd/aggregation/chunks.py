@@ -63,7 +63,7 @@ def compute_weights(
     *,
     normalize: bool = True,
 ) -> Float32Array:
-    """Compute the teacher weights of a chunk, shape (num_teachers, chunk_size).
+    """Compute aggregation weights for a chunk of samples, shape (num_teachers, chunk_size).
 
     Calls :func:`~fedkd.aggregation.weights.scheme_weights` with the stored mask and trust weights.
     """

@@ -28,7 +28,7 @@ def smooth_probs(probs: GenericArray, prior_factors: Float64Array | None = None)
 def correct_bias(
     bias: Float64Array | None, prior_factors: Float64Array | None
 ) -> Float64Array | None:
-    """Apply prior correction to bias vectors, to keep them comparable with corrected predictions.
+    """Correct each teacher's mean prediction on random inputs for its class prior.
 
     Both arrays have shape (num_teachers, num_classes) or (num_classes,).
     """
@@ -37,7 +37,7 @@ def correct_bias(
 
 @dataclass(frozen=True)
 class Ensemble(ABC):
-    """Teacher predictions on a public dataset, with the corrections to apply when reading them.
+    """Teacher predictions on a public dataset, with lazy corrections, e.g. for class priors.
 
     Attributes:
         num_samples: Size of the public dataset.

@@ -338,7 +338,7 @@ def _fit(
 
 
 def _load(ensemble: ArrayEnsemble, scheme: WeightingScheme = "size") -> tuple[AnyArray, AnyArray]:
-    """Return all corrected probabilities and weights, in the public axis order."""
+    """Return the teachers' corrected probabilities and weights, indexed by (sample, teacher)."""
     probs = np.empty(ensemble.probs.shape, np.float32)
     weights = np.empty(probs.shape[:2], np.float32)
     slices, rule = chunk_slices(ensemble, ensemble.num_teachers), ensemble.robust
@@ -351,7 +351,7 @@ def _load(ensemble: ArrayEnsemble, scheme: WeightingScheme = "size") -> tuple[An
 def _unsmoothed_chunks(
     ensemble: ArrayEnsemble, weights: object = None
 ) -> Iterator[tuple[Float64Array, Float64Array]]:
-    """Like ``iter_chunks``, but in float64, with given weights and without smoothing."""
+    """Yield float64 chunks of unsmoothed teacher probabilities and normalized ``weights``."""
     shape = ensemble.probs.shape[:2]
     full = np.broadcast_to(_as_weights("weights", weights, shape[1:], (1, shape[1]), shape), shape)
     for rows in chunk_slices(ensemble, ensemble.num_teachers):

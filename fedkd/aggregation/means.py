@@ -36,7 +36,7 @@ def geometric_mean(predictions: Ensemble, weighting: WeightingScheme = "size") -
 
 
 def weighted_geometric_mean(weights: AnyArray, teachers: Iterable[AnyArray]) -> AnyArray:
-    """Return the normalized geometric mean of one chunk, overwriting ``teachers``."""
+    """Return the normalized geometric mean of teacher probabilities, overwriting ``teachers``."""
     logs = (np.log(probs, out=probs) for probs in teachers)
     return torch.softmax(torch.from_numpy(weighted_sum(weights, logs)), dim=1).numpy()
 

@@ -112,7 +112,7 @@ class AgreementScores:
         return self.agreement < min(cutoff, LOW_AGREEMENT * median, median - 2.5 * self.null_std)
 
     def trust_weights(self, rule: Literal["agreement", "expguard"]) -> Float64Array:
-        """Return a multiplier for each teacher's weight, shape (num_teachers,).
+        """Return factors that downweight outlier teachers in aggregation, shape (num_teachers,).
 
         ``agreement`` gives outliers weight 0. ``expguard`` is exp(−η Σ_x ‖p_k(x) − median(x)‖₁)
         (Roux, Zimmer and Pokutta, ICLR 2025), with η scaled by the teachers' median distance.

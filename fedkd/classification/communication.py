@@ -44,7 +44,7 @@ def follow_up_bytes(
     *,
     feature_dim: int | None,
 ) -> int:
-    """Return an upper bound on the bytes a client uploads for subclass and embedding queries.
+    """Bound the bytes a client uploads as LELP pseudo-subclass probabilities and embeddings.
 
     ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
     """

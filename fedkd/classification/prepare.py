@@ -130,7 +130,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     for index, method in enumerate(() if student.text_inputs else methods):
         if scenario.aggregation.for_method(method.aggregation).abstain == "density-ratio":
             raise ScenarioError(
-                "$key = $value compares words and does not support vectors. Set it to 'none'.",
+                "$key = $value requires text inputs, not feature vectors. Set it to 'none'.",
                 key=aggregation_key_path(method, index, "abstain"),
                 value="density-ratio",
             )
@@ -227,7 +227,7 @@ def _check_last_layers(
     num_classes: int,
     quorum: int,
 ) -> None:
-    """Check that the student and a quorum of teachers have the layers that each method needs."""
+    """Check that the student and enough teachers have the hidden layers the methods need."""
     teachers = parse_teachers(table, names)
     for method in methods:
         for _, split in method.requirements.follow_ups:
@@ -287,14 +287,14 @@ def _smoke_test(model: TrainableModel, texts: tuple[str, ...], num_classes: int)
 
 
 def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario: Scenario) -> None:
-    """Check that pretrained teachers support the requested bias vectors and size weighting."""
+    """Check that pretrained teachers support class-bias estimation and size weights, if used."""
     methods, count = parse_methods(scenario.method), scenario.clients.count
     num_capable = count - sum(not teacher.accepts_any_text for teacher in pretrained)
     if needs_bias(methods, scenario.aggregation) and num_capable < (
         scenario.clients.quorum or count
     ):
         raise ModelError(
-            "Bias vectors need predictions on random texts, which $key = $value cannot provide.",
+            "Estimating class bias needs predictions on random texts, which $key = $value lacks.",
             key="teacher.model",
             value="predictions",
             hint="Use `weights = 'norm'` or `prior_correction = 'mean-prediction'` instead.",

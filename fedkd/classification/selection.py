@@ -44,7 +44,7 @@ _TRANSFER_METRICS = {
 
 
 def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
-    """Return the available selection metrics, in order of preference.
+    """Return the metrics available for model selection, in order of preference.
 
     ``server/*`` metrics use the server's validation set, ``transfer/*`` the validation split of the
     transfer set, and ``test/*`` the test set, or the held-out transfer samples if there is none.

@@ -39,7 +39,7 @@ def check_server_model(
     *,
     client_evaluation: bool,
 ) -> None:
-    """Check that the server model can be used as a teacher or warm start, as configured.
+    """Check that the server's own classifier can be a teacher or warm start, as configured.
 
     Raises:
         ScenarioError: If a client has the name reserved for the server teacher.

@@ -73,7 +73,7 @@ class ClassificationTask:
             raise DeployError(
                 "A deployment ignores $key, so the privacy settings in it would not apply.",
                 key="sweep",
-                hint="Move one of the settings to [privacy] and remove [sweep].",
+                hint="Put one value of each swept privacy key in [privacy] and remove [sweep].",
             )
         if deployed and scenario.adversary:
             raise DeployError(

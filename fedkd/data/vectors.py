@@ -1,4 +1,4 @@
-"""Feature vector datasets: synthetic data with known subclasses, and npz files."""
+"""Feature vector datasets: synthetic data with known within-class clusters, and npz files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CLUSTER_SPLITS = {"train": 3000, "test": 2000, "transfer": 1000}
 
 
 def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Table]:
-    """Generate train, test and transfer splits, with each sample's true subclass as its domain.
+    """Generate train, test and transfer splits, with fine-grained labels in the domain column.
 
     - ``digits``: scikit-learn's 1,797 handwritten digits (64 pixels in [0, 1]), split at random.
     - ``clusters``: 20 randomly rotated Gaussian clusters in 20 dimensions, with noise 0.48. Centers

@@ -256,7 +256,7 @@ def _knot_loss(targets: Tensor, cost: Any, classes: Names) -> LossFunction:
 def _subclasses(
     projection: SubclassProjection, targets: Tensor, teachers: Any, embeddings: Any, heads: Any
 ) -> Tensor:
-    """Return p(subclass | class), shape (samples, teachers, classes, subclasses)."""
+    """Return LELP's p(pseudo-subclass | class), shape (samples, teachers, classes, subclasses)."""
     heads = {} if heads is None else by_teacher(heads, "head_weights", teachers)
     parts = []
     for name, values in by_teacher(embeddings, "embeddings", teachers).items():

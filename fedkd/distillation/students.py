@@ -174,6 +174,6 @@ def parse_student(student: Any, inputs: Any, **overrides: Any) -> TrainableModel
 
 
 def _extend(config: TrainableModel, key: str, num_samples: int) -> TrainableModel:
-    """Raise a default that is counted in epochs to about ``MIN_STEPS`` optimizer steps."""
+    """Increase the epoch count ``key`` to about ``MIN_STEPS`` steps, unless the user set it."""
     epochs = max(getattr(config, key), MIN_STEPS // math.ceil(num_samples / config.batch_size or 1))
     return config if key in config.model_fields_set else config.model_copy(update={key: epochs})

@@ -62,7 +62,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
     if isinstance(teacher, str | PathLike):
         if not isinstance(inputs, list) and not Path(teacher, METADATA_FILE).is_file():
             hint = "For numeric inputs, pass the loaded model."
-            raise ArgumentTypeError("$key is a name, which requires texts.", key=key, hint=hint)
+            raise ArgumentTypeError("A model name in $key needs text inputs.", key=key, hint=hint)
         with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
             names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(inputs)
     elif isinstance(teacher, nn.Module):
@@ -128,7 +128,7 @@ def _is_positional(index: Any) -> bool:
 
 
 def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> Names:
-    """Return the teachers' classes, unless their names or their order would be a guess."""
+    """Infer the ordered class names from the teachers' outputs, unless they are ambiguous."""
     named = [names for names, _ in outputs.values() if names is not None]
     widths = [probs.shape[1] for names, probs in outputs.values() if names is None]
     union = set().union(*named)

@@ -233,7 +233,7 @@ def _save_frames(values: Table) -> dict[str, str]:
 
 
 def _check_backend(run: ExecutionConfig, session: Session) -> None:
-    """Reject objects that another process would need. Ray only runs the clients elsewhere."""
+    """Reject in-memory teachers, methods or partitions that would run in another process."""
     in_workers, deployed = run.num_workers > 1, run.backend == "remote"
     for key, unavailable in (
         ("teacher.function", session.functions and (in_workers or run.backend != "inline")),

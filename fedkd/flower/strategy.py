@@ -70,7 +70,7 @@ class DistillationStrategy(Strategy):
     ) -> None:
         for key, value in options.items():
             if key in ("sizes", "bias", "embeddings") or str(value) in ("lelp", "bias"):
-                message = "This $key is not supported: clients supply only probabilities and sizes."
+                message = "Unsupported $key: clients send only probabilities and dataset sizes."
                 raise ArgumentError(message, key=key)
         self.min_replies = check_count("min_replies", min_replies)
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)

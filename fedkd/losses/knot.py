@@ -136,7 +136,7 @@ def _teachers(
 
 @lru_cache(maxsize=4)
 def _cached_transport(cost: bytes, num_classes: int, **options: Any) -> Transport:
-    """Build the solver once per training loop. Keying on the content allows in-place changes."""
+    """Build an optimal transport solver, cached by the cost matrix's bytes and the options."""
     with torch.inference_mode(False):  # a later call may need gradients
         return build_transport(np.frombuffer(cost).reshape(num_classes, -1).copy(), **options)
 

@@ -57,7 +57,7 @@ class SubclassProjection:
     def fit(
         self, embeddings: TensorLike, targets: TensorLike, head_weight: TensorLike | None = None
     ) -> Self:
-        """Fit the principal axes of each class.
+        """Fit a PCA to each class's teacher embeddings to define its LELP pseudo-subclasses.
 
         Args:
             embeddings: Inputs of the teacher's last layer, shape (num_samples, dim).
@@ -90,7 +90,7 @@ class SubclassProjection:
         return self
 
     def transform(self, embeddings: Embeddings) -> Embeddings:
-        """Return p(subclass | class), shape (num_samples, num_classes, num_subclasses)."""
+        """Return p(pseudo-subclass | class), shape (num_samples, num_classes, num_subclasses)."""
         if not self._bases:
             raise ArgumentError("Call `fit` before `transform`.", code="not_fitted")
         features = _as_matrix("embeddings", embeddings, self._directions.shape[1])
@@ -147,7 +147,7 @@ def lelp_loss(
     check_literal("objective", objective, Objective)
     check_positive(temperature=temperature)
     if as_float("subclass_weight", subclass_weight, minimum=0) != 1 and objective == "joint":
-        raise ArgumentError("$key needs the decoupled objective.", key="subclass_weight")
+        raise ArgumentError("$key needs LELP's `objective='decoupled'`.", key="subclass_weight")
     logits = as_float("logits", logits)
     r = as_probs("subclass_probs", subclass_probs, logits)
     if logits.dim() not in (3, 4) or logits.dim() != r.dim():
@@ -173,7 +173,7 @@ def lelp_loss(
 def decoupled_cross_entropy(
     logits: Tensor, p: Tensor, q: Tensor, temperature: float, subclass_weight: float
 ) -> Tensor:
-    """Return each sample's decoupled LELP loss up to a constant, without validation.
+    """Return per-sample LELP loss (class + within-class terms) up to a constant, unvalidated.
 
     ``logits`` and ``q`` have shape (batch_size, num_heads, num_classes, num_subclasses), and ``q``
     sums to the softened class probabilities ``p`` over heads and subclasses.
@@ -185,7 +185,7 @@ def decoupled_cross_entropy(
 
 
 def joint_cross_entropy(logits: Tensor, q: Tensor, temperature: float) -> Tensor:
-    """Return each sample's joint LELP loss, like :func:`decoupled_cross_entropy`."""
+    """Return each sample's LELP cross-entropy, using one softmax over all pseudo-subclasses."""
     losses = tempered_cross_entropy(logits.flatten(2), q.flatten(2), temperature, "none")
     return temperature**2 * losses.sum(dim=1)
 

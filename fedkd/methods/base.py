@@ -205,13 +205,13 @@ class TunableMixin(ABC):
 
 
 class FollowUpMixin(ABC):
-    """Mixin for methods that also query the teachers for subclasses or embeddings."""
+    """Mixin for methods that also query the teachers for LELP pseudo-subclasses or embeddings."""
 
     @abstractmethod
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Build the queries in ``requirements.follow_ups`` from the teachers' probabilities."""
+        """Build the requests for teacher embeddings or LELP pseudo-subclass probabilities."""
 
 
 def follow_up_queries(

@@ -33,7 +33,7 @@ class CrossEntropy(Method):
 
     @property
     def requirements(self) -> Requirements:
-        """Only the teachers' weighted mean."""
+        """The method needs only the weighted mean of the teachers' probabilities."""
         return Requirements(predictions="mean")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
@@ -68,13 +68,13 @@ class SymmetricKL(Method):
 
     @property
     def requirements(self) -> Requirements:
-        """Each teacher's predictions."""
+        """Require each teacher's individual predictions, not just their aggregate."""
         return Requirements(predictions="individual")
 
     def build_targets(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> DivergenceTargets:
-        """Precompute the weighted sums over teachers that the loss needs."""
+        """Precompute weighted sums of teacher (log-)probabilities for the divergence loss."""
         chunks = []
         by_teacher = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
         for probs, weights in by_teacher:
@@ -153,10 +153,10 @@ class SharpenedAverage(AveragingMethod):
 
     @property
     def requirements(self) -> Requirements:
-        """Only the teachers' weighted mean."""
+        """The method needs only the weighted mean of the teachers' probabilities."""
         return Requirements(predictions="mean")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-        """Return the sharpened mixture of the teachers."""
+        """Return the softmax of the teachers' mean probabilities divided by the temperature."""
         mean = torch.from_numpy(mixture(predictions, self.weights))
         return Targets(torch.softmax(mean / self.temperature, dim=1))

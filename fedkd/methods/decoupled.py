@@ -12,7 +12,7 @@ from fedkd.methods.kd import SoftTargets
 
 @dataclass(frozen=True, kw_only=True)
 class SubclassTargets(SoftTargets):
-    """Soft class targets and their split into subclasses.
+    """Soft class targets and their split into LELP pseudo-subclasses.
 
     Attributes:
         subclasses: Subclass targets q, shape (num_samples, num_heads, num_classes, num_subclasses).
@@ -25,7 +25,7 @@ class SubclassTargets(SoftTargets):
 
 
 def subclass_balance(soft: Tensor, subclasses: Tensor, temperature: float) -> float:
-    """Return a factor in [0, 1] that keeps the subclass loss from dominating the class loss.
+    """Return a factor in [0, 1] so LELP's pseudo-subclass loss cannot dominate the class loss.
 
     The factor is τ² I(sample; class) / I(sample; subclass | class), capped at 1. Each mutual
     information is the amount by which training can reduce that loss. Low-confidence teachers

@@ -26,7 +26,7 @@ class TemperatureMethod(ConsensusMethod):
     temperature: PositiveFloat = Field(4.0, description="Softmax temperature for distillation.")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SoftTargets:
-        """Return the teachers' consensus and its temperature-softened version."""
+        """Return the teachers' aggregated soft labels and their temperature-softened version."""
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature)
 
 

@@ -61,7 +61,7 @@ class VIDLoss(HintLoss):
         self.raw_variance = nn.Parameter(torch.full((teacher.shape[1],), initial))
 
     def error(self, projected: Tensor, teacher: Tensor) -> Tensor:
-        """Return the Gaussian negative log-likelihood, up to a constant."""
+        """Return the Gaussian negative log-likelihood of teacher embeddings, up to a constant."""
         variance = F.softplus(self.raw_variance) + MIN_VARIANCE
         errors = (projected - teacher).square() / variance + variance.log()
         return errors.sum() / (2 * max(1, teacher.numel()))
@@ -78,7 +78,7 @@ class RKDLoss(nn.Module):
         self.distance_weight, self.angle_weight = distance_weight, angle_weight
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return the weighted sum of the distance and angle losses."""
+        """Return the weighted sum of the relational KD (RKD) distance and angle losses."""
         student, teacher = select_available(hidden, self.teacher, indices)
         if not len(student):
             return hidden.sum() * 0

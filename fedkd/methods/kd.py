@@ -1,4 +1,4 @@
-"""Standard knowledge distillation and the base class for consensus-based methods."""
+"""Standard knowledge distillation and the base class for methods on aggregated soft labels."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class ConsensusMethod(AveragingMethod):
 
     @property
     def requirements(self) -> Requirements:
-        """The mean of the teachers' probabilities or of their logits."""
+        """The method's required input: the mean of the teachers' probabilities or logits."""
         return Requirements(predictions="mean" if self.class_targets == "mean" else "aggregate")
 
     def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array:
@@ -60,7 +60,7 @@ class ConsensusMethod(AveragingMethod):
         return self.consensus(predictions)
 
     def consensus(self, predictions: TeacherPredictions) -> Float32Array:
-        """Return the teachers' strictly positive average, shape (num_samples, num_classes)."""
+        """Average the teachers into positive probabilities, shape (num_samples, num_classes)."""
         mean = mixture if self.class_targets == "mean" else geometric_mean
         return mean(predictions, self.weights)
 
@@ -87,13 +87,13 @@ class KD(ConsensusMethod, TunableMixin):
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
-        """One variant per value in ``TEMPERATURE_GRID``, unless the temperature is set."""
+        """One copy of this method per softmax temperature to try, or itself if that is fixed."""
         if self.temperature is not None:
             return (self,)
         return tuple(self.model_copy(update={"temperature": value}) for value in TEMPERATURE_GRID)
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SoftTargets:
-        """Return the teachers' consensus and its temperature-softened version."""
+        """Return the teachers' aggregated soft labels and their temperature-softened version."""
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature or 1.0)
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:

@@ -130,7 +130,7 @@ class KNOT(Method):
 
     @property
     def requirements(self) -> Requirements:
-        """A ground cost, and each teacher's predictions unless the objective is the mixture."""
+        """The inputs KNOT needs: a class cost matrix, and per-teacher or averaged predictions."""
         return Requirements(
             predictions="mean" if self.objective == "mixture" else "individual",
             ground_cost=True,
@@ -138,7 +138,7 @@ class KNOT(Method):
         )
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-        """Compute barycenters, or prepare the teacher distributions for the transport loss."""
+        """Build optimal transport targets: the teachers' predictions or their barycenters."""
         if self.geometry is not None and space.geometry != self.geometry:
             raise ArgumentError(
                 f"$key must match the method's geometry {self.geometry!r}, got $value.",

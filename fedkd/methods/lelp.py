@@ -68,7 +68,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     name: Literal["lelp"] = "lelp"
     split_at: Literal["client", "server"] = Field(
         "client",
-        description="Compute subclasses on the clients, which send subclass probabilities "
+        description="Compute pseudo-subclasses on the clients, which send their probabilities "
         "(`client`), or on the server, which receives embeddings (`server`).",
     )
     objective: Literal["decoupled", "joint"] = Field(
@@ -76,28 +76,28 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     )
     label_head: Literal["none", "separate", "tuned"] = Field(
         "tuned",
-        description="Predict classes by summing subclass outputs (`none`), with a separate output "
-        "head (`separate`), or select by validation (`tuned`). The joint objective needs `none`.",
+        description="Predict classes by summing pseudo-subclass outputs (`none`), with a separate "
+        "head (`separate`), or select by validation (`tuned`). `objective = 'joint'` needs `none`.",
     )
     num_subclasses: PositiveInt = Field(5, description="Number of pseudo-subclasses per class.")
     beta: PositiveFloat = Field(
-        0.25, description="Subclass softmax temperature. For a joint loss, try `temperature` / 4."
+        0.25, description="Pseudo-subclass temperature. For the `joint` loss, try temperature / 4."
     )
     temperature: PositiveFloat = Field(4.0, description="Softmax temperature of the class targets.")
     subclass_weight: Annotated[float, Field(ge=0)] | Literal["tuned"] = Field(
-        1.0, description="Weight of the subclass loss, or `tuned` to select it by validation."
+        1.0, description="LELP pseudo-subclass loss weight, or `tuned` to select it by validation."
     )
     balanced: bool = Field(
-        True, description="Scale down the subclass loss if the teachers have low confidence."
+        True, description="Scale down the LELP pseudo-subclass loss if teacher confidence is low."
     )
     splitter: Splitter | Literal["oracle"] = Field(
-        "pca", description="Algorithm that splits classes into subclasses. The paper uses `pca`."
+        "pca", description="Within-class clustering algorithm. The LELP paper uses `pca`."
     )
     null_projection: bool = Field(
         True, description="Project embeddings onto the null space of the teacher's output layer."
     )
     rotation: Rotation = Field(
-        "random", description="Rotation of the subclass PCA axes. `random` evens out variances."
+        "random", description="Rotation of pseudo-subclass PCA axes. `random` evens out variances."
     )
 
     @model_validator(mode="before")
@@ -142,7 +142,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
 
     @property
     def requirements(self) -> Requirements:
-        """Subclasses or embeddings from the teachers, and one student output per subclass."""
+        """LELP needs teacher pseudo-subclasses or embeddings, and a logit per pseudo-subclass."""
         server_pca = (self.split_at, self.splitter) == ("server", "pca")
         return replace(
             super().requirements,
@@ -153,7 +153,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
 
     @property
     def _follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """The extra teacher query for subclasses or embeddings (none with oracle subclasses)."""
+        """What LELP requests from teachers: pseudo-subclass probabilities, embeddings or none."""
         if self.splitter == "oracle":
             return ()
         if self.split_at == "server":  # clients only apply the null projection
@@ -163,14 +163,14 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     def follow_up_queries(
         self, predictions: TeacherPredictions, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
-        """Request subclasses or embeddings from teachers, sending them their mean prediction."""
+        """Request LELP pseudo-subclasses or embeddings, sending teachers their mean prediction."""
         if not self._follow_ups:
             return ()
         membership = self.consensus(predictions).astype(np.float16)
         return tuple(FollowUpQuery(kind, split, membership) for kind, split in self._follow_ups)
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SubclassTargets:
-        """Average the teachers' predictions and split each class probability among subclasses."""
+        """Split the teachers' average class probabilities among LELP pseudo-subclasses."""
         consensus = self.consensus(predictions).astype(np.float64)
         conditional, notes = self._conditionals(predictions, space, consensus)
         flat = conditional.reshape(*conditional.shape[:2], -1)
@@ -225,7 +225,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     def _conditionals(
         self, predictions: TeacherPredictions, space: LabelSpace, consensus: Float64Array
     ) -> tuple[Float64Array, tuple[str, ...]]:
-        """Return p(subclass | class) per sample and head (NaN if missing), and any warnings."""
+        """Return LELP's p(pseudo-subclass | class) per sample and head (or NaN), and warnings."""
         if self.splitter == "oracle":
             return oracle_subclasses(predictions, consensus)
         (query,) = self.follow_up_queries(predictions, space)
@@ -236,12 +236,12 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
 
     @property
     def _tempers_subclasses(self) -> bool:
-        """Whether the distillation temperature softens classes and subclasses jointly."""
+        """Whether the KD temperature softens classes and LELP pseudo-subclasses jointly."""
         return self.objective == "joint" and self.splitter == "learned"
 
     @property
     def _sum_temperature(self) -> float:
-        """Temperature at which subclass probabilities sum to the class probabilities."""
+        """Temperature at which LELP pseudo-subclass probabilities sum to class probabilities."""
         factorized = self.objective == "joint" and not self._tempers_subclasses
         return self.temperature if factorized else 1.0
 

@@ -185,7 +185,7 @@ class TrainableModel(ModelConfig):
         "instead of using `epochs` and early stopping.",
     )
     num_subclasses: Annotated[int, Field(ge=2)] | None = Field(
-        None, description="Subclasses per class that a teacher learns, for subclass distillation."
+        None, description="Within-class clusters that a teacher learns per class, for LELP."
     )
     loss: Literal["cross-entropy", "transport"] = Field(
         "cross-entropy",

@@ -12,7 +12,7 @@ from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 
 
 def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
-    """Load a saved classifier for inference. Subclass outputs are marginalized to classes.
+    """Load a saved classifier for inference, summing any LELP pseudo-subclasses per class.
 
     Args:
         folder: Directory written by :meth:`Classifier.save`.

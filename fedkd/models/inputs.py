@@ -82,7 +82,7 @@ class RaggedIndex:
 
     @property
     def sizes(self) -> Int64Array:
-        """Length of each row."""
+        """Number of entries in each sample's variable-length row."""
         return np.diff(self.offsets)
 
     def gather(self, indices: Int64Array) -> tuple[Int64Array, Int64Array]:

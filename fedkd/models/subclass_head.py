@@ -1,4 +1,4 @@
-"""Classifiers that predict subclasses and marginalize them to class predictions."""
+"""Classifiers that predict within-class clusters (as in LELP) and sum them per class."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class OutputLayout:
         return num_classes * self.outputs_per_class
 
     def subclass_logits(self, outputs: Tensor) -> Tensor:
-        """Extract subclass logits, shape (batch_size, num_heads, num_classes, num_subclasses)."""
+        """Extract LELP pseudo-subclass logits, shape (batch, heads, classes, subclasses)."""
         num_classes = outputs.shape[1] // self.outputs_per_class
         logits = outputs[:, num_classes * self.label_head :]
         return logits.reshape(outputs.shape[0], self.num_heads, num_classes, self.num_subclasses)
@@ -84,7 +84,7 @@ DEFAULT_LAYOUT = OutputLayout()
 
 @dataclass(frozen=True)
 class MarginalizedClassifier:
-    """Wrapper that converts the subclass logits of the ``inner`` classifier to class logits."""
+    """Wrapper that converts ``inner``'s logits for within-class clusters to class logits."""
 
     num_classes: int
     inner: Classifier
@@ -104,7 +104,7 @@ class MarginalizedClassifier:
         return self.layout.class_logits(self.inner.logits(inputs, indices))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Save the wrapped classifier and its output layout."""
+        """Save the wrapped classifier and the mapping from its logits to classes."""
         check_class_names(class_names, self.num_classes)
         self.inner.save(folder, self.layout.output_names(class_names))
         metadata = {"labels": list(class_names)} | asdict(self.layout)
@@ -116,7 +116,7 @@ class MarginalizedClassifier:
 
 
 def describe_layout(layout: OutputLayout) -> str:
-    """Return model card text that explains how to convert subclass outputs to classes."""
+    """Return model card text on converting LELP pseudo-subclass outputs to class probabilities."""
     tau = layout.temperature
     if layout.label_head:
         rule = "ignore the outputs named `class/…`"
@@ -131,7 +131,7 @@ def describe_layout(layout: OutputLayout) -> str:
 
 
 def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
-    """Return a saved student's class names and output layout, or None if it has no subclasses."""
+    """Return a saved student's classes and output layout; None without LELP pseudo-subclasses."""
     file = folder / LAYOUT_FILE
     if not file.is_file():
         return None

@@ -192,7 +192,7 @@ def _compose(
 
 
 def _merge_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
-    """Merge all Gaussian events into a single equivalent one: 1/σ² = Σ count_i/σ_i²."""
+    """Compose all Gaussian mechanism DP events into an equivalent one: 1/σ² = Σ count_i/σ_i²."""
     precision = sum(e.count / e.noise**2 for e in events if e.name == "gaussian")
     rest = [e for e in events if e.name != "gaussian"]
     return [*rest, PrivacyEvent("gaussian", precision**-0.5)] if precision else rest

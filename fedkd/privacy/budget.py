@@ -112,7 +112,7 @@ class Budget:
         )
 
     def check_server(self, number: int, entry_hash: str) -> None:
-        """Raise :class:`LedgerError` if the ledger lacks an entry that the server has seen."""
+        """Raise :class:`LedgerError` if the local privacy ledger lacks an entry the server saw."""
         try:
             self.check_witness("the server", number, entry_hash)
         except LedgerError as error:
@@ -223,7 +223,7 @@ def start_new_budget(root: Path, client: str, reason: str, texts: Iterable[str])
 
 
 def _total_usage(entries: Iterable[LedgerEntry], minimum: Totals) -> Totals:
-    """Sum the usage of all budgets in a ledger, with ``minimum`` as a lower bound."""
+    """Sum the usage of all privacy budgets in a client's ledger, to at least ``minimum``."""
     sums = Totals(events=[], units=[], num_samples=0, bytes=0)
     for stored in entries:
         if "opening_totals" in stored:
@@ -260,7 +260,7 @@ def _used_hashes(root: Path, skip: str = "-") -> set[str]:
 
 
 def _refuse_per_run_ledgers(root: Path) -> None:
-    """Refuse ledgers in run directories, whose spending the shared ledger does not include."""
+    """Reject per-run privacy ledgers, whose DP spending the client's shared ledger omits."""
     for file in root.glob(f"*/*/{LEDGER_FILE}"):
         check_version(None, file.relative_to(root), LedgerError, INCOMPATIBLE_HINT)
 

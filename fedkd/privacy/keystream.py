@@ -50,7 +50,7 @@ class NoiseKey:
         return replace(self, secret=hmac.digest(self.secret, digest.digest(), "sha256"))
 
     def stream(self, request: str, purpose: str) -> NoiseStream:
-        """Return the deterministic noise stream for a request and purpose."""
+        """Return the deterministic DP noise generator for a request and a ``purpose`` label."""
         material = seed_material(str(self.seed), self.client, request, purpose)
         return NoiseStream(hashlib.sha256(self.secret + b"\x1f" + material).digest())
 

@@ -45,7 +45,7 @@ EventValues = Annotated[
 
 
 class Totals(TypedDict):
-    """Cumulative budget usage: privacy events and units, samples released and bytes sent."""
+    """Cumulative budget usage: DP events, their units of privacy, predictions and bytes sent."""
 
     events: list[EventValues]
     units: list[Annotated[str, Field(pattern=f"^({'|'.join(PRIVACY_UNITS)})$")] | None]

@@ -179,7 +179,7 @@ def _has_valid_signature(line: LedgerEntry, key: Path) -> bool:
 def _differences(
     run: Path, server: Sequence[LedgerEntry], clients: Sequence[LedgerEntry]
 ) -> tuple[int, tuple[str, ...]]:
-    """Return the number of lost replies and a message for each unexplained mismatch."""
+    """Count lost replies and describe other mismatches between client and server ledgers."""
     failed = {
         str(event.get("request"))
         for event in read_jsonl(run / "events.jsonl")

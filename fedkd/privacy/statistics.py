@@ -40,7 +40,7 @@ DEFAULT_NOISE = 8.0
 
 
 def statistic_noise(policy: PrivacyPolicy) -> float | None:
-    """Return the noise multiplier for density ratios, or None if the policy adds no noise."""
+    """Return the DP noise multiplier for private-to-public density ratios, or None if exact."""
     if get_mechanism(policy).protection != "dp-training":
         return None
     if policy.epsilon is None:
@@ -50,7 +50,7 @@ def statistic_noise(policy: PrivacyPolicy) -> float | None:
 
 
 def statistic_events(policy: PrivacyPolicy) -> tuple[PrivacyEvent, ...]:
-    """Return the privacy events of releasing the ratios; empty if no noise is added."""
+    """Return the DP events of releasing private-to-public density ratios; empty without noise."""
     noise = statistic_noise(policy)
     return () if noise is None else (PrivacyEvent("gaussian", noise),)
 
@@ -62,7 +62,7 @@ def density_ratios(
     noise: float | None,
     stream: NoiseStream,
 ) -> Float64Array:
-    """Estimate private-to-public density ratios, shape (len(public) + len(test),).
+    """Estimate p_private(x) / p_public(x) for each text x in ``public``, then in ``test``.
 
     Args:
         private: The client's private texts.

@@ -95,7 +95,7 @@ def describe_encoding(mechanism: str, encoding: Encoding, top_k: int, num_classe
 
 
 def to_storage_format(arrays: Mapping[str, AnyArray]) -> AnyArray:
-    """Combine the arrays of a validated release into one array with one entry per sample."""
+    """Combine a client's encoded probabilities and any top-k class indices into one array."""
     codes, top = arrays["probs"], arrays.get("top")
     if top is None:
         return codes

@@ -110,7 +110,7 @@ def check_reply(content: RecordDict) -> None:
         {ARRAYS: ArrayRecord, METADATA: ConfigRecord},
     )
     if {name: type(record) for name, record in content.items()} not in layouts:
-        message = "A reply must contain metrics, a description or a release, got records $value."
+        message = "A reply must hold metrics, a description or arrays, got Flower records $value."
         raise ReleaseError(message, key="records", value=sorted(content)[:5])
     for record in content.values():
         for name, value in record.items():
@@ -175,7 +175,7 @@ def parse_release(content: RecordDict, request_id: str) -> Release:
     """Parse a release; raise ``ReleaseError`` if it is malformed or replies to another request."""
     names = sorted(content.keys())
     if names != sorted((ARRAYS, METADATA)):
-        raise ReleaseError("The records $value do not form a release.", key="records", value=names)
+        raise ReleaseError("Expected arrays and metadata, got $value.", key="records", value=names)
     try:
         metadata = content.config_records[METADATA]
         epsilon = str(metadata["epsilon_spent"])
@@ -245,7 +245,7 @@ def parse_metrics(content: RecordDict) -> Metrics:
 
 
 def get_metric_names(content: RecordDict) -> list[str]:
-    """Return the sorted field names of a metrics or description reply."""
+    """Return the sorted field names in a client reply's Flower metric and config records."""
     names = [name for record in content.metric_records.values() for name in record]
     return sorted(names + [name for record in content.config_records.values() for name in record])
 

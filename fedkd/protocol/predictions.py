@@ -64,7 +64,7 @@ class PredictionFiles:
         return self.headers[path]
 
     def read_follow_up(self, client: str, name: str) -> GenericArray:
-        """Memory-map a client's subclass probabilities or embeddings. Missing rows are NaN."""
+        """Memory-map a client's embeddings or LELP pseudo-subclass outputs; NaN where missing."""
         array: GenericArray = np.load(self.folder / client / f"{name}.npy", mmap_mode="r")
         return array
 

@@ -58,16 +58,16 @@ def receipt_signer(folder: Path, root: Path) -> EntrySigner:
 
 
 def attach_receipt(content: RecordDict, line: Mapping[str, Any]) -> None:
-    """Attach a ledger entry's receipt, if it has one, to a reply."""
+    """Attach the client's signed receipt for a privacy ledger entry, if any, to a reply."""
     if RECEIPT in line:
         content[RECEIPT] = ConfigRecord(dict(line[RECEIPT]))
 
 
 def detach_receipt(content: RecordDict) -> Receipt:
-    """Remove and return a reply's receipt; raise ``ReleaseError`` if it is missing or malformed."""
+    """Pop the client's signed receipt from a reply; raise ``ReleaseError`` if absent or bad."""
     record = content.config_records.get(RECEIPT)
     if record is None:
-        raise ReleaseError("The reply has no receipt.", key="records", value=sorted(content)[:5])
+        raise ReleaseError("No ledger receipt in reply.", key="records", value=sorted(content)[:5])
     del content[RECEIPT]
     try:
         return Receipt(**record)

@@ -35,7 +35,7 @@ class Metric:
 
     @property
     def heading(self) -> str:
-        """The HTML column header: the title followed by the arrow."""
+        """The metric's HTML column header, with an arrow showing if higher or lower is better."""
         return f"{self.title}\N{NO-BREAK SPACE}{self.arrow}".rstrip()
 
     def improves(self, difference: PairedDifference) -> bool | None:

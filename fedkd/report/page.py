@@ -288,7 +288,7 @@ def _epoch_seconds(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
 
 
 def _per_class_tables(results: Sequence[SeedResult]) -> dict[str, list[tuple[str, ...]]]:
-    """Tabulate per-class metrics of each student and the server model, averaged over seeds."""
+    """Tabulate seed-averaged per-class metrics of students and the model fit on server data."""
     names = [name for name in results[0].per_class if name in {*results[0].methods, SERVER_MODEL}]
     tables = {}
     for name in names:

@@ -88,12 +88,12 @@ class Summary:
 
     @property
     def models(self) -> tuple[SummaryRow, ...]:
-        """All rows in display order."""
+        """Summary rows of all methods and baselines, in display order."""
         return (*self.methods_in_order, *self.baselines)
 
     @property
     def students(self) -> list[SummaryRow]:
-        """Summary rows of the trained students, excluding sharpened copies of the baseline."""
+        """Summary rows of the trained students, excluding temperature-sharpened baseline rows."""
         return [row for row in self.methods if row.is_method]
 
     @property
@@ -106,7 +106,7 @@ class Summary:
 
     @property
     def methods_in_order(self) -> tuple[SummaryRow, ...]:
-        """Summary rows of the methods, each followed by the baseline sharpened to its entropy."""
+        """Each method's row, followed by that of the baseline temperature-scaled to its entropy."""
         ordered: list[SummaryRow] = []
         for row in self.methods:
             if not row.is_control:

@@ -29,7 +29,7 @@ class AggregationConfig(BaseConfig):
     )
     abstain: Literal["none", "density-ratio"] = Field(
         "none",
-        description="With density-ratio, down-weight teachers on out-of-distribution samples.",
+        description="`density-ratio` down-weights a teacher on samples unlike its training data.",
     )
     robust: RobustRule = Field(
         "none",

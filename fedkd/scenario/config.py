@@ -135,7 +135,7 @@ class LabelsConfig(BaseConfig):
         "either in class order or with class names as row and column headers.",
     )
     encoder: str | None = Field(
-        None, description="Sentence encoder that embeds the class names for the embedding geometry."
+        None, description="Sentence encoder that embeds class names to compute class distances."
     )
     power: PositiveFloat = Field(1.0, description="Ground cost is class distance to this power.")
     normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")

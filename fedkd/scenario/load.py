@@ -70,7 +70,7 @@ def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
 
 
 def load_trial(path: str | Path, overrides: Sequence[str], changes: Sequence[str]) -> Scenario:
-    """Load a sweep trial, whose ``changes`` count as part of the file if their axis is in it."""
+    """Load a trial's scenario, treating values swept by the scenario file as set in that file."""
     keys = [override.partition("=")[0].strip().replace('"', "") for override in overrides]
     axes = [key.split(".", 2)[-1] for key in keys if key.startswith("sweep.")]
     from_file = [] if {"grid", "space"} & {*axes} else changes
@@ -304,7 +304,7 @@ def validate_file(
 
 
 def _locate(error: FedkdError, origin: str, text: str, overrides: Sequence[str]) -> FedkdError:
-    """Set the file and line of each error that was not caused by an override."""
+    """Add the scenario file and line to each error not caused by a command-line override."""
     for leaf in error.flatten():
         location = leaf.key.split(".") if leaf.key else []
         if not is_overridden(location, overrides):

@@ -206,7 +206,7 @@ class PrivacyConfig(PrivacyPolicy):
         for override in self.override:
             unit = None if override.mechanism is None else override.mechanism.resolve().unit
             if self.unit is not None and unit not in (None, self.unit):
-                message = f"$key is $value, but an override's mechanism gives {unit}-level privacy."
+                message = f"$key is $value, but a per-client mechanism gives {unit}-level privacy."
                 raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
         return self
 

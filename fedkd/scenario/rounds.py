@@ -25,9 +25,9 @@ class EarlyStoppingConfig(BaseConfig):
 
 
 class RoundsConfig(BaseConfig):
-    """Co-distillation: in each round, teachers train on the consensus and then predict again.
+    """Co-distillation: each round, teachers train on their aggregated output and predict again.
 
-    The consensus sent to clients consists of soft labels for transfer samples or, for topic models,
+    The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
     the first student's topics. Clients send the same kind of data as in one-shot distillation.
     Topic models only use ``count``, ``clients_per_round``, ``client_fraction``,
     ``reuse_stale_predictions`` and ``early_stopping``.

@@ -12,7 +12,7 @@ SERVER_LABELS_BASELINE = "student-server-labels"
 
 
 class ServerConfig(BaseConfig):
-    """The server's labeled data and the server model that is trained on it.
+    """Settings for the server's own labeled data and the classifier that it trains on them.
 
     In the KNOT paper, this model initializes the student and acts as an additional teacher.
     """

@@ -36,7 +36,7 @@ KMEANS_N_INIT = 4
 
 @dataclass(frozen=True)
 class SubclassConfig:
-    """Settings for splitting classes into subclasses, shared by all clients.
+    """Settings for splitting classes into LELP pseudo-subclasses, shared by all clients.
 
     Attributes:
         subclasses: Number of subclasses per class.
@@ -55,19 +55,19 @@ class SubclassConfig:
     seed: int = 0
 
     def min_embedding_dim(self, num_classes: int) -> int:
-        """Return the smallest embedding dimension that leaves one principal axis per subclass."""
+        """Return the smallest embedding dimension with one PCA axis per LELP pseudo-subclass."""
         if self.splitter != "pca":
             return 1
         return self.subclasses + (num_classes if self.null_projection else 0)
 
     def to_fields(self) -> dict[str, int | float | str]:
-        """Serialize the settings as scalar request fields."""
+        """Serialize the LELP settings as scalar fields of a request to a client."""
         settings = {name: value for name, value in asdict(self).items() if name != "seed"}
         return settings | {"null_projection": int(self.null_projection)}
 
     @classmethod
     def from_fields(cls, fields: dict[str, Any]) -> SubclassConfig:
-        """Parse the output of :meth:`to_fields`, raising ``ReleaseError`` if out of range."""
+        """Parse a request's LELP settings, raising ``ReleaseError`` if out of range."""
         split = cls(
             int(fields["subclasses"]),
             float(fields["beta"]),
@@ -88,7 +88,7 @@ def subclass_conditionals(
     split: SubclassConfig,
     teacher: str,
 ) -> Float64Array:
-    """Compute p(subclass | class) for each sample from one teacher's embeddings.
+    """Compute LELP's p(pseudo-subclass | class) for each sample from one teacher's embeddings.
 
     Args:
         embeddings: Transfer set embeddings, shape (num_samples, dim).
@@ -117,7 +117,7 @@ def subclass_scores(
     split: SubclassConfig,
     teacher: str,
 ) -> Float64Array:
-    """Compute unscaled subclass logits from a teacher's embeddings, −∞ for unused subclasses."""
+    """Compute unscaled LELP pseudo-subclass logits from teacher embeddings, −∞ for unused ones."""
     features = project_embeddings(embeddings, head, split)
     if split.splitter != "k-means":
         scores = [
@@ -131,7 +131,7 @@ def subclass_scores(
 def fit_bases(
     features: Float64Array, membership: Float64Array, split: SubclassConfig, teacher: str
 ) -> list[Basis]:
-    """Fit the axes that split each class, given embeddings after the null-space projection."""
+    """Fit axes that split classes into LELP pseudo-subclasses, after null-space projection."""
     moments: tuple[Moments | None, ...] = (None,) * membership.shape[1]
     if features.shape[1] <= MAX_EXACT_PCA_DIM:
         moments = class_moments(features, membership)
@@ -142,7 +142,7 @@ def fit_bases(
 
 
 def stack_scores(scores: list[Float64Array], num_subclasses: int) -> Float64Array:
-    """Stack per-class scores to (num_samples, num_classes, num_subclasses), padding with −∞."""
+    """Stack LELP pseudo-subclass logits to (samples, classes, subclasses), padding with −∞."""
     stacked = np.full((len(scores[0]), len(scores), num_subclasses), -np.inf)
     for label, values in enumerate(scores):
         stacked[:, label, : values.shape[1]] = values
@@ -152,7 +152,7 @@ def stack_scores(scores: list[Float64Array], num_subclasses: int) -> Float64Arra
 def _per_class(
     membership: Float64Array, split: SubclassConfig, teacher: str
 ) -> Iterator[tuple[Float64Array, int, np.random.Generator]]:
-    """Yield each class's sample weights, number of subclasses and random generator."""
+    """Yield each class's sample weights, number of LELP pseudo-subclasses and random generator."""
     for label, size in enumerate(membership.sum(axis=0)):
         generator = make_rng(split.seed, teacher, 0, f"subclasses of label {label}")
         yield membership[:, label], supported_subclasses(split.subclasses, float(size)), generator
@@ -180,7 +180,7 @@ def project_embeddings(
 
 
 def supported_subclasses(num_subclasses: int, num_samples: float) -> int:
-    """Limit the number of subclasses of a class, given that S > 1 of them need 2S + 2 samples."""
+    """Cap a class's number of LELP pseudo-subclasses, as S > 1 of them need 2S + 2 samples."""
     return max(1, min(num_subclasses, int((num_samples - 2) // 2)))
 
 
@@ -190,7 +190,7 @@ def kmeans_scores(
     num_clusters: int,
     generator: np.random.Generator,
 ) -> Float64Array:
-    """Compute subclass logits with weighted k-means, shape (num_samples, num_clusters).
+    """Compute LELP pseudo-subclass logits by weighted k-means, (num_samples, num_clusters).
 
     The logits are −d²/2 for the distance d to each center, divided by the mean squared distance to
     the nearest center. Their softmax gives the responsibilities of an isotropic Gaussian mixture.
@@ -210,7 +210,7 @@ def _basis(
     split: SubclassConfig,
     generator: np.random.Generator,
 ) -> Basis:
-    """Fit the PCA or random axes that split a class. Without ``moments``, use randomized PCA."""
+    """Fit LELP's PCA or random axes for one class. Without ``moments``, use randomized PCA."""
     if split.splitter == "random-projection" and moments is not None:
         return random_basis(moments, split.subclasses, generator)
     if moments is not None:
@@ -224,7 +224,7 @@ def _basis(
 def _control_conditionals(
     shape: tuple[int, ...], split: SubclassConfig, teacher: str
 ) -> Float64Array:
-    """Return uniform or random subclass probabilities, as an ablation that ignores embeddings."""
+    """Return uniform or random LELP pseudo-subclass probabilities, as an ablation."""
     if split.splitter == "uniform":
         return np.full((*shape, split.subclasses), 1 / split.subclasses)
     generator = make_rng(split.seed, teacher, 0, "random subclasses")

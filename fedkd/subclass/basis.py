@@ -43,7 +43,7 @@ def project_out(embeddings: FloatArray, directions: Float64Array) -> Float64Arra
 
 @dataclass(frozen=True)
 class Basis:
-    """A projection of embeddings h to the subclass scores Uᵀ(h − mean) / radius of one class.
+    """Projects embeddings h to one class's LELP pseudo-subclass scores Uᵀ(h − mean) / radius.
 
     Attributes:
         mean: Mean embedding of the class, shape (dim,).
@@ -56,7 +56,7 @@ class Basis:
     radius: float
 
     def scores(self, embeddings: FloatArray) -> Float64Array:
-        """Project embeddings to subclass scores, shape (num_samples, num_subclasses)."""
+        """Project embeddings to LELP pseudo-subclass logits, (num_samples, num_subclasses)."""
         centered = np.asarray(embeddings, np.float64) - self.mean
         return np.asarray(centered @ self.directions / self.radius)
 
@@ -95,14 +95,14 @@ def random_basis(moments: Moments, num_components: int, generator: np.random.Gen
 
 
 def rotate(basis: Basis, generator: np.random.Generator) -> Basis:
-    """Rotate the axes at random, which makes their variances equal in expectation."""
+    """Randomly rotate LELP's PCA axes, which makes their variances equal in expectation."""
     matrix, upper = np.linalg.qr(generator.normal(size=(basis.directions.shape[1],) * 2))
     # The signs make it uniform over all rotations (Mezzadri 2007).
     return Basis(basis.mean, basis.directions @ (matrix * np.sign(np.diag(upper))), basis.radius)
 
 
 def _from_eigenpairs(mean: Float64Array, values: Float64Array, vectors: Float64Array) -> Basis:
-    """Build a basis from eigenpairs in descending order, dropping zero-variance axes."""
+    """Build a PCA basis from eigenpairs in descending order, dropping zero-variance axes."""
     rank = max(1, int((values > RANK_TOLERANCE * max(values[0], 0.0)).sum()))
     values, vectors = np.maximum(values[:rank], 0.0), vectors[:, :rank]
     largest = np.abs(vectors).argmax(axis=0)

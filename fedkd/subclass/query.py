@@ -1,4 +1,4 @@
-"""Queries for teachers' subclasses or embeddings, sent after their predictions are averaged."""
+"""Requests for teachers' LELP pseudo-subclasses or embeddings, sent after prediction averaging."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ALLOWED_QUERIES_FILE = "allowed-queries.json"  # a deployed client's allowlist, 
 
 @dataclass(frozen=True)
 class FollowUpQuery:
-    """A request for additional teacher outputs on the transfer set.
+    """A request for teacher embeddings or LELP pseudo-subclass probabilities on the transfer set.
 
     Attributes:
         kind: Whether to release subclass probabilities or embeddings.
@@ -36,12 +36,12 @@ class FollowUpQuery:
 
     @property
     def name(self) -> str:
-        """Identifier made of the query kind and a hash of its contents."""
+        """ID of this request for embeddings or LELP pseudo-subclasses: its kind and a hash."""
         return query_name(self.kind, self.split, self.membership)
 
 
 def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
-    """Describe the subclasses or embeddings that a client releases, for its privacy ledger."""
+    """Describe released LELP pseudo-subclasses or embeddings for a client's privacy ledger."""
     if kind == "subclasses" and split.splitter == "learned":
         return f"{split.subclasses} subclasses learned during teacher training"
     subject = f"{kind}, null projection {'on' if split.null_projection else 'off'}"
@@ -58,12 +58,12 @@ def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> st
 
 
 def encode_membership(membership: Float16Array) -> str:
-    """Encode class memberships as base64 float16, since request fields must be scalars."""
+    """Encode the soft class labels for LELP clustering as a base64 string of float16 values."""
     return base64.b64encode(np.ascontiguousarray(membership, np.float16).tobytes()).decode("ascii")
 
 
 def decode_membership(text: str, num_classes: int) -> Float16Array:
-    """Decode the output of :func:`encode_membership`, or raise :class:`ReleaseError`."""
+    """Decode the soft class labels used for LELP clustering, or raise :class:`ReleaseError`."""
     try:
         values = np.frombuffer(base64.b64decode(text, validate=True), np.float16)
         return values.reshape(-1, num_classes)

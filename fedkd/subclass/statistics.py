@@ -29,7 +29,7 @@ class Moments:
 
     @classmethod
     def empty(cls, dim: int) -> Moments:
-        """Return the moments of an empty set of samples."""
+        """Return the zero weight, mean and scatter matrix of an empty set of embeddings."""
         return cls(0.0, np.zeros(dim), np.zeros((dim, dim)))
 
     @property

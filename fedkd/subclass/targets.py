@@ -1,4 +1,4 @@
-"""Construction of subclass targets from the teachers' replies to follow-up queries."""
+"""Distillation targets over LELP pseudo-subclasses (within-class clusters) from teacher outputs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fedkd.subclass.query import FollowUpQuery
 def tempered_subclasses(
     consensus: Float64Array, conditional: Float64Array, beta: float, temperature: float
 ) -> Float64Array:
-    """Return the joint targets softmax(z/τ) over all learned subclasses.
+    """Return the targets softmax(z/τ) over all within-class clusters that the teachers learned.
 
     The teacher logits z are recovered, up to a constant, as log p̄ + log softmax_s(β log r).
 
@@ -47,7 +47,7 @@ def split_embeddings(
     consensus: Float64Array,
     split: SubclassConfig,
 ) -> Float64Array:
-    """Compute subclass probabilities on the server from embeddings already projected by clients.
+    """Compute LELP pseudo-subclass probabilities on the server from the clients' embeddings.
 
     The shape is (num_samples, num_teachers, num_classes, num_subclasses), with NaN if missing.
     """
@@ -68,7 +68,7 @@ def split_embeddings(
 def oracle_subclasses(
     predictions: TeacherPredictions, consensus: Float64Array
 ) -> tuple[Float64Array, tuple[str, ...]]:
-    """Return one-hot subclass targets from ground-truth fine-grained labels, and a warning."""
+    """Return true fine-grained labels as one-hot LELP pseudo-subclass targets, and a warning."""
     if predictions.fine_labels is None:
         raise ScenarioError(
             "$key is $value, which requires fine-grained labels for the transfer set.",
@@ -91,7 +91,7 @@ def oracle_subclasses(
 def missing_subclass_warnings(
     predictions: TeacherPredictions, replies: Sequence[Float64Array]
 ) -> tuple[str, ...]:
-    """Return a warning for each teacher and class with too few samples for all subclasses."""
+    """Return a warning per teacher and class with too few samples for LELP's pseudo-subclasses."""
     notes = []
     for client, reply in zip(predictions.clients, replies, strict=True):
         counts = (np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1)

@@ -108,7 +108,7 @@ def _compare_values(results: SweepResults, key: str) -> StripChart:
 
 
 def _marks(results: SweepResults, indices: Sequence[int]) -> tuple[Mark, ...]:
-    """Return a chart point for the best trial in ``indices``, with all means as faint dots."""
+    """Return a chart point for the best of these sweep trials, with each trial's mean as a dot."""
     if not indices:
         return ()
     best, objective = indices[0], results.objective

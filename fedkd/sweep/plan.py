@@ -164,7 +164,7 @@ def check_sweep(
 
 
 def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
-    """Return the objective and trade-off metrics, checking that every scenario provides them."""
+    """Return the sweep's objective and trade-off metrics, which every scenario must provide."""
     num_methods = min(len(scenario.method) for scenario in scenarios)
     if settings.method_index >= num_methods:
         raise ScenarioError(

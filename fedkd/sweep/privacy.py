@@ -53,7 +53,7 @@ class PrivacyUtility:
 
 
 def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUtility:
-    """Compute a trial's utility, epsilon and leakage over seeds; ``method`` indexes its methods."""
+    """Average a trial's accuracy and privacy metrics over seeds, for method number ``method``."""
     guarantees = [seed_guarantee(result.folder) for result in results]
     unit = weakest_guarantee(guarantees).unit
     seeds = [

@@ -121,7 +121,7 @@ class SweepResults:
 
     @cached_property
     def method_name(self) -> str:
-        """The evaluated student's name, or its method's if the former varies across trials."""
+        """The name of the student that the sweep scores, or its method type if trials differ."""
         keys = [tuple(seed) for entry in self.trials for seed in entry.result.seeds.values()]
         names = {students[self.method] for students in keys if self.method < len(students)}
         method = self.trials[0].trial.scenario.method[self.method]

@@ -30,7 +30,7 @@ class CallableTeacher(LabelMappedTeacher):
     )
 
     def files(self) -> Iterable[Path]:
-        """Return the file that defines the function."""
+        """Return the source file of the teacher's prediction function, if it has one."""
         if self.function.startswith(f"{SESSION_MODULE}:"):
             return ()
         function = inspect.unwrap(self._function())

@@ -44,7 +44,7 @@ class TopicConsensus:
         return replace(self, mean=mean, std=np.exp(log_std))
 
     def proportions(self, temperature: float, seed: int) -> Float64Array:
-        """Estimate topic proportions from the averaged posterior, shape (num_docs, num_topics)."""
+        """Estimate (num_docs, num_topics) proportions from the teachers' averaged posterior."""
         generator = np.random.default_rng(seed)
         noise = (generator.standard_normal(self.mean.shape) for _ in range(NUM_DRAWS))
         log_variance = 2 * np.log(np.maximum(self.std, EPS) / temperature)

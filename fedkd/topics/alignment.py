@@ -33,7 +33,7 @@ class TopicFeatures:
     mass: Float64Array
 
     def select(self, topics: Int64Array) -> TopicFeatures:
-        """Return the features of the topics at the given indices."""
+        """Return the features used to match topics across models, for the given topics only."""
         return TopicFeatures(self.activity[topics], self.words[topics], self.mass[topics])
 
 

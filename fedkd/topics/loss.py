@@ -40,12 +40,13 @@ class TopicTargets:
 
 @dataclass(frozen=True)
 class TopicDistillationLoss:
-    """Topic distillation loss (1 − α)(RL + KL) + α (λ D + T² CE + γ P), summed over the batch.
+    """Topic model loss: ELBO and distillation terms, (1 − α)(RL + KL) + α (λ D + T² CE + γ P).
 
     RL + KL is the negative ELBO, and CE = −Σ_v q_v log softmax(l_S/T)_v is the word cross-entropy.
     D is the distance between posteriors: W₂² = ‖μ_S − μ_T‖² + ‖σ_S − σ_T‖², or the squared error of
     means and log variances averaged over topics. P = −T² Σ_k θ_k log softmax(z_S/T)_k compares
     topic proportions at temperature T. The squared error and P are options in the authors' code.
+    The loss is summed over the batch.
 
     Attributes:
         targets: Aggregated teacher predictions.
@@ -102,10 +103,10 @@ class DistillationSchedule:
     def __call__(
         self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
-        """Return the batch loss under the current epoch's objective."""
+        """Return the batch's distillation loss, or its negative ELBO once distillation ends."""
         objective = negative_elbo if self._finished else self.distillation
         return objective(network, output, bags, indices)
 
     def on_epoch_start(self, epoch: int, network: TopicNetwork) -> None:
-        """Select the objective for the epoch that is about to start."""
+        """Switch the topic model's training loss once the first ``epochs`` epochs are over."""
         self._finished = epoch >= self.epochs

@@ -29,7 +29,7 @@ class TopicQuery(BaseConfig):
 
     @property
     def name(self) -> str:
-        """Identifier of the query in file names and request IDs."""
+        """The soft label type and temperature, as used in file names and request IDs."""
         return f"{self.soft_label}-{self.temperature:g}"
 
 

@@ -36,7 +36,7 @@ class FeatureDistillationWrapper:
 
     @property
     def module(self) -> nn.Module:
-        """The classifier and the auxiliary module as one PyTorch module."""
+        """The classifier and its feature distillation loss as one PyTorch module."""
         return nn.ModuleList([self.inner.module, self.auxiliary_module])
 
     def featurize(self, texts: Sequence[str]) -> Any:
@@ -56,7 +56,7 @@ class FeatureDistillationWrapper:
         self.inner.save(folder, class_names)
 
     def auxiliary_loss(self, outputs: Tensor, indices: Tensor) -> Tensor:
-        """Compute the auxiliary loss from the feature columns of ``outputs``."""
+        """Compute the feature distillation loss from the hidden features in ``outputs``."""
         loss: Tensor = self.auxiliary_module(outputs[:, self.num_classes :], indices)
         return loss
 

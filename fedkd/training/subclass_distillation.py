@@ -49,7 +49,7 @@ def subclass_auxiliary_loss(outputs: Tensor) -> Tensor:
 def learned_conditionals(
     teacher: Classifier, texts: Inputs | Sequence[str], num_subclasses: int, beta: float
 ) -> Float64Array:
-    """Return a teacher's subclass probabilities given each class, at temperature ``beta``.
+    """Return P(within-class cluster | class) as learned by a teacher, at temperature ``beta``.
 
     Returns:
         Float64 probabilities, shape (num_texts, num_classes, num_subclasses).

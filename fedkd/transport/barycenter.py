@@ -98,7 +98,7 @@ class Scalings:
     ratios: Tensor
 
     def to(self, dtype: torch.dtype) -> Scalings:
-        """Return the scalings cast to ``dtype``."""
+        """Return the Sinkhorn barycenter's scaling vectors cast to ``dtype``."""
         return Scalings(self.self_scaling.to(dtype), self.ratios.to(dtype))
 
     def where_finite(self, other: Scalings) -> Scalings:
@@ -120,7 +120,7 @@ def _iterate(
     iterations: int,
     tolerance: float,
 ) -> tuple[Tensor, Scalings, int]:
-    """Return the barycenters q, their scalings and the number of unconverged samples.
+    """Return the Sinkhorn barycenters q, their scalings and the number of unconverged samples.
 
     With kernel G, u_k = p_k / G v_k and g = Π_k (G u_k)^{w_k}, the fixed point satisfies G d = g,
     v_k = d g / G u_k and q = d g. Two accelerations are used:

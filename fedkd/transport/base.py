@@ -9,7 +9,7 @@ class Transport(ABC):
     """An optimal transport loss between student probabilities and fixed teacher probabilities."""
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Convert targets of shape (..., num_classes) to the solver's format, (..., width)."""
+        """Convert targets (..., num_classes) to the optimal transport solver's input format."""
         return targets
 
     @abstractmethod

@@ -49,7 +49,7 @@ class SinkhornDivergence(Transport):
     reach: float | None
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Append the debiasing term ½ OT(b, b), or 0 without debiasing, to each target b."""
+        """Append the Sinkhorn divergence's term ½ OT(b, b) (0 if disabled) to each target b."""
         flat = targets.reshape(-1, targets.shape[-1])
         bias = self._solve(flat, flat)[0] / 2 if self.debias else flat.new_zeros(len(flat))
         return torch.cat([targets, bias.view(*targets.shape[:-1], 1).to(targets.dtype)], dim=-1)
@@ -57,7 +57,7 @@ class SinkhornDivergence(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the weighted sum of the divergences between the student and each teacher."""
+        """Return each sample's weighted sum of student-teacher Sinkhorn divergences."""
         num_classes, probs = student.shape[1], student.detach()
         batch = prepared[indices].to(student)
         num_teachers = batch.shape[1]

@@ -68,7 +68,7 @@ class GibbsKernel:
         return self.kernel32 if coarse and self.kernel32 is not None else self.kernel64
 
     def packed(self, like: Tensor) -> PackedKernel:
-        """Return the kernel in the compiled solver's layout and the dtype of ``like``."""
+        """Return the Gibbs kernel packed for compiled Sinkhorn, in the dtype of ``like``."""
         return self._packed_single if like.dtype == torch.float32 else self._packed_double
 
     @cached_property
@@ -116,7 +116,7 @@ def _pack(kernel: Tensor | None) -> PackedKernel:
 
 
 def _panels(matrix: Tensor, num_lanes: int) -> Tensor:
-    """Split the columns into contiguous panels that are one SIMD vector wide."""
+    """Pack a Sinkhorn kernel matrix into contiguous column blocks, each one SIMD vector wide."""
     num_classes = len(matrix)
     padded = functional.pad(matrix, (0, -num_classes % num_lanes))
     return padded.view(num_classes, -1, num_lanes).transpose(0, 1).reshape(-1).contiguous()

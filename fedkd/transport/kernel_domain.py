@@ -68,7 +68,7 @@ def _solve_chunk(
 def _solve_quadratic(
     marginal: Tensor, other_marginal: Tensor, s: Tensor, r: Tensor, diagonal: Tensor
 ) -> Tensor:
-    """Solve x (s + d y) = marginal and y (r + d x) = other_marginal elementwise for x."""
+    """Solve x (s + d y) = marginal, y (r + d x) = other_marginal for the Sinkhorn scaling x."""
     tiny = torch.finfo(s.dtype).tiny ** 0.5
     s, r = s.clamp(min=tiny), r.clamp(min=tiny)
     product = s * r / diagonal

@@ -39,7 +39,7 @@ class ClosedFormTransport(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the weighted sum of L1 distances between the embedded student and teachers."""
+        """Return weighted student-teacher transport costs, as L1 distances after a linear map."""
         embedded = (student @ self.matrix.to(student))[:, None]
         distances = (embedded - prepared[indices].to(student)).abs().sum(dim=2)
         return (weights[indices].to(student) * distances).sum(dim=1)
@@ -63,13 +63,13 @@ class EntropicTransport(Transport):
     stats: ConvergenceStats = field(default_factory=ConvergenceStats)
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Pad the targets to the SIMD width if the compiled solver will be used."""
+        """Pad teacher probabilities to the SIMD width if compiled Sinkhorn will be used."""
         return pad_marginals(targets, self.gibbs) if self._use_jit(targets) else targets
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the total cost of the batch, in a single compiled call if possible."""
+        """Return the batch's total optimal transport cost, in one Numba call if possible."""
         if self._use_jit(student) and len(indices):
             result = total_cost_compiled(
                 student.detach(),
@@ -203,7 +203,7 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
 
 
 def _line_embedding(positions: Tensor) -> Tensor:
-    """Return the matrix that maps a distribution to its CDF times the gaps between positions."""
+    """Return the matrix M such that the 1-D Wasserstein distance is the L1 norm of (p − q) M."""
     order = torch.argsort(positions)
     gaps = torch.diff(positions[order])
     below = torch.arange(len(positions))[:, None] <= torch.arange(len(positions) - 1)[None]

@@ -261,7 +261,7 @@ class StudentTrainer:
         return derive_seed(self.seed, "server", self.folder.round or 0, "student")
 
     def build_student(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
-        """Initialize a student with the given output layout, or load the warm-start model."""
+        """Initialize a student with the output heads in ``layout``, or load a warm start."""
         if self.init_from is not None:
             assert layout == DEFAULT_LAYOUT, "ensured by scenario validation"
             student = classifier.load_classifier(self.init_from, self.folder.root / "cache")
@@ -313,7 +313,7 @@ class StudentTrainer:
         return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
 
     def _marginalize(self, student: Classifier, layout: OutputLayout) -> Classifier:
-        """Wrap a student that has subclass outputs so that it predicts classes."""
+        """Wrap a student to sum its LELP pseudo-subclass probabilities into class probabilities."""
         if layout == DEFAULT_LAYOUT:
             return student
         return MarginalizedClassifier(len(self.class_names), student, layout)

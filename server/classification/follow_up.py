@@ -1,4 +1,4 @@
-"""Request subclasses or embeddings after the class probabilities have been collected."""
+"""Request LELP pseudo-subclass probabilities or embeddings after the class probabilities."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def request_follow_ups(
     clients: Sequence[str],
     quorum: int,
 ) -> None:
-    """Request the subclass probabilities or embeddings that the methods need, and store them.
+    """Request and store the teacher embeddings or LELP pseudo-subclass probabilities needed.
 
     Raises:
         QuorumError: If too few clients deliver a chunk. Resuming requests only the missing chunks.
@@ -46,7 +46,7 @@ def request_follow_ups(
 def _send_consensus(
     dispatcher: RequestDispatcher, store: FollowUpStore, clients: Sequence[str]
 ) -> list[str]:
-    """Send the consensus in chunks; return the clients that received all of them."""
+    """Send the aggregated soft labels in chunks; return the clients that received them all."""
     active, query = list(clients), store.query
     for start, stop in store.public.chunks:
         fields: dict[str, Scalar] = {

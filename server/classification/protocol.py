@@ -77,7 +77,7 @@ class ProtocolSettings:
 
     @property
     def vectors(self) -> tuple[VectorName, ...]:
-        """Names of the statistics to request from each client in addition to its predictions."""
+        """Client statistics to request: class bias (``bias``) and density ratios (``domain``)."""
         bias: tuple[VectorName, ...] = () if self.num_bias_inputs is None else ("bias",)
         return (*bias, "domain") if self.density_ratios else bias
 
@@ -109,7 +109,7 @@ class ClientReplies:
         vectors: Collection[VectorName],
         teacher_metrics: dict[str, Metrics],
     ) -> Self:
-        """Load the stored predictions and statistics (``vectors``) of the clients in ``sizes``."""
+        """Load the clients' predictions and requested class-bias estimates or density ratios."""
         per_sample = [name for name in vectors if name == "domain"]
         return cls(
             transfer.load_predictions(sizes, vectors),
@@ -191,7 +191,7 @@ def _collect_vector(
     clients: Sequence[str],
     name: VectorName,
 ) -> list[str]:
-    """Request missing bias vectors or density ratios; return the clients that delivered them."""
+    """Request class-bias estimates or private-to-public density ratios; return who sent them."""
     store, test = settings.stores(dispatcher.folder)
     num_transfer = len(store.public.texts)
     count = {"bias": settings.num_bias_inputs or 0, "domain": num_transfer + len(test.public)}[name]

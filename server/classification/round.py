@@ -89,7 +89,7 @@ def method_ensembles(
 def with_true_subclasses(
     predictions: TeacherPredictions, folder: RunDirectory, rows: slice
 ) -> TeacherPredictions:
-    """Attach ground-truth subclass labels for oracle baselines. Only simulations have them."""
+    """Attach the true fine-grained labels for oracle baselines. Only simulations have them."""
     arrays = read_arrays(folder.test_labels) if folder.test_labels.is_file() else {}
     if "fine" not in arrays:
         return predictions

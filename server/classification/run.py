@@ -141,7 +141,7 @@ class ClassificationServer:
     def _collect(
         self, settings: ProtocolSettings, folder: RunDirectory, last: RoundOutcome | None
     ) -> tuple[ClientReplies, dict[str, TeacherPredictions], AgreementScores]:
-        """Collect or reload client replies, with per-method predictions and agreement scores."""
+        """Collect or reload client replies, with per-method predictions and teacher agreement."""
         methods, teacher, dispatcher = self.methods, self.teacher, self.context.dispatcher
         checkpoint = read_checkpoint(folder, settings)
         if checkpoint is not None:

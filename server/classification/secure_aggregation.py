@@ -67,7 +67,7 @@ def run_secure_protocol(
 
 
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
-    """Return the dataset sizes of the clients that may join the aggregate.
+    """Return the dataset sizes of the clients that may take part in secure aggregation.
 
     In a deployment, all seeds of a configuration must aggregate the same clients. Otherwise, the
     difference between two aggregates would reveal individual predictions.
@@ -101,7 +101,7 @@ class MaskedStore(ClassificationStore):
         self._validate(release, "masked", row_range)
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write a masked uint32 array of shape (num_samples, num_classes + 1)."""
+        """Write a masked secure aggregation input, uint32 (num_samples, num_classes + 1)."""
         write_array(self._path(client, row_range), release.arrays["masked"])
 
     def read_sum(self, clients: Sequence[str], row_range: RowRange) -> AnyArray:
@@ -147,7 +147,7 @@ class SecureAggregationServer:
         return self.dispatcher.folder.root / "secure" / self.session
 
     def run(self) -> dict[str, int]:
-        """Compute and store the aggregate, unless it exists; return its members' dataset sizes."""
+        """Run secure aggregation unless its result is stored; return its clients' dataset sizes."""
         if AGGREGATE_NAME in self.sizes:
             message = "Secure aggregation reserves the client name $value. Rename that client."
             raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
@@ -237,7 +237,7 @@ class SecureAggregationServer:
     def _unmask(
         self, keys: Mapping[str, Reply], shares: Mapping[str, Reply], alive: Sequence[str]
     ) -> None:
-        """Reconstruct the masks, remove them from the sum and store the aggregate."""
+        """Reconstruct the secure aggregation masks, remove them from the sum and store it."""
         secrets = self._reconstruct_secrets(keys, shares, alive)
         dropped = sorted(set(shares) - set(alive))
         purpose = self._settings(shares).key_context(self.session)
@@ -305,7 +305,7 @@ class SecureAggregationServer:
                 )
             if not valid:
                 raise ReleaseError(
-                    "The reconstructed mask of $value does not match its commitment.",
+                    "The secure aggregation mask of $value does not match its commitment.",
                     hint="Start a new run.",
                     code="secagg_mask_mismatch",
                     value=owner,

@@ -29,7 +29,7 @@ from .distill import StudentTrainer
 
 
 class ServerTeacher:
-    """The server model, loaded or trained on construction, as a teacher named ``server``."""
+    """A classifier trained on the server's labeled data or loaded, as the teacher ``server``."""
 
     def __init__(
         self, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
@@ -65,7 +65,7 @@ class ServerTeacher:
     def add_predictions(
         self, predictions: TeacherPredictions, name: Literal["transfer", "test"]
     ) -> TeacherPredictions:
-        """Add the server model's predictions to the clients' if ``use_as_teacher`` is set."""
+        """Add the predictions of the model trained on server data, if ``use_as_teacher``."""
         if not self.settings.use_as_teacher:
             return predictions
         probs = self.probs[f"{name}_probs"]
@@ -94,7 +94,7 @@ class ServerTeacher:
 
     @single_thread()
     def _train_and_predict(self, data: ServerDataset) -> dict[str, Float64Array]:
-        """Train the server model unless it is pretrained, and a baseline on all server data."""
+        """Train or load the server's own classifier; train a baseline on all its labeled data."""
         trainer = self.trainer
         if self.settings.model_path is None:
             self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)

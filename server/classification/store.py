@@ -83,15 +83,15 @@ class PredictionStore(ClassificationStore):
         return int((~np.load(mask_file, allow_pickle=False)).sum()) if mask_file.is_file() else 0
 
     def check_vector(self, name: VectorName, release: Release, count: int) -> None:
-        """Validate a bias vector or density ratios computed on ``count`` inputs."""
+        """Validate a client's class-bias estimate or per-sample weights from ``count`` inputs."""
         self._validate(release, "statistic" if name == "bias" else name, (0, count))
 
     def write_vector(self, client: str, name: VectorName, values: GenericArray) -> None:
-        """Write a client's validated bias vector or density ratios."""
+        """Write a client's class-bias estimate or the density ratios that weight its samples."""
         write_array(self.folder / client / f"{name}.npy", values)
 
     def has_vector(self, client: str, name: VectorName) -> bool:
-        """Return whether the named statistic of a client is stored."""
+        """Return whether a client's class-bias estimate or density ratios (``name``) are stored."""
         return (self.folder / client / f"{name}.npy").is_file()
 
     def load_predictions(
@@ -149,7 +149,7 @@ class FollowUpStore(ClassificationStore):
         _check_consistent(self._path(client), release.arrays[self.query.kind])
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write a chunk of subclass probabilities or embeddings."""
+        """Write a chunk of a client's LELP pseudo-subclass probabilities or embeddings."""
         values = release.arrays[self.query.kind]
         self._create(client, values.shape[1:], values.dtype)
         _fill(self._path(client), values, self.public.relative_slice(row_range))

@@ -1,4 +1,4 @@
-"""Summarize subclasses for the report: frequencies, a 2-D projection and example texts."""
+"""Summarize LELP pseudo-subclasses for the report: frequencies, a 2-D projection and examples."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write_subclasses(
     clients: Sequence[str],
     texts: Sequence[str],
 ) -> None:
-    """Write ``subclasses/<key>.json`` if the method's targets have subclasses.
+    """Write report data on LELP pseudo-subclasses, if any, to ``subclasses/<key>.json``.
 
     ``clients`` are in the order of the output heads. ``texts`` are the public transfer texts, or
     empty if the inputs are not text.
@@ -59,7 +59,7 @@ def write_subclasses(
 
 
 def subclass_distribution(conditionals: Float64Array, probs: Float64Array) -> Float64Array:
-    """Return the subclass frequencies per class, shape (num_heads, num_classes, num_subclasses).
+    """Return LELP pseudo-subclass frequencies, shape (num_heads, num_classes, num_subclasses).
 
     Args:
         conditionals: P(subclass | class), shape (num_samples, *output_shape).
@@ -70,7 +70,7 @@ def subclass_distribution(conditionals: Float64Array, probs: Float64Array) -> Fl
 
 
 def project_samples(conditionals: Float64Array, probs: Float64Array) -> dict[str, Any]:
-    """Project one class's samples to 2-D by weighted PCA of their subclass log-probabilities.
+    """Project a class's samples to 2-D by weighted PCA of LELP pseudo-subclass log-probs.
 
     Args:
         conditionals: P(subclass | class), shape (num_samples, num_subclasses).
@@ -103,7 +103,7 @@ def project_samples(conditionals: Float64Array, probs: Float64Array) -> dict[str
 def choose_examples(
     conditionals: Float64Array, probs: Float64Array, texts: Sequence[str]
 ) -> list[list[str]]:
-    """Return up to three of the most representative texts for each subclass of a class.
+    """Return up to three representative texts for each LELP pseudo-subclass of a class.
 
     Shapes are as in :func:`project_samples`. Ties are broken by the class probability.
     """

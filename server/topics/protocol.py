@@ -184,7 +184,7 @@ class TopicProtocol:
     def _clients_with_summary(
         self, summaries: TopicReleaseStore, specs: Mapping[str, ExpectedRelease]
     ) -> list[str]:
-        """Return the clients whose stored summary matches their reported number of topics.
+        """Return the clients whose stored topic model summary has the topic count they report.
 
         A summary may predate this round or a resume, and would not fit a changed teacher's chunks.
         """

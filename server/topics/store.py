@@ -36,7 +36,7 @@ class TopicReleaseStore(ReleaseStore):
 
     @property
     def chunks(self) -> tuple[RowRange, ...]:
-        """The chunks expected from each client, in order."""
+        """Index ranges of the public documents that each client must send predictions for."""
         return tuple(self.files)
 
     def received_chunks(self, client: str) -> set[RowRange]:
@@ -52,7 +52,7 @@ class TopicReleaseStore(ReleaseStore):
         self.validate(client, release, row_range)
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write the release's arrays to the client's directory."""
+        """Save the arrays received from a client in the server's directory for that client."""
         write_arrays(self.path(client, row_range), release.arrays)
 
     def path(self, client: str, row_range: RowRange) -> Path:
@@ -96,7 +96,7 @@ class TopicTeacherPredictions:
     queries: tuple[TopicQuery, ...]
 
     def query(self, method: TopicMethod) -> TopicQuery:
-        """Return the teacher query to read predictions from: the method's, or the first sent."""
+        """Return the method's prediction request if clients received it, else the first sent."""
         return method.query if method.query in self.queries else self.queries[0]
 
     def read(self, client: str, method: TopicMethod) -> TopicTeacherOutput:

@@ -137,13 +137,13 @@ def test_barycenter_of_one_hot_votes_lies_between_them(solver):
 
 
 @pytest.mark.parametrize("rule", ["geometric-mean", "median", "trimmed-mean", "geometric-median"])
-def test_disjoint_one_hot_votes_give_uniform_labels(rule):
+def test_aggregating_one_vote_per_class_gives_uniform_soft_labels(rule):
     np.testing.assert_allclose(aggregate(np.eye(3, dtype=int)[None], rule=rule), 1 / 3)
 
 
 @property_settings
 @given(inputs())
-def test_semantic_distance_matches_formula(case):
+def test_semantic_distance_is_macro_averaged_error_of_the_expected_label(case):
     probs = case[0][:, 0]
     labels, stars = np.arange(len(probs)) % 2, np.arange(probs.shape[1])
     errors = abs(case[1][:, 0] @ stars - labels)
@@ -169,7 +169,7 @@ def test_soft_labels_equal_distillation_targets_of_a_federated_run(tmp_path, mon
 
 @pytest.mark.parametrize("robust", get_args(RobustRule))
 @pytest.mark.parametrize("weighting", ["size", "bias"])
-def test_soft_label_options_match_aggregation_config(make_predictions, robust, weighting):
+def test_functional_aggregation_api_matches_aggregation_config(make_predictions, robust, weighting):
     rng = np.random.default_rng(0)
     logits = 2 * rng.normal(size=(60, 1, 3)) + rng.normal(size=(60, 5, 3))
     logits[:, 0] *= -1
@@ -183,7 +183,7 @@ def test_soft_label_options_match_aggregation_config(make_predictions, robust, w
     np.testing.assert_allclose(aggregate(*prepare_teachers(probs, **options)), expected, atol=1e-5)
 
 
-def test_soft_labels_do_not_copy_all_predictions():
+def test_computing_soft_labels_does_not_copy_all_teacher_predictions_in_memory():
     probs = np.broadcast_to(np.float32(0.02), (1000, 200, 50))
     tracemalloc.start()
     try:

@@ -66,7 +66,7 @@ def test_prediction_averages_match_reference_for_every_encoding(
 @pytest.mark.parametrize("encoding", ENCODERS)
 @pytest.mark.parametrize("num_classes", [3, 16, 21])
 @pytest.mark.parametrize("robust", ["none", "median", "trimmed-mean"])
-def test_mixture_is_bitwise_independent_of_chunk_size(
+def test_mean_of_teacher_probabilities_is_bitwise_independent_of_chunk_size(
     encoding, num_classes, robust, tmp_path, monkeypatch
 ):
     predictions = replace(write_predictions(tmp_path, encoding, num_classes), robust=robust)
@@ -78,7 +78,7 @@ def test_mixture_is_bitwise_independent_of_chunk_size(
 
 @pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize("scheme", get_args(WeightingScheme))
-def test_mixture_applies_prior_factors_trust_weights_and_mask(
+def test_teacher_average_applies_prior_correction_trust_weights_and_abstention_mask(
     scheme: WeightingScheme, tmp_path: Path
 ) -> None:
     predictions, rng = write_predictions(tmp_path, "float16", 6), np.random.default_rng(1)
@@ -128,7 +128,7 @@ def test_truncated_predictions_file_raises(tmp_path: Path) -> None:
         mixture(predictions)
 
 
-def test_bias_weight_is_zero_if_prediction_equals_bias_vector(tmp_path: Path) -> None:
+def test_teacher_weight_is_zero_if_prediction_equals_class_bias_estimate(tmp_path: Path) -> None:
     """Prior correction must apply to both the prediction and the bias vector."""
     predictions = write_predictions(tmp_path, "float32", 4)
     assert predictions.bias is not None
@@ -146,7 +146,7 @@ def test_bias_weight_is_zero_if_prediction_equals_bias_vector(tmp_path: Path) ->
         assert (np.delete(weights[:, 5], 2) > 0.01).all()
 
 
-def test_bias_weights_equal_norm_weights_after_bias_correction(tmp_path: Path) -> None:
+def test_class_bias_weighting_equals_norm_weighting_of_debiased_teachers(tmp_path: Path) -> None:
     predictions = write_predictions(tmp_path, "float32", 4)
     assert predictions.bias is not None
     view = replace(predictions, prior_factors=1 / predictions.bias)

@@ -22,7 +22,7 @@ def objective(weights, probs, uniformity):
     return divergence + uniformity * ((weights - 1 / len(probs)) ** 2).sum()
 
 
-def test_learned_weights_favor_similar_teachers(probs):
+def test_personalized_aggregation_weights_favor_similar_teachers(probs):
     weights = knowledge_coefficients(probs, 0.1)
     np.testing.assert_allclose(weights.sum(axis=1), 1)
     assert (weights[:2, :2].sum(axis=1) > 0.9).all()

@@ -58,7 +58,7 @@ def test_prior_correction_commutes_with_class_and_client_permutations(make_predi
     )
 
 
-def test_constant_teacher_becomes_uniform_and_preserves_argmax(make_predictions) -> None:
+def test_prior_correction_makes_constant_teacher_uninformative(make_predictions) -> None:
     probs = random_probs()
     constant = np.broadcast_to([0.8, 0.15, 0.05], (1, *probs.shape[1:]))
     single = mixture(make_predictions(constant), CORRECTED)
@@ -70,7 +70,7 @@ def test_constant_teacher_becomes_uniform_and_preserves_argmax(make_predictions)
     assert (with_it.argmax(axis=1) == without.argmax(axis=1))[clear].all()
 
 
-def test_apply_same_aggregation_reuses_transfer_set_priors(make_predictions) -> None:
+def test_aggregating_other_samples_reuses_transfer_set_class_priors(make_predictions) -> None:
     probs, other = random_probs(num_samples=300), random_probs(num_samples=50)[:, ::-1]
     combined = apply_aggregation_config(
         make_predictions(probs, sizes=np.array([5.0, 2.0, 1.0])), CORRECTED

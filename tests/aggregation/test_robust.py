@@ -177,7 +177,7 @@ def test_fully_masked_sample_does_not_change_agreement_scores(make_predictions):
     np.testing.assert_allclose(with_gap.agreement, without.agreement, atol=1e-6)
 
 
-def test_peer_subsampling_finds_the_same_outliers(make_predictions, monkeypatch):
+def test_outlier_teachers_are_found_when_compared_with_a_subset(make_predictions, monkeypatch):
     probs = teachers(60, 3, 0.5)
     probs[[7, 30]] = probs[[7, 30], :, ::-1]
     full = agreement_scores(make_predictions(probs))

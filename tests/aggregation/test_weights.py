@@ -69,7 +69,7 @@ def test_weights_are_normalized_and_equivariant_to_teacher_order(
 
 @property_settings
 @given(st.sampled_from(SCHEMES), st.integers(0, 2**32 - 1), st.permutations(range(5)))
-def test_weights_are_invariant_to_class_order(
+def test_teacher_weights_are_invariant_to_class_order(
     scheme: WeightingScheme, seed: int, order: list[int]
 ) -> None:
     probs, sizes, bias = random_inputs(seed)
@@ -102,7 +102,7 @@ def test_confident_teacher_gets_larger_weight() -> None:
         assert weights[0, 0] > weights[1, 0]
 
 
-def test_bias_weights_require_one_bias_vector_per_teacher() -> None:
+def test_bias_weighting_requires_one_class_bias_estimate_per_teacher() -> None:
     probs, sizes, bias = random_inputs(2)
     with raises(ScenarioError, key="weights", value="bias"):
         scheme_weights("bias", probs, sizes)
@@ -111,7 +111,7 @@ def test_bias_weights_require_one_bias_vector_per_teacher() -> None:
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_weights_are_finite_for_a_single_class(scheme: WeightingScheme) -> None:
+def test_teacher_weights_are_finite_for_a_single_class(scheme: WeightingScheme) -> None:
     weights = scheme_weights(scheme, np.ones((3, 2, 1)), np.ones(3), np.ones((3, 1)))
     np.testing.assert_allclose(weights, 1 / 3)
 

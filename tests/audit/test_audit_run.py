@@ -96,7 +96,7 @@ def test_audit_reports_embedding_attack(audited, capsys):
     assert set(printed.split()) <= set(output.split())
 
 
-def test_audit_probes_contain_no_text_and_are_not_transmitted(audited):
+def test_privacy_audit_query_results_contain_no_text_and_are_not_transmitted(audited):
     finished, _ = audited
     audit_dir = finished.seeds[0].root / "audit"
     assert (audit_dir / "README.txt").read_text()
@@ -117,7 +117,7 @@ def test_report_has_audit_section_only_after_audit(audited):
     file.write_bytes(original)
 
 
-def test_audit_is_deterministic(audited):
+def test_privacy_audit_is_deterministic(audited):
     finished, _ = audited
     expected = read_json(finished.seeds[0].root / "audit.json")
     assert json.loads(json.dumps(audit_seed(finished.seeds[0], 60).to_dict())) == expected

@@ -19,7 +19,7 @@ def mean(result: AuditResult, key: str) -> float:
 
 
 @pytest.mark.slow
-def test_known_temperature_does_not_reduce_attack_success(run: Run) -> None:
+def test_known_softmax_temperature_does_not_weaken_privacy_attacks(run: Run) -> None:
     plain = audit_seed(run(**SKEWED), 100)
     mechanism = {"name": "temperature", "temperature": 4}
     soft = audit_seed(run(**SKEWED, privacy={"mechanism": mechanism}), 100)

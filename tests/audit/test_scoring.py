@@ -37,7 +37,7 @@ def test_perfect_attack_has_maximal_auc_tpr_and_epsilon_bound():
     assert result.epsilon_lower == pytest.approx(math.log((low[0] - DELTA) / (1 - low[0])))
 
 
-def test_random_attack_intervals_have_nominal_coverage():
+def test_auc_intervals_of_random_membership_inference_have_nominal_coverage():
     covered = sum(
         evaluate_attack(*sample_scores(seed, 200), delta=DELTA, seed=seed).low
         <= 0.5

@@ -143,7 +143,7 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
         ),
     ],
 )
-def test_invalid_settings_are_refused_before_the_run(overrides, key):
+def test_plan_rejects_invalid_settings_for_unlabeled_data(overrides, key):
     with raises(FedkdError, key=key):
         fedkd.plan("texts.toml", overrides)
 

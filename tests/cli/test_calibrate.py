@@ -88,7 +88,7 @@ def test_invalid_calibration_arguments_fail_before_writing(student, tmp_path):
         calibrate(student, write_rows(tmp_path / "rows.csv", 50), student)
 
 
-def test_calibration_does_not_overwrite_other_models_or_its_input(student, tmp_path):
+def test_calibrate_command_does_not_overwrite_other_models_or_its_input(student, tmp_path):
     rows, other = write_rows(tmp_path / "rows.csv", 50), tmp_path / "other"
     shutil.copytree(student, other)
     with raises(DataError, key="folder", value=str(other)):
@@ -116,7 +116,7 @@ def test_missing_column_error_names_the_cli_option(student, tmp_path):
         file.write_text(file.read_text().replace("other", column))
 
 
-def test_calibration_updates_the_subclass_temperature_in_the_model_card(tmp_path):
+def test_temperature_scaling_updates_the_lelp_temperature_in_the_model_card(tmp_path):
     layout = OutputLayout(num_subclasses=2, temperature=4)
     inner = BagOfWords(hidden_size=8).build(6, seed=0, public_texts=TEXTS, fit_texts=TEXTS)
     student, copy = tmp_path / "student", tmp_path / "copy"
@@ -130,7 +130,7 @@ def test_calibration_updates_the_subclass_temperature_in_the_model_card(tmp_path
     assert describe_layout(saved_layout[1]) in (copy / "README.md").read_text()
 
 
-def test_failed_calibration_preserves_the_previous_output(student, tmp_path):
+def test_failed_temperature_scaling_keeps_the_previously_saved_student(student, tmp_path):
     rows, damaged, copy = write_rows(tmp_path / "rows.csv", 50), tmp_path / "old", tmp_path / "copy"
     shutil.copytree(student, damaged)
     (damaged / "history.json").write_text("[]\n[")

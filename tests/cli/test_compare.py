@@ -38,7 +38,7 @@ def test_run_compared_with_itself_has_zero_differences(five_seeds):
         assert set(student.p_values.values()) == {1.0}
 
 
-def test_differences_are_paired_by_seed(tmp_path):
+def test_metric_differences_between_runs_are_paired_by_seed(tmp_path):
     first = write_fake_run(tmp_path / "one", seeds=(0, 1, 2, 3), methods=METHODS, rows=60)
     second = write_fake_run(tmp_path / "two", seeds=(2, 3, 9), methods=METHODS, rows=60)
     runs = load_runs([first, increase_accuracy(second, 0.1)])

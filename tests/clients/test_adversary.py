@@ -65,7 +65,7 @@ def test_attack_poisons_only_the_configured_fraction_of_samples(kind):
     np.testing.assert_array_equal(partly[touched], poison(kind)[touched])
 
 
-def test_attack_permutes_embeddings_among_poisoned_samples():
+def test_byzantine_client_permutes_embeddings_among_poisoned_samples():
     config = replace(HONEST, adversary=AttackConfig(kind="flip", fraction=0.5))
     values = np.arange(400.0)
     permuted = poison_follow_up(values, config, "embeddings")

@@ -95,7 +95,7 @@ def test_bias_vector_is_normalized_and_argmax_estimator_uses_smoothed_counts(cli
     )
 
 
-def test_bias_vector_from_a_single_input_sums_to_one(client):
+def test_class_bias_estimate_from_a_single_random_input_sums_to_one(client):
     transfer_id = fingerprint(client.public_texts("transfer"))
     for seed in range(3):
         one = replace(client, config=replace(client.config, num_bias_inputs=1, seed=seed))
@@ -119,7 +119,7 @@ def test_subclass_query_requires_complete_consensus(client, teacher):
         teacher.release_follow_up(fields, (0, 5), transfer_id)
 
 
-def test_deployed_client_refuses_embedding_and_subclass_queries_outside_its_scenario(client):
+def test_deployed_client_refuses_embedding_and_lelp_requests_outside_its_scenario(client):
     teacher = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
     transfer_id = fingerprint(client.public_texts("transfer"))
     write_json(
@@ -136,7 +136,7 @@ def test_deployed_client_refuses_embedding_and_subclass_queries_outside_its_scen
             teacher.release_follow_up(fields, (0, 5), transfer_id)
 
 
-def test_client_limits_size_and_number_of_stored_consensus_versions(client):
+def test_client_limits_size_and_number_of_stored_soft_label_sets(client):
     deployed = replace(client, config=replace(client.config, deployed=True))
     queries = [
         {"kind": kind, **SubclassConfig().to_fields()} for kind in ("subclasses", "embeddings")

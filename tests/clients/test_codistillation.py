@@ -50,7 +50,7 @@ def predict(send_request, **fields):
     return parse_release(send_request("query.predict", name, **fields), name).arrays["probs"]
 
 
-def test_teacher_is_codistilled_only_after_the_last_consensus_chunk(
+def test_teacher_is_codistilled_only_after_the_last_soft_label_chunk(
     send_consensus, send_request, run_dir
 ):
     initial = predict(send_request)
@@ -68,7 +68,7 @@ def test_teacher_is_codistilled_only_after_the_last_consensus_chunk(
     )
 
 
-def test_resending_consensus_does_not_retrain_the_teacher(send_consensus, send_request):
+def test_resending_codistillation_targets_does_not_retrain_teacher(send_consensus, send_request):
     send_consensus()
     distilled = predict(send_request, round_number=1)
     assert parse_metrics(send_consensus(probs=np.full((NUM_SAMPLES, 7), 1 / 7))) == {
@@ -77,7 +77,7 @@ def test_resending_consensus_does_not_retrain_the_teacher(send_consensus, send_r
     assert (predict(send_request, round_number=1) == distilled).all()
 
 
-def test_overlapping_or_empty_consensus_chunks_are_refused(send_consensus, run_dir):
+def test_overlapping_or_empty_soft_label_chunks_are_refused(send_consensus, run_dir):
     """Each chunk is a separate file, so overlapping chunks could fill the disk."""
     send_consensus(20, 60)
     for start, stop in ((20, 50), (0, 21), (59, 100), (30, 31), (20, 20), (100, 100)):
@@ -101,7 +101,7 @@ def test_overlapping_or_empty_consensus_chunks_are_refused(send_consensus, run_d
         ({"last": 2000}, "row_range"),
     ],
 )
-def test_invalid_consensus_is_refused_and_recorded_in_the_ledger(
+def test_invalid_codistillation_soft_labels_are_refused_and_recorded_in_the_ledger(
     fields, key, send_consensus, send_request, run_dir
 ):
     initial = predict(send_request)

@@ -76,7 +76,7 @@ def test_request_violating_privacy_policy_is_refused_without_releasing_data(
     assert not (run_dir.client(0) / "ledger.jsonl").exists()
 
 
-def test_bias_vector_inputs_count_toward_max_queries(run_dir, send_request):
+def test_random_inputs_for_class_bias_estimate_count_toward_max_queries(run_dir, send_request):
     rows = load_client(run_dir.client(0)).config.num_bias_inputs
     set_policy(run_dir, max_queries=50 + rows - 1)
     expect_release(send_request("query.predict"), "query.predict")
@@ -243,7 +243,7 @@ def test_dp_policy_refuses_requests_that_its_noise_does_not_cover(run_dir, send_
     assert set(send_request("train.teacher").metric_records["metrics"]) == {"num_samples"}
 
 
-def test_bias_vector_is_accounted_as_one_query(run_dir, send_request):
+def test_teacher_class_bias_estimate_is_accounted_as_one_dp_query(run_dir, send_request):
     set_policy(run_dir, mechanism=MECHANISMS["gaussian"])
     release = expect_release(send_request("query.bias", "bias"), "bias")
     (entry,) = entries(run_dir)

@@ -60,7 +60,7 @@ def train_and_hash(send_request: SendRequest, run_dir, samples: dict[str, list[A
     return load_client(run_dir.client(0)).teacher_hash
 
 
-def test_pretraining_data_is_used_only_after_the_last_chunk(samples, send_request, run_dir):
+def test_teacher_pretrains_only_once_all_data_chunks_arrive(samples, send_request, run_dir):
     baseline = train_and_hash(send_request, run_dir, None)
     (run_dir.client(0) / "teacher.json").unlink()
     assert parse_metrics(send_labeled(send_request, samples, 0, 40)) == {"num_samples": 40}

@@ -76,7 +76,7 @@ def test_client_refuses_changed_or_too_small_transfer_set(tmp_path, config):
         store_text_chunk(tmp_path / "real", replace(config, deployed=True), chunk(0, 5))
 
 
-def test_client_accepts_only_public_sets_and_only_if_delivery_is_enabled(
+def test_client_stores_texts_from_server_only_for_public_sets_and_only_if_enabled(
     tmp_path, config, prepared
 ):
     with raises(ReleaseError, key="set", value="transfer"):

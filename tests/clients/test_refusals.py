@@ -61,6 +61,6 @@ def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(depl
     assert "only 3 rows say 'gout'" in log and "KeyError" in log
 
 
-def test_policy_errors_are_not_redacted(deployed):
+def test_privacy_policy_errors_reach_the_server_unredacted(deployed):
     deployed.set_policy(RUN, allowed_requests=("describe",))
     assert_refused(deployed.request(RUN, "train.teacher"), PolicyError, key="request")

@@ -87,7 +87,7 @@ def test_secure_aggregation_requires_min_clients(clients):
     assert share_secrets(clients["a"], keys)
 
 
-def test_client_rejects_group_too_small_to_resist_collusion(clients):
+def test_client_rejects_secure_aggregation_group_too_small_to_resist_collusion(clients):
     """Three of nine clients may collude, and two in a group of three could unmask the third."""
     keys, directory = advertise_keys(clients), clients["a"].root.parent / "peers"
     for other in "efghi":
@@ -114,7 +114,7 @@ def unmask(client, session, alive):
     return secagg.reveal_shares({"alive": json.dumps(alive), "sealed": json.dumps({})})
 
 
-def test_unmasking_requires_same_participants_across_sessions_and_seeds(clients):
+def test_secure_aggregation_requires_same_participants_across_sessions_and_seeds(clients):
     keys, client = advertise_keys(clients), clients["a"]
     share_secrets(client, keys)
     for alive in (["a", "b"], ["a", "a", "b"], ["b", "c", "d"], ["a", "b", "stranger"]):
@@ -135,7 +135,7 @@ def test_unmasking_requires_same_participants_across_sessions_and_seeds(clients)
         unmask(other, SESSION, list(NAMES))
 
 
-def test_mask_keys_depend_on_every_aggregation_setting():
+def test_secure_aggregation_mask_keys_depend_on_every_setting():
     """Otherwise the server could isolate one client by giving all others a weight of zero."""
     settings = masking.SecureAggregationSettings(NAMES, "size", 100, 0.0)
     others = [

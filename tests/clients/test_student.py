@@ -190,7 +190,7 @@ def test_client_refuses_second_student_in_the_same_run(student, send_request, ru
     assert_refused(send_student(send_request, student), PolicyError, key="student")
 
 
-def test_failed_teacher_training_does_not_reset_the_one_student_limit(
+def test_failed_teacher_training_does_not_allow_evaluating_a_second_student(
     student, send_request, run_dir
 ):
     private = run_dir.client(0) / "private.jsonl"

@@ -13,7 +13,7 @@ from tests.errors import codes, raises
 HEADER = ("text", "label", "dialogue_id", "utterance_id")
 
 
-def test_context_is_most_recent_first_and_stays_within_dialogue() -> None:
+def test_previous_turns_are_appended_most_recent_first_from_the_same_dialogue() -> None:
     texts, dialogues, turns = list("abcdx"), list("11112"), list("01230")
     assert join_context(texts, dialogues, turns, 2)[0] == [
         "a",
@@ -28,7 +28,7 @@ def test_context_is_most_recent_first_and_stays_within_dialogue() -> None:
     assert join_context(["a", "b"], ["", "1"], ["0", "two"], 8) == (["a", "b"], [0, 1])
 
 
-def test_turns_of_excluded_classes_remain_as_context(write) -> None:
+def test_dialogue_turns_of_excluded_classes_remain_as_context(write) -> None:
     words = (("low", "x"), ("mid", "y"), ("end", "z"))
     rows = [(f"{w} {n}", label, n, i) for n in range(9) for i, (w, label) in enumerate(words)]
     for split in ("train", "test", "validation"):

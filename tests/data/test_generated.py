@@ -36,7 +36,7 @@ def test_synthetic_corpus_is_determined_by_seed(corpus) -> None:
     assert not any("{" in text for text in texts)
 
 
-def test_linear_model_has_moderate_accuracy_and_confuses_nearby_classes(corpus) -> None:
+def test_synthetic_data_is_moderately_hard_and_nearby_classes_get_confused(corpus) -> None:
     tables, names, coordinates = corpus
     train, test = tables["train"], tables["test"]
     vectorizer, model = fit(list(train.text[:2000]), np.array(train.label[:2000]))

@@ -56,7 +56,7 @@ def test_server_data_is_disjoint_from_test_transfer_and_private_data(
     assert again.dataset.train.text == split.dataset.train.text
 
 
-def test_overlapping_samples_are_dropped_with_warnings(write) -> None:
+def test_server_samples_found_in_other_splits_are_dropped_with_warnings(write) -> None:
     train = [(f"row {n}", n % 3) for n in range(40)]
     client_rows = [(text, NAMES[label]) for text, label in train]
     file = write(

@@ -253,7 +253,7 @@ def test_missing_file_raises_data_error(tmp_path: Path) -> None:
         read({"train": str(tmp_path / "gone.csv")})
 
 
-def test_rejects_unknown_source() -> None:
+def test_rejects_unknown_data_source() -> None:
     with raises(DataError, key="data.source", value="nosuch"):
         resolve_sources("nosuch")
     with raises(DataError, key="data.source", value="generated:dreams"):

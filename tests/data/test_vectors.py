@@ -24,7 +24,7 @@ def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     assert len(set(texts)) == len(texts)
 
 
-def test_cluster_datasets_have_expected_norm_and_anisotropy():
+def test_synthetic_cluster_datasets_have_expected_centroid_norm_and_anisotropy():
     for name, norm, anisotropic in (("clusters", 3.2, True), ("round-clusters", 4.4, False)):
         table = generate_vectors(name, ALL, 0)["train"]
         rows = np.array([text.split() for text in table.text], float)

@@ -63,7 +63,7 @@ def test_daemon_is_found_after_state_directory_is_deleted(
     assert daemon.process() is None
 
 
-def test_early_exit_error_includes_log_tail(tmp_path: Path, script: Callable[[str], Path]) -> None:
+def test_daemon_exit_error_has_log_tail(tmp_path: Path, script: Callable[[str], Path]) -> None:
     daemon = Daemon(tmp_path, "short")
     with raises(DeployError, code="daemon_exited", mentions="final log line"):
         daemon.start(script("echo final log line; exit 7\n"), lambda: False, 30)

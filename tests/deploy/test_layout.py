@@ -216,7 +216,7 @@ def test_unknown_teacher_checkpoint_is_rejected(deployment: Path) -> None:
         prepare_client_dirs(client)
 
 
-def test_repeated_preparation_keeps_teacher_and_rejects_changed_data(deployment: Path) -> None:
+def test_repeated_client_setup_keeps_teacher_and_rejects_changed_data(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     prepare_client_dirs(client)
     ClassifierClient(load_client(seed_dir(client))).train()
@@ -256,7 +256,7 @@ def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path
     assert all(transfer[:16] in output for output in outputs)
 
 
-def test_new_budget_warns_if_ledger_is_lost(
+def test_starting_a_new_privacy_budget_warns_if_ledger_is_lost(
     deployment: Path,
 ) -> None:
     client = deployment / "clients" / CLIENTS[0]

@@ -71,7 +71,7 @@ def test_pull_blocks_until_a_message_is_pushed() -> None:
     asyncio.run(exchange())
 
 
-def test_empty_pull_by_one_node_does_not_block_another() -> None:
+def test_node_polling_an_empty_message_queue_does_not_block_another() -> None:
     async def exchange() -> None:
         queue = MessageQueue()
         async with connect(queue) as client:
@@ -97,7 +97,7 @@ def test_unauthenticated_pull_does_not_delay_the_impersonated_node() -> None:
     asyncio.run(exchange())
 
 
-def test_pull_without_valid_wait_preference_returns_immediately() -> None:
+def test_long_poll_without_valid_prefer_wait_header_returns_immediately() -> None:
     async def exchange() -> None:
         queue = MessageQueue()
         async with connect(queue) as client:
@@ -108,7 +108,7 @@ def test_pull_without_valid_wait_preference_returns_immediately() -> None:
     asyncio.run(exchange())
 
 
-def test_pull_is_not_forwarded_after_client_disconnects() -> None:
+def test_long_poll_does_not_fetch_messages_after_client_disconnects() -> None:
     async def exchange() -> None:
         queue = MessageQueue()
         polling = LongPolling(queue)

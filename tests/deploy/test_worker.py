@@ -153,7 +153,7 @@ def test_run_directory_must_be_inside_runs_and_match_seed(changes: dict[str, str
         )
 
 
-def test_run_directory_must_be_prepared_and_resolves_under_work(
+def test_deployed_run_directory_must_be_prepared_and_is_inside_work_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paths: list[object] = []

@@ -13,7 +13,7 @@ from fedkd.run_directory import RunDirectory
 from tests.errors import raises
 
 
-def test_clients_are_sorted_by_decreasing_cost(tmp_path):
+def test_clients_are_sorted_by_decreasing_estimated_training_cost(tmp_path):
     teachers = {"a": ("bow", 9), "b": ("transformer", 1), "c": ("mlp", 30), "d": ("encoder", 2)}
     clients = {
         name: {"teacher": kind, "num_samples": size} for name, (kind, size) in teachers.items()
@@ -22,7 +22,7 @@ def test_clients_are_sorted_by_decreasing_cost(tmp_path):
     assert sort_clients_by_cost(RunDirectory(tmp_path)) == (1, 3, 2, 0)
 
 
-def test_actor_rejects_code_hash_mismatch():
+def test_ray_actor_rejects_source_code_that_differs_from_the_driver():
     with pytest.raises(RuntimeError, match=CODE_MISMATCH_PREFIX):
         check_same_code(DriverInfo("elsewhere:/x", "0" * 64, "."))
 

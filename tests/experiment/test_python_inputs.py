@@ -120,7 +120,7 @@ def test_partitioner_separates_clients_by_its_column(partitioner, column):
     assert not partitioner.is_dataset_assigned()
 
 
-def test_changed_partitioner_is_not_cached():
+def test_changing_the_flower_partitioner_invalidates_cached_client_splits():
     for sizes in ([24, 40], [44, 20]):
         clients = federation({"clients.partition": flwr.SizePartitioner(sizes)}).clients
         assert [len(client.train) for client in clients] == sizes
@@ -191,7 +191,7 @@ def test_method_subclass_does_not_resolve_to_its_built_in_parent():
         ({"method": Signed, "run.num_workers": 2}, ValueError, "method"),
     ],
 )
-def test_invalid_inputs_name_the_argument(function, overrides, error, key):
+def test_python_api_errors_name_the_invalid_argument(function, overrides, error, key):
     with raises(error, key=key):
         function(BASE, overrides)
 
@@ -209,7 +209,7 @@ def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classe
 @pytest.mark.parametrize(
     "targets", [torch.ones(80, 2), Targets(torch.ones(2, 2)), Targets(-torch.ones(80, 2))]
 )
-def test_invalid_targets_name_the_method(targets):
+def test_error_for_invalid_distillation_targets_names_the_method(targets):
     class Broken(Method):
         def build_targets(self, predictions, space):
             return targets

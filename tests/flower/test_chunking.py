@@ -56,7 +56,7 @@ def test_message_over_size_limit_is_rejected(size: int) -> None:
         )
 
 
-def test_repeated_chunk_references_count_toward_size_limit() -> None:
+def test_repeated_array_chunk_references_count_toward_flower_message_size_limit() -> None:
     outgoing = OutgoingMessage.from_message(make_message(MAX_INLINE_BYTES // 8))
     chunks = {name: chunk.deflate() for name, chunk in outgoing.chunks.items()}
     limit = 2 * MAX_INLINE_BYTES

@@ -75,7 +75,7 @@ def test_threshold_many_shares_recover_the_secret() -> None:
     assert combine_shares(create_shares(secret, 2, 3)[1:]) == secret
 
 
-def test_routes_used_for_long_polling_exist() -> None:
+def test_flower_superlink_routes_used_for_long_polling_exist() -> None:
     from fastapi.routing import iter_route_contexts
     from flwr.superlink.main import create_app
 

@@ -67,7 +67,7 @@ def assert_only_last_node_is_skipped(grid, **fields):
 
 
 @pytest.mark.parametrize("options", [{}, {"robust": "median", "max_client_weight": 0.4}])
-def test_soft_labels_match_distill_and_a_scenario(options, tmp_path, monkeypatch):
+def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp_path, monkeypatch):
     calls, train = [], StudentTrainer.train_student
     monkeypatch.setattr(StudentTrainer, "train_student", lambda *a: calls.append(a) or train(*a))
     clients = {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}}
@@ -182,7 +182,7 @@ def test_model_exception_text_stays_on_the_client(caplog):
 
 
 @pytest.mark.parametrize("clients", [CLIENTS[:2], [*CLIENTS[:2], client(None)]])
-def test_too_few_replies_raise_and_leave_no_stale_result(clients):
+def test_flower_strategy_raises_on_too_few_replies_and_clears_previous_result(clients):
     strategy = make_strategy(min_replies=3)
     strategy.start(make_grid())
     with raises(QuorumError, key="min_replies", value=3):

@@ -102,7 +102,7 @@ def test_entropic_cost_converges_to_exact_cost_from_above(
 
 @property_settings
 @given(problems(labels=5, zeros=False))
-def test_potential_approximates_exact_subgradient_for_small_epsilon(problem: Problem) -> None:
+def test_sinkhorn_potential_is_near_exact_subgradient_for_small_epsilon(problem: Problem) -> None:
     a, b, cost = problem
     exact = linear_program(a.numpy(), b.numpy(), cost.numpy())
     result = solve(a, b, gibbs_kernel(cost, 0.005), iterations=20_000, tolerance=1e-7)
@@ -132,7 +132,7 @@ def test_sinkhorn_gradient_matches_finite_differences(problem: Problem) -> None:
 
 @settings(max_examples=10, deadline=None, derandomize=True)
 @given(problems(labels=5, zeros=False))
-def test_envelope_gradient_matches_unrolled_autograd(problem: Problem) -> None:
+def test_sinkhorn_dual_gradient_matches_unrolled_autograd(problem: Problem) -> None:
     a, b, cost = problem
     leaf = a.clone().requires_grad_()
     value, _ = reference((leaf, b, cost), 0.1, steps=1000)
@@ -143,7 +143,7 @@ def test_envelope_gradient_matches_unrolled_autograd(problem: Problem) -> None:
 
 @property_settings
 @given(problems())
-def test_transport_is_symmetric(problem: Problem) -> None:
+def test_sinkhorn_cost_is_symmetric_in_its_marginals(problem: Problem) -> None:
     a, b, cost = problem
     forward, backward = solve_precisely(problem), solve_precisely((b, a, cost))
     torch.testing.assert_close(forward.value, backward.value, atol=1e-8, rtol=1e-8)
@@ -157,7 +157,7 @@ def test_transport_is_symmetric(problem: Problem) -> None:
 
 @property_settings
 @given(problems(), st.randoms(use_true_random=False))
-def test_potentials_are_equivariant_to_class_order(problem: Problem, random: object) -> None:
+def test_sinkhorn_potentials_permute_with_the_classes(problem: Problem, random: object) -> None:
     a, b, cost = problem
     order = list(range(len(cost)))
     random.shuffle(order)  # type: ignore[attr-defined]

@@ -88,7 +88,7 @@ def test_loss_of_an_empty_batch_is_zero(function, options):
     assert function(**empty | options) == 0
 
 
-def test_cached_solver_survives_inference_mode_and_follows_in_place_changes():
+def test_cached_sinkhorn_solver_survives_inference_mode_and_in_place_cost_matrix_changes():
     logits, cost = X[:, 0].double().requires_grad_(), cost_matrix([0, 2, 7])
     with torch.inference_mode():
         expected = float(knot_loss(logits, P, cost))
@@ -106,7 +106,7 @@ def test_cost_matrix_matches_scipy():
     np.testing.assert_allclose(cost_matrix(X[:, 0], power=2), cdist(X[:, 0], X[:, 0]) ** 2)
 
 
-def test_subclass_projection_matches_clients_even_with_an_empty_class():
+def test_standalone_lelp_clustering_matches_clients_even_with_an_empty_class():
     rng, labels = np.random.default_rng(0), np.repeat([0, 2], [34, 6])
     embeddings, head = rng.normal(size=(40, 9)), rng.normal(size=(3, 9))
     expected = subclass_conditionals(embeddings, head, np.eye(3)[labels], SubclassConfig(), "")

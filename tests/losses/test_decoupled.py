@@ -18,12 +18,12 @@ def make_inputs(dtype: torch.dtype):
     return logits, partial(decoupled_cross_entropy, p=p, q=q, temperature=3.0, subclass_weight=0.7)
 
 
-def test_decoupled_loss_gradient_matches_finite_differences():
+def test_lelp_decoupled_loss_gradient_matches_finite_differences():
     logits, loss = make_inputs(torch.float64)
     assert torch.autograd.gradcheck(loss, logits.requires_grad_(), eps=1e-6, atol=1e-7)
 
 
-def test_decoupled_loss_handles_float32_non_contiguous_and_large_logits():
+def test_lelp_loss_handles_float32_non_contiguous_and_large_logits():
     logits, loss = make_inputs(torch.float32)
     result = loss(logits.permute(3, 2, 1, 0).contiguous().permute(3, 2, 1, 0))
     assert result.dtype == torch.float32

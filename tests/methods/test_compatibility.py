@@ -70,7 +70,7 @@ def test_invalid_method_aggregation_reports_full_key_path(aggregation, fields):
         parse_methods([MethodSpec(name="cross-entropy", aggregation=aggregation)])
 
 
-def test_rejects_inherited_robust_estimator_for_per_teacher_loss(tmp_path):
+def test_rejects_scenario_wide_robust_aggregation_for_per_teacher_loss(tmp_path):
     methods = {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]}
     scenario = small(tmp_path, aggregation={"robust": "median"}, **methods)
     with raises(

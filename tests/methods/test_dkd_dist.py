@@ -48,7 +48,7 @@ def test_gradient_is_zero_for_a_single_class(make_predictions, method):
     assert not gradient(method, *make_inputs(make_predictions, 1)).any()
 
 
-def test_binary_dist_has_negligible_inter_class_gradient(make_predictions):
+def test_dist_method_has_negligible_inter_class_gradient_with_two_classes(make_predictions):
     predictions, space, logits = make_inputs(make_predictions, 2)
     inter_class = gradient(DIST(intra_class_weight=0), predictions, space, logits)
     intra_class = gradient(DIST(inter_class_weight=0), predictions, space, logits)

@@ -156,7 +156,7 @@ def test_every_loss_recovers_a_single_teacher(
     ],
     ids=lambda value: getattr(value, "key", ""),
 )
-def test_sum_objective_learns_median_and_mixture_objective_learns_mean(
+def test_summed_teacher_losses_learn_median_and_loss_to_teacher_mixture_learns_mean(
     method: Method, expected: tuple[float, ...], make_predictions: Callable[..., TeacherPredictions]
 ) -> None:
     confident = np.eye(5)[[0, 0, 4]][:, None]
@@ -164,7 +164,7 @@ def test_sum_objective_learns_median_and_mixture_objective_learns_mean(
     assert mean_total_variation(result, np.array([expected])) < 0.01
 
 
-def test_size_weights_match_published_code() -> None:
+def test_dataset_size_teacher_weights_match_published_knot_code() -> None:
     sizes = np.array([133574.0, 194740.0, 116666.0, 397917.0])
     weights = scheme_weights("size", dirichlet(6, 4, 3, 5), sizes)
     assert weights.shape == (4, 3)
@@ -189,7 +189,7 @@ def test_geomloss_compat_matches_geomloss(geometry: Geometry) -> None:
     torch.testing.assert_close(f, gradient, atol=1e-5, rtol=1e-5)
 
 
-def test_geomloss_underestimates_exact_cost_by_a_quarter() -> None:
+def test_geomloss_compat_solver_underestimates_exact_transport_cost_by_a_quarter() -> None:
     space = stars("hybrid", normalize=False)
     a, b = dirichlet(9, 2000, 5), dirichlet(10, 2000, 5)
     transport = build_transport(space.cost, points=space.points, solver="geomloss_compat")
@@ -208,7 +208,7 @@ def test_w1_penalizes_bimodal_prediction_that_semantic_distance_misses() -> None
     assert scores.w1 == pytest.approx(2.0)
 
 
-def test_hybrid_cost_matches_published_code() -> None:
+def test_ordinal_plus_one_hot_ground_cost_matches_published_knot_code() -> None:
     row = stars("hybrid", normalize=False).cost[0]
     np.testing.assert_allclose(row, (0, 1.732, 2.449, 3.317, 4.243), atol=5e-4)
 

@@ -67,7 +67,7 @@ def test_lelp_with_one_subclass_equals_vanilla_kd(with_follow_ups, space, object
     assert float((gradient(actual, logits) - gradient(expected, logits)).abs().max()) < 1e-7
 
 
-def test_joint_and_decoupled_losses_match_at_temperature_one(with_follow_ups, space):
+def test_lelp_joint_and_factorized_losses_match_at_temperature_one(with_follow_ups, space):
     joint = LELP(objective="joint", temperature=1)
     decoupled = LELP(objective="decoupled", temperature=1, balanced=False)
     predictions, logits, indices = (
@@ -80,14 +80,14 @@ def test_joint_and_decoupled_losses_match_at_temperature_one(with_follow_ups, sp
     assert abs(first - second).item() < 1e-6
 
 
-def test_subclass_targets_sum_to_class_probabilities(with_follow_ups, space):
+def test_lelp_pseudo_subclass_targets_sum_to_class_probabilities(with_follow_ups, space):
     method = LELP(objective="joint")
     targets = method.build_targets(with_follow_ups(method, 1), space)
     result = targets.subclasses.sum(dim=(1, 3))
     assert torch.allclose(result, targets.soft_probs, atol=1e-6)
 
 
-def test_decoupled_loss_matches_per_head_reference(with_follow_ups, space):
+def test_lelp_loss_matches_reference_class_plus_within_class_terms(with_follow_ups, space):
     """Subclass targets are class probabilities times conditionals, divided by the head count."""
     method = LELP(temperature=3, subclass_weight=0.7, balanced=False)
     predictions, indices = with_follow_ups(method, 3), torch.arange(NUM_SAMPLES)
@@ -105,7 +105,7 @@ def test_decoupled_loss_matches_per_head_reference(with_follow_ups, space):
     assert torch.allclose(targets.layout.class_logits(logits), label)
 
 
-def test_separate_label_head_gets_vanilla_kd_gradient(with_follow_ups, space):
+def test_lelp_separate_class_head_gets_vanilla_kd_gradient(with_follow_ups, space):
     """Without a hidden layer the heads share no parameters, so the student equals that of KD."""
     method, kd = LELP(label_head="separate"), KD(temperature=4)
     predictions, indices, logits = (
@@ -130,7 +130,7 @@ def test_separate_label_head_gets_vanilla_kd_gradient(with_follow_ups, space):
     )
 
 
-def test_single_head_class_probabilities_sum_over_subclasses():
+def test_single_head_class_probabilities_sum_over_lelp_pseudo_subclasses():
     logits = outputs(NUM_CLASSES * 5)
     layout = OutputLayout(1, 5)
     fine = torch.softmax(logits, dim=1).reshape(NUM_SAMPLES, NUM_CLASSES, 5).sum(dim=2)
@@ -162,7 +162,7 @@ def test_optimal_lelp_student_predicts_the_ensemble(with_follow_ups, space, opti
 
 
 @pytest.mark.parametrize("temperature", [1.0, 4.0])
-def test_learned_splitter_matches_subclass_distillation_loss(make_predictions, space, temperature):
+def test_lelp_with_learned_pseudo_subclasses_is_tempered_kl(make_predictions, space, temperature):
     """τ² KL(softmax(z/τ) ‖ softmax(f/τ)) for a teacher's logits z (Müller et al. 2020)."""
     method = LELP(splitter="learned", objective="joint", temperature=temperature, beta=2.0)
     teacher = (
@@ -184,7 +184,7 @@ def test_learned_splitter_matches_subclass_distillation_loss(make_predictions, s
     assert result.item() == pytest.approx(temperature**2 * expected.item(), rel=1e-6)
 
 
-def test_uniform_subclasses_preserve_vanilla_kd_optimum(with_follow_ups, space):
+def test_uniform_lelp_pseudo_subclasses_preserve_vanilla_kd_optimum(with_follow_ups, space):
     method = LELP(objective="joint", beta=1e9, temperature=1)
     predictions, indices = with_follow_ups(method, 1), torch.arange(NUM_SAMPLES)
     (query,) = follow_up_queries(method, predictions, space)
@@ -214,7 +214,7 @@ def test_targets_have_one_head_per_teacher_and_tolerate_missing_samples(
         assert torch.isfinite(loss)
 
 
-def test_class_targets_average_logits_or_probabilities(make_predictions, space):
+def test_kd_soft_labels_average_teacher_logits_or_probabilities(make_predictions, space):
     predictions = make_predictions(
         np.random.default_rng(0).dirichlet(np.ones(NUM_CLASSES), (3, NUM_SAMPLES))
     )
@@ -234,7 +234,7 @@ def test_kd_temperature_is_tuned_unless_set():
     assert (KD().key, fixed.key) == ("kd", "kd/3")
 
 
-def test_subclass_weight_is_balanced_by_teacher_confidence_and_tunable(make_predictions, space):
+def test_lelp_within_class_loss_weight_is_confidence_scaled_and_tunable(make_predictions, space):
     """The balanced weight λ is 1 for confident teachers and decreases with their confidence."""
     rng, result = np.random.default_rng(0), []
     conditional = np.eye(5, dtype=np.float32)[rng.integers(5, size=(NUM_SAMPLES, 2))]
@@ -276,7 +276,7 @@ def test_rejects_invalid_lelp_settings(options, key):
         parse_methods([MethodSpec(name="lelp", **options)])
 
 
-def test_oracle_splitter_requires_fine_labels(make_predictions, space):
+def test_lelp_oracle_subclasses_require_fine_grained_labels(make_predictions, space):
     method = LELP(splitter="oracle")
     probs = np.eye(2)[np.arange(NUM_SAMPLES) % 2][None] * 0.8 + 0.1
     predictions = make_predictions(probs)

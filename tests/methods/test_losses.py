@@ -234,7 +234,7 @@ def test_loss_and_gradient_are_finite_for_one_hot_predictions(
 
 
 @pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
-def test_loss_rejects_invalid_logits_and_is_zero_for_empty_batch(
+def test_distillation_loss_rejects_invalid_logits_and_is_zero_for_empty_batch(
     method: Method, make_predictions: MakePredictions
 ) -> None:
     targets: Targets = method.build_targets(
@@ -262,7 +262,7 @@ def test_warns_if_sinkhorn_does_not_converge(make_predictions: MakePredictions) 
     )
 
 
-def test_knot_rejects_label_space_with_different_geometry(
+def test_knot_rejects_label_space_with_different_ground_cost_type(
     make_predictions: MakePredictions,
 ) -> None:
     method = KNOT(objective="sum", geometry="hybrid")

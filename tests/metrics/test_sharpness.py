@@ -16,7 +16,7 @@ def random_probs(seed: int = 0) -> np.ndarray:
 
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(st.floats(0.05, 8.0), st.integers(0, 1000))
-def test_match_entropy_recovers_the_exponent(power: float, seed: int) -> None:
+def test_entropy_matching_recovers_the_sharpening_exponent(power: float, seed: int) -> None:
     probs = random_probs(seed)
     sharper = probs**power / (probs**power).sum(axis=1, keepdims=True)
     result = match_entropy(probs, mean_entropy(sharper))
@@ -34,7 +34,7 @@ def test_match_entropy_preserves_class_ranking_and_normalization() -> None:
 
 
 @pytest.mark.parametrize("entropy", [-1.0, 0.0, np.log(4) + 0.1])
-def test_unreachable_entropy_returns_closest_unconverged_result(entropy: float) -> None:
+def test_entropy_matching_returns_closest_result_if_target_is_unreachable(entropy: float) -> None:
     tied = np.vstack([random_probs(), [[0.5, 0.5, 0.0, 0.0]]])
     result = match_entropy(tied, entropy)
     assert not result.converged

@@ -124,7 +124,7 @@ def test_embed_rejects_bow_without_hidden_layer():
     ],
     ids=str,
 )
-def test_subclass_student_predicts_classes_after_reload(
+def test_student_with_pseudo_subclass_outputs_predicts_classes_after_reload(
     model: TrainableModel, layout: OutputLayout, tmp_path: Path
 ):
     texts = TEXTS if model is MLP_CONFIG else sentences(40)[0]
@@ -168,7 +168,7 @@ def test_subset_predictions_match_indexed_predictions():
 @pytest.mark.parametrize(
     "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
 )
-def test_subclass_student_is_calibrated_on_class_probabilities(layout, tmp_path):
+def test_lelp_student_is_temperature_scaled_on_class_probabilities(layout, tmp_path):
     inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
     student = MarginalizedClassifier(3, inner, layout)
     with torch.no_grad():

@@ -86,7 +86,7 @@ def test_onnx_export_includes_pooling_and_dense_layers(tiny_bert: str, tmp_path:
         ("2_Dense/model.safetensors", None),
     ],
 )
-def test_check_files_rejects_broken_modules(
+def test_encoder_file_check_rejects_broken_sentence_transformers_modules(
     file: str, value: object, tiny_bert: str, tmp_path: Path
 ) -> None:
     folder = Path(save(tmp_path / "model", tiny_bert, st.Pooling(32, "mean"), st.Dense(32, 8)))

@@ -64,7 +64,7 @@ def example(folder: Path) -> str:
 
 
 @pytest.mark.slow
-def test_examples_reproduce_the_students_without_fedkd(tiny_bert, tmp_path):
+def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_bert, tmp_path):
     base, lelp = {"name": tiny_bert, "max_length": 16}, OutputLayout(2, 2, 4.0)
     folders = [
         save_random(tmp_path / "linear", EncoderModel(hidden_size=0, **base)),
@@ -116,7 +116,7 @@ def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
         assert not any(str(tmp_path) in file.read_text() for file in folder.rglob("*.json"))
 
 
-def test_only_the_final_student_contains_the_encoder(tiny_bert, tmp_path):
+def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_bert, tmp_path):
     model = {"model": "encoder", "name": tiny_bert, "epochs": 1}
     scenario = {
         "name": "small",

@@ -95,7 +95,7 @@ def test_pure_dp_epsilon_matches_closed_form(epsilon):
 
 
 @pytest.mark.parametrize("epsilon", [0.0005, 0.004, 0.1, 3.0])
-def test_accounting_stays_tight_for_small_epsilon(epsilon):
+def test_privacy_accounting_stays_tight_for_small_epsilon(epsilon):
     """Compare with the analytic Gaussian mechanism and with basic composition for pure DP."""
     noise = calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, DELTA)
     assert epsilon >= exact_gaussian(noise, DELTA) > 0.75 * epsilon

@@ -67,7 +67,7 @@ def test_masked_values_are_uniformly_distributed():
     assert (two[0] != two[1]).all()
 
 
-def test_shared_key_is_symmetric_and_depends_on_context():
+def test_secure_aggregation_shared_key_is_symmetric_and_differs_per_dataset():
     one, two = masking.generate_secret(), masking.generate_secret()
     shared = masking.derive_shared_key(one, masking.public_key(two), "transfer")
     assert shared == masking.derive_shared_key(two, masking.public_key(one), "transfer")

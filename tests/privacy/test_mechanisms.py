@@ -95,7 +95,7 @@ def test_bits_to_uniform_excludes_zero_and_one():
     assert ends.tolist() == [2.0**-54, 1 - 2.0**-53]
 
 
-def test_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
+def test_dp_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
     stream = KEY.stream("a", "b")
     assert kstest(stream.normal((20_000,)), norm.cdf).pvalue > 1e-3
     assert kstest(stream.laplace((20_000,)), laplace.cdf).pvalue > 1e-3

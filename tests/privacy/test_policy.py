@@ -197,7 +197,7 @@ def test_scenario_rejects_invalid_privacy_settings(privacy, tmp_path):
         small(tmp_path, privacy=privacy)
 
 
-def test_mechanism_override_drops_inherited_requests_it_cannot_protect():
+def test_per_client_dp_mechanism_disallows_inherited_requests_it_cannot_protect():
     local = {"clients": [0], "mechanism": {"name": "randomized-response"}}
     privacy = PrivacyConfig(
         allowed_requests=["train", "predict_transfer", "predict_test"], override=[local]
@@ -257,7 +257,7 @@ def test_privacy_disclaimers_depend_on_the_mechanism():
     assert unprotected not in disclaimers(config)
 
 
-def test_mechanism_label_marks_non_dp_heuristics_and_negative_baselines():
+def test_mechanism_display_name_flags_non_dp_heuristics_and_low_utility_baselines():
     for name in ("rounding", "temperature", "top-k", "argmax"):
         assert mechanism_label(name).startswith("none")
     for name in ("laplace", "gaussian", "randomized-response"):

@@ -36,7 +36,7 @@ def check(arrays: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("encoding", "error"), [("float32", 1e-7), ("float16", 5e-4), ("uint8", 4e-3)]
 )
-def test_encoding_round_trip_is_within_tolerance(encoding: Encoding, error: float) -> None:
+def test_probability_encoding_round_trip_is_accurate(encoding: Encoding, error: float) -> None:
     arrays = encode(PROBS, encoding, 4)
     check(arrays)
     assert np.abs(decode(to_storage_format(arrays), NUM_CLASSES) - PROBS).max() <= error

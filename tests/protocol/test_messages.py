@@ -36,7 +36,7 @@ RELEASE = Release(
 )
 
 
-def test_release_serialization_round_trip():
+def test_client_prediction_reply_serialization_round_trip():
     data = encode_content(release_content(RELEASE, "r"))
     received = parse_release(decode_content(data), "r")
     assert received.arrays["probs"].tobytes() == RELEASE.arrays["probs"].tobytes()

@@ -42,7 +42,7 @@ def signed_entry(root: Path, ledger: Path) -> dict:
     return dict(open_ledger(ledger).append(ENTRY, receipt_signer(root / RUN, root)))
 
 
-def test_receipt_round_trip_preserves_reply_content(clients, tmp_path):
+def test_attaching_and_detaching_signed_ledger_entry_preserves_the_reply(clients, tmp_path):
     root, public = clients["a"]
     signed = signed_entry(root, tmp_path / "ledger.jsonl")
     content = metrics_content({"num_samples": 3})
@@ -68,7 +68,7 @@ def test_ledger_signing_is_idempotent_and_preserves_hash_chain(clients, tmp_path
 
 
 @pytest.mark.parametrize("change", ["entry", "run", "number", "hash", "signature"])
-def test_tampered_receipt_fails_verification(change, clients, tmp_path):
+def test_tampered_ledger_entry_signature_fails_verification(change, clients, tmp_path):
     root, public = clients["a"]
     signed = signed_entry(root, tmp_path / "ledger.jsonl")
     values, entry = dict(signed["receipt"]), dict(ENTRY)
@@ -85,7 +85,7 @@ def test_tampered_receipt_fails_verification(change, clients, tmp_path):
     assert not verify_receipt(public, comparable_fields(entry), Receipt(**values))
 
 
-def test_receipt_registry_rejects_wrong_signer_or_run(clients, tmp_path):
+def test_privacy_ledger_receipt_with_wrong_signer_or_run_is_rejected(clients, tmp_path):
     registry = ClientRegistry({name: key for name, (_, key) in clients.items()}, tmp_path)
     signed = signed_entry(clients["b"][0], tmp_path / "ledger.jsonl")
     receipt = Receipt(**signed["receipt"])
@@ -100,7 +100,7 @@ def test_receipt_registry_rejects_wrong_signer_or_run(clients, tmp_path):
         registry_without_b.verify("a", comparable_fields(ENTRY), receipt, RUN)
 
 
-def test_registry_stores_latest_receipt_per_client(tmp_path):
+def test_client_registry_stores_latest_signed_ledger_hash_per_client(tmp_path):
     registry = ClientRegistry({}, tmp_path)
     assert registry.last_receipt("a") is None
     for index in (4, 9, 7):

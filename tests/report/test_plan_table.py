@@ -43,7 +43,7 @@ def test_plan_tables_fit_80_columns_and_account_for_all_classes(
         assert "label-0" not in words
 
 
-def test_plan_is_wrapped_only_if_width_is_given(tmp_path: Path) -> None:
+def test_run_plan_text_is_wrapped_only_if_width_is_given(tmp_path: Path) -> None:
     plan = plan_with(tmp_path, 2)
     assert len(str(plan).splitlines()) < len(format_plan(plan, width=60).splitlines())
     assert "knot: probabilities" in str(plan)

@@ -70,7 +70,7 @@ def test_summary_means_intervals_and_paired_differences_match_scipy(tmp_path: Pa
     assert "teachers-mean" in values["paired"]["baselines"]
 
 
-def test_baseline_defaults_to_first_method_without_cross_entropy(tmp_path: Path) -> None:
+def test_report_baseline_is_first_method_if_cross_entropy_was_not_run(tmp_path: Path) -> None:
     write_seed(tmp_path, 0, {"logit-average": scores(0.5), "knot": scores(0.4)})
     summary = summarize(load_results(tmp_path))
     assert summary.baseline == "logit-average"
@@ -107,7 +107,7 @@ def test_summary_includes_per_client_metrics(five_seeds: Path) -> None:
     assert actual == expected
 
 
-def test_entropy_matched_control_reports_recovered_fraction_of_gain(tmp_path: Path) -> None:
+def test_report_gives_share_of_gain_recovered_by_sharpening_the_baseline(tmp_path: Path) -> None:
     rows = {"cross-entropy": 0.8, "knot": 0.4, "entropy-matched/knot": 0.5}
     for seed, step in enumerate((-0.01, 0.0, 0.01)):
         write_seed(tmp_path, seed, {name: scores(sd * (1 + step)) for name, sd in rows.items()})
@@ -148,7 +148,7 @@ def test_headline_reports_no_significance_if_interval_includes_zero(tmp_path: Pa
     assert list(headline_details(tmp_path)) == ["not_significant"]
 
 
-def test_headline_reports_winning_baseline_and_its_accuracy_gap(tmp_path: Path) -> None:
+def test_report_headline_names_winning_baseline_and_its_accuracy_gap(tmp_path: Path) -> None:
     gaps = {"accuracy_gap": 0.03}
     write_seed(tmp_path, 0, {"cross-entropy": scores(0.2) | gaps, "knot": scores(0.6)})
     assert "cross-entropy" in headline(summarize(load_results(tmp_path)))[0]

@@ -86,7 +86,7 @@ def test_table_truncates_long_names_but_not_numbers(
     assert len(lines) <= 7
 
 
-def test_results_table_lists_baselines_first_and_controls_after_their_method(
+def test_results_table_lists_baselines_first_and_entropy_matched_ones_after_their_method(
     five_seeds: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     print_results(five_seeds)

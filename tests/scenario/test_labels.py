@@ -104,7 +104,7 @@ def test_scenario_class_coordinates_override_dataset_defaults() -> None:
     np.testing.assert_array_equal(fallback.coordinates, list(COORDINATES.values()))
 
 
-def test_method_geometry_overrides_scenario() -> None:
+def test_method_ground_cost_overrides_scenario_ground_cost() -> None:
     result = space(geometry="onehot", values=(0, 1, 2), given={"geometry": "ordinal"})
     assert result.geometry == "ordinal"
     assert result.cost[0, 2] == 2 * result.cost[0, 1]
@@ -187,7 +187,7 @@ def test_rejects_invalid_cost_matrix(cost: np.ndarray, fields: dict, tmp_path: P
 @pytest.mark.parametrize(
     ("name", "text"), [("cost.csv", "a,b\nc,d\n"), ("cost.npy", "no array"), ("cost.txt", "0")]
 )
-def test_rejects_missing_or_unreadable_matrix_file(name: str, text: str, tmp_path: Path) -> None:
+def test_rejects_missing_or_unreadable_cost_matrix(name: str, text: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(text)
     for file in (tmp_path / name, tmp_path / "absent.csv"):
         with raises(ScenarioError, key="labels.matrix", value=str(file)):
@@ -233,12 +233,12 @@ def test_matrix_csv_accepts_common_dialects_but_not_ragged_or_duplicate_entries(
 
 
 @pytest.mark.filterwarnings("error")
-def test_cost_overflow_raises_without_numpy_warning() -> None:
+def test_ground_cost_overflow_raises_without_numpy_warning() -> None:
     with raises(ScenarioError, code="invalid_ground_cost", value=np.inf):
         space(geometry="ordinal", values=(0, 1, 9), power=2000)
 
 
-def test_rejects_power_with_matrix_geometry(tmp_path: Path) -> None:
+def test_rejects_cost_exponent_with_explicit_cost_matrix(tmp_path: Path) -> None:
     np.save(tmp_path / "cost.npy", np.ones((3, 3)) - np.eye(3))
     with raises(ScenarioError, key="labels.power", value=2):
         space(geometry="matrix", matrix=str(tmp_path / "cost.npy"), power=2)

@@ -87,7 +87,7 @@ def test_path_overrides_are_relative_to_the_working_directory():
                 assert scenario == expected
 
 
-def test_swept_paths_are_relative_to_where_they_are_written():
+def test_sweep_paths_are_relative_to_scenario_file_or_to_cwd_on_command_line():
     shutil.copy("project/data.csv", "data.csv")
     values = {"data.source": "data.csv"}
     plan = plan_sweep(write({"sweep.grid": {"data.source": ["data.csv"]}}))

@@ -214,7 +214,7 @@ def test_example_scenarios_contain_no_local_paths():
             assert "/" not in name
 
 
-def test_errors_after_loading_report_file_and_line(tmp_path: Path) -> None:
+def test_errors_after_loading_a_scenario_report_file_and_line(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(
         'name = "mine"\n[data]\nsource = "generated:moods"\n[clients]\ncount = 2\n'

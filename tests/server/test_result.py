@@ -13,7 +13,7 @@ from server.classification.round import RoundOutcome
 from server.result import link_main_student, stage_seconds, student_hash, traffic_totals
 
 
-def test_traffic_totals_resolve_node_aliases(tmp_path):
+def test_network_traffic_totals_map_flower_nodes_to_client_names(tmp_path):
     folder = RunDirectory(tmp_path)
     for client, direction, count in (("node-1", "down", 5), ("node-1", "up", 7), ("b", "up", 1)):
         folder.log("wire", {"client": client, "direction": direction, "bytes": count})

@@ -103,7 +103,7 @@ def test_encoding_cannot_change_between_chunks(tmp_path):
         store.check("a", probabilities(CHUNKS[1], "float32"), CHUNKS[1])
 
 
-def test_bias_vectors_are_validated_and_loaded_in_client_order(tmp_path):
+def test_teacher_class_bias_estimates_are_validated_and_loaded_in_client_order(tmp_path):
     store = probability_store(tmp_path)
     for client in "ba":
         accept(store, client, probabilities(CHUNKS[0]))
@@ -119,7 +119,7 @@ def test_bias_vectors_are_validated_and_loaded_in_client_order(tmp_path):
     )
 
 
-def test_missing_subclass_predictions_are_nan(tmp_path):
+def test_missing_pseudo_subclass_predictions_are_nan(tmp_path):
     store = follow_up_store(tmp_path)
     values = np.full((4, NUM_CLASSES, NUM_SUBCLASSES), 1 / NUM_SUBCLASSES, np.float32)
     accept(store, "a", release("subclasses", CHUNKS[1], subclasses=values))

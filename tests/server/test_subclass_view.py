@@ -59,7 +59,7 @@ def run(tmp_path: Path) -> tuple[Path, str]:
     return folder, method
 
 
-def test_subclass_distribution_is_uniform_for_balanced_targets():
+def test_lelp_pseudo_subclass_distribution_is_uniform_for_balanced_targets():
     result = targets()
     joint = result.subclasses.numpy()
     conditional = joint / joint.sum(axis=3, keepdims=True)
@@ -71,7 +71,7 @@ def test_subclass_distribution_is_uniform_for_balanced_targets():
     np.testing.assert_allclose(frequencies[0], 1 / NUM_SUBCLASSES, atol=0.02)
 
 
-def test_subclass_examples_are_top_scoring_samples_of_the_class():
+def test_pseudo_subclass_example_texts_are_top_scoring_samples_of_the_class():
     class_probs = np.where(np.arange(NUM_SAMPLES) < 60, 0.9, 0.2)
     conditional = np.full((NUM_SAMPLES, NUM_SUBCLASSES), 0.3)
     conditional[[5, 70], 1] = 0.6, 0.9
@@ -80,7 +80,7 @@ def test_subclass_examples_are_top_scoring_samples_of_the_class():
     assert TEXTS[70] not in result[1]
 
 
-def test_projected_samples_align_with_their_subclass_arrow():
+def test_2d_projection_aligns_samples_with_their_lelp_pseudo_subclass_direction():
     conditional = np.full((NUM_SAMPLES, NUM_SUBCLASSES), 0.01)
     conditional[np.arange(NUM_SAMPLES), np.arange(NUM_SAMPLES) % NUM_SUBCLASSES] = 0.98
     result = project_samples(conditional, np.ones(NUM_SAMPLES))
@@ -89,7 +89,7 @@ def test_projected_samples_align_with_their_subclass_arrow():
         assert scores.argmax() == subclass
 
 
-def test_report_section_shows_escaped_subclass_summary(run):
+def test_report_shows_html_escaped_lelp_pseudo_subclass_summary(run):
     folder, method = run
     summary = read_json(next((folder / "0" / "subclasses").glob("*.json")))
     assert summary["heads"] == ["one", "two"] and summary["class_names"] == ["no", "yes"]
@@ -109,7 +109,7 @@ def test_report_section_is_omitted_for_missing_or_corrupt_summary(run, tmp_path)
     assert not (tmp_path / "subclasses").exists()
 
 
-def test_non_text_inputs_have_no_subclass_examples(tmp_path):
+def test_lelp_pseudo_subclass_summary_has_no_examples_for_non_text_inputs(tmp_path):
     write(RunDirectory(tmp_path), "lelp", targets(1), [])
     summary = read_json(tmp_path / "subclasses" / "lelp.json")
     assert len(summary["heads"]) == 1 and summary["heads"][0] not in ("one", "two")

@@ -12,14 +12,14 @@ from tests.errors import raises
 MEMBERSHIP = np.random.default_rng(0).random((5, 2)).astype(np.float16)
 
 
-def test_class_membership_round_trips_and_rejects_corrupt_encoding():
+def test_lelp_soft_class_assignments_round_trip_and_reject_corrupt_encoding():
     np.testing.assert_array_equal(decode_membership(encode_membership(MEMBERSHIP), 2), MEMBERSHIP)
     for broken in ("?", encode_membership(MEMBERSHIP)[:-4]):
         with raises(ReleaseError, key="membership"):
             decode_membership(broken, 2)
 
 
-def test_subclass_query_name_depends_on_kind_config_and_membership():
+def test_lelp_request_name_depends_on_output_kind_config_and_soft_class_assignments():
     names = {
         query_name("subclasses", SubclassConfig(), MEMBERSHIP),
         query_name("embeddings", SubclassConfig(), MEMBERSHIP),

@@ -51,7 +51,7 @@ def test_project_out_maps_embeddings_into_null_space_of_head(num_classes):
     np.testing.assert_allclose(project_out(residual, directions), residual, atol=1e-12)
 
 
-def test_class_bases_are_orthogonal_to_head():
+def test_lelp_per_class_pca_axes_are_orthogonal_to_teacher_head_weights():
     embeddings, head, membership = teacher()
     rows = project_out(embeddings, head_directions(head))
     for moments in class_moments(rows, membership):
@@ -61,7 +61,7 @@ def test_class_bases_are_orthogonal_to_head():
 
 @settings(max_examples=25, deadline=None)
 @given(cuts=st.lists(st.integers(1, 199), max_size=4, unique=True), seed=st.integers(0, 9))
-def test_chunked_merged_and_one_pass_moments_agree(cuts, seed):
+def test_embedding_moments_merged_from_chunks_match_a_single_pass(cuts, seed):
     rng = np.random.default_rng(seed)
     rows, weights = rng.normal(size=(200, 7)) + 5, rng.random(200)
     full = chunk_moments(rows, weights)
@@ -93,7 +93,7 @@ def test_moments_of_memory_mapped_float16_match_float64(tmp_path):
     np.testing.assert_array_equal(np.asarray(mapped), rows)
 
 
-def test_rotation_preserves_span_and_mean_variance():
+def test_random_rotation_of_pca_basis_preserves_span_and_mean_variance():
     embeddings, _, membership = teacher()
     moments = class_moments(embeddings, membership)[0]
     plain = pca_basis(moments, 4)
@@ -104,7 +104,7 @@ def test_rotation_preserves_span_and_mean_variance():
     assert spread.mean() == pytest.approx(plain.radius**2)
 
 
-def test_subclass_scores_are_scale_invariant_with_unit_mean_square():
+def test_lelp_pseudo_subclass_logits_are_scale_invariant_with_unit_mean_square():
     embeddings, head, membership = teacher()
     split = SubclassConfig()
     first = subclass_scores(embeddings, head, membership, split, "a")
@@ -125,7 +125,7 @@ def test_randomized_pca_recovers_exact_subspace():
 
 
 @pytest.mark.parametrize("splitter", ["pca", "random-projection", "k-means", "random", "uniform"])
-def test_subclass_conditionals_are_normalized_and_deterministic(splitter):
+def test_lelp_pseudo_subclass_probabilities_are_normalized_and_deterministic(splitter):
     embeddings, head, membership = teacher()
     split = SubclassConfig(splitter=splitter)
     conditional = subclass_conditionals(embeddings, head, membership, split, "a")
@@ -134,7 +134,7 @@ def test_subclass_conditionals_are_normalized_and_deterministic(splitter):
     np.testing.assert_array_equal(conditional, again)
 
 
-def test_temperature_interpolates_between_hard_and_uniform_assignment():
+def test_temperature_interpolates_between_hard_and_uniform_pseudo_subclass_assignment():
     embeddings, head, membership = teacher()
     values = subclass_scores(embeddings, head, membership, SubclassConfig(), "a")
     np.testing.assert_allclose(softmax(values, 1e9), 0.2, atol=1e-7)
@@ -143,7 +143,7 @@ def test_temperature_interpolates_between_hard_and_uniform_assignment():
     assert hard.max(axis=2).min() > 0.999
 
 
-def test_small_classes_get_fewer_subclasses():
+def test_small_classes_get_fewer_lelp_pseudo_subclasses():
     assert [supported_subclasses(5, rows) for rows in (0, 3, 4, 6, 12, 400)] == [1, 1, 1, 2, 5, 5]
     embeddings, head, _ = teacher(60)
     membership = np.zeros((60, 2))
@@ -158,7 +158,7 @@ def test_small_classes_get_fewer_subclasses():
     assert (empty[:, 1, 0] == 1).all()
 
 
-def test_subclass_conditionals_handle_constant_embeddings():
+def test_pseudo_subclass_probabilities_handle_constant_embeddings():
     embeddings, head, membership = teacher()
     embeddings[:, :10] = 7
     assert np.isfinite(
@@ -169,7 +169,7 @@ def test_subclass_conditionals_handle_constant_embeddings():
     np.testing.assert_allclose(conditional.sum(axis=2), 1)
 
 
-def test_single_subclass_has_probability_one():
+def test_single_lelp_pseudo_subclass_has_probability_one():
     embeddings, head, membership = teacher()
     conditional = subclass_conditionals(
         embeddings, head, membership, SubclassConfig(subclasses=1), "a"
@@ -177,7 +177,7 @@ def test_single_subclass_has_probability_one():
     np.testing.assert_array_equal(conditional, 1)
 
 
-def test_rejects_invalid_embeddings_and_subclass_settings():
+def test_lelp_clustering_rejects_invalid_embeddings_and_settings():
     embeddings, head, membership = teacher()
     broken = embeddings.copy()
     broken[3, 2] = np.nan

@@ -63,7 +63,7 @@ def test_sweep_check_reports_all_invalid_trials(file: Path) -> None:
     assert [e.value for e in errors if e.key == "student.epochs"] == [0, -1]
 
 
-def test_grid_is_cartesian_product_and_boundary_params_cover_all_values() -> None:
+def test_sweep_grid_is_cartesian_product_and_one_at_a_time_trials_cover_all_values() -> None:
     grid = {"a": [1, 2, 3], "b": ["x", "y"], "c": [True, False]}
     trials = list(iter_grid(grid))
     assert [tuple(trial.values()) for trial in trials] == list(product(*grid.values()))

@@ -36,7 +36,7 @@ def finished(completed_run: RunDirectory, tmp_path: Path) -> Scenario:
     return scenario
 
 
-def test_transfer_metrics_do_not_use_test_data(finished: Scenario) -> None:
+def test_sweep_metrics_on_the_transfer_set_do_not_use_test_data(finished: Scenario) -> None:
     folder, task = RunDirectory(finished.folder(0)), get_task(finished)
     before = task.evaluate(finished, 0, TRANSFER_METRICS)
     assert set(before) == {"knot/mixture/size", "cross-entropy"}
@@ -64,7 +64,7 @@ def test_transfer_cross_entropy_depends_on_teacher_predictions(finished: Scenari
         assert after[key]["transfer/cross_entropy"] > student["transfer/cross_entropy"]
 
 
-def test_server_accuracy_matches_test_accuracy_on_same_samples(finished: Scenario) -> None:
+def test_server_validation_accuracy_matches_test_accuracy_on_same_data(finished: Scenario) -> None:
     folder, num_samples = RunDirectory(finished.folder(0)), 60
     texts = read_rows(folder.public / "test.jsonl")["text"][:num_samples]
     truth = np.load(folder.test_labels)["test"][:num_samples].astype(np.int64)

@@ -28,7 +28,7 @@ def traffic(tmp_path_factory):
     return run(scenario, tap=recorder), recorder.messages
 
 
-def test_messages_contain_only_expected_fields(traffic):
+def test_client_server_messages_contain_only_expected_fields(traffic):
     folder, messages = traffic
     texts = (read_rows(folder.public / f"{name}.jsonl")["text"] for name in ("transfer", "test"))
     public = {fingerprint(text) for text in texts}

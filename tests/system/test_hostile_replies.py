@@ -61,7 +61,7 @@ def secure_aggregation(out: Path, **changes: Any) -> Scenario:
     )
 
 
-def test_hostile_reply_tables_have_65_distinct_cases():
+def test_malicious_client_reply_cases_have_65_distinct_names():
     names = [
         n
         for table in (CLASSIFICATION, TOPICS, SECURE_AGGREGATION)

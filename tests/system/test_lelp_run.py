@@ -123,7 +123,7 @@ def test_released_embeddings_are_in_null_space_of_classifier_head(traffic):
     assert np.abs(residual).max() < 2e-2 * np.abs(before).max()
 
 
-def test_ledgers_and_byte_counts_include_embedding_and_subclass_queries(traffic):
+def test_privacy_ledgers_and_byte_counts_include_embedding_and_lelp_requests(traffic):
     folder, messages = traffic
     server = list(map(comparable_fields, folder.records("ledger")))
     files = [folder.client(i) / "ledger.jsonl" for i in range(4)]
@@ -148,7 +148,7 @@ def test_ledgers_and_byte_counts_include_embedding_and_subclass_queries(traffic)
     assert total == sum(len(data) for *_, data in messages)
 
 
-def test_identical_embedding_and_subclass_requests_are_sent_once(traffic):
+def test_identical_embedding_and_pseudo_subclass_requests_are_sent_once(traffic):
     folder, _ = traffic
     names = sorted(
         file.name
@@ -159,7 +159,7 @@ def test_identical_embedding_and_subclass_requests_are_sent_once(traffic):
     assert [name.split("-")[0] for name in names] == ["embeddings", "subclasses"]
 
 
-def test_subclass_release_is_idempotent_and_rejects_invalid_queries(traffic):
+def test_pseudo_subclass_requests_are_idempotent_and_validated(traffic):
     folder, _ = traffic
     client = load_client(folder.client(0))
     (entry,) = {
@@ -202,7 +202,7 @@ def test_repeated_and_resumed_lelp_runs_are_bit_identical(traffic, tmp_path):
     assert "query.follow_up" not in requests and "query.send_consensus" not in requests
 
 
-def test_run_warns_and_continues_if_a_teacher_has_no_subclasses(tmp_path):
+def test_lelp_run_warns_and_continues_if_a_teacher_has_no_pseudo_subclasses(tmp_path):
     scenario = lelp_scenario(
         tmp_path,
         method=[{"name": "lelp"}],
@@ -220,7 +220,7 @@ def test_kd_tuning_logs_candidate_with_lowest_loss(tmp_path):
     assert len(scores) == 4 and scores[chosen["candidate"]] == min(scores)
 
 
-def test_plan_estimates_upload_size_of_subclass_queries(traffic, tmp_path):
+def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffic, tmp_path):
     _, messages = traffic
     plan = make_plan(lelp_scenario(tmp_path))
     for node, planned in zip(
@@ -250,7 +250,7 @@ def test_bundled_lelp_scenarios_run(name, tmp_path):
     assert all(metrics["accuracy"] > 0.4 for metrics in result["methods"].values())
 
 
-def test_learned_splitter_releases_subclass_probabilities_of_teacher(tmp_path):
+def test_lelp_can_release_pseudo_subclasses_learned_during_teacher_training(tmp_path):
     method = {"name": "lelp", "splitter": "learned", "num_subclasses": 3, "objective": "joint"}
     scenario = lelp_scenario(tmp_path, teacher=BOW | {"num_subclasses": 3}, method=[method])
     folder = run(scenario)
@@ -267,7 +267,7 @@ def test_learned_splitter_releases_subclass_probabilities_of_teacher(tmp_path):
     assert describe_query("subclasses", split, 150) in descriptions
 
 
-def test_embedding_methods_share_one_query_and_save_no_auxiliary_weights(tmp_path):
+def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_layers(tmp_path):
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     scenario = lelp_scenario(
         tmp_path, method=[{"name": n, "display_name": n} for n in ["kd", *names]]

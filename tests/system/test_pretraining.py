@@ -60,7 +60,7 @@ def test_pretraining_data_transfer_resumes_after_server_crash(pretrained_run, tm
     assert same_result(pretrained_run, run(scenario))
 
 
-def test_pretraining_supports_samples_per_round_without_server_teacher(tmp_path):
+def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teachers(tmp_path):
     folder = run(
         pretraining_scenario(tmp_path / "runs", rounds={"count": 2, "samples_per_round": 70})
     )

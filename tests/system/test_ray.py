@@ -106,7 +106,7 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
 
 
 @pytest.mark.slow
-def test_two_ray_actors_match_inline_in_a_polluted_environment(
+def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(
     inline, tmp_path, monkeypatch, no_leaks
 ):
     """Shadowing packages, a stale cluster file and a stale RAY_ADDRESS are all ignored."""

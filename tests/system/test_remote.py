@@ -145,7 +145,7 @@ def rejection_text(config: dict[str, str | int], **fields: str | None) -> str:
     return str(caught.value)
 
 
-def test_unprepared_scenario_fails_without_traceback(
+def test_scenario_not_set_up_on_the_deployed_server_fails_without_traceback(
     deployment: Deployment, remote: RunDirectory
 ) -> None:
     other = deployment.scenario.model_copy(update={"name": "other"})

@@ -171,7 +171,7 @@ def test_secure_aggregate_is_correct_after_client_dropout(
     assert shared == ("secagg_dropout" in codes(folder.warnings()))
 
 
-def test_messages_contain_no_individual_predictions_or_secrets(secure, plain):
+def test_secure_aggregation_messages_contain_no_individual_predictions_or_secrets(secure, plain):
     folder, messages, _ = secure
     assert [p.name for p in folder.transfer_predictions.iterdir()] == ["sum"]
     assert [p.name for p in folder.test_predictions.iterdir()] == ["sum"]

@@ -90,7 +90,7 @@ def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
     assert events(folder, code="calibration_failed", method="kd")
 
 
-def test_calibration_does_not_affect_accuracy_in_later_rounds(tmp_path):
+def test_student_temperature_scaling_does_not_affect_accuracy_in_later_rounds(tmp_path):
     server_data = str(write_server_csv(tmp_path / "server.csv"))
     accuracies = []
     for calibrate in (False, True):
@@ -105,7 +105,7 @@ def test_calibration_does_not_affect_accuracy_in_later_rounds(tmp_path):
     assert accuracies[0] == pytest.approx(accuracies[1], abs=0.003)
 
 
-def test_server_teacher_sends_no_data_to_clients(pretrained, completed_run):
+def test_teacher_trained_on_the_server_sends_no_data_to_clients(pretrained, completed_run):
     folder, recorder = pretrained
     server_data = ServerDataset.read(folder.server)
     assert len(server_data.validation) == 75
@@ -122,7 +122,7 @@ def test_server_teacher_sends_no_data_to_clients(pretrained, completed_run):
         ).read_bytes() == expected.read_bytes()
 
 
-def test_student_is_warm_started_from_saved_server_model(tmp_path):
+def test_student_is_warm_started_from_saved_model_trained_on_server_data(tmp_path):
     """With a negligible learning rate, the student must reproduce the server model exactly."""
     server: dict[str, Any] = {"max_samples": 200, "use_as_teacher": False, "calibrate": False}
     student = {"model": "bow", "epochs": 4}
@@ -164,7 +164,7 @@ def test_plan_rejects_invalid_server_settings(tmp_path, tables, error, key):
         make_plan(small(tmp_path, **{"server": {"max_samples": 100}} | tables))
 
 
-def test_plan_rejects_server_model_with_mismatched_architecture_or_classes(completed_run, tmp_path):
+def test_plan_rejects_server_checkpoint_with_wrong_architecture_or_classes(completed_run, tmp_path):
     server = {"max_samples": 100, "model_path": str(completed_run.student("cross-entropy"))}
     with raises(ModelError, key="server.model_path", code="model_type_mismatch"):
         make_plan(small(tmp_path, server=server, student={"model": "transformer"}))

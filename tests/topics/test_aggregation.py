@@ -70,7 +70,7 @@ def test_weighted_mean_of_stds_is_barycenter_fixed_point():
     np.testing.assert_allclose(s, (weights[:, None] * stds).sum(axis=0), rtol=0, atol=1e-12)
 
 
-def test_uniform_size_and_likelihood_document_weights():
+def test_topic_teachers_are_weighted_uniformly_by_data_size_or_by_document_likelihood():
     data = make_documents(60)
     _, _, words = make_teacher_outputs(0)
     assert set(document_weights("uniform", words, data.bags, size=7)) == {1.0}
@@ -84,7 +84,7 @@ def test_uniform_size_and_likelihood_document_weights():
     assert (likely > unlikely).all()
 
 
-def test_consensus_requires_a_prediction_for_every_document():
+def test_averaging_topic_teachers_requires_a_prediction_for_every_document():
     aggregator = TopicAggregator(2, 2)
     aggregator.add(np.array([1.0, 0.0]), np.full((2, 2), 0.5))
     with raises(QuorumError, code="missing_predictions"):

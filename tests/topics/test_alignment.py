@@ -61,7 +61,7 @@ def test_topic_alignment_by_index_is_identity():
     )
 
 
-def test_alignment_recovers_a_permutation():
+def test_topic_alignment_recovers_a_permutation_of_topics():
     mean, _, words = make_teacher_outputs(3)
     order = np.random.default_rng(2).permutation(NUM_TOPICS)
     maps = align_topics(
@@ -82,14 +82,14 @@ def test_topic_alignment_maps_have_one_column_per_student_topic(topics):
         assert topic_map.sum() == min(count, topics)
 
 
-def test_standardize_gives_batch_norm_marginals():
+def test_standardized_topic_posterior_matches_batch_norm_statistics():
     mean, std, _ = make_teacher_outputs(0)
     standard_mean, log_variance = standardize(3 * mean + 2, np.log(std))
     np.testing.assert_allclose([standard_mean.mean(0), log_variance.mean(0)], 0, atol=1e-12)
     np.testing.assert_allclose(standard_mean.std(axis=0), 1)
 
 
-def test_standardized_consensus_has_batch_norm_marginals():
+def test_standardized_aggregate_topic_posterior_matches_batch_norm_statistics():
     aggregator = TopicAggregator(60, VOCAB_SIZE, NUM_TOPICS)
     for mean, std, words in (make_teacher_outputs(0), make_teacher_outputs(1)):
         aggregator.add(np.ones(60), words, mean, std)

@@ -44,7 +44,7 @@ def test_lda_gives_unseen_words_small_positive_probability() -> None:
     assert fitted.topics[:, 3:].max() < fitted.topics[:, :3].max() / 10
 
 
-def test_fold_in_infers_proportions_independently_per_document() -> None:
+def test_lda_infers_topic_proportions_independently_per_document() -> None:
     topics = np.array([[0.5, 0.5, 0, 0], [0, 0, 0.5, 0.5]])
     counts = sparse.csr_array(np.array([[30, 30, 20, 20], [9, 1, 0, 0], [0, 0, 0, 0]], np.float32))
     theta = fold_in(counts, topics, np.full(2, 0.1))

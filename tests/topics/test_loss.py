@@ -62,7 +62,7 @@ def paper_options(student, output, dense, teacher, *, alpha, temperature):
 
 
 @pytest.mark.parametrize("soft_label", ["bn", "repo"])
-def test_single_teacher_loss_and_gradient_match_paper(soft_label):
+def test_single_teacher_topic_distillation_loss_and_gradient_match_paper(soft_label):
     data = make_documents(dtype="float64")
     teacher = build_network(make_architecture("combined"), 1).double()
     train_network(teacher, data, TrainingSettings(3), seed=1)

@@ -26,7 +26,7 @@ def test_only_similar_topics_are_merged():
     np.testing.assert_allclose(merged.word_probs.sum(axis=1), 1)
 
 
-def test_merge_is_invariant_to_topic_and_word_order():
+def test_topic_merging_is_invariant_to_topic_and_word_order():
     generator = np.random.default_rng(0)
     first = generator.dirichlet(np.full(5, 0.3), 4)
     second = first + generator.uniform(0, 0.02, first.shape)

@@ -114,7 +114,7 @@ def test_embedding_projection_can_be_folded_into_first_layer():
 
 
 @pytest.mark.parametrize("inputs", ["bow", "combined", "zero-shot"])
-def test_forward_pass_matches_paper_and_updates_batch_norm_once(inputs):
+def test_topic_model_forward_pass_matches_reference_and_updates_batch_norm_once(inputs):
     data = make_documents(dtype="float64")
     network = build_network(make_architecture(inputs, hidden_sizes=(8, 7)), 3).double().train()
     state = {k: v.clone() for k, v in network.state_dict().items()}
@@ -237,7 +237,7 @@ def test_training_matches_a_plain_adam_loop():
         torch.testing.assert_close(a, b)
 
 
-def test_words_outside_support_have_zero_probability():
+def test_words_outside_restricted_topic_model_vocabulary_have_zero_probability():
     data = make_documents()
     support = torch.arange(VOCAB_SIZE) % 3 > 0
     bags = data.bags.copy()

@@ -145,11 +145,11 @@ def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, 
         ),
     ],
 )
-def test_plan_rejects_limits_that_the_run_would_exceed(tmp_path, changes, key):
+def test_plan_rejects_privacy_policy_limits_that_the_run_would_exceed(tmp_path, changes, key):
     with raises(FedkdError, key=key):
         make_plan(small_topics(tmp_path, **changes))
 
 
-def test_plan_accepts_limits_that_the_run_meets_exactly(tmp_path):
+def test_dry_run_accepts_privacy_limits_that_the_run_meets_exactly(tmp_path):
     privacy = {"max_bytes": 14_000, "allowed_requests": ["describe", "train", "predict_transfer"]}
     make_plan(small_topics(tmp_path, privacy=privacy))

@@ -47,7 +47,7 @@ def test_vocabulary_strategies_select_expected_words():
     assert truncated.words == ("common", "word")
 
 
-def test_max_size_applies_to_union_and_public_strategies():
+def test_vocabulary_max_size_applies_to_union_and_public_strategies():
     counts, public = {"common": 10, "word": 9}, ["common public", "common"]
     for strategy, words in (("union", ("common", "word")), ("public", ("common",))):
         vocabulary = build_vocabulary(
@@ -101,7 +101,7 @@ def test_fabricated_frequent_words_cannot_displace_other_clients():
     assert prefixes(local, {}).count("own") == 11, "unused quota is redistributed"
 
 
-def test_pack_words_round_trip():
+def test_vocabulary_word_serialization_round_trip():
     words = ("Straße", "naïve", "word")
     assert unpack_words(pack_words(words)) == list(words)
     assert unpack_words(pack_words(())) == []
@@ -122,7 +122,7 @@ def distributions(documents: int, words: int, topics: int = 20) -> np.ndarray:
     return (q / q.sum(axis=1, keepdims=True)).astype(np.float32)
 
 
-def test_top_k_upload_at_m10_scale_is_under_one_megabyte():
+def test_top_k_word_probabilities_for_3342_documents_fit_in_one_megabyte():
     documents, topics = 3342, 20
     q = distributions(documents, 1696, topics)
     background = mean_distribution(q)
@@ -146,7 +146,7 @@ def test_compression_error_decreases_with_top_k():
     assert errors[2]["total_variation"] < 0.02
 
 
-def test_decoding_keeps_zero_probability_outside_support():
+def test_top_k_decoding_keeps_zero_probability_words_at_zero():
     q = np.random.default_rng(0).dirichlet(np.full(20, 0.3), 15)
     q[:, ::2] = 0
     q /= q.sum(axis=1, keepdims=True)

@@ -59,7 +59,7 @@ def released_counts(folder: Path, **config: object) -> dict[str, int]:
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 
 
-def test_noiseless_release_has_exact_counts_above_min_df():
+def test_word_counts_without_dp_noise_are_exact_above_min_df():
     texts = random_texts(0)
     counts = document_frequencies(texts)
     common = {word: counts[word] for word in sorted(counts) if counts[word] >= 3}
@@ -106,7 +106,7 @@ def test_laplace_scale_is_sensitivity_over_epsilon():
     assert abs(np.mean(np.abs(errors)) / 5 - 1) < 0.12 and abs(np.mean(errors)) < 0.8
 
 
-def test_min_df_applies_above_noise_threshold():
+def test_vocabulary_min_df_applies_when_above_the_dp_threshold():
     noise = WordNoise(100.0, 1e-6, 1)
     assert noise.threshold < 5
     assert release_word_counts(["a"] * 9, min_df=20, noise=(noise, stream(0))) == {}
@@ -232,7 +232,7 @@ def test_public_vocabulary_strategy_releases_no_words(tmp_path):
     assert not read_json(folder / "result.json")["warnings"]
 
 
-def test_word_release_costs_add_up_and_repeats_are_free():
+def test_privacy_costs_of_word_counts_add_up_and_resending_is_free():
     event = PrivacyEvent("laplace-threshold", 10.0, delta=1e-6)
     cost = PrivacyCost("laplace-threshold", {"epsilon": 0.1}, "document", event=event.to_dict())
     policy = PrivacyPolicy(vocabulary_epsilon=0.3, delta=3e-6)
@@ -249,7 +249,7 @@ def test_word_release_costs_add_up_and_repeats_are_free():
     assert word_release_cost(cost, others, policy, repeated=False).epsilon_rdp == pytest.approx(0.1)
 
 
-def test_word_releases_compose_additively_with_gaussian_mechanism():
+def test_epsilon_of_noisy_word_counts_adds_to_that_of_gaussian_mechanism():
     word_releases, gaussian = (
         PrivacyEvent("laplace-threshold", 2.0, 2, delta=1e-6),
         PrivacyEvent("gaussian", 5.0, 3),

@@ -44,7 +44,7 @@ class Bounded(BowClassifier):
         return super().logits(inputs, indices).tanh()
 
 
-def test_failed_calibration_does_not_modify_classifier():
+def test_failed_temperature_scaling_does_not_modify_classifier():
     texts, label = sentences(80)
     plain = make(BagOfWords(), texts)
     trainer.fit(plain, texts, trainer.hard_label_loss(label), BagOfWords(), seed=0)

@@ -48,7 +48,7 @@ def test_balanced_loss_weights_classes_equally(kind: Any) -> None:
     assert float(balanced) == pytest.approx(float(sum(per_class)) / 3, rel=1e-5)
 
 
-def test_subclass_training_rejects_transport_loss() -> None:
+def test_subclass_distillation_teacher_rejects_optimal_transport_loss() -> None:
     with raises(ScenarioError, key="teacher.num_subclasses", value=2):
         parse_model(ModelSpec(num_subclasses=2, loss="transport"), "teacher")
 

@@ -17,7 +17,7 @@ def random_logits(num_samples: int, count: int) -> torch.Tensor:
     return torch.randn(num_samples, count, generator=RNG, dtype=torch.float64)
 
 
-def test_auxiliary_loss_is_zero_for_identical_logits_and_negative_for_diverse_logits():
+def test_within_class_diversity_loss_is_zero_for_identical_logits_and_negative_for_diverse():
     assert subclass_auxiliary_loss(random_logits(1, 6).repeat(9, 1)).item() == pytest.approx(
         0, abs=1e-9
     )
@@ -32,7 +32,7 @@ def test_auxiliary_loss_is_zero_for_identical_logits_and_negative_for_diverse_lo
     assert subclass_auxiliary_loss(one_hot).item() == pytest.approx(expected, abs=1e-9)
 
 
-def test_auxiliary_loss_is_invariant_to_logit_scale_and_shift():
+def test_subclass_distillation_auxiliary_loss_is_invariant_to_logit_scale_and_shift():
     values = random_logits(8, 6)
     assert subclass_auxiliary_loss(3 * values + 2).item() == pytest.approx(
         subclass_auxiliary_loss(values).item(), abs=1e-9

@@ -32,7 +32,7 @@ def problem(
 
 @pytest.mark.parametrize("num_classes", [3, 8, 9, 17, 50])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_solutions_are_bitwise_independent_of_batch_composition(
+def test_sinkhorn_solutions_are_bitwise_independent_of_batch_composition(
     num_classes: int, dtype: torch.dtype
 ) -> None:
     a, b, cost = (x.to(dtype) for x in problem(num_classes, 100, num_classes))
@@ -48,7 +48,7 @@ def test_solutions_are_bitwise_independent_of_batch_composition(
 
 @pytest.mark.parametrize("num_classes", [3, 8, 20, 60])
 @pytest.mark.parametrize("epsilon", [1.0, 0.1, 0.03])
-def test_compiled_solver_agrees_with_torch(
+def test_compiled_sinkhorn_agrees_with_torch(
     num_classes: int, epsilon: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, cost = (x.double() for x in problem(num_classes + 1, 40, num_classes))
@@ -64,7 +64,7 @@ def test_compiled_solver_agrees_with_torch(
     torch.testing.assert_close(fast_cost, slow_cost, atol=1e-8, rtol=1e-8)
 
 
-def test_broadcast_student_matches_repeated_student() -> None:
+def test_sinkhorn_broadcasts_student_probabilities_over_teachers() -> None:
     a, b, cost = problem(5, 30, 7, teachers=4)
     gibbs = gibbs_kernel(cost, 0.1)
     shared = solve(a, b, gibbs, iterations=500, tolerance=1e-4)
@@ -73,7 +73,7 @@ def test_broadcast_student_matches_repeated_student() -> None:
     assert torch.equal(shared.g, repeated.g)
 
 
-def test_solver_respects_iteration_limit() -> None:
+def test_sinkhorn_solver_respects_iteration_limit() -> None:
     a, b, cost = problem(7, 64, 6)
     for bound in (1, 2, 3, 10, 12):
         result = solve(a, b, gibbs_kernel(cost, 0.05), iterations=bound, tolerance=1e-7)

@@ -61,7 +61,7 @@ def test_divergence_gradient_matches_finite_differences(debias: bool, reach: flo
         assert float(difference) / (2 * step) == pytest.approx(grad, rel=1e-3, abs=1e-5)
 
 
-def test_large_reach_and_small_epsilon_recover_exact_transport() -> None:
+def test_unbalanced_sinkhorn_with_large_marginal_penalty_approaches_exact_transport() -> None:
     a, b = random_probs(4), random_probs(5)
     transport = divergence(reach=1e4, epsilon=0.005)
     expected = linear_program(a.numpy(), b.numpy(), SPACE.cost)
@@ -78,7 +78,7 @@ def test_unbalanced_cost_saturates_beyond_reach() -> None:
     )
 
 
-def test_debiased_loss_is_minimized_at_the_target() -> None:
+def test_debiased_sinkhorn_loss_is_minimized_at_the_target() -> None:
     target, distances = random_probs(6), {}
     for debias in (False, True):
         transport = build_transport(SPACE.cost, epsilon=0.3, debias=debias, iterations=500)

@@ -26,7 +26,7 @@ def random_probs(seed: int, count: int, num_classes: int = 3) -> Tensor:
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_solution_is_finite_with_zero_probability_classes(
+def test_sinkhorn_solution_is_finite_with_zero_probability_classes(
     epsilon: float, dtype: torch.dtype
 ) -> None:
     a = torch.tensor([[1, 0, 0], [0, 1, 0], [0.5, 0.5, 0], [0, 0, 1]], dtype=dtype)
@@ -45,7 +45,7 @@ def test_solution_is_finite_with_zero_probability_classes(
 
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
-def test_gradient_is_finite_for_saturated_softmax(epsilon: float) -> None:
+def test_sinkhorn_gradient_is_finite_for_saturated_softmax(epsilon: float) -> None:
     logits = torch.tensor([[200.0, 0.0, -200.0], [0.0, 0.0, 0.0]], requires_grad=True)
     b = torch.tensor([[0.0, 0.0, 1.0], [1.0, 0.0, 0.0]])
     value = sinkhorn(torch.softmax(logits, dim=1), b, gibbs_kernel(COST, epsilon))
@@ -56,7 +56,7 @@ def test_gradient_is_finite_for_saturated_softmax(epsilon: float) -> None:
 
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
-def test_empty_batch_gives_empty_output_and_gradient(epsilon: float) -> None:
+def test_sinkhorn_on_empty_batch_gives_empty_output_and_gradient(epsilon: float) -> None:
     a = torch.empty(0, 3, requires_grad=True)
     value = sinkhorn(a, torch.empty(0, 3), gibbs_kernel(COST, epsilon))
     value.sum().backward()
@@ -86,7 +86,7 @@ def test_sinkhorn_unconverged_pairs_are_counted() -> None:
     assert (transport.stats.solved, transport.stats.unconverged) == (300, unconverged)
 
 
-def test_returned_plan_satisfies_marginal_tolerance() -> None:
+def test_sinkhorn_transport_plan_matches_marginals_within_tolerance() -> None:
     a, b = random_probs(3, 64).double(), random_probs(4, 64).double()
     gibbs = gibbs_kernel(COST, 0.05)
     result = solve(a, b, gibbs, iterations=5000, tolerance=1e-6)
@@ -110,7 +110,7 @@ def test_kernel_and_log_domain_solvers_agree() -> None:
     torch.testing.assert_close(logs.f, kernel.f, atol=1e-8, rtol=1e-8)
 
 
-def test_solver_recovers_from_kernel_underflow() -> None:
+def test_sinkhorn_recovers_from_gibbs_kernel_underflow() -> None:
     a, b = random_probs(11, 40), torch.eye(3)[torch.arange(40) % 3]
     steep = gibbs_kernel(COST, 0.002)
     underflown = replace(steep, kernel32=torch.exp(-steep.cost / 0.002).float())
@@ -119,7 +119,7 @@ def test_solver_recovers_from_kernel_underflow() -> None:
     torch.testing.assert_close(result.value, expected.value)
 
 
-def test_solution_is_independent_of_batch_composition() -> None:
+def test_sinkhorn_solution_is_independent_of_batch_composition() -> None:
     a, b = random_probs(5, 5000), random_probs(6, 5000)
     gibbs = gibbs_kernel(COST, 0.05)
     combined = solve(a, b, gibbs)
@@ -130,7 +130,7 @@ def test_solution_is_independent_of_batch_composition() -> None:
 
 
 @pytest.mark.parametrize("iterations", [20, 400])
-def test_backward_pass_saves_only_the_potentials(iterations: int) -> None:
+def test_sinkhorn_saves_only_the_dual_potentials_for_backward(iterations: int) -> None:
     saved_sizes: list[int] = []
 
     def pack(tensor: Tensor) -> Tensor:

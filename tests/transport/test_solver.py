@@ -48,7 +48,7 @@ CLOSED = {
 
 
 @pytest.mark.parametrize("name", CLOSED)
-def test_closed_form_is_selected_and_matches_linear_program(name: str) -> None:
+def test_closed_form_optimal_transport_is_selected_and_matches_linear_program(name: str) -> None:
     labels = CLOSED[name]
     transport = build_transport(labels.cost)
     assert isinstance(transport, ClosedFormTransport)

@@ -36,7 +36,7 @@ def test_stabilized_solver_matches_log_domain_solver(kind):
 
 
 @pytest.mark.parametrize("epsilon", [1e-3, 1e-5])
-def test_potentials_are_finite_and_consistent_for_tiny_epsilon(epsilon):
+def test_sinkhorn_potentials_are_finite_and_consistent_for_tiny_regularization(epsilon):
     rng, cost = np.random.default_rng(2), make_cost("points")
     a, b = (torch.as_tensor(rng.dirichlet(np.full(NUM_CLASSES, 0.3), 20)) for _ in range(2))
     f, g, steps, error = solve_stabilized(a, b, cost, epsilon, iterations=50, tolerance=1e-3)

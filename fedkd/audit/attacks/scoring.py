@@ -57,7 +57,7 @@ class AttackResult:
     delta: float
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the metrics as a JSON-serializable dict, with None for unmeasurable rates."""
+        """Return the attack's metrics as a JSON-ready dict, with None for unmeasurable TPRs."""
         values: dict[str, Any] = {"auc": self.auc, "low": self.low, "high": self.high}
         for name, level in self.tpr.items():
             values[f"tpr_at_{name}"] = None if level is None else level.tpr

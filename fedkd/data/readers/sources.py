@@ -88,7 +88,7 @@ class ResolvedSource:
 
 @dataclass(frozen=True)
 class Source:
-    """The contents of a data source.
+    """A loaded dataset: its splits and any class names or class positions that it declares.
 
     Attributes:
         name: Short name of the source.

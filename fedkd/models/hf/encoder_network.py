@@ -88,7 +88,7 @@ class EncoderHead(nn.Module):
         return 0 if self.hidden is None else self.hidden.out_features
 
     def as_dense(self, vectors: Callable[[Inputs, Int64Array], Tensor]) -> DenseNetwork:
-        """Return the head for DP-SGD, given a function that looks up a batch of embeddings."""
+        """Wrap the classification head for DP-SGD; ``vectors`` looks up a batch's embeddings."""
         hidden = [] if self.hidden is None else [self.hidden, nn.ReLU()]
 
         def features(inputs: Inputs, indices: Int64Array) -> Tensor:

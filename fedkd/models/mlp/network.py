@@ -113,7 +113,7 @@ class MLPNetwork(nn.Module):
         next(self.parameters()).data.div_(divisors)  # the first layer's weight
 
     def standardize(self, vectors: Tensor) -> Tensor:
-        """Center the features and divide them by the shared scale."""
+        """Center the MLP's input features and divide them all by the same scale factor."""
         return (vectors - self.mean) / self.scale
 
 

@@ -71,7 +71,7 @@ class PATE(OutputPerturbation):
     def fit_teacher(
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
     ) -> bool:
-        """Train and save one sub-teacher per shard. Those with an empty shard stay untrained."""
+        """Train and save one PATE teacher per data shard. Those without data stay untrained."""
         model = parse_model(setup.model, "teacher")
         shard_ids = assign_shards(texts, self.num_teachers, setup.seed)
         for index in range(self.num_teachers):

@@ -98,7 +98,7 @@ class SecureAggregationSettings:
         return asdict(self) | {"participants": list(self.participants)}
 
     def key_context(self, session: str) -> str:
-        """Return the key derivation context, so that masks cancel only if the settings match.
+        """Return a KDF context so that secure aggregation masks cancel only if settings match.
 
         Otherwise the server could expose one client by assigning zero weight to all others.
         """
@@ -121,7 +121,7 @@ def weighted_contribution(
     bias: Float64Array | None,
     prior_factors: Float64Array | None = None,
 ) -> Float64Array:
-    """Compute a client's term of the sum: weighted probabilities w_u(x) p_u(x) and weight w_u(x).
+    """Compute client u's secure aggregation input: weighted probabilities w_u p_u and weights w_u.
 
     The weights are unnormalized :func:`~fedkd.aggregation.weights.scheme_weights`.
 
@@ -153,7 +153,7 @@ def quantize(values: Float64Array, scale: float) -> UInt32Array:
 
 
 def weighted_mean(total: UInt32Array) -> Float64Array:
-    """Compute Σ w p / Σ w from an unmasked sum of shape (num_samples, num_classes + 1).
+    """Return weighted mean probabilities from a secure sum, (num_samples, num_classes + 1).
 
     Samples with zero total weight get the uniform distribution.
     """

@@ -63,7 +63,7 @@ class Scale:
         return round((value - self.low) / (self.high - self.low), 4)
 
     def position(self, value: float) -> str:
-        """Return the position of a value as a CSS percentage."""
+        """Return the position of a value along the chart axis as a CSS percentage."""
         return f"{100 * self.fraction(value):.2f}%"
 
     def width(self, bounds: tuple[float, float]) -> str:

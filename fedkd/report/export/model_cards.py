@@ -150,7 +150,7 @@ def card_metadata(
 
 
 def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the name of each saved student and the scenario tables that configured it."""
+    """Yield each saved student's name and its ``method`` and ``student`` scenario settings."""
     keys = result.hashes.get("student", {})
     model = {"student": scenario["student"]} if "student" in scenario else {}
     for key, method in zip(keys, scenario.get("method", ()), strict=False):

@@ -30,7 +30,7 @@ _ESTIMATORS = {
 
 
 def print_audit(audit: Audit) -> None:
-    """Print the attack results of one seed."""
+    """Print the results of the privacy audit's inference attacks for one seed."""
     print(f"seed {audit['seed']}")
     if audit["label_inference"]:
         keys = ("tv", "tv_inverted", "uniform_tv", "constant_tv", "kl", "uniform_kl")

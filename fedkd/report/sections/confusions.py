@@ -30,7 +30,7 @@ class ConfusionSection:
 def build_confusion_section(
     predictions: Mapping[str, Predictions], labels: LabelGeometry | None
 ) -> ConfusionSection:
-    """Build the report's confusion matrices, skipping sharpened baselines (same argmax)."""
+    """Build the report's confusion matrices, skipping temperature-scaled copies of a baseline."""
     shown = {
         name: pooled for name, pooled in predictions.items() if not name.startswith(CONTROL_PREFIX)
     }

@@ -13,7 +13,7 @@ from fedkd.report.summary import Summary, SummaryRow
 
 @dataclass(frozen=True)
 class SharpnessControl:
-    """A method and its control: the cross-entropy student sharpened to the same mean entropy.
+    """A student versus the cross-entropy student, temperature-scaled to the same mean entropy.
 
     Attributes:
         gain_over_control: Paired difference (method minus control) for each metric.

@@ -1,4 +1,4 @@
-"""Report section on subclass distillation: usage, a 2-D projection and example texts."""
+"""Report section on LELP pseudo-subclasses: their usage, a 2-D projection and example texts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _COLORS = colormaps["tab10"].colors  # type: ignore[attr-defined]  # only listed
 
 
 def subclass_section(results: Sequence[SeedResult]) -> str:
-    """Render the report's subclass section from the first ``subclasses/*.json`` file, if any."""
+    """Render the report section on LELP pseudo-subclasses from ``subclasses/*.json``, if any."""
     for result in results:
         files = sorted((result.folder.root / "subclasses").glob("*.json"))
         contents = [read_json_or_none(file) for file in files]
@@ -58,7 +58,7 @@ def _render(data: Mapping[str, Any], seed: int) -> str:
 def compare_usage(
     usage: Float64Array, heads: Sequence[str], class_names: Sequence[str]
 ) -> list[tuple[str, BarChart]]:
-    """Chart subclass ``usage``, shape (num_heads, num_classes, num_subclasses), for each class."""
+    """Chart LELP pseudo-subclass proportions, shape (num_heads, num_classes, num_subclasses)."""
     charts = []
     for index, name in enumerate(class_names[:MAX_CLASSES]):
         rows = tuple(

@@ -80,7 +80,7 @@ def load_topic_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
         metadata = read_json(folder / METADATA_FILE)
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
         if metadata["kind"] != KIND:
-            raise ValueError(f"kind {metadata['kind']!r}")
+            raise ValueError(f"unexpected model type {metadata['kind']!r}")
         config = metadata["architecture"]
         config["hidden_sizes"] = tuple(config["hidden_sizes"])
         network = build_network(TopicArchitecture(**config), 0)

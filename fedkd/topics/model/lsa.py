@@ -82,7 +82,7 @@ def load_lsa(folder: Path) -> LSA:
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
         idf, components = arrays["idf"], arrays["components"]
         if not idf.shape == (len(words),) == components.shape[1:]:
-            raise ValueError(f"{len(words)} words, {idf.shape}, {components.shape}")
+            raise ValueError(f"{len(words)} words, but IDF {idf.shape} and SVD {components.shape}")
     except (OSError, ValueError, KeyError, safetensors.SafetensorError) as error:
         raise ModelError(
             f"Cannot load the LSA encoder from {folder} ({error}).",

@@ -70,7 +70,7 @@ class _WordEmbeddings(nn.Module):
         return beta
 
     def right_inverse(self, beta: Tensor) -> Tensor:
-        """Return randomly initialized topic embeddings, using only the shape of ``beta``."""
+        """Return one random embedding per row of the topic-word matrix ``beta``."""
         return _init_embeddings(len(beta))
 
 

@@ -180,7 +180,7 @@ def reconstruction_loss(logits: Tensor, bags: SparseBowBatch) -> Tensor:
 
 
 def parameter_counts(config: TopicArchitecture) -> dict[str, int]:
-    """Count a topic network's parameters as configured, with merged layers and as published.
+    """Count a neural topic model's parameters under three variants of its architecture.
 
     ``built`` is the network as configured, ``collapsed`` merges consecutive linear layers, and
     ``published`` is the original implementation, including an unused layer in CombinedTM.

@@ -135,7 +135,7 @@ def validation_loss(network: TopicNetwork, documents: DocumentInputs, seed: int)
 
 @dataclass
 class _EarlyStopping:
-    """Track the weights with the lowest validation loss, using the same noise in each epoch."""
+    """Track the topic model weights with the lowest validation loss, at a fixed sampling seed."""
 
     documents: DocumentInputs
     patience: int

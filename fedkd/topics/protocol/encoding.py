@@ -26,7 +26,7 @@ def mean_distribution(words: FloatArray) -> Float32Array:
 
 
 def encode_top_k(words: FloatArray, background: Float32Array, top_k: int) -> dict[str, AnyArray]:
-    """Encode the ``top_k`` probabilities of each document that differ most from the background.
+    """Encode each document's ``top_k`` word probabilities that differ most from the corpus mean.
 
     Returns:
         The ascending word ``ids`` and their ``codes``, both of shape (num_docs, top_k), and each
@@ -44,7 +44,7 @@ def encode_top_k(words: FloatArray, background: Float32Array, top_k: int) -> dic
 
 
 def decode_top_k(top: Mapping[str, AnyArray], background: Float32Array) -> Float32Array:
-    """Reconstruct word distributions, shape (num_docs, vocab_size).
+    """Reconstruct word distributions, shape (num_docs, vocab_size), from their top-k words.
 
     The remaining mass is spread over the omitted words in proportion to the background.
     """

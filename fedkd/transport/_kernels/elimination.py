@@ -296,7 +296,7 @@ class _EliminationCode(SimdBuilder):
         return self.reduce_sum(b.load(value, typ=self.vector_type))
 
     def _solve_quadratic(self, s: Any, r: Any, marginal: Any, other_marginal: Any) -> Any:
-        """Solve x (s + y) = marginal and y (r + x) = other_marginal for x.
+        """Solve x (s + y) = marginal, y (r + x) = other_marginal for the Sinkhorn scaling x.
 
         x is the positive root of s x² − (marginal − other_marginal − s r) x − marginal r, computed
         with the form of the quadratic formula that avoids cancellation.

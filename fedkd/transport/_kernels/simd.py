@@ -97,18 +97,18 @@ class SimdBuilder:
         return cgutils.get_or_insert_function(self.builder.module, kind, name)
 
     def load(self, base: Any, offset: Any) -> Any:
-        """Return the vector at ``base[offset]``."""
+        """Emit an LLVM load of the SIMD vector at ``base[offset]``."""
         return self.builder.load(
             self.address(base, offset), align=self.bits // 8, typ=self.vector_type
         )
 
     def store(self, value: Any, base: Any, offset: Any) -> None:
-        """Write a vector to ``base[offset]``."""
+        """Emit LLVM code that writes a SIMD vector to ``base[offset]``."""
         pointer = self.builder.bitcast(self.address(base, offset), ir.PointerType(self.vector_type))
         self.builder.store(value, pointer, align=self.bits // 8)
 
     def address(self, base: Any, offset: Any) -> Any:
-        """Return the address of ``base[offset]``."""
+        """Emit LLVM code that computes the address of ``base[offset]``."""
         return self.builder.gep(base, [offset], source_etype=self.scalar_type)
 
     def full(self, value: float) -> Any:
@@ -127,7 +127,7 @@ class SimdBuilder:
 
     @contextmanager
     def loop_over(self, width: Any) -> Iterator[Any]:
-        """Emit a loop over a row of ``width`` elements, yielding the offset of each vector."""
+        """Emit an LLVM loop over ``width`` elements, yielding the offset of each SIMD vector."""
         step = self.const_index(self.num_lanes)
         with cgutils.for_range_slice(
             self.builder, self.const_index(0), width, step, INDEX_TYPE
@@ -135,7 +135,7 @@ class SimdBuilder:
             yield offset
 
     def reduce_sum(self, vector: Any) -> Any:
-        """Return the sum of a vector."""
+        """Emit LLVM code that sums the lanes of a SIMD vector."""
         kind = ir.FunctionType(self.scalar_type, [self.scalar_type, self.vector_type])
         reduce = self.function(kind, f"llvm.vector.reduce.fadd.v{self.num_lanes}f{self.bits}")
         zero = ir.Constant(self.scalar_type, 0.0)
@@ -165,7 +165,7 @@ class SimdBuilder:
         return self.fma(b.fmul(estimate, self.full(0.5)), error, estimate)
 
     def log(self, z: Any) -> Any:
-        """Return log z, or NaN if z is close to underflow or overflow."""
+        """Emit LLVM code for log z, which gives NaN if z is close to underflow or overflow."""
         b = self.builder
         low = b.fcmp_ordered(">=", z, self.full(MIN_FLOAT[self.bits]))
         high = b.fcmp_ordered("<=", z, self.full(MAX_FLOAT[self.bits]))

@@ -313,7 +313,7 @@ def _total(
     min_mass: float,
     gradient: FloatArray,
 ) -> tuple[float, int]:
-    """Return the weighted transport cost and converged problem count; accumulate ``gradient``.
+    """Return the weighted Sinkhorn loss and number of converged solves; add to ``gradient``.
 
     Teachers are summed in a fixed order, so a sample's result does not depend on the batch.
     """

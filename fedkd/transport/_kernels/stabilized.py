@@ -106,7 +106,7 @@ def _fill_kernel(
     kernel: Float64Array,
     transposed: Float64Array,
 ) -> None:
-    """Compute the stabilized kernel exp((u_i + v_j − C_ij)/ε) and its transpose in place."""
+    """Compute Sinkhorn's stabilized kernel exp((u_i + v_j − C_ij)/ε) and transpose in place."""
     n = len(cost)
     for i in range(n):
         for j in range(n):
@@ -125,7 +125,7 @@ def _fill_kernel(
 def _multiply(
     matrix: Float64Array, marginal: Float64Array, scaling: Float64Array, sums: Float64Array
 ) -> None:
-    """Write ``(marginal * scaling) @ matrix`` to ``sums``."""
+    """Write a Sinkhorn update's product ``(marginal * scaling) @ matrix`` to ``sums``."""
     sums[:] = 0.0
     for i in range(len(matrix)):
         weight = marginal[i] * scaling[i]
