@@ -317,7 +317,7 @@ def _merge_events(first: PrivacyEvent, second: PrivacyEvent) -> PrivacyEvent:
 
 
 def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-    """Apply a mechanism to probabilities in which all-zero rows mark missing predictions.
+    """Apply a privacy mechanism to probabilities, where all-zero rows are missing predictions.
 
     DP mechanisms treat these as uniform to hide which are missing. Other mechanisms keep the zeros.
     """

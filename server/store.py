@@ -103,7 +103,7 @@ class ReleaseStore(ABC):
         self.check_content(client, release, row_range)
 
     def add(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Store a validated chunk and log it as received."""
+        """Store a client's validated outputs for a range of samples and log them as received."""
         self.write(client, release, row_range)
         entry = {"row_range": list(row_range), "sha256": hash_release(release)}
         append_jsonl(self.folder / client / self.log_name, entry)

@@ -202,7 +202,7 @@ def test_schema_lists_keys_with_defaults(tmp_path):
         assert word in result.stdout
 
 
-def test_predict_prints_one_line_per_text_and_validates_the_method(workspace):
+def test_cli_predict_prints_one_line_per_text_and_rejects_unknown_distillation_method(workspace):
     result = fedkd("predict", "runs/tiny", "so glad", "so sad", cwd=workspace)
     assert result.returncode == 0, result.stderr
     lines = result.stdout.strip().splitlines()

@@ -75,7 +75,7 @@ def test_constraints_pin_an_allowed_version_of_every_dependency():
             assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
 
 
-def test_only_the_adapter_imports_flower_internals():
+def test_flower_internals_are_imported_only_by_the_flower_wrapper_package():
     public = {f"{module}.{name}" for module in FLOWER_API for name in import_module(module).__all__}
     assert not {
         (file, name)

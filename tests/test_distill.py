@@ -67,7 +67,7 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
         {"a": FRAME[NAMES[::-1]], "b": lambda _: FRAME[NAMES[::-1]].to_dict("records")},
     ],
 )
-def test_probability_formats_are_equivalent(teachers):
+def test_distill_treats_all_teacher_probability_formats_equivalently(teachers):
     assert uncorrected(teachers) == PROBS
 
 

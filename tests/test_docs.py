@@ -172,7 +172,7 @@ def test_documented_source_paths_exist() -> None:
     assert not [name for name in re.findall(path_pattern, text) if not (ROOT / name).exists()]
 
 
-def test_update_page_regenerates_only_marked_tables(tmp_path: Path) -> None:
+def test_docs_update_regenerates_only_tables_after_a_scores_comment(tmp_path: Path) -> None:
     write_fake_run(tmp_path / "stars" / "0123456789ab", seeds=(0, 1), rows=60)
     page = "# Stars\n\n<!-- scores stars -->\n\n| old |\n|---|\n| 0.1 |\n\nText.\n\n| other |\n"
     page += "\n<!-- scores absent -->\n\n| kept |\n"

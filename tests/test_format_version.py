@@ -75,7 +75,7 @@ def test_list_marks_incompatible_runs(version, tmp_path):
     assert invoke("show {}", tmp_path / "name").exit_code == 0
 
 
-def test_incompatible_model_formats_are_refused(version, tmp_path):
+def test_saved_models_with_incompatible_format_version_are_refused(version, tmp_path):
     write_json(tmp_path / "fedkd.json", {"schema": 1, **version})
     for command in STUDENT_COMMANDS:
         with raises(ModelError, key=VERSION_KEY):

@@ -78,5 +78,5 @@ def read_consensus(folder: Path, name: str) -> Float16Array:
 
 def _consensus_folder(folder: Path, name: str) -> Path:
     if not re.fullmatch(r"[a-z]+-[0-9a-f]{12}", name):
-        raise ReleaseError("Invalid follow-up query name $value.", key="name", value=name)
+        raise ReleaseError("Invalid embedding or LELP request name $value.", key="name", value=name)
     return folder / "consensus" / name

@@ -102,7 +102,7 @@ class TopicClient:
         return self._train(fields)
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
-        """Train a later round's topic model, initialized from the first student's topics.
+        """Train a later round's local topic model, initialized from the server's student topics.
 
         Earlier local models are not used, so a client that missed a round can rejoin.
         """
@@ -220,7 +220,7 @@ class TopicClient:
         }
 
     def _predict(self, fields: Fields, public: list[str]) -> tuple[NamedArrays, NamedArrays]:
-        """Return the summary and per-document predictions for a query, cached per model."""
+        """Return the topic model's corpus-level statistics and per-document outputs (cached)."""
         folder, query = self._round_folder(fields), _read_query(fields)
         if self.client.config.deployed:
             allowed = read_json(self.client.folder / ALLOWED_QUERIES_FILE)["queries"]

@@ -43,7 +43,7 @@ class Ensemble(ABC):
         num_samples: Size of the public dataset.
         num_classes: Number of classes.
         client_sizes: Training set sizes n_k, shape (num_teachers,).
-        bias: Bias vectors b_k, shape (num_teachers, num_classes), if requested.
+        bias: Optional mean predictions b_k on random inputs, shape (num_teachers, num_classes).
         density_ratios: Density of each sample under the client's data relative to the public data,
             shape (num_teachers, num_samples), if requested.
         mask: Available predictions, shape (num_teachers, num_samples), or None if all are. Missing

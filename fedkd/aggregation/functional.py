@@ -64,7 +64,7 @@ def soft_labels(
         robust: A robust rule of :func:`aggregate`, ``agreement`` to exclude teachers that agree
             with no others, or ``expguard`` to down-weight outliers (Roux et al., 2025).
         max_client_weight: Cap on a teacher's fraction of the total size.
-        bias: Bias vectors for the ``bias`` scheme, shape (num_teachers, num_classes).
+        bias: Mean predictions on random inputs, shape (num_teachers, num_classes).
 
     Raises:
         ValueError: If ``probs`` are not probabilities, or a shape or an option is invalid.
@@ -128,7 +128,7 @@ def teacher_weights(
         probs: Probabilities p_k(x), shape (num_samples, num_teachers, num_classes).
         weighting: Name of the scheme.
         sizes: Training set sizes n_k, shape (num_teachers,). Equal by default.
-        bias: Bias vectors b_k for the ``bias`` scheme, shape (num_teachers, num_classes).
+        bias: Mean predictions b_k on random inputs, shape (num_teachers, num_classes).
         normalize: Whether each sample's weights sum to 1. All-zero weights become uniform.
 
     Raises:

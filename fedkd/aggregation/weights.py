@@ -32,7 +32,7 @@ def scheme_weights(
         predictions: Strictly positive p_k(x), shape (num_teachers, num_samples, num_classes). May
             be an iterator over teachers if ``factors`` is given.
         sizes: Training set sizes n_k, shape (num_teachers,).
-        bias: Bias vectors b_k for the ``bias`` scheme, shape (num_teachers, num_classes).
+        bias: Mean predictions b_k on random inputs, shape (num_teachers, num_classes).
         normalize: Whether each sample's weights sum to 1. All-zero weights become uniform.
         factors: Trust multipliers, 0 for missing predictions, shape (num_teachers, num_samples).
 
@@ -90,7 +90,7 @@ def _confidence(
 def _checked_bias(bias: Float64Array | None, num_teachers: int) -> Float64Array:
     if bias is None or len(bias) != num_teachers:
         raise ScenarioError(
-            "$key is $value, which requires a bias vector from every teacher.",
+            "$key is $value, which requires every teacher's mean prediction on random inputs.",
             key="weights",
             value="bias",
             hint="Set `weights = 'norm'`, which needs none.",

@@ -249,7 +249,7 @@ def _check_last_layers(
 def _follow_up_error(
     teacher: ModelConfig, method: Method, split: SubclassConfig, num_classes: int
 ) -> ModelError | None:
-    """Return an error if the teacher cannot provide the subclasses or embeddings a method needs."""
+    """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses."""
     if not isinstance(teacher, TrainableModel):
         message = f"{method.key!r} needs access to the teacher's layers, but $key is $value."
         return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder'.")

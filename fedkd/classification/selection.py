@@ -118,7 +118,7 @@ def _validation_targets(
 def _read_predictions(
     folder: RunDirectory, num_samples: int, sizes: Mapping[str, int]
 ) -> TeacherPredictions:
-    """Read the clients' stored transfer predictions, excluding those of the server teacher."""
+    """Read the stored transfer set predictions of all teachers but the server-trained one."""
     files = sorted(folder.transfer_predictions.glob("*/probs.npy"))
     paths = {file.parent.name: file for file in files if file.parent.name != SERVER}
     clients = tuple(paths)

@@ -224,7 +224,7 @@ def _check_option_names(options: Mapping[str, Any]) -> None:
 def _query(
     teachers: Mapping[Any, Any], inputs: Any, transfer: Any, class_names: Any, cost: Any
 ) -> tuple[Names, Float32Array]:
-    """Return the classes and probabilities of shape (num_samples, num_teachers, num_classes)."""
+    """Run all teachers; return class names and probabilities indexed [sample, teacher, class]."""
     if class_names is None and isinstance(cost, pd.DataFrame):
         class_names = cost.columns
     classes = () if class_names is None else as_names(class_names, "class_names")

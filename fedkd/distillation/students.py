@@ -108,7 +108,7 @@ class ModuleClassifier:
     module: nn.Module
 
     def featurize(self, texts: Any) -> RawInputs:
-        """Wrap the inputs, which the module receives unchanged."""
+        """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
         return RawInputs(texts)
 
     def logits(self, inputs: RawInputs, indices: Tensor | Int64Array) -> Tensor:
@@ -146,7 +146,7 @@ class ModuleConfig(TrainableModel):
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
-        """Fail, since only the user's code can rebuild the module."""
+        """Raise ``NotImplementedError``: a user-defined ``nn.Module`` cannot be rebuilt here."""
         raise NotImplementedError
 
 

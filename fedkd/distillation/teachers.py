@@ -95,7 +95,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
 
 
 def _unwrap(teacher: Any) -> Any:
-    """Replace a bound ``predict_proba`` or a Transformers pipeline so that classes have names."""
+    """Adapt a bound ``predict_proba`` or a Transformers pipeline to expose its class names."""
     if getattr(teacher, "__name__", None) == "predict_proba":
         return getattr(teacher, "__self__", teacher)
     if getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):

@@ -31,7 +31,7 @@ class SimulationGrid(Grid):
     _run: Run | None = None
 
     def set_run(self, run: Run) -> None:
-        """Set the run this grid belongs to."""
+        """Set the run that this Flower ``Grid`` belongs to."""
         self._run = run
 
     @property

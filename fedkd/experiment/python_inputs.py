@@ -113,7 +113,7 @@ def _table(parent: Table, key: str) -> Table:
 
 
 def _expand_shorthands(values: Table) -> None:
-    """Wrap the objects that were given in place of a table."""
+    """Expand shorthand settings, such as a bare model name, into config dicts in place."""
     for key in ("student", "teacher"):
         model = values.get(key)
         parts = model.values() if isinstance(model, dict) else [model]

@@ -105,7 +105,7 @@ def read_reply(
 
 
 def check_count(key: str, value: object) -> int:
-    """Return ``value`` as an ``int`` if it is a plausible positive count."""
+    """Return ``value`` as an ``int``, raising unless it is an integer from 1 to ``MAX_COUNT``."""
     if not isinstance(value, Integral) or not 1 <= int(value) <= MAX_COUNT:
         message = f"$key must be an integer from 1 to {MAX_COUNT:,}, got $value."
         raise ArgumentError(message, key=key, value=value)

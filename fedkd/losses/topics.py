@@ -111,7 +111,7 @@ def squared_w2(mean: Tensor, std: Tensor, other_mean: Tensor, other_std: Tensor)
 
 
 def _gaussian_parameters(mean: Tensor, **others: TensorLike) -> dict[str, Tensor]:
-    """Validate means and standard deviations, and broadcast each against the preceding ones."""
+    """Validate the means and standard deviations of Gaussian posteriors, and broadcast them."""
     shape, tensors = tuple(mean.shape), {}
     for key, value in others.items():
         tensor = as_float(key, value, minimum=0 if key.endswith("std") else -np.inf).to(mean)

@@ -217,12 +217,12 @@ class FollowUpMixin(ABC):
 def follow_up_queries(
     method: Method, predictions: TeacherPredictions, space: LabelSpace
 ) -> tuple[FollowUpQuery, ...]:
-    """Return a method's queries for subclasses or embeddings, if it has any."""
+    """Return a method's requests to teachers for embeddings or LELP pseudo-subclasses, if any."""
     return method.follow_up_queries(predictions, space) if isinstance(method, FollowUpMixin) else ()
 
 
 def checked_targets(method: Method, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
-    """Build and validate a method's targets. Rows need not sum to 1 (``normalize_weights``)."""
+    """Build and validate distillation targets. Unnormalized teacher weights are allowed."""
     targets = method.build_targets(predictions, space)
     probs = getattr(targets, "probs", None)
     shape = (predictions.num_samples, predictions.num_classes)

@@ -69,7 +69,7 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
         return feature_losses.MeanOverTeachers(terms, self.feature_weight)
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Build the loss for one teacher's embeddings (NaN if missing). The default is MSE."""
+        """Build the loss (MSE by default) against a teacher's embeddings; missing rows are NaN."""
         return feature_losses.HintLoss(student_dim, teacher)
 
 

@@ -72,7 +72,8 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         "(`client`), or on the server, which receives embeddings (`server`).",
     )
     objective: Literal["decoupled", "joint"] = Field(
-        "decoupled", description="Use separate class and subclass losses, or a single joint loss."
+        "decoupled",
+        description="Use separate class and LELP pseudo-subclass losses, or a single joint loss.",
     )
     label_head: Literal["none", "separate", "tuned"] = Field(
         "tuned",
@@ -121,7 +122,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
 
     @property
     def _default_key(self) -> str:
-        """Default result name: ``lelp/<split_at>/<objective>`` and any non-default options."""
+        """Default name in results, built from the LELP settings, starting with ``lelp/``."""
         default_head = "none" if self.objective == "joint" else "tuned"
         extras = (
             self.splitter if self.splitter != "pca" else None,

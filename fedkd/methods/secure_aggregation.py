@@ -35,7 +35,7 @@ def plan_secure_aggregation(
 ) -> SecureAggregationPlan | None:
     """Plan one secure aggregation for all methods, or return None if it is disabled.
 
-    A "tuned" prior correction is applied by the server to the aggregate, not by the clients.
+    With ``prior_strength = "tuned"``, the server removes the class prior from the aggregate.
 
     Raises:
         ScenarioError: If the settings would require or reveal individual clients' predictions.
@@ -74,7 +74,7 @@ def plan_secure_aggregation(
     if scheme == "bias" and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
             "$key cannot be $value with secure aggregation of noisy predictions, because the "
-            "privacy mechanism does not protect the bias vector.",
+            "privacy mechanism does not protect a teacher's mean prediction on random inputs.",
             key="method.0.weights",
             value="bias",
             hint="Set `weights = 'norm'`.",

@@ -86,7 +86,7 @@ class RaggedIndex:
         return np.diff(self.offsets)
 
     def gather(self, indices: Int64Array) -> tuple[Int64Array, Int64Array]:
-        """Return the flat positions of the selected rows and each row's offset within them."""
+        """Return flat indices and ``EmbeddingBag`` offsets for selected rows of a ragged array."""
         sizes = self.offsets[indices + 1] - self.offsets[indices]
         offsets = np.zeros(len(indices), np.int64)
         np.cumsum(sizes[:-1], out=offsets[1:])

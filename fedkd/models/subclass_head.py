@@ -69,7 +69,7 @@ class OutputLayout:
         return self.temperature * scores.mean(dim=1)
 
     def output_names(self, class_names: Sequence[str]) -> tuple[str, ...]:
-        """Return a name for each output."""
+        """Name each logit after its class, or ``class/head.index`` for a LELP pseudo-subclass."""
         subclasses = tuple(
             f"{name}/{head}.{index}"
             for head in range(self.num_heads)

@@ -244,7 +244,7 @@ class Ledger:
 
     @property
     def totals(self) -> Totals:
-        """Cumulative usage of the current budget."""
+        """Privacy events, samples and bytes counted against the current privacy budget."""
         return {
             "events": [event.to_dict() for event in self.events],
             "units": sorted(self.units, key=str),
@@ -253,7 +253,7 @@ class Ledger:
         }
 
     def append(self, entry: LedgerEntry, sign: EntrySigner | None = None) -> LedgerEntry:
-        """Append an entry, optionally signed, and return it. Retries return the existing entry."""
+        """Append and return a privacy ledger entry, optionally signed. Retries add nothing."""
         existing = self.refresh().find(entry)
         if existing is None:
             number, previous = self.head
@@ -278,7 +278,7 @@ class Ledger:
         return cast("LedgerEntry", line)
 
     def find(self, entry: LedgerEntry) -> LedgerEntry | None:
-        """Return the recorded entry with the same request and content, if any."""
+        """Return the privacy ledger entry with the same request and content, if any."""
         return self._entries.get(_identity(entry))
 
     def has_released(self, entry: LedgerEntry) -> bool:

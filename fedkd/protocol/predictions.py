@@ -80,7 +80,7 @@ class PredictionFiles:
 
 @dataclass(frozen=True)
 class TeacherPredictions(Ensemble, PredictionFiles):
-    """An ensemble that is read from disk in chunks; the input of a distillation method.
+    """The teachers' class probabilities, read from disk in chunks by distillation methods.
 
     Attributes:
         fine_labels: True subclasses, shape (num_samples,), for oracle baselines in simulations.

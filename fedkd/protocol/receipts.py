@@ -109,7 +109,7 @@ class ClientRegistry:
         return None if receipt is None else (int(receipt["number"]), str(receipt["hash"]))
 
     def save_receipt(self, client: str, receipt: Receipt) -> None:
-        """Store a verified receipt unless a newer one is already stored."""
+        """Store a client's signed privacy ledger receipt unless a newer one is already stored."""
         with file_lock(self.state_path / ".lock"):
             last = self.last_receipt(client)
             if last is None or last[0] < receipt.number:

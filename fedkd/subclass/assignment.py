@@ -161,7 +161,7 @@ def _per_class(
 def project_embeddings(
     embeddings: FloatArray, head: FloatArray, split: SubclassConfig
 ) -> Float64Array:
-    """Validate embeddings, convert them to float64 and apply the optional null-space projection."""
+    """Validate LELP embeddings; optionally project them onto the classifier head's null space."""
     values = np.asarray(embeddings, np.float64)
     bad = int((~np.isfinite(values)).sum())
     if bad:

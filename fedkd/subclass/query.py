@@ -51,7 +51,7 @@ def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
 
 
 def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> str:
-    """Return the identifier under which the server and clients store the replies to a query."""
+    """Return the storage key of a request for teacher embeddings or LELP pseudo-subclasses."""
     hasher = hashlib.sha256(json.dumps(split.to_fields(), sort_keys=True).encode())
     hasher.update(np.ascontiguousarray(membership, np.float16).tobytes())
     return f"{kind}-{hasher.hexdigest()[:12]}"

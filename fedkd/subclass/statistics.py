@@ -38,7 +38,7 @@ class Moments:
         return self.scatter / (self.weight or 1.0)
 
     def merge(self, other: Moments) -> Moments:
-        """Return the moments of the union of two sets of samples (Chan et al., 1979)."""
+        """Return the pooled mean and scatter matrix of two sets of samples (Chan et al., 1979)."""
         total = self.weight + other.weight
         if not other.weight or not self.weight:
             return self if not other.weight else other

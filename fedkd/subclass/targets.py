@@ -34,7 +34,7 @@ def tempered_subclasses(
 
 
 def read_follow_ups(predictions: TeacherPredictions, query: FollowUpQuery) -> list[Float64Array]:
-    """Load each teacher's reply to a follow-up query as float64, with NaN for missing samples."""
+    """Load each teacher's embeddings or LELP pseudo-subclass outputs, NaN for missing samples."""
     return [
         np.asarray(predictions.read_follow_up(client, query.name), np.float64)
         for client in predictions.clients

@@ -102,7 +102,7 @@ class Scalings:
         return Scalings(self.self_scaling.to(dtype), self.ratios.to(dtype))
 
     def where_finite(self, other: Scalings) -> Scalings:
-        """Replace the scalings of samples that have non-finite values with those of ``other``."""
+        """Replace each sample's Sinkhorn scaling vectors with those of ``other`` if not finite."""
         finite = (self.self_scaling.isfinite() & self.ratios.isfinite().all(dim=1)).all(dim=1)
         return Scalings(
             torch.where(finite[:, None], self.self_scaling, other.self_scaling),

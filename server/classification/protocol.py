@@ -77,7 +77,7 @@ class ProtocolSettings:
 
     @property
     def vectors(self) -> tuple[VectorName, ...]:
-        """Client statistics to request: class bias (``bias``) and density ratios (``domain``)."""
+        """Statistics to request: mean prediction on random text, private/public density ratios."""
         bias: tuple[VectorName, ...] = () if self.num_bias_inputs is None else ("bias",)
         return (*bias, "domain") if self.density_ratios else bias
 

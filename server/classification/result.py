@@ -41,7 +41,7 @@ def evaluate_classifiers(
     server_predictions: Mapping[str, Float64Array],
     client_evaluation: ClientEvaluation | None,
 ) -> SeedResult:
-    """Score students, teachers and the server's models on the test set; save their predictions."""
+    """Score students, teachers and baselines on the test set, and save their predictions."""
     outcome = history[-1]
     folder, replies = outcome.folder, outcome.replies
     students = {**outcome.students, **sharpness_controls(outcome)}

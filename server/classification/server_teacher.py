@@ -1,4 +1,4 @@
-"""Use the server model as an additional teacher, a warm start and a baseline."""
+"""Use the model trained on the server's labeled data as a teacher, warm start and baseline."""
 
 from __future__ import annotations
 

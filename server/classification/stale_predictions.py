@@ -59,7 +59,7 @@ def _link(source: Path, target: Path) -> None:
 
 
 def _clear(folder: Path) -> None:
-    """Delete a client's reused predictions, keeping the marker file for crash recovery."""
+    """Delete a client's predictions copied from an earlier round; keep the crash recovery file."""
     for file in folder.iterdir():
         if file.name != _MARKER:
             file.unlink()

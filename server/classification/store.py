@@ -126,7 +126,7 @@ class PredictionStore(ClassificationStore):
 
 @dataclass(frozen=True)
 class FollowUpStore(ClassificationStore):
-    """Store for subclasses or embeddings in ``<client>/<query>.npy``. Missing rows are NaN."""
+    """Per-client ``.npy`` store of embeddings or LELP pseudo-subclass outputs, NaN if missing."""
 
     query: FollowUpQuery
 
@@ -155,7 +155,7 @@ class FollowUpStore(ClassificationStore):
         _fill(self._path(client), values, self.public.relative_slice(row_range))
 
     def fill_missing(self, client: str) -> None:
-        """Create an all-NaN array if the client sent nothing, so that readers find a file."""
+        """Store all-NaN embeddings or LELP pseudo-subclass outputs if the client sent none."""
         is_embedding = self.query.kind == "embeddings"
         shape = (1,) if is_embedding else (self.num_classes, self.query.split.subclasses)
         self._create(client, shape, np.dtype(np.float16))

@@ -93,7 +93,7 @@ def test_aggregation_rules_match_unweighted_formulas_on_repeated_teachers(case):
 
 @property_settings
 @given(inputs())
-def test_weights_and_prior_correction_match_formulas(case):
+def test_teacher_weights_and_class_prior_correction_match_formulas(case):
     probs, p, _ = case
     sizes, bias = np.arange(p.shape[1]) + 1, special.softmax(p[0] + np.arange(p.shape[2]), axis=1)
     for scheme, expected in {

@@ -40,7 +40,7 @@ def mixture(predictions, config):
     )
 
 
-def test_zero_prior_strength_is_identical_to_no_correction(make_predictions) -> None:
+def test_class_prior_correction_with_zero_strength_has_no_effect(make_predictions) -> None:
     predictions = make_predictions(random_probs())
     without, zero = AggregationConfig(prior_correction="none"), AggregationConfig(prior_strength=0)
     assert (mixture(predictions, zero) == mixture(predictions, without)).all()
@@ -94,7 +94,7 @@ def test_ensemble_is_none_for_methods_that_query_teacher_embeddings(make_predict
     assert WithFollowUp().ensemble(make_predictions(random_probs()), SPACE) is None
 
 
-def test_prior_factors_are_monotonic_and_continuous_for_rare_classes() -> None:
+def test_class_prior_correction_is_monotonic_and_continuous_for_rare_classes() -> None:
     rare = np.geomspace(1e-6, 0.5, 4000)
     factors = prior_correction_factors(np.stack([1 - rare, rare], axis=1), 1.0, num_samples=1000)
     assert (np.diff(factors[:, 1]) <= 0).all()

@@ -37,7 +37,7 @@ def test_dp_sgd_teachers_pass_audit(run: Run) -> None:
     assert result.pooled["confidence"].low < 0.55
 
 
-def test_privacy_mechanism_is_applied_to_audit_probes(run: Run) -> None:
+def test_privacy_mechanism_is_applied_to_predictions_queried_by_the_audit(run: Run) -> None:
     folder = run(**SKEWED, privacy={"mechanism": {"name": "argmax"}})
     audit_seed(folder, 20)
     with np.load(folder.root / "audit" / "probes.npz") as arrays:

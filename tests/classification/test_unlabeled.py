@@ -55,7 +55,7 @@ def test_metrics_match_the_saved_student_on_held_out_texts(run):
     assert run.metrics["agreement"]["majority-class"] == np.mean(teacher.argmax(1) == 0)
 
 
-def test_held_out_predictions_change_the_score_but_not_the_student(run):
+def test_held_out_teacher_predictions_change_agreement_but_not_student_weights(run):
     probs = pd.read_csv("probs.csv", index_col="text")
     held_out = run.seeds[0].public_texts("transfer")[80:]
     probs.loc[held_out] = 1 - probs.loc[held_out]

@@ -81,7 +81,7 @@ def test_empty_or_out_of_bounds_sample_range_is_rejected(rows, client, teacher):
         teacher.release_predictions("transfer", rows, transfer_id)
 
 
-def test_bias_vector_is_normalized_and_argmax_estimator_uses_smoothed_counts(client, teacher):
+def test_class_bias_estimate_sums_to_one_and_argmax_variant_uses_smoothed_counts(client, teacher):
     transfer_id = fingerprint(client.public_texts("transfer"))
     mean = teacher.release_bias(transfer_id).arrays["bias"]
     file = client.folder / "client.json"
@@ -109,7 +109,7 @@ def test_training_without_private_data_reports_the_missing_file(client, teacher)
         teacher.train()
 
 
-def test_subclass_query_requires_complete_consensus(client, teacher):
+def test_lelp_pseudo_subclass_request_requires_all_ensemble_soft_labels(client, teacher):
     transfer_id = fingerprint(client.public_texts("transfer"))
     fields = SubclassConfig().to_fields() | {
         "kind": "subclasses",

@@ -148,7 +148,7 @@ def test_warns_about_rare_classes(write) -> None:
 
 
 @pytest.mark.parametrize("key", ["values", "coordinates"])
-def test_class_coordinate_lists_require_ordered_classes(write, key: str) -> None:
+def test_class_positions_given_as_a_list_require_a_known_class_order(write, key: str) -> None:
     moods = ["very bad", "bad", "fine"]
     listed = (-1, 0, 1) if key == "values" else ((-1,), (0,), (1,))
     rows = [(f"text {name}", name) for name in moods]

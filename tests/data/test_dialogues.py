@@ -66,7 +66,7 @@ def test_rejects_dialogues_without_turn_numbers(write) -> None:
         )  # type: ignore[arg-type]
 
 
-def test_rejects_context_if_transfer_set_comes_from_private_dialogues() -> None:
+def test_rejects_context_turns_if_transfer_set_comes_from_private_dialogues() -> None:
     tables = {"name": "a", "clients": {"count": 1}, "method": [{"name": "knot"}]}
     with raises(ScenarioError, key="data.context_turns", value=8):
         parse_scenario(tables | {"data": {"source": "meld", "context_turns": 8}})

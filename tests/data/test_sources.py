@@ -367,7 +367,7 @@ def test_catalog_entries_are_consistent() -> None:
         assert entry.revision is None or len(entry.revision) == 40, name
 
 
-def test_catalog_matches_local_datasets(real_data: Path) -> None:
+def test_builtin_dataset_metadata_matches_the_data_files(real_data: Path) -> None:
     folders = {path.name for path in real_data.iterdir() if path.is_dir()}
     assert folders <= {entry.folder for entry in load_catalog().values()}
     for entry in load_catalog().values():

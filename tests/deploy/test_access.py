@@ -61,7 +61,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "nodes"
 
 
-def test_each_api_requires_matching_credentials(nodes: Path) -> None:
+def test_each_superlink_api_requires_its_own_credentials(nodes: Path) -> None:
     def key(file: Path) -> tuple[str, str]:
         return "flwr-public-key", base64.b64encode(read_public_key(file)).decode()
 

@@ -150,7 +150,7 @@ def test_plugin_edited_after_import_is_refused():
         resolve(BASE, {"plugins": ["plugin.py"]})
 
 
-def test_code_version_enables_reuse_of_cached_results():
+def test_setting_code_version_lets_runs_with_custom_code_reuse_cached_results():
     pinned = {"method": Signed, "run.code_version": "1"}
     assert resolve(BASE, pinned).folder() == resolve(BASE, pinned).folder()
     assert resolve(BASE, {"method": Signed}).folder() != resolve(BASE, {"method": Signed}).folder()

@@ -209,7 +209,7 @@ def test_later_rounds_send_the_previous_soft_labels():
     assert np.array_equal(second["arrays"]["soft-labels"].numpy(), strategy.distilled.soft_labels)
 
 
-def test_initial_arrays_are_loaded_into_the_module():
+def test_flower_strategy_loads_initial_arrays_as_student_weights():
     def evaluate(_, arrays):
         return MetricRecord({"bias": float(arrays["bias"].numpy().mean())})
 
@@ -247,6 +247,6 @@ def test_built_in_student_learns_from_a_dataframe(tmp_path):
         ("sizes", SIZES),
     ],
 )
-def test_constructor_rejects_invalid_arguments(key, value):
+def test_flower_strategy_constructor_rejects_invalid_arguments(key, value):
     with raises(ArgumentError, key=key):
         make_strategy(**{"method": "knot", key: value})

@@ -32,7 +32,7 @@ def divergence(a: torch.Tensor, b: torch.Tensor, gibbs: GibbsKernel) -> torch.Te
 
 @property_settings
 @given(problems(zeros=False), st.sampled_from([1.0, 0.3, 0.1]))
-def test_divergence_is_symmetric_non_negative_and_zero_for_equal_marginals(
+def test_sinkhorn_divergence_is_symmetric_non_negative_and_zero_for_equal_marginals(
     problem: Problem, epsilon: float
 ) -> None:
     a, b, cost = problem
@@ -49,7 +49,7 @@ def test_divergence_is_symmetric_non_negative_and_zero_for_equal_marginals(
 
 @property_settings
 @given(problems(labels=5, zeros=False))
-def test_debiased_gradient_matches_finite_differences(problem: Problem) -> None:
+def test_sinkhorn_divergence_gradient_matches_finite_differences(problem: Problem) -> None:
     a, b, cost = problem
     gibbs = gibbs_kernel(cost, 0.2)
     leaf = a.clone().requires_grad_()

@@ -55,7 +55,7 @@ def test_dist_method_has_negligible_inter_class_gradient_with_two_classes(make_p
     assert inter_class.norm(dim=1).median().item() < 5e-3 * intra_class.norm(dim=1).median().item()
 
 
-def test_multiclass_dist_has_inter_class_gradient_and_zero_loss_at_targets(make_predictions):
+def test_dist_correlation_loss_has_inter_class_gradient_and_is_zero_at_targets(make_predictions):
     predictions, space, logits = make_inputs(make_predictions, 4)
     assert abs(gradient(DIST(intra_class_weight=0), predictions, space, logits)).max().item() > 1e-4
     best = DIST().build_targets(predictions, space).probs.double().log().requires_grad_()

@@ -199,7 +199,7 @@ def test_uniform_lelp_pseudo_subclasses_preserve_vanilla_kd_optimum(with_follow_
 
 
 @pytest.mark.parametrize("split_at", ["client", "server"])
-def test_targets_have_one_head_per_teacher_and_tolerate_missing_samples(
+def test_lelp_targets_have_one_head_per_teacher_and_tolerate_missing_samples(
     with_follow_ups, space, split_at
 ):
     method = LELP(split_at=split_at)

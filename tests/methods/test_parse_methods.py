@@ -58,7 +58,7 @@ def test_rejects_display_name_reserved_for_baselines(name: str) -> None:
         ({"name": "knot", "display_name": "mine"}, "mine"),
     ],
 )
-def test_method_key_includes_distinguishing_settings(table: dict[str, Any], key: str) -> None:
+def test_method_result_name_has_distinguishing_settings(table: dict[str, Any], key: str) -> None:
     (method,) = parse_methods(specs(table))
     assert method.key == key
 

@@ -100,7 +100,7 @@ def test_weakest_guarantee_takes_weakest_unit_and_largest_epsilon():
     assert weakest_guarantee([client, record, NO_GUARANTEE]) == NO_GUARANTEE
 
 
-def test_one_unprotected_client_voids_the_guarantee_of_a_sweep_point(tmp_path):
+def test_one_client_without_dp_voids_the_privacy_guarantee_of_a_sweep_trial(tmp_path):
     for seed in range(2):
         run_dir = tmp_path / "x" / str(seed)
         write_json(run_dir / "result.json", {"seed": seed, "methods": {"knot": {}}})

@@ -55,7 +55,7 @@ def test_unmasked_sum_is_exact_despite_client_dropouts(dropouts):
         assert (masking.unmask(total, 128, [seeds[name] for name in alive], []) != expected).any()
 
 
-def test_masked_values_are_uniformly_distributed():
+def test_secure_aggregation_masked_values_are_uniformly_distributed():
     values = np.zeros((10, 5000, 2), np.uint32)
     sent, *_ = masked_clients(values)
     flat = sent["client-4"].ravel()

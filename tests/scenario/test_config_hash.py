@@ -64,7 +64,7 @@ def test_settings_that_change_results_change_the_hash():
     assert len(set(map(hash_of, changes))) == len(changes)
 
 
-def test_format_version_changes_the_hash(monkeypatch):
+def test_file_format_version_changes_the_config_hash(monkeypatch):
     before = hash_of({})
     monkeypatch.setattr(config_hash, "FORMAT_VERSION", -1)
     assert hash_of({}) != before

@@ -45,7 +45,7 @@ def test_student_hash_covers_only_model_files(tmp_path):
     assert (tmp_path / "student" / "config.json").is_file()
 
 
-def test_entropy_matched_control_uses_student_with_same_aggregation(tmp_path):
+def test_entropy_matched_baseline_uses_cross_entropy_student_with_same_aggregation(tmp_path):
     uncorrected = {"aggregation": AggregationConfig(prior_correction="none")}
     methods = (CrossEntropy(), CrossEntropy(**uncorrected), KNOT(), KNOT(**uncorrected))
     students = {m.key: np.eye(4)[[k]] * 0.6 + 0.1 for k, m in enumerate(methods)}

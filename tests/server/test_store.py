@@ -55,7 +55,7 @@ def test_public_set_is_split_into_chunks():
 
 
 @pytest.mark.parametrize("encoding", ["float16", "uint8", "top-k"])
-def test_out_of_order_chunks_are_assembled_with_a_mask(encoding, tmp_path):
+def test_prediction_chunks_are_reordered_and_missing_samples_are_masked(encoding, tmp_path):
     store = probability_store(tmp_path)
     for row_range in CHUNKS[::-1]:
         accept(store, "b", probabilities(row_range, encoding))

@@ -124,7 +124,7 @@ def test_secure_aggregate_matches_unmasked_run(plain, secure):
     )
 
 
-def test_prior_correction_is_applied_before_masking(plain, tmp_path):
+def test_class_prior_correction_is_applied_before_secure_aggregation(plain, tmp_path):
     aggregation = {"prior_correction": "mean-prediction", "prior_strength": 0.5}
     folder = run(ten_clients(tmp_path, privacy=SECURE, aggregation=aggregation))
     names = tuple(sorted(read_json(plain.result)["clients"]))

@@ -120,7 +120,7 @@ def uniform(indices, columns):
     return torch.full((len(indices), columns), 1 / columns)
 
 
-def test_optional_losses_match_reference_implementation():
+def test_optional_topic_distillation_losses_match_reference_implementation():
     data, rng = make_documents(dtype="float64"), np.random.default_rng(0)
     student = build_network(make_architecture(), 2).double().train()
     _, bags, vectors = next(data.batches(len(data), torch.float64))

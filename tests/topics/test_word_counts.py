@@ -177,7 +177,7 @@ def test_ledgers_record_dp_guarantee_for_word_counts_only(private_run, capsys):
     assert capsys.readouterr().out.count("1e-06") == 3
 
 
-def test_server_stores_noisy_counts_above_threshold(private_run):
+def test_server_stores_dp_word_counts_above_the_release_threshold(private_run):
     threshold = WordNoise(**VOCABULARY).threshold
     for folder in private_run.clients.iterdir():
         counts = released_counts(folder)

@@ -39,7 +39,7 @@ def test_subclass_distillation_auxiliary_loss_is_invariant_to_logit_scale_and_sh
     )
 
 
-def test_subclass_loss_is_marginal_cross_entropy_plus_auxiliary_loss():
+def test_subclass_distillation_teacher_loss_is_class_cross_entropy_plus_diversity_loss():
     values, label = random_logits(8, 6).requires_grad_(), np.arange(8) % 2
     actual = subclass_training_loss(label, OutputLayout(1, 3))(values, torch.arange(8))
     sums = F.softmax(values, dim=1).reshape(8, 2, 3).sum(dim=2)

@@ -68,7 +68,7 @@ def test_unbalanced_sinkhorn_with_large_marginal_penalty_approaches_exact_transp
     np.testing.assert_allclose(values(transport, a, b).numpy(), expected, atol=0.02)
 
 
-def test_unbalanced_cost_saturates_beyond_reach() -> None:
+def test_unbalanced_transport_cost_is_capped_by_the_marginal_penalty() -> None:
     """Beyond the reach, destroying and creating mass is cheaper than transporting it."""
     one, other = torch.eye(4).double()[[0]], torch.eye(4).double()[[3]]
     near = float(values(divergence(reach=0.05, epsilon=0.005), one, other))

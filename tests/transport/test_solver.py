@@ -87,7 +87,7 @@ def test_explicit_solver_overrides_automatic_selection() -> None:
 
 
 @pytest.mark.parametrize("normalize", [True, False])
-def test_epsilon_is_relative_to_maximum_cost(normalize: bool) -> None:
+def test_sinkhorn_regularization_is_relative_to_maximum_cost(normalize: bool) -> None:
     labels = space(4, geometry="hybrid", values=(0, 1, 2, 9), normalize=normalize)
     transport = build_transport(labels.cost, epsilon=0.1)
     assert isinstance(transport, EntropicTransport)

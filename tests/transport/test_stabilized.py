@@ -21,7 +21,7 @@ def make_cost(kind: str) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("kind", ["points", "one label far away"])
-def test_stabilized_solver_matches_log_domain_solver(kind):
+def test_stabilized_sinkhorn_matches_log_domain_sinkhorn(kind):
     rng, cost = np.random.default_rng(1), make_cost(kind)
     a, b = (torch.as_tensor(rng.dirichlet(np.ones(NUM_CLASSES), 9)) for _ in range(2))
     a[0], b[1] = torch.eye(NUM_CLASSES, dtype=torch.float64)[[3, 0]]  # point masses

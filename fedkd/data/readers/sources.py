@@ -50,7 +50,7 @@ class ResolvedSource:
 
     @property
     def has_default_columns(self) -> bool:
-        """Whether the columns are always "text" and "label", regardless of the scenario."""
+        """Whether this is a built-in dataset, whose columns are always "text" and "label"."""
         return self.entry is not None or self.spec.startswith("generated:")
 
     def origin(self, split: str) -> str:

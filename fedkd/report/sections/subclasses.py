@@ -83,7 +83,7 @@ def _usage_segments(fractions: Float64Array) -> tuple[Segment, ...]:
 def draw_projection(
     plane: Mapping[str, Any], heads: Sequence[str], class_names: Sequence[str]
 ) -> SvgFigure:
-    """Plot one class's ``points`` (x, y, subclass) and subclass ``arrows`` (num_subclasses, 2)."""
+    """Plot one class's 2D embeddings by LELP pseudo-subclass, with an arrow for each of these."""
     points, arrows = np.asarray(plane["points"]), np.asarray(plane["arrows"])
     radius = float(np.abs(points[:, :2]).max()) or 1.0
 

@@ -91,7 +91,7 @@ def _leave(
     present: Int64Array,
     half: UInt32Array,
 ) -> int:
-    """Remove a word from the window, record its co-occurrences and return the new size."""
+    """Drop a word from the coherence sliding window, count co-occurrences; return the new size."""
     size -= 1
     last = present[size]
     present[slot[word]], slot[last] = last, slot[word]

@@ -76,7 +76,7 @@ class TopicPredictor:
 
     @property
     def noise(self) -> Float64Array:
-        """Posterior noise, shared so that a prediction does not depend on its batch position."""
+        """Fixed VAE reparameterization noise, so predictions do not depend on batch position."""
         return np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.config.num_topics))
 
     def input_vocabulary(self) -> frozenset[str]:

@@ -83,7 +83,7 @@ class SimdBuilder:
         return self.builder.shuffle_vector(first_lane, empty, mask)
 
     def fma(self, a: Any, b: Any, c: Any) -> Any:
-        """Return a · b + c."""
+        """Emit a SIMD fused multiply-add, a · b + c."""
         return self.call("fmuladd", a, b, c)
 
     def call(self, name: str, *args: Any) -> Any:
