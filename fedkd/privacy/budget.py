@@ -83,7 +83,7 @@ class Budget:
         return {**entry, "origin": origin} if origin else entry
 
     def is_accounted(self, event: PrivacyEvent, origin: str) -> bool:
-        """Return whether a DP event (of any count) with noise ID ``origin`` was already charged."""
+        """Return whether the budget was already charged for the DP noise draw named ``origin``."""
         return (replace(event, count=1), origin or None) in self.ledger.accounted
 
     def record(self, entry: LedgerEntry, sign: EntrySigner | None = None) -> LedgerEntry:
