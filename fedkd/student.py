@@ -45,14 +45,21 @@ def find_text_column(student: Path) -> str:
     return "text"
 
 
+def column_names(data: Any) -> list[Any] | None:
+    """Return the columns of a DataFrame, Dataset or mapping, or None for any other type."""
+    if isinstance(data, Mapping):
+        return list(data)
+    names = getattr(data, "column_names", getattr(data, "columns", None))
+    return None if names is None else list(names)
+
+
 def check_texts(texts: Any, column: str = "text") -> list[str]:
     """Return a list of strings from an iterable, or from ``column`` of a DataFrame or Dataset."""
-    names = getattr(texts, "column_names", getattr(texts, "columns", None))
-    if (names := texts if isinstance(texts, Mapping) else names) is not None:
-        if list(names).count(column) != 1:
+    if (names := column_names(texts)) is not None:
+        if names.count(column) != 1:
             message = f"$key must have one column named {column!r}, but its columns are $value."
             hint = "Select the text column: `predict(df[name])`."
-            raise ArgumentError(message, key="texts", value=list(names), hint=hint)
+            raise ArgumentError(message, key="texts", value=names, hint=hint)
         texts = texts[column]
     elif hasattr(texts, "iloc") and column in texts.index:  # one row of a DataFrame
         texts = [texts[column]]

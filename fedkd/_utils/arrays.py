@@ -22,7 +22,6 @@ Int32Array = NDArray[np.int32]
 UInt64Array = NDArray[np.uint64]
 UInt32Array = NDArray[np.uint32]
 UInt8Array = NDArray[np.uint8]
-UInt16Array = NDArray[np.uint16]
 BoolArray = NDArray[np.bool_]
 
 FloatArrayT = TypeVar("FloatArrayT", bound=FloatArray)

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.files import write_secret
+from fedkd.data.partition import numbered_clients
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
 
@@ -26,8 +27,7 @@ def is_frame(value: Any) -> bool:
 def client_frames(source: Any) -> dict[str, Any]:
     """Return the in-memory datasets by client name, or nothing if ``source`` is not per client."""
     if isinstance(source, list):
-        width = len(str(len(source) - 1))
-        source = {f"client-{index:0{width}d}": part for index, part in enumerate(source)}
+        source = dict(zip(numbered_clients(len(source)), source, strict=True))
     if not isinstance(source, dict) or source.keys() & {"train", "validation", "test"}:
         return {}
     in_memory = any(is_frame(part) or isinstance(part, dict) for part in source.values())

@@ -38,7 +38,7 @@ def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
     """Start a fork server that preloads ``app`` ("clients" or "server") and return its context."""
     os.environ["PYTHONSAFEPATH"] = "1"  # Never import from the working directory.
     # Abstract sockets are accessible to every user on the machine.
-    multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]
+    multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # typed as Final
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([app_module_name(f"{app}.app")])
     ensure_running()

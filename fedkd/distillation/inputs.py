@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from typing import Any
 
 import numpy as np
@@ -11,17 +11,17 @@ from torch.utils.data import DataLoader
 
 from fedkd._utils.array_checks import as_array
 from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.student import column_names
 
 
 def read_inputs(data: Any, column: str | Sequence[str], key: str) -> Any:
     """Return a list of texts or a finite array, selecting ``column`` if ``data`` is a table."""
-    names = getattr(data, "column_names", getattr(data, "columns", None))
-    if (names := data if isinstance(data, Mapping) else names) is not None:
+    if (names := column_names(data)) is not None:
         wanted = [column] if isinstance(column, str) else list(column)
-        if not wanted or any(list(names).count(name) != 1 for name in wanted):
+        if not wanted or any(names.count(name) != 1 for name in wanted):
             message = f"$key must have the input columns {wanted}, but its columns are $value."
             hint = "Select one or more columns with `distill(..., input_column=...)`."
-            raise ArgumentError(message, key=key, value=list(names), hint=hint)
+            raise ArgumentError(message, key=key, value=names, hint=hint)
         if len(wanted) == 1:
             data = data[wanted[0]]
         else:

@@ -72,7 +72,7 @@ class WorkerPool:
             self._idle.put(pipe)
         if error is not None:
             raise error
-        return result  # type: ignore[no-any-return]
+        return result  # type: ignore[no-any-return]  # unpickled from the worker
 
     def stop(self) -> None:
         """Kill the worker processes."""

@@ -99,7 +99,7 @@ class Targets:
 
 @dataclass(frozen=True, kw_only=True)
 class Requirements:
-    """What a distillation method needs, so that conflicting settings are refused before a run.
+    """A distillation method's requirements, used to refuse conflicting settings before a run.
 
     Attributes:
         predictions: The form in which it uses the teachers' probabilities: only their weighted
@@ -191,7 +191,7 @@ class Method(BaseConfig):
 
     @property
     def requirements(self) -> Requirements:
-        """What this method needs from teachers and student, checked before a run starts."""
+        """This method's requirements on teachers and student, checked before a run starts."""
         return Requirements()
 
 

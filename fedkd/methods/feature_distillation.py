@@ -38,7 +38,7 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
 
     @property
     def requirements(self) -> Requirements:
-        """What this method needs from clients: each teacher's full embeddings."""
+        """Required client outputs: each teacher's full embeddings."""
         return Requirements(follow_ups=(("embeddings", FULL_EMBEDDINGS),))
 
     def follow_up_queries(

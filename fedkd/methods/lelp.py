@@ -154,7 +154,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
 
     @property
     def _follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """What LELP requests from teachers: pseudo-subclass probabilities, embeddings or none."""
+        """Teacher outputs that LELP requires: pseudo-subclass probabilities, embeddings or none."""
         if self.splitter == "oracle":
             return ()
         if self.split_at == "server":  # clients only apply the null projection

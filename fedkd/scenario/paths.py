@@ -77,7 +77,7 @@ def unresolve_paths(values: Table, input_dir: str | None) -> Table:
 
 
 def relative_path(path: str | Path, folder: Path) -> str:
-    """Return how a scenario in ``folder`` refers to ``path``. Absolute paths are unchanged."""
+    """Make ``path`` relative to the scenario directory. Absolute paths are unchanged."""
     file, folder = Path(path), folder.resolve()
     if not file.is_absolute() and folder != Path.cwd():
         file = Path(os.path.relpath(file.parent.resolve() / file.name, folder))

@@ -153,7 +153,7 @@ def quantize(values: Float64Array, scale: float) -> UInt32Array:
 
 
 def weighted_mean(total: UInt32Array) -> Float64Array:
-    """Return weighted mean probabilities from a secure sum, (num_samples, num_classes + 1).
+    """Return weighted mean probabilities from the aggregate, (num_samples, num_classes + 1).
 
     Samples with zero total weight get the uniform distribution.
     """
