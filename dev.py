@@ -62,7 +62,8 @@ def ensure_environment() -> None:
     if not PYTHON.is_file():
         venv.create(ENVIRONMENT, with_pip=True)
     install = [PYTHON, "-m", "pip", "install", "-q", "--disable-pip-version-check"]
-    install += ["-c", ROOT / "constraints.txt"]
+    # Most installed modules are never imported, so let Python compile them on demand.
+    install += ["--no-compile", "-c", ROOT / "constraints.txt"]
     # Install the pinned torch first, so that pip does not replace it with a GPU build later.
     subprocess.check_call([*install, "torch"])
     subprocess.check_call([*install, "-e", f"{ROOT}[test]"])

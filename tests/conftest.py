@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.garbage_collection import tune_gc
 from fedkd.protocol.predictions import TeacherPredictions
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ if SHARED.is_dir():
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 # Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+tune_gc()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

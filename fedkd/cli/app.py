@@ -19,6 +19,7 @@ import typer.core
 import typer.main
 
 from fedkd import __version__
+from fedkd._utils.garbage_collection import tune_gc
 from fedkd.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
 from fedkd.cli.calibrate import calibrate
 from fedkd.cli.compare import compare
@@ -301,6 +302,7 @@ def _discard(line: str) -> None:
 
 def main() -> None:
     """Run the command-line interface, printing user errors without a traceback."""
+    tune_gc()
     os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
     # A parent notebook may have set a backend that is not installed in this environment.
     os.environ["MPLBACKEND"] = "agg"

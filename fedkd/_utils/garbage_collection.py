@@ -1,0 +1,14 @@
+"""Garbage collector settings for the processes that fedkd owns."""
+
+import atexit
+import gc
+
+
+def tune_gc() -> None:
+    """Collect garbage less often. Call this in entry points only, before importing PyTorch.
+
+    With Python's defaults, a short process spends a third of its time scanning the long-lived
+    objects of PyTorch and scikit-learn, during their import and again at exit.
+    """
+    gc.set_threshold(50_000)
+    atexit.register(gc.freeze)
