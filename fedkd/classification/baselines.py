@@ -9,21 +9,35 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays
+from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.classification.fedavg import FedAvgTrainer
 from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.engines.workers import parallel_starmap
+from fedkd.errors import ScenarioError
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import get_baseline_method, per_class_scores, score_by_client
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.report.results import read_result
 from fedkd.run_directory import RunDirectory
+from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.training import trainer
 
 TRANSFER_BASELINE = "student-transfer-labels"
 CENTRALIZED_BASELINE = "centralized"
+
+
+def check_baselines(scenario: Scenario, *, deployed: bool) -> None:
+    """Raise :class:`ScenarioError` if the ``[[baseline]]`` tables cannot be run."""
+    names = [config.name for config in scenario.baseline]
+    if names and (deployed or not scenario.run.baselines):
+        message = "$key $value needs a simulation with `run.baselines = true`."
+        raise ScenarioError(message, key="baseline", value=names[0], hint="Remove the table.")
+    if len(set(names)) < len(names):
+        message = "$key has duplicate names: $value. Use [sweep] to compare their settings."
+        raise ScenarioError(message, key="baseline", value=names)
 
 
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
@@ -37,12 +51,14 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     transfer = folder.public_texts("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
         labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
-    datasets = {CENTRALIZED_BASELINE: pool_private_data(folder, scenario.clients.count)}
+    averaging: dict[str, BaselineConfig] = {config.name: config for config in scenario.baseline}
+    pooled = pool_private_data(folder, scenario.clients.count)
+    datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
     if (labels >= 0).all():
         labeled = TextDataset(tuple(transfer), labels, ("",) * len(labels))
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
     missing = [key for key in datasets if not (folder.baselines / f"{key}.npz").is_file()]
-    tasks = ((scenario.student, seed, folder, key, datasets[key]) for key in missing)
+    tasks = ((scenario.student, seed, folder, k, datasets[k], averaging.get(k)) for k in missing)
     for _ in parallel_starmap(train_baseline, tasks):
         pass
     baselines = {
@@ -69,27 +85,34 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             probs, y_true, owner, list(result.clients), cost=cost, coordinates=coordinates
         )
         scores[key] = metrics | errors[key]
+        if key in averaging:
+            scores[key] = {**scores[key], **read_json(folder.baselines / f"{key}.json")}
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
     replace(result, baselines=scores, per_class=per_class).write()
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> TextDataset:
-    """Pool all clients' training data, excluding texts that also occur in the test set."""
+    """Pool all clients' training data, without test texts. The domain is the client index."""
     columns = [read_rows(folder.client(index) / "private.jsonl") for index in range(num_clients)]
     test_texts = {normalize_text(text) for text in folder.public_texts("test")}
     # Sorted, so that the student does not depend on the order of the clients.
     samples = sorted(
-        (text, label)
-        for column in columns
+        (text, label, str(index))
+        for index, column in enumerate(columns)
         for text, label in zip(column["text"], column["label"], strict=True)
         if normalize_text(text) not in test_texts
     )
-    labels = np.array([label for _, label in samples], np.int64)
-    return TextDataset(tuple(text for text, _ in samples), labels, ("",) * len(labels))
+    texts, labels, owners = (tuple(sample[i] for sample in samples) for i in range(3))
+    return TextDataset(texts, np.array(labels, np.int64), owners)
 
 
-def train_baseline(
-    model_spec: ModelSpec, seed: int, folder: RunDirectory, key: str, data: TextDataset
+def train_baseline(  # noqa: PLR0917 (called by starmap)
+    model_spec: ModelSpec,
+    seed: int,
+    folder: RunDirectory,
+    key: str,
+    data: TextDataset,
+    averaging: BaselineConfig | None = None,
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
     num_classes = len(folder.read_manifest().class_names)
@@ -104,7 +127,12 @@ def train_baseline(
             fit_texts=data.text,
             cache_dir=folder.root / "cache",
         )
-        loss = trainer.hard_label_loss(data.label)
-        trainer.fit(student, data.text, loss, model, seed=student_seed, progress=key)
-        probs = trainer.predict_proba(student, folder.public_texts("test"))
+        if averaging is None:
+            loss = trainer.hard_label_loss(data.label)
+            trainer.fit(student, data.text, loss, model, seed=student_seed, progress=key)
+            probs = trainer.predict_proba(student, folder.public_texts("test"))
+        else:
+            test = folder.public_texts("test"), read_arrays(folder.test_labels)["test"]
+            probs, history = FedAvgTrainer(student, model, data, student_seed).fit(averaging, *test)
+            write_json(folder.baselines / f"{key}.json", history)
     write_arrays(folder.baselines / f"{key}.npz", {"test": probs})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines
+from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines, check_baselines
 from fedkd.classification.deployment import open_deployment
 from fedkd.classification.plan import plan
 from fedkd.classification.prepare import input_hashes, prepare
@@ -59,6 +59,7 @@ class ClassificationTask:
         check_server(scenario.server, methods, secure_aggregation=secagg is not None)
         check_rounds(scenario, methods)
         check_pretraining(scenario)
+        check_baselines(scenario, deployed=deployed)
         if scenario.clients.evaluate_student:
             check_portable(parse_model(scenario.student, "student"))
             if not methods[0].requirements.one_output_per_class:

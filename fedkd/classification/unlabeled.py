@@ -28,6 +28,7 @@ def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
         )
     unsupported: dict[str, object] = {
         "rounds": scenario.rounds,
+        "baseline": scenario.baseline,
         "server": scenario.server,
         "clients.evaluate_student": scenario.clients.evaluate_student,
         "aggregation.abstain": scenario.needs_density_ratios,

@@ -48,6 +48,9 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
                 value=spec.name,
                 hint="Add the table or choose a classification method.",
             )
+        if spec.name.lower() in ("fedavg", "fedprox"):
+            message = "$key is $value, which averages weights. Put it in a [[baseline]] table."
+            raise ScenarioError(message, key=f"{path}.name", value=spec.name)
         methods.append(METHODS.parse(spec.model_dump(), path))
     check_student_names([method.key for method in methods])
     return tuple(methods)

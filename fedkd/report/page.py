@@ -38,6 +38,7 @@ from fedkd.report.results import (
 )
 from fedkd.report.sections.audit import audit_section
 from fedkd.report.sections.client_evaluation import client_evaluation_section
+from fedkd.report.sections.communication import communication_section
 from fedkd.report.sections.confusions import MAX_METHODS, build_confusion_section
 from fedkd.report.sections.leakage import describe_leakage
 from fedkd.report.sections.rounds import rounds_section
@@ -112,6 +113,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         partition=draw_partition(results[0], labels),
         client_rows=_client_rows(results),
         client_evaluation=client_evaluation_section(results),
+        communication=communication_section(results, summary),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),

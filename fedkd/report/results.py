@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
@@ -76,6 +77,15 @@ class SeedResult:
         return {client: (n.get("up", 0), n.get("down", 0)) for client, n in self.bytes.items()}
 
     @property
+    def training_bytes(self) -> tuple[int, int]:
+        """Total bytes (sent, received) by the clients, without messages that only evaluate."""
+        totals = {"up": 0, "down": 0}
+        for record in self.folder.records("wire"):
+            if "bytes" in record and not _EVALUATION_REQUEST.match(record["request"]):
+                totals[record["direction"]] += record["bytes"]
+        return totals["up"], totals["down"]
+
+    @property
     def fingerprints(self) -> dict[str, str]:
         """This seed's reproducibility hashes, including one per student, flattened for display."""
         hashes = dict(self.hashes)
@@ -89,6 +99,7 @@ class SeedResult:
         return audit if isinstance(audit, dict) else {}
 
 
+_EVALUATION_REQUEST = re.compile(r"evaluate|(send-)?student|[\w-]+/test\b")
 _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "folder"]
 
 

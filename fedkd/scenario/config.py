@@ -22,6 +22,7 @@ from fedkd.scenario.base import (
     apply_overrides,
     unknown_client_error,
 )
+from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config_hash import config_hash, with_defaults
 from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.paths import unresolve_paths
@@ -369,6 +370,9 @@ class Scenario(BaseConfig):
         None, description="Distill topic models instead of classifiers."
     )
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
+    baseline: tuple[BaselineConfig, ...] = Field(
+        (), description="FedAvg and FedProx baselines to compare with (simulation only)."
+    )
     plugins: tuple[str, ...] = Field(
         (), description="Python files with custom methods, mechanisms or models (simulation only)."
     )

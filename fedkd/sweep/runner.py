@@ -19,7 +19,7 @@ from fedkd.sweep.results import EvaluatedTrial, SweepResults
 from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
 # Scenario tables that determine the baselines. For topic models, TRAINING_KEYS do as well.
-PARTITION_KEYS = {"data", "labels", "clients", "student", "server", "topics"}
+PARTITION_KEYS = {"data", "labels", "clients", "student", "server", "topics", "baseline"}
 TRAINING_KEYS = {"teacher", "method", "aggregation", "privacy"}
 
 

@@ -128,6 +128,7 @@ def _check_unsupported_keys(scenario: Scenario) -> None:
         raise _unsupported(f"data.{key}", getattr(data, key))
     for key, value in (
         ("clients.evaluate_student", scenario.clients.evaluate_student),
+        ("baseline", [config.name for config in scenario.baseline]),
         ("data.max_samples", data.max_samples),
         ("data.transfer.source", data.transfer.source),
         ("data.transfer.from", data.transfer.from_ != "train" and data.transfer.from_),

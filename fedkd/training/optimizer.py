@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 
@@ -59,3 +60,36 @@ class Optimizer:
     def clip_grad_norm(self, max_norm: float) -> None:
         """Clip the L2 norm of the gradient, excluding sparse embedding tables."""
         nn.utils.clip_grad_norm_(self._parameters, max_norm)
+
+
+class ProximalSGD(Optimizer):
+    """SGD on the loss plus μ/2 ‖w − w₀‖², the local solver of FedAvg (μ = 0) and FedProx.
+
+    ``weights`` shares memory with the module's state and omits its frozen parameters.
+    """
+
+    def __init__(self, module: nn.Module, learning_rate: float) -> None:
+        super().__init__(module, learning_rate, 0.0)
+        trained = {*self._parameters, *(p for table in self._tables for p in table.parameters())}
+        self.weights = {
+            name: value.detach()
+            for name, value in module.state_dict(keep_vars=True).items()
+            if value in trained or not isinstance(value, nn.Parameter)
+        }
+
+    def reset(self, weights: Mapping[str, Tensor], mu: float = 0.0) -> None:
+        """Load the global weights w₀. Call this before the first step of each round."""
+        loaded = [value.copy_(weights[name]) for name, value in self.weights.items()]
+        self._anchors = [(w, w.clone()) for w in loaded if mu and w.is_floating_point()]
+        self._shrinkage = 1 - 1 / (1 + self._learning_rate * mu)
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """Take a proximal gradient step, which is stable for any μ."""
+        for table in self._tables:
+            table.sgd_step(EMBEDDING_LR_SCALE * self._learning_rate, 0.0, normalize=False)
+        for parameter in self._parameters:
+            if parameter.grad is not None:
+                parameter.sub_(parameter.grad, alpha=self._learning_rate)
+        for weight, anchor in self._anchors:
+            weight.lerp_(anchor, self._shrinkage)

@@ -64,7 +64,7 @@ class SparseEmbeddingBag(nn.Module):
             self._sgd_state.sums = sums.requires_grad_()
         return sums
 
-    def sgd_step(self, learning_rate: float, weight_decay: float) -> None:
+    def sgd_step(self, learning_rate: float, weight_decay: float, normalize: bool = True) -> None:
         """Scale all weights by ``1 - weight_decay``, then update the rows of the last batch."""
         state = self._sgd_state
         if state.sums is None or state.sums.grad is None or state.bags is None:
@@ -75,7 +75,7 @@ class SparseEmbeddingBag(nn.Module):
         if weight_decay:
             self.weight.mul_(1 - weight_decay)
         if state.squares:
-            scale = learning_rate / math.sqrt(state.squares / state.steps)
+            scale = learning_rate / math.sqrt(state.squares / state.steps if normalize else 1)
             bags = self._validate(state.bags)
             check_shape("gradient", gradient.shape, (len(bags[2]), len(self.bias)))
             step = np.float32(scale)

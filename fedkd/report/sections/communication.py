@@ -1,0 +1,60 @@
+"""Report section on accuracy against communication, for runs with FedAvg or FedProx."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from fedkd.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
+from fedkd.report.formatting import format_bytes, format_number
+from fedkd.report.layout import SvgFigure
+from fedkd.report.results import SeedResult
+from fedkd.report.summary import TEACHER_PREFIX, Summary
+
+
+def communication_section(
+    results: Sequence[SeedResult], summary: Summary
+) -> tuple[SvgFigure, list[tuple[str, ...]]] | None:
+    """Return the plot and the rows (name, rounds, accuracy, up, down), averaged over seeds."""
+    curves = {}
+    for row in summary.baselines:
+        if seeds := [h for r in results if (h := r.baselines.get(row.name, {}).get("rounds"))]:
+            # A run that diverged keeps its last value.
+            padded = [h + h[-1:] * (max(map(len, seeds)) - len(h)) for h in seeds]
+            values = [[(r["accuracy"], r["up"], r["down"]) for r in h] for h in padded]
+            curves[row.name] = np.mean(values, axis=0)
+    if not curves:
+        return None
+    accuracy = {row.name: row.mean("accuracy") or 0.0 for row in summary.models}
+    local = [value for name, value in accuracy.items() if name.startswith(TEACHER_PREFIX)]
+    traffic = np.mean([result.training_bytes for result in results], axis=0)
+    students = [row.name for row in summary.students]
+
+    def draw(figure: Figure) -> None:
+        ax = figure.subplots()
+        ax.set(xscale="log", xlabel="bytes uploaded and downloaded", ylabel="test accuracy")
+        ax.tick_params(which="minor", labelbottom=False)
+        ax.xaxis.set_major_formatter(lambda x, _: format_bytes(x))
+        ax.axhline(accuracy["centralized"], color=TEXT_COLOR, lw=1, ls="--", label="centralized")
+        for name, marker in zip(students, "osD^", strict=False):
+            ax.plot(traffic.sum(), accuracy[name], marker, color=BLUE, zorder=3, label=name)
+        for (name, curve), style in zip(curves.items(), ("-", "-."), strict=False):
+            ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], f".{style}", color=ORANGE, label=name)
+        if local:
+            ax.axhline(fmean(local), color=GREY, ls=":", label="local-only (0 bytes)")
+        figure.legend(loc="outside lower center", ncols=2)
+
+    rows = [("local-only", 0, fmean(local), 0.0, 0.0)] if local else []
+    rows += [(name, len(results[0].rounds) or 1, accuracy[name], *traffic) for name in students]
+    for name, curve in curves.items():
+        for index in np.flatnonzero(curve[:-1, 0] >= accuracy[students[0]])[:1]:
+            rows.append((f"{name}, on reaching {students[0]}", index + 1, *curve[index]))
+        rows.append((name, len(curve), *curve[-1]))
+    title = "Test accuracy against communication"
+    return SvgFigure(f"{title}.", draw_svg("communication", title, (PANEL_SIZE, 3.8), draw)), [
+        (name, str(rounds), format_number(value), format_bytes(up), format_bytes(down))
+        for name, rounds, value, up, down in rows
+    ]

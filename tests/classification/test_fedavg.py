@@ -1,0 +1,126 @@
+"""FedAvg and FedProx against gradient descent, and as baselines of a run."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from fedkd.classification.fedavg import FedAvgTrainer, tune_learning_rate
+from fedkd.data.samples import TextDataset
+from fedkd.errors import ScenarioError
+from fedkd.experiment.runner import run_scenario
+from fedkd.models import parse_model
+from fedkd.report.results import read_result
+from fedkd.report.sections.communication import communication_section
+from fedkd.report.summary import summarize
+from fedkd.scenario.baselines import BaselineConfig
+from fedkd.scenario.config import ModelSpec, Scenario
+from fedkd.task import get_task
+from fedkd.training.optimizer import ProximalSGD
+from tests.errors import raises
+
+
+def dataset(size: int, label: int) -> TextDataset:
+    vectors = np.random.default_rng(size).normal(label, 1, (size, 3))
+    texts = tuple(" ".join(map(str, row)) for row in vectors)
+    return TextDataset(texts, np.full(size, label), (str(size),) * size)
+
+
+@pytest.fixture
+def trainer() -> FedAvgTrainer:
+    settings = parse_model(ModelSpec(model="mlp", batch_size=64), "student")
+    clients = [dataset(40, 0), dataset(20, 1), dataset(2, 1)]
+    model = settings.build(2, seed=0, public_texts=clients[0].text, fit_texts=clients[0].text)
+    texts, owners = sum((c.text for c in clients), ()), sum((c.domain for c in clients), ())
+    data = TextDataset(texts, np.concatenate([c.label for c in clients]), owners)
+    return FedAvgTrainer(model, settings, data, 0)
+
+
+def test_full_batch_fedavg_round_equals_pooled_gradient_step(trainer: FedAvgTrainer) -> None:
+    indices, parameters = np.concatenate(trainer.shards), list(trainer.model.module.parameters())
+    logits = trainer.model.logits(trainer.inputs, indices)
+    torch.nn.functional.cross_entropy(logits, torch.tensor(trainer.labels[indices])).backward()
+    expected = [p.detach() - 0.5 * p.grad for p in parameters]
+    (traffic,) = trainer.rounds(BaselineConfig(name="fedavg", num_rounds=1), 0.5)
+    torch.testing.assert_close(parameters, expected)
+    payload = 4 * sum(p.numel() for p in parameters)
+    assert all(payload < size / 3 < payload + 2500 for size in traffic.values())
+
+
+def test_strong_proximal_term_keeps_the_global_weights(trainer: FedAvgTrainer) -> None:
+    list(trainer.rounds(BaselineConfig(name="fedprox", num_rounds=1, proximal_mu=1e9), 0.5))
+    torch.testing.assert_close(trainer.model.module.state_dict(), trainer.initial)
+
+
+def test_proximal_sgd_minimizes_fedprox_objective_and_skips_frozen_weights() -> None:
+    layer = torch.nn.Linear(1, 1)
+    layer.bias.requires_grad_(False)
+    optimizer = ProximalSGD(layer, 0.3)
+    assert list(optimizer.weights) == ["weight"]
+    optimizer.reset({"weight": torch.ones(1, 1)}, mu=3.0)
+    for _ in range(40):
+        optimizer.zero_grad()
+        ((layer.weight - 5) ** 2 / 2).backward()
+        optimizer.step()
+    assert layer.weight.item() == pytest.approx((5 + 3 * 1) / (1 + 3))
+
+
+@pytest.mark.parametrize("best", [1e-4, 0.3, 10.0])
+def test_grid_is_extended_past_the_best_rate_and_out_of_divergence(best: float) -> None:
+    tried = []
+
+    def score(rate: float) -> tuple[float, float]:
+        tried.append(rate)
+        return (-1.0, 0.0) if rate > 20 * best else (0.5, -abs(math.log(rate / best)))
+
+    assert tune_learning_rate(score) == best
+    assert min(tried) < best < max(tried) and len(set(tried)) == len(tried)
+
+
+def test_model_selection_ignores_test_labels(trainer: FedAvgTrainer) -> None:
+    config, test = BaselineConfig(name="fedavg", num_rounds=3), dataset(30, 1)
+    first, flipped = (trainer.fit(config, test.text, y)[0] for y in (test.label, 1 - test.label))
+    np.testing.assert_array_equal(first, flipped)
+
+
+def scenario(**tables: object) -> Scenario:
+    values = {
+        "name": "fedavg",
+        "data": {"source": "generated:moods", "max_samples": 900, "transfer": {"max_samples": 60}},
+        "clients": {"count": 3, "partition": {"by": "shards"}},
+        "method": [{"name": "knot"}],
+        "student": {"epochs": 2},
+        "baseline": [{"name": "fedavg", "num_rounds": 8}],
+    }
+    return Scenario.model_validate(values | tables)
+
+
+def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
+    run = run_scenario(scenario(run={"output_dir": str(tmp_path)}))
+    result = read_result(run.seeds[0])
+    fedavg = result.baselines["fedavg"]
+    local = max(s["accuracy"] for name, s in result.baselines.items() if "teacher/" in name)
+    assert local < fedavg["accuracy"] == pytest.approx(fedavg["rounds"][-1]["accuracy"])
+    assert 0 < result.training_bytes[0] < sum(up for up, _ in result.traffic.values())
+    _, rows = communication_section([result], summarize([result]))
+    assert [row[:2] for row in (rows[0], rows[-1])] == [("local-only", "0"), ("fedavg", "8")]
+
+
+@pytest.mark.parametrize(
+    ("tables", "deployed"),
+    [
+        ({}, True),
+        ({"run": {"baselines": False}}, False),
+        ({"baseline": [{"name": "fedavg"}] * 2}, False),
+        ({"data": {"source": "generated:moods", "test_size": 0}}, False),
+        ({"topics": {}, "method": [{"name": "topics"}], "student": {}}, False),
+    ],
+)
+def test_baselines_that_cannot_run_are_refused(tables: dict, deployed: bool) -> None:
+    config = scenario(**tables)
+    with raises(ScenarioError, key="baseline"):
+        get_task(config).check(config, deployed=deployed)
