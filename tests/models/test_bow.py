@@ -22,6 +22,7 @@ from fedkd.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
+from .test_ngrams import reference_ngrams
 
 TEXTS, Y_TRUE = sentences(80)
 SHORT = BagOfWords(epochs=4)
@@ -35,7 +36,7 @@ def dense(rows: SparseInputs, columns: int) -> np.ndarray:
 
 def test_tfidf_matches_sklearn_with_downweighted_bigrams():
     features = TfIdf.fit(TEXTS, 2**20)
-    reference = TfidfVectorizer(ngram_range=(1, 2), sublinear_tf=True, norm=None)
+    reference = TfidfVectorizer(analyzer=reference_ngrams, sublinear_tf=True, norm=None)
     counts = reference.fit_transform(TEXTS).toarray()
     bigram = np.array([" " in name for name in reference.get_feature_names_out()])
     mask = ~bigram | ((counts > 0).sum(axis=0) >= 2)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
@@ -17,13 +19,20 @@ TEXTS = [
 ]
 
 
+def reference_ngrams(text: str, max_n: int = 2) -> list[str]:
+    """scikit-learn's n-grams of words and symbols, plus the four-letter prefixes."""
+    vectorizer = HashingVectorizer(token_pattern=r"\w+|\S", ngram_range=(1, max_n))
+    prefixes = [f"{prefix}-" for prefix in re.findall(r"\b\w{4}", text.lower())]
+    return vectorizer.build_analyzer()(text) + prefixes
+
+
 @pytest.mark.parametrize("buckets", [1, 1000, 2**18])
 def test_ngram_counts_match_sklearn_hashing_vectorizer(buckets: int):
     counts = count_ngrams(TEXTS, buckets)
     for table, max_n in ((counts, 2), (None, 1)):
         expected = HashingVectorizer(
-            n_features=buckets, ngram_range=(1, max_n), alternate_sign=False, norm=None
-        ).transform(TEXTS)
+            n_features=buckets, analyzer=list, alternate_sign=False, norm=None
+        ).transform([reference_ngrams(text, max_n) for text in TEXTS])
         if table is None:
             assert word_buckets(TEXTS, buckets).tolist() == np.unique(expected.indices).tolist()
         else:

@@ -24,10 +24,11 @@ from fedkd.scenario.base import PositiveInt
 
 
 class BagOfWords(TrainableModel):
-    """A linear or one-hidden-layer classifier on TF-IDF features of hashed unigrams and bigrams.
+    """A linear or one-hidden-layer classifier on hashed TF-IDF of tokens, prefixes and bigrams.
 
     The defaults were tuned on training subsets of ag_news, amazon_domains, meld, snips, clinc150,
-    m10, goemotions and an emotion corpus. See docs/performance.md for results on other datasets.
+    m10, goemotions and an emotion corpus, and the features also on banking77 and sst5. See
+    docs/performance.md for results on other datasets.
     """
 
     cosine_decay: ClassVar[bool] = True

@@ -13,6 +13,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import LOWERCASE_KEY, DenseNetwork, ExportSpec
+from fedkd.models.bow.ngrams import PREFIX_LENGTH
 from fedkd.models.bow.onnx_graph import ngram_graph
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE, SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
@@ -35,6 +36,8 @@ def load_bow(folder: Path) -> BowClassifier:
     """Load a saved bag-of-words classifier."""
     metadata, tensors = read_metadata(folder), read_weights(folder)
     num_classes = len(metadata.class_names)
+    if metadata.values.get("prefix_length") != PREFIX_LENGTH:
+        raise corrupt_model_error("prefix_length", folder, "it was trained on different features")
     try:
         buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
         features = TfIdf.from_saved(folder, metadata.get_int("num_features"), buckets, idf)
@@ -154,6 +157,7 @@ inputs = {"text": np.array([text.lower() for text in texts], object)}""",
         names = check_class_names(class_names, self.num_classes)
         hidden = 0 if self.module.out is None else self.module.out.in_features
         values = {"num_features": self.features.num_features, "hidden_size": hidden}
+        values["prefix_length"] = PREFIX_LENGTH
         write_metadata(folder, ModelMetadata("bow", names, values))
         tables = {
             "features.buckets": to_tensor(self.features.buckets),

@@ -1,23 +1,27 @@
-"""Hashed word and bigram counts."""
+"""Hashed counts of tokens, word prefixes and bigrams."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import pairwise
 
 import numpy as np
 from scipy import sparse
-from sklearn.feature_extraction.text import HashingVectorizer
+from sklearn.feature_extraction import FeatureHasher
 
 from fedkd._utils.arrays import Int32Array
 
 WORD_PATTERN = re.compile(r"\b\w\w+\b")
+# Punctuation, emoji and one-letter words often decide the label: "?", "$", "I", "can't".
+TOKEN_PATTERN = re.compile(r"\w+|[^\w\s]")
+PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
 CACHE_SIZE, MAX_CACHED_TEXTS = 4, 100_000
 
 
 def count_ngrams(texts: Sequence[str], num_buckets: int) -> sparse.csr_matrix:
-    """Return word and bigram counts, shape (num_texts, buckets), with sorted column indices.
+    """Count tokens, prefixes and bigrams, shape (num_texts, num_buckets), with sorted indices.
 
     Recent results are cached because simulated clients all featurize the same transfer set.
     """
@@ -26,23 +30,22 @@ def count_ngrams(texts: Sequence[str], num_buckets: int) -> sparse.csr_matrix:
 
 
 def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
-    """Return the sorted hash buckets of the words in ``texts``, ignoring bigrams."""
+    """Return the sorted hash buckets of the tokens and prefixes in ``texts``, ignoring bigrams."""
     distinct = {token for text in texts for token in text.split()}
-    return _count([" ".join(distinct)], num_buckets, max_n=1).indices
+    return _count([" ".join(distinct)], num_buckets, bigrams=False).indices
 
 
-def _count(texts: Sequence[str], num_buckets: int, max_n: int = 2) -> sparse.csr_matrix:
+def _ngrams(text: str, bigrams: bool) -> list[str]:
+    tokens = TOKEN_PATTERN.findall(text.lower())
+    prefixes = [token[:PREFIX_LENGTH] + "-" for token in tokens if len(token) >= PREFIX_LENGTH]
+    return [*tokens, *prefixes, *(map(" ".join, pairwise(tokens)) if bigrams else ())]
+
+
+def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> sparse.csr_matrix:
     if not texts:
         return sparse.csr_matrix((0, num_buckets))
-    vectorizer = HashingVectorizer(
-        token_pattern=WORD_PATTERN.pattern,
-        ngram_range=(1, max_n),
-        n_features=num_buckets,
-        alternate_sign=False,
-        norm=None,
-        dtype=np.int32,
-    )
-    counts: sparse.csr_matrix = vectorizer.transform(texts)
+    hasher = FeatureHasher(num_buckets, input_type="string", alternate_sign=False, dtype=np.int32)
+    counts: sparse.csr_matrix = hasher.transform(_ngrams(text, bigrams) for text in texts)
     return counts
 
 

@@ -1,4 +1,4 @@
-"""Sparse TF-IDF features of hashed word unigrams and bigrams."""
+"""Sparse TF-IDF features of hashed tokens, word prefixes and bigrams."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class TfIdf:
 
     @classmethod
     def fit(cls, texts: Sequence[str], num_features: int) -> TfIdf:
-        """Fit IDF weights for all unigrams and for bigrams that occur in at least two texts.
+        """Fit IDF weights for all tokens and prefixes, and for bigrams found in at least two texts.
 
         The weight is (ln((1 + n)/(1 + df)) + 1)^1.5. The exponent boosts rare words, which SGD
         learns slowly. Bigram weights are halved so that they do not dominate the norm.
