@@ -55,14 +55,23 @@ ATTACKS: dict[str, AttackConfig | None] = {
 RECOMMENDED: RobustRule = "agreement"
 DATA: dict[str, dict[str, Any]] = {
     "moods": {
-        "data": {"source": "generated:moods", "transfer": {"max_samples": 1000}},
+        "data": {
+            "source": "generated:moods",
+            "transfer": {"max_samples": 1000, "num_augmented": 0},
+        },
         "labels": {"geometry": "coordinates"},
     },
     "amazon_stars": {
-        "data": {"source": "amazon_stars", "transfer": {"max_samples": 1500}},
+        "data": {"source": "amazon_stars", "transfer": {"max_samples": 1500, "num_augmented": 0}},
         "labels": {"geometry": "ordinal"},
     },
-    "sst2": {"data": {"source": "sst2", "transfer": {"max_samples": 2000}, "max_samples": 22000}},
+    "sst2": {
+        "data": {
+            "source": "sst2",
+            "transfer": {"max_samples": 2000, "num_augmented": 0},
+            "max_samples": 22000,
+        }
+    },
 }
 PARTITIONS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "iid": ({"by": "iid"}, tuple(ATTACKS)),

@@ -43,7 +43,11 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
             {
                 "name": name,
                 "seeds": [seed],
-                "data": {"source": name, "max_samples": 6000, "transfer": {"max_samples": 2000}},
+                "data": {
+                    "source": name,
+                    "max_samples": 6000,
+                    "transfer": {"max_samples": 2000, "num_augmented": 0},
+                },
                 "clients": {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}},
                 "server": {
                     **{"max_samples": 1000, "use_as_teacher": False, "warm_start": False},

@@ -29,7 +29,10 @@ def scenario(out: str, clients: int, backend: str = "inline") -> Any:
     return parse_scenario(
         {
             "name": "light",
-            "data": {"source": "generated:moods", "transfer": {"max_samples": 200}},
+            "data": {
+                "source": "generated:moods",
+                "transfer": {"max_samples": 200, "num_augmented": 0},
+            },
             "clients": {"count": clients, "partition": {"by": "iid"}},
             "teacher": {"epochs": 2, "num_features": 1024},
             "student": {"epochs": 2},

@@ -121,7 +121,11 @@ def scenario_values(
     has_subclasses = generated or setting.source != "sst2"
     data: dict[str, Any] = {
         "source": source,
-        "transfer": {"from": "transfer" if generated else "train", "max_samples": setting.transfer},
+        "transfer": {
+            "from": "transfer" if generated else "train",
+            "max_samples": setting.transfer,
+            "num_augmented": 0,
+        },
     }
     if not generated:
         data["max_samples"] = setting.transfer + 3000

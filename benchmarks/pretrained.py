@@ -54,7 +54,7 @@ class Case:
 def data(source: str, transfer: int, **columns: str) -> str:
     """Return an override that replaces the ``[data]`` table."""
     more = "".join(f', {key} = "{value}"' for key, value in columns.items())
-    rows = f'max_samples = 3000, transfer = {{ from = "train", max_samples = {transfer} }}'
+    rows = f"max_samples = 3000, transfer = {{ max_samples = {transfer}, num_augmented = 0 }}"
     return f"data={{ source = {source}, {rows}{more} }}"
 
 

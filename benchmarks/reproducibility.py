@@ -34,7 +34,7 @@ MOODS = {
         "source": "generated:moods",
         "domain_column": "domain",
         "max_samples": 800,
-        "transfer": {"from": "train", "max_samples": 150},
+        "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
     },
     "labels": {"geometry": "coordinates"},
     "clients": {"count": 4, "partition": {"by": "domain"}},
@@ -84,7 +84,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "data": {
             "source": "generated:clusters",
             "domain_column": "domain",
-            "transfer": {"from": "transfer", "max_samples": 150},
+            "transfer": {"from": "transfer", "max_samples": 150, "num_augmented": 0},
         },
         "labels": {},
         "clients": {"count": 3},
@@ -106,7 +106,14 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     },
     "faulty": {
         "data": MOODS["data"]
-        | {"transfer": {"from": "train", "max_samples": 150, "delivery": "server"}},
+        | {
+            "transfer": {
+                "from": "train",
+                "max_samples": 150,
+                "delivery": "server",
+                "num_augmented": 0,
+            }
+        },
         "clients": {"count": 4, "quorum": 2, "partition": {"by": "domain"}},
         "teacher": BOW | {"override": [{"clients": [3]} | SMALL_TRANSFORMER]},
         "release": {"encoding": "top-k", "top_k": 3},

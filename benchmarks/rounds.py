@@ -30,12 +30,16 @@ from fedkd.scenario.load import parse_scenario
 
 CLIENTS = 10
 DATA: dict[str, dict[str, Any]] = {
-    "ag_news": {"source": "ag_news", "max_samples": 12000, "transfer": {"max_samples": 2000}},
-    "clinc150": {"source": "clinc150", "transfer": {"max_samples": 3000}},
+    "ag_news": {
+        "source": "ag_news",
+        "max_samples": 12000,
+        "transfer": {"max_samples": 2000, "num_augmented": 0},
+    },
+    "clinc150": {"source": "clinc150", "transfer": {"max_samples": 3000, "num_augmented": 0}},
     "amazon_domains": {
         "source": "amazon_domains",
         "max_samples": 12000,
-        "transfer": {"max_samples": 2000},
+        "transfer": {"max_samples": 2000, "num_augmented": 0},
     },
 }
 ARMS: dict[str, dict[str, Any]] = {

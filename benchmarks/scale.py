@@ -87,7 +87,10 @@ def scenario(folder: Path, size: Size, workers: int) -> Metrics:
     return {
         "name": "scale",
         "seeds": [0],
-        "data": {"source": write_corpus(folder, size), "transfer": {"max_samples": size.transfer}},
+        "data": {
+            "source": write_corpus(folder, size),
+            "transfer": {"max_samples": size.transfer, "num_augmented": 0},
+        },
         "clients": {"count": size.clients},
         "teacher": {"model": "bow"},
         "student": {"model": "bow"},

@@ -80,6 +80,7 @@ class Manifest:
         num_transfer: Size of the transfer set.
         warnings: Data quality warnings.
         inputs: Hash of each input file. None in a deployment.
+        num_augmented: Number of augmented samples at the end of the transfer set.
     """
 
     class_names: Sequence[str]
@@ -89,6 +90,7 @@ class Manifest:
     num_transfer: int
     warnings: Sequence[str]
     inputs: Mapping[str, str] | None
+    num_augmented: int = 0
 
 
 @dataclass(frozen=True)

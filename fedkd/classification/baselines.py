@@ -54,8 +54,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     averaging: dict[str, BaselineConfig] = {config.name: config for config in scenario.baseline}
     pooled = pool_private_data(folder, scenario.clients.count)
     datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
+    labels = labels[: len(labels) - folder.read_manifest().num_augmented]
     if (labels >= 0).all():
-        labeled = TextDataset(tuple(transfer), labels, ("",) * len(labels))
+        labeled = TextDataset(tuple(transfer[: len(labels)]), labels, ("",) * len(labels))
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
     missing = [key for key in datasets if not (folder.baselines / f"{key}.npz").is_file()]
     tasks = ((scenario.student, seed, folder, k, datasets[k], averaging.get(k)) for k in missing)

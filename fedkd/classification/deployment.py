@@ -15,6 +15,7 @@ from fedkd.classification.policies import count_queries, restrict_policy
 from fedkd.classification.prepare import check_pretrained_teacher, share_embeddings
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
+from fedkd.classification.transfer import augment_transfer_set
 from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
@@ -68,7 +69,7 @@ class ClassifierDeployment:
         table, warnings = read_table(file.path, file.raw_path, columns, class_names)
         label = np.array([class_names.index(name) for name in table.label or ()], np.int64)
         dataset = TextDataset(table.text, label, table.domain)
-        private = exclude_texts(dataset, normalized_texts(self.public.transfer))
+        private = exclude_texts(dataset, normalized_texts(self.transfer_split.transfer))
         if not private:
             raise DataError(
                 "Every text in $value is in the public transfer set. Point $key to private data.",
@@ -162,4 +163,5 @@ def open_deployment(scenario: Scenario, seed: int) -> ClassifierDeployment:
         test=corpus.splits["test"],
         warnings=(*corpus.warnings, *split.warnings),
     )
+    public = augment_transfer_set(public, public.test.text, scenario, seed)
     return ClassifierDeployment(scenario, public, corpus, split, seed)

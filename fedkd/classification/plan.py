@@ -65,6 +65,7 @@ def plan(scenario: Scenario) -> Plan:
     resolved = build_policies(scenario, federation)
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
+    num_original = num_transfer - federation.num_augmented
     rounds = scenario.rounds or RoundsConfig(count=1)
     num_test = sum(len(client.test) for client in federation.clients)
     predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
@@ -92,7 +93,7 @@ def plan(scenario: Scenario) -> Plan:
     evaluation = f"{num_test} test samples"
     if not num_test:
         del byte_counts["for the public test set"]
-        num_held_out = num_transfer - held_out_start(num_transfer)
+        num_held_out = num_original - held_out_start(num_original)
         evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
     return Plan(
         scenario=scenario,
@@ -103,7 +104,8 @@ def plan(scenario: Scenario) -> Plan:
         data=(
             ("engine", f"{run.backend}: {placement.description}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
-            ("transfer", f"{num_transfer} public unlabeled samples; {evaluation}"),
+            ("transfer", f"{num_original} public unlabeled samples; {evaluation}"),
+            *_describe_queries(scenario, federation, byte_counts["for the transfer set"]),
             *_describe_server(scenario.server, federation.server),
         ),
         releases=(
@@ -120,10 +122,21 @@ def plan(scenario: Scenario) -> Plan:
                 Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
                 for name, error in resolved.refusals.items()
             ),
-            *_bag_of_words_advice(scenario, num_transfer),
+            *_bag_of_words_advice(scenario, num_original),
             *_label_skew_advice(scenario, methods, federation),
         ),
     )
+
+
+def _describe_queries(scenario: Scenario, data: Federation, num_bytes: int) -> Iterator[PlanItem]:
+    """Describe what augmentation and pool selection cost each client."""
+    total = len(data.transfer)
+    if count := data.num_augmented:
+        cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
+        yield "augmented", f"{cost}; disable with `data.transfer.num_augmented = 0`"
+    if selected := scenario.data.transfer.num_selected:
+        cost = f"{total} queries and {format_bytes(num_bytes)} per client"
+        yield "pool", f"{cost}; students train on the top {min(selected, total)} samples"
 
 
 def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:

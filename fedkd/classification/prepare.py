@@ -17,6 +17,7 @@ from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import build_policies
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
+from fedkd.classification.transfer import augment_transfer_set
 from fedkd.classification.unlabeled import build_unlabeled_federation
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.readers.sources import resolve_sources
@@ -123,6 +124,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     if federation.server is not None:
         datasets += [federation.server.train, federation.server.validation]
     texts = [text for dataset in datasets for text in dataset.text]
+    test = [text for client in federation.clients for text in client.test.text]
+    federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
     teachers = parse_teachers(scenario.teacher, names)

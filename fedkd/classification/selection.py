@@ -16,8 +16,8 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
+from fedkd.classification.transfer import StudentSamples
 from fedkd.data.server_data import ServerDataset
-from fedkd.data.transfer import held_out_start
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.metrics.scores import METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
@@ -103,14 +103,14 @@ def _validation_targets(
     """Return the students' validation texts and the teacher ensemble's probabilities for them."""
     texts = folder.public_texts("transfer")
     predictions = _read_predictions(folder, len(texts), sizes)
-    covered = np.flatnonzero(predictions.read_mask(slice(0, predictions.num_samples)).any(axis=0))
-    if scenario.data.has_test_set:
+    if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
         predictions = apply_aggregation_config(predictions, AggregationConfig())
-    else:  # use the same uncorrected ensemble as the run's own evaluation
-        covered = covered[covered < held_out_start(len(texts))]
+    samples = StudentSamples.of(scenario, len(texts), folder.read_manifest().num_augmented)
+    covered, indices = samples.split(predictions)
     student: TrainableModel = parse_model(scenario.student, "student")
     student_seed = derive_seed(seed, "server", 0, "student")
-    indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
+    if not len(indices):
+        indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
     probs = mixture(predictions)
     return [texts[i] for i in indices], probs[indices].astype(np.float64)
 

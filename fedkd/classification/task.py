@@ -12,6 +12,7 @@ from fedkd.classification.prepare import input_hashes, prepare
 from fedkd.classification.rounds import check_pretraining, check_rounds
 from fedkd.classification.selection import evaluate_students, selection_metrics
 from fedkd.classification.server_model import check_server
+from fedkd.classification.transfer import check_transfer
 from fedkd.classification.unlabeled import check_without_test_set
 from fedkd.distillation.students import TrainedClassifier
 from fedkd.errors import DeployError, ScenarioError
@@ -58,6 +59,7 @@ class ClassificationTask:
         secagg = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
         check_server(scenario.server, methods, secure_aggregation=secagg is not None)
         check_rounds(scenario, methods)
+        check_transfer(scenario)
         check_pretraining(scenario)
         check_baselines(scenario, deployed=deployed)
         if scenario.clients.evaluate_student:

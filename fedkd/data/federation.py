@@ -37,6 +37,7 @@ class PublicSets:
     transfer: TextDataset
     test: TextDataset
     warnings: tuple[str, ...]
+    num_augmented: int = 0
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,7 @@ class Federation:
         transfer: The public transfer set. Its true labels are only used for baselines.
         warnings: Warnings about dropped samples and data quality.
         server: The server's labeled data, or None without a ``[server]`` table.
+        num_augmented: Number of augmented samples at the end of ``transfer``.
     """
 
     class_names: tuple[str, ...]
@@ -69,6 +71,7 @@ class Federation:
     transfer: TextDataset
     warnings: tuple[str, ...]
     server: ServerDataset | None = None
+    num_augmented: int = 0
 
 
 def split_federation(

@@ -101,13 +101,14 @@ def prepare_client_dirs(folder: Path) -> list[str]:
     for seed in scenario.seeds:
         with contextlib.chdir(folder):
             deployment = task.open_deployment(scenario, seed)
-        check_transfer_size(len(deployment.public.transfer))
+        check_transfer_size(len(deployment.public.transfer) - deployment.public.num_augmented)
         config = build_client_config(
             scenario,
             seed,
             settings.name,
             class_names=deployment.public.class_names,
             teacher=settings.teacher,
+            num_augmented=deployment.public.num_augmented,
             texts=TEXTS_DIR,
             plugins=plugins,
             deployed=True,
@@ -305,7 +306,9 @@ def prepare_server_dirs(folder: Path) -> list[str]:
         if not run_dir.manifest.is_file():
             with contextlib.chdir(folder):
                 deployment = get_task(scenario).open_deployment(scenario, seed)
-                check_transfer_size(len(deployment.public.transfer))
+                check_transfer_size(
+                    len(deployment.public.transfer) - deployment.public.num_augmented
+                )
                 warnings = deployment.prepare_server(run_dir)
             notes += warnings
             public = deployment.public

@@ -59,6 +59,7 @@ def write_federation(
             client.name,
             class_names=federation.class_names,
             teacher=scenario.teacher.for_client(index, client.name),
+            num_augmented=federation.num_augmented,
             texts=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
         )
@@ -104,7 +105,7 @@ def write_server_files(
     manifest = Manifest(
         data.class_names, data.values, data.coordinates, clients, size, data.warnings, inputs
     )
-    write_json(folder.manifest, asdict(manifest))
+    write_json(folder.manifest, asdict(replace(manifest, num_augmented=data.num_augmented)))
 
 
 def build_client_config(
@@ -116,6 +117,7 @@ def build_client_config(
     teacher: ModelSpec,
     texts: str,
     plugins: tuple[str, ...],
+    num_augmented: int = 0,
     deployed: bool = False,
 ) -> ClientConfig:
     """Build a client's configuration for one seed of a scenario.
@@ -129,6 +131,7 @@ def build_client_config(
         class_names=class_names,
         teacher=teacher,
         encoding=scenario.release.encoding,
+        num_augmented=num_augmented,
         top_k=scenario.release.top_k,
         bias_estimator=scenario.release.bias_estimator,
         num_bias_inputs=scenario.release.num_bias_inputs,

@@ -38,6 +38,7 @@ class ClientConfig:
         num_bias_inputs: Number of random inputs used to estimate the bias vector.
         public_dir: Directory of the public texts, relative to the client's directory.
         faults: Faults to inject in a simulation.
+        num_augmented: Number of augmented samples at the end of the transfer set.
         top_k: Number of classes per sample kept by the "top-k" encoding.
         secure_aggregation: Whether predictions are only released in masked form.
         deployed: Whether the privacy noise depends on a client secret. In simulations it does not,
@@ -60,6 +61,7 @@ class ClientConfig:
     num_bias_inputs: int
     public_dir: str
     faults: FaultsConfig = field(default_factory=FaultsConfig)
+    num_augmented: int = 0
     top_k: int = 8
     secure_aggregation: bool = False
     deployed: bool = False

@@ -48,6 +48,16 @@ class TransferConfig(BaseConfig):
     max_samples: PositiveInt | None = Field(
         None, description="Maximum number of public samples to distill on. Unlimited by default."
     )
+    num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
+        None,
+        description="Maximum number of augmented texts to add, or 0 for none. Defaults to four per "
+        "sample, up to 8,000, in one-shot runs with bag-of-words teachers and no DP or quotas.",
+    )
+    num_selected: PositiveInt | None = Field(
+        None,
+        description="Treat the transfer set as a pool: teachers predict all of it, and students "
+        "train on this many samples, those with the highest summed odds for each class.",
+    )
     delivery: Literal["local", "server"] = Field(
         "local",
         description="Whether clients read the transfer set locally or get it from the server.",

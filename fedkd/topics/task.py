@@ -131,6 +131,8 @@ def _check_unsupported_keys(scenario: Scenario) -> None:
         ("baseline", [config.name for config in scenario.baseline]),
         ("data.max_samples", data.max_samples),
         ("data.transfer.source", data.transfer.source),
+        ("data.transfer.num_augmented", data.transfer.num_augmented),
+        ("data.transfer.num_selected", data.transfer.num_selected),
         ("data.transfer.from", data.transfer.from_ != "train" and data.transfer.from_),
         ("server", scenario.server and "a table"),
         ("labels.keep", labels.keep),

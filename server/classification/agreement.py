@@ -28,8 +28,9 @@ def evaluate_agreement(context: RunContext, outcome: RoundOutcome, space: LabelS
     The mean ignores the aggregation settings, so all methods are scored against the same targets.
     """
     predictions = outcome.replies.transfer
-    start = held_out_start(predictions.num_samples)
-    covered = np.flatnonzero(predictions.read_mask(slice(0, predictions.num_samples)).any(axis=0))
+    stop = predictions.num_samples - context.manifest.num_augmented
+    start = held_out_start(stop)
+    covered = np.flatnonzero(predictions.read_mask(slice(0, stop)).any(axis=0))
     train, held_out = covered[covered < start], covered[covered >= start]
     if not len(held_out):
         message = "No held-out sample has a teacher prediction. Predict more of the transfer set."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.classification.transfer import StudentSamples
 from fedkd.data.samples import TextDataset
 from fedkd.engines.workers import parallel_starmap
 from fedkd.errors import ModelError, Notice
@@ -35,6 +37,7 @@ from fedkd.training.trainer import (
     LossFunction,
     as_inputs,
     fit,
+    mean_loss,
     predict_proba,
     train_val_split,
 )
@@ -75,7 +78,7 @@ class StudentTrainer:
         calibration_set: Labeled data for temperature scaling. If None, calibration is skipped.
         previous_round: Directory of the previous round, whose students are trained further.
         vocab_texts: Texts to fit the featurizer on, if ``transfer`` is only this round's subset.
-        num_train: Number of leading transfer samples to train on, if the rest are held out.
+        samples: Which transfer samples to train and validate on.
     """
 
     folder: RunDirectory
@@ -89,7 +92,7 @@ class StudentTrainer:
     calibration_set: TextDataset | None = None
     previous_round: RunDirectory | None = None
     vocab_texts: Sequence[str] | None = None
-    num_train: int | None = None
+    samples: StudentSamples = field(default_factory=StudentSamples)
     _inputs: dict[str, Inputs] = field(default_factory=dict, init=False, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -172,19 +175,19 @@ class StudentTrainer:
     def tune(self, method: Method, predictions: TeacherPredictions, space: LabelSpace) -> Method:
         """Return the method's hyperparameter candidate with the lowest validation loss.
 
-        Each candidate trains on three quarters of the transfer set. It is scored by cross-entropy
-        at temperature 1 against the remaining soft labels, or on ``validation`` if that is set.
+        Candidates are scored by cross-entropy at temperature 1: on ``validation`` if set, else on
+        the soft labels of the reserved validation samples or of a quarter of the transfer set.
         """
         candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
         if len(candidates) == 1:
             return candidates[0]
-        inputs = self._featurize(self.build_student(), "transfer", self.transfer)
-        split = train_val_split(self.num_train or len(inputs), TUNING_FRACTION, self.student_seed)
+        train, val = self.samples.split(predictions)
+        if not len(val):
+            parts = train_val_split(len(train), TUNING_FRACTION, self.student_seed)
+            train, val = (train[part] for part in parts)
         scores = [
-            self._score_candidate(
-                candidate, checked_targets(candidate, predictions, space), inputs, split
-            )
-            for candidate in candidates
+            self._score_candidate(option, checked_targets(option, predictions, space), train, val)
+            for option in candidates
         ]
         best = int(np.argmin(scores))
         self.folder.log(
@@ -209,17 +212,14 @@ class StudentTrainer:
         title = f"student {method.key}"
         with single_thread():
             student = self.build_student(targets.layout)
-            inputs = self._featurize(student, "transfer", self.transfer)
             device = next(student.module.parameters()).device
             targets = targets.to(device)
 
             def loss(logits: Tensor, indices: Tensor) -> Tensor:
                 return method.loss(logits, targets, indices)
 
-            mask = predictions.read_mask(slice(0, self.num_train or predictions.num_samples))
-            covered = np.flatnonzero(mask.any(axis=0))
-            index = torch.from_numpy(covered)
-
+            train, val = self.samples.split(predictions)
+            data = self._transfer_inputs(student, train)
             val_loss_fn = self._make_val_loss(self._marginalize(student, targets.layout))
 
             def fit_stage(
@@ -228,10 +228,10 @@ class StudentTrainer:
                 title: str,
                 val_loss_fn: Callable[[], float] | None = val_loss_fn,
             ) -> History:
-                data, loss_fn = inputs, loss
-                if len(covered) < len(inputs):  # skip samples without any teacher prediction
-                    data = Subset(inputs, covered)
-                    loss_fn = lambda outputs, batch: loss(outputs, index[batch])  # noqa: E731
+                loss_fn = _reindex(loss, train)
+                if val_loss_fn is None and len(val):
+                    inputs, rows = self._transfer_inputs(student, val), np.arange(len(val))
+                    val_loss_fn = partial(mean_loss, trained, inputs, _reindex(loss, val), rows)
                 return fit(
                     trained,
                     data,
@@ -279,10 +279,9 @@ class StudentTrainer:
         )
 
     def _score_candidate(
-        self, method: Method, targets: Targets, inputs: Inputs, split: tuple[Int64Array, Int64Array]
+        self, method: Method, targets: Targets, train_indices: Int64Array, val_indices: Int64Array
     ) -> float:
         """Train a student with candidate hyperparameters; return its validation cross-entropy."""
-        train_indices, val_indices = split
         index = torch.from_numpy(train_indices)
         with single_thread():
             student = self.build_student(targets.layout)
@@ -291,7 +290,7 @@ class StudentTrainer:
             val_loss_fn = self._make_val_loss(marginalized)
             fit(
                 student,
-                Subset(inputs, train_indices),
+                self._transfer_inputs(student, train_indices),
                 lambda logits, batch: method.loss(logits, device_targets, index[batch]),
                 self.model,
                 seed=self.student_seed,
@@ -300,7 +299,7 @@ class StudentTrainer:
             )
             if val_loss_fn is not None:
                 return val_loss_fn()
-            probs = predict_proba(marginalized, Subset(inputs, val_indices))
+            probs = predict_proba(marginalized, self._transfer_inputs(student, val_indices))
         consensus = targets.probs[torch.from_numpy(val_indices)].double().numpy()
         return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
 
@@ -324,6 +323,13 @@ class StudentTrainer:
             self._inputs[name] = as_inputs(student, texts)
         return self._inputs[name]
 
+    def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> Inputs:
+        """Featurize the transfer samples at ``indices``. Most of a pool is never featurized."""
+        if self.samples.num_selected:
+            return as_inputs(student, [self.transfer[i] for i in indices])
+        inputs = self._featurize(student, "transfer", self.transfer)
+        return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
+
     def _log_history(
         self, method: Method, folder: Path, history: History, temperature: float
     ) -> None:
@@ -337,6 +343,12 @@ class StudentTrainer:
         self.folder.log("events", seconds)
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
+
+
+def _reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
+    """Adapt a loss on the transfer set to its subset at ``indices``."""
+    index = torch.from_numpy(indices)
+    return lambda outputs, batch: loss(outputs, index[batch])
 
 
 def distill_student(

@@ -31,6 +31,7 @@ from ..task import RunContext
 from .client_evaluation import ClientEvaluation
 from .round import RoundOutcome
 
+LOCAL_TOLERANCE = 0.01
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
 
 
@@ -86,7 +87,7 @@ def evaluate_classifiers(
         },
         clients=client_metrics(history, client_evaluation),
         hashes=result_hashes(outcome),
-        warnings=space.warnings,
+        warnings=(*space.warnings, *check_against_local(metrics, outcome.methods[0].key)),
         rounds=describe_rounds(history, folder),
         client_evaluation=(
             {
@@ -98,6 +99,22 @@ def evaluate_classifiers(
             else {}
         ),
     )
+
+
+def check_against_local(metrics: Mapping[str, Mapping[str, Any]], key: str) -> Iterator[Notice]:
+    """Warn if student ``key`` trails the median teacher in both test accuracy and macro-F1."""
+    names = ("accuracy", "macro_f1")
+    teachers = [[m[n] for n in names] for k, m in metrics.items() if k.startswith("teacher/")]
+    if len(teachers) < 2:  # a student is expected to trail its only teacher
+        return
+    local, student = np.median(teachers, axis=0), [metrics[key][name] for name in names]
+    if (local - student > LOCAL_TOLERANCE).all():
+        yield Notice(
+            f"The {key} student (accuracy {student[0]:.3f}) is worse than the median local teacher "
+            f"({local[0]:.3f}). Add in-domain transfer samples, raise "
+            "`data.transfer.num_augmented` or use a stronger student, such as 'encoder'.",
+            code="worse_than_local",
+        )
 
 
 def write_labels(folder: RunDirectory, space: LabelSpace) -> None:

@@ -9,8 +9,8 @@ from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 from fedkd.classification.label_spaces import build_label_spaces
+from fedkd.classification.transfer import StudentSamples
 from fedkd.data.server_data import ServerDataset
-from fedkd.data.transfer import held_out_start
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
@@ -58,10 +58,11 @@ class ClassificationServer:
         student = parse_model(scenario.student, "student")
         texts = context.transfer.texts, context.test.texts
         trainer = StudentTrainer(folder, student, self.settings.class_names, context.seed, *texts)
-        if not scenario.data.has_test_set:
-            start = held_out_start(len(trainer.transfer))
-            train, held_out = trainer.transfer[:start], trainer.transfer[start:]
-            trainer = replace(trainer, test=held_out, vocab_texts=train, num_train=start)
+        samples = StudentSamples.of(scenario, len(texts[0]), context.manifest.num_augmented)
+        trainer = replace(trainer, samples=samples)
+        if held_out := samples.held_out:
+            train = [text for i, text in enumerate(trainer.transfer) if i not in held_out]
+            trainer = replace(trainer, test=[texts[0][i] for i in held_out], vocab_texts=train)
         self.trainer = trainer
         self.teacher: ServerTeacher | None = None
         if scenario.server is not None:

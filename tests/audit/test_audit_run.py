@@ -190,7 +190,11 @@ def test_find_seeds_rejects_incomplete_run(tmp_path):
 def test_membership_inference_succeeds_on_overfitted_teachers(real_data, run):
     """The teachers memorize Amazon reviews and use no privacy mechanism."""
     folder = run(
-        data={"source": "amazon_stars", "transfer": {"max_samples": 100}, "max_samples": 800},
+        data={
+            "source": "amazon_stars",
+            "transfer": {"max_samples": 100, "num_augmented": 0},
+            "max_samples": 800,
+        },
         labels={"geometry": "ordinal", "values": [-2, -1, 1, 2]},
         clients={"count": 2},
         teacher={"model": "bow", "hidden_size": 32, "max_steps": 200},

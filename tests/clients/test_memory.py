@@ -42,7 +42,7 @@ def test_tensor_memory_does_not_grow_with_number_of_clients(tmp_path: Path) -> N
         data={
             "source": "generated:moods",
             "max_samples": 160,
-            "transfer": {"from": "train", "max_samples": 20},
+            "transfer": {"from": "train", "max_samples": 20, "num_augmented": 0},
         },
     )
     run_dir, usage = prepare_run(scenario, 0), {}

@@ -237,7 +237,10 @@ def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path
     np.save(tmp_path / "cost.npy", 1 - np.eye(len(names)))
     scenario = small(
         tmp_path,
-        data={"source": "public.csv", "transfer": {"from": "train", "max_samples": 150}},
+        data={
+            "source": "public.csv",
+            "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
+        },
         labels={"geometry": "matrix", "matrix": "cost.npy"},
         clients={"count": 1},
         teacher={"model": "bow", "loss": "transport"},

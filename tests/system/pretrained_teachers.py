@@ -112,7 +112,10 @@ class FiveClients:
         return parse_scenario(
             {
                 "name": "pretrained-teachers",
-                "data": {"source": files, "transfer": {"max_samples": self.transfer}},
+                "data": {
+                    "source": files,
+                    "transfer": {"max_samples": self.transfer, "num_augmented": 0},
+                },
                 "clients": {"count": 5, "partition": {"by": "iid"}},
                 "teacher": {"model": "bow", "override": override},
                 "student": {"model": "bow"},

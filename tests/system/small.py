@@ -47,7 +47,7 @@ def small(out: Path, **changes: Any) -> Scenario:
         "data": {
             "source": "generated:moods",
             "domain_column": "domain",
-            "transfer": {"from": "train", "max_samples": 150},
+            "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
             "max_samples": 800,
         },
         "labels": {"geometry": "coordinates"},

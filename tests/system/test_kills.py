@@ -91,7 +91,7 @@ def test_server_delivery_of_transfer_set_gives_identical_results(completed_run, 
     data = {
         "source": "generated:moods",
         "domain_column": "domain",
-        "transfer": {"from": "train", "max_samples": 150, "delivery": "server"},
+        "transfer": {"from": "train", "max_samples": 150, "delivery": "server", "num_augmented": 0},
         "max_samples": 800,
     }
     folder = run(small(tmp_path, data=data))

@@ -101,7 +101,7 @@ def test_run_resumes_after_client_and_server_are_killed(tmp_path: Path) -> None:
             "source": "generated:moods",
             "domain_column": "domain",
             "max_samples": 1600,
-            "transfer": {"from": "train", "max_samples": CHUNKS[-1][1]},
+            "transfer": {"from": "train", "max_samples": CHUNKS[-1][1], "num_augmented": 0},
         },
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         run={

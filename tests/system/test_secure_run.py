@@ -57,7 +57,7 @@ class DropoutClients:
 
 
 def ten_clients(out: Path, **changes):
-    transfer = {"from": "train", "max_samples": 150}
+    transfer = {"from": "train", "max_samples": 150, "num_augmented": 0}
     values = {
         "data": {"source": "generated:moods", "transfer": transfer, "max_samples": 550},
         "clients": {"count": 10, "partition": {"by": "dirichlet", "alpha": 0.3}, "quorum": 6},

@@ -1,0 +1,125 @@
+"""Transfer set augmentation, pool selection and the related warnings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.classification.deployment import open_deployment
+from fedkd.classification.plan import plan
+from fedkd.classification.prepare import build_federation
+from fedkd.classification.selection import evaluate_students
+from fedkd.classification.transfer import StudentSamples, augment_transfer_set
+from fedkd.data.augmentation import augment_texts
+from fedkd.data.federation import PublicSets
+from fedkd.data.samples import TextDataset
+from fedkd.errors import ScenarioError
+from fedkd.task import get_task
+from server.classification import distill
+from server.classification.result import check_against_local
+from tests.errors import codes, raises
+from tests.system.small import run, small, write_server_csv
+
+
+def scenario(out=Path("unused"), transfer=(), test_size=0.2, **tables):
+    data = {"source": "generated:moods", "max_samples": 400, "test_size": test_size}
+    data["transfer"] = {"max_samples": 100, **dict(transfer)}
+    return small(out, data=data, clients={"count": 2}, method=[{"name": "cross-entropy"}], **tables)
+
+
+def augment(config, size=100, test=()):
+    """Augment texts whose words name the index of their text."""
+    texts = tuple(" ".join(f"{i}_{j}" for j in range(20)) for i in range(size))
+    data = TextDataset(texts, np.zeros(size, np.int64), ("",) * size)
+    return augment_transfer_set(PublicSets(("a",), None, None, data, data, ()), test, config, 0)
+
+
+def test_augmentation_joins_any_two_spans_of_up_to_half_a_text():
+    spans = ["a", "b", "c", "d", "a b", "b c", "c d", "x"]
+    texts = augment_texts(["a b c d", "x"], 5000, np.random.default_rng(0))
+    assert set(texts) == {f"{first} {second}" for first in spans for second in spans}
+
+
+@pytest.mark.parametrize(("test_size", "stop"), [(0.2, 100), (0, 80)])
+def test_only_training_samples_are_augmented(test_size, stop):
+    config = scenario(test_size=test_size)
+    texts = augment(config).transfer.text
+    teachers = ArrayEnsemble(500, 2, np.ones(1), probs=np.full((500, 1, 2), 0.5))
+    train, val = StudentSamples.of(config, 500, 400).split(teachers)
+    assert val.tolist() == list(range(8))
+    assert {int(w.split("_")[0]) for i in train for w in texts[i].split()} == set(range(8, stop))
+    assert augment(config, test=texts[-1:]).transfer.text == texts[:-1]
+
+
+@pytest.mark.parametrize(
+    ("tables", "size", "expected"),
+    [
+        ({}, 10, 40),
+        ({}, 2500, 8000),
+        ({"student": {"model": "encoder", "name": "org/model"}}, 10, 40),
+        ({"teacher": {"model": "encoder"}}, 10, 0),
+        ({"teacher": {"model": "encoder"}, "transfer": {"num_augmented": 7}}, 10, 7),
+        ({"privacy": {"epsilon": 8, "mechanism": {"name": "laplace"}}}, 10, 0),
+        ({"privacy": {"override": [{"clients": [0], "max_queries": 10}]}}, 10, 0),
+        ({"rounds": {"count": 2}}, 10, 0),
+    ],
+)
+def test_default_augmentation_needs_cheap_queries(tables, size, expected):
+    assert augment(scenario(**tables), size).num_augmented == expected
+
+
+@pytest.mark.parametrize("key", ["num_augmented", "num_selected"])
+def test_subsampled_rounds_are_refused(key):
+    with raises(ScenarioError, key=f"data.transfer.{key}", value=5):
+        config = scenario(transfer={key: 5}, rounds={"count": 2, "samples_per_round": 50})
+        get_task(config).check(config)
+
+
+def test_deployment_and_plan_match_the_simulation():
+    data, public = build_federation(scenario(), 0), open_deployment(scenario(), 0).public
+    assert public.transfer.text == data.transfer.text
+    on, off = plan(scenario()), plan(scenario(transfer={"num_augmented": 0}))
+    assert on.num_transfer - off.num_transfer == public.num_augmented > 300
+    payload = 2 * len(data.class_names) * data.num_augmented
+    assert on.clients[0].sent_bytes - off.clients[0].sent_bytes >= payload
+
+
+def test_selection_follows_the_weighted_votes_of_each_class():
+    first = np.array([0.99, 0.9, 0.9, 0.2, 0.01])
+    probs = np.stack([first, 1 - first], axis=1)[:, None]
+    weights = np.array([[0.01, 9, 8, 2, 0.01]])
+    teachers = ArrayEnsemble(5, 2, np.ones(1), trust_weights=weights, probs=probs)
+    assert StudentSamples(num_selected=2).split(teachers)[0].tolist() == [1, 3]
+
+
+@pytest.mark.parametrize(("selected", "test_size"), [(None, 0), (150, 0.2)])
+def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, selected, test_size):
+    histories, fit = [], distill.fit
+    monkeypatch.setattr(
+        distill, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
+    )
+    config = scenario(tmp_path, {"num_selected": selected}, test_size)
+    total = run(config).read_manifest().num_transfer
+    assert [history.num_train for history in histories] == [selected or total - 8 - 20]
+    assert histories[0].best_epoch > 0
+    metrics = evaluate_students(config, 0, ["transfer/agreement"])["cross-entropy"]
+    assert metrics["transfer/agreement"] >= 0.5
+
+
+def test_only_an_unrelated_transfer_set_is_off_domain(tmp_path):
+    related, other = write_server_csv(tmp_path / "a.csv"), tmp_path / "b.csv"
+    related.write_text(related.read_text().replace(" indeed", " !"))
+    other.write_text("text\n" + "".join(f"the invoice {i} is due\n" for i in range(100)))
+    for file in (related, other):
+        warnings = build_federation(scenario(transfer={"source": str(file)}), 0).warnings
+        assert ("off_domain_transfer_set" in codes(warnings)) == (file == other)
+
+
+@pytest.mark.parametrize(("accuracy", "f1", "count"), [(0.55, 0.55, 1), (0.7, 0.7, 0), (0, 0.7, 0)])
+def test_student_is_compared_with_the_median_teacher(accuracy, f1, count):
+    metrics = {f"teacher/{v}": {"accuracy": v, "macro_f1": v} for v in (0.0, 0.6, 0.9)}
+    metrics["knot"] = {"accuracy": accuracy, "macro_f1": f1}
+    assert codes(check_against_local(metrics, "knot")) == ["worse_than_local"] * count
