@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
+from fedkd.models.runtime import use_runtime
 from fedkd.privacy.policy import POLICY_FILE
 from fedkd.protocol.client_config import check_agreement
 from fedkd.protocol.messages import (
@@ -32,6 +33,7 @@ from fedkd.protocol.messages import (
 from fedkd.protocol.release import Release
 from fedkd.requests import REQUESTS, request_kind
 from fedkd.scenario.load import run_dir_from_run_config
+from fedkd.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
@@ -111,8 +113,23 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     client = replace(client, round=index) if kind == "codistill" else client.at_round(index)
     with open_gate(client, fields) as gate:
         gate.authorize(kind, fields)
-        content = gate.release_reply(kind, handler(client, fields), fields)
+        content = gate.release_reply(kind, _handle(handler, client, fields), fields)
     return content if fault is None else inject_fault(client, fault, content)
+
+
+def _handle(handler: Handler, client: Client, fields: Fields) -> Release | RecordDict:
+    """Call a handler on the client's hardware, resuming any interrupted training."""
+
+    def inputs() -> object:
+        vocabulary = fields.get("vocabulary_id")
+        return client.config, client.policy, client.round, client.data_hash, vocabulary
+
+    with (
+        use_runtime(client.config.runtime),
+        checkpointing(client.folder, inputs),
+        rescope_error_key("model", "topics.teacher" if "vocabulary_id" in fields else "teacher"),
+    ):
+        return handler(client, fields)
 
 
 @app.query("describe")

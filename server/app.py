@@ -9,6 +9,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from fedkd.errors import QuorumError
 from fedkd.experiment.prepare import prepare_run
+from fedkd.models.runtime import use_runtime
 from fedkd.run_directory import RunDirectory, lock_run_directory
 from fedkd.scenario.load import read_scenario, scenario_from_run_config
 
@@ -37,7 +38,7 @@ def main(grid: Grid, context: Context) -> None:
         scenario = scenario_from_run_config(config)
         folder = prepare_run(scenario, seed)
     # A run that was just stopped only releases the lock when it sends its next message.
-    with lock_run_directory(folder.root, timeout=STOP_TIMEOUT):
+    with lock_run_directory(folder.root, timeout=STOP_TIMEOUT), use_runtime(scenario.run):
         if folder.done:
             return
         num_old_events = sum(1 for _ in folder.records("events"))

@@ -98,7 +98,7 @@ def _cached_hash(path: Path, mtime_ns: int, size: int) -> str:
 
 
 @contextmanager
-def _atomic_open(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
+def atomic_open(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
     """Yield a temporary file that replaces ``path`` if the block succeeds."""
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{os.getpid()}.partial")
@@ -144,13 +144,13 @@ def check_writable(path: Path, *, is_dir: bool = False) -> None:
 
 def write_text(path: Path, text: str) -> None:
     """Write a UTF-8 file atomically."""
-    with _atomic_open(path) as file:
+    with atomic_open(path) as file:
         _write_and_sync(file, text.encode())
 
 
 def write_secret(path: Path, data: bytes) -> None:
     """Atomically write a file that is created with owner-only permissions (0600)."""
-    with _atomic_open(path, 0o600) as file:
+    with atomic_open(path, 0o600) as file:
         _write_and_sync(file, data)
 
 
@@ -217,7 +217,7 @@ def _is_same_file(file: IO[str], path: Path) -> bool:
 
 def write_arrays(path: Path, arrays: Mapping[str, AnyArray]) -> None:
     """Write an npz file of named arrays atomically."""
-    with _atomic_open(path) as file:
+    with atomic_open(path) as file:
         np.savez_compressed(file, allow_pickle=False, **dict(arrays))
 
 
@@ -232,7 +232,7 @@ def read_arrays(path: Path) -> dict[str, GenericArray]:
 
 def write_array(path: Path, array: AnyArray) -> None:
     """Write an npy file atomically."""
-    with _atomic_open(path) as file:
+    with atomic_open(path) as file:
         np.save(file, array, allow_pickle=False)
 
 

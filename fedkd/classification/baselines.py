@@ -14,7 +14,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.classification.fedavg import FedAvgTrainer
 from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.engines.workers import parallel_starmap
-from fedkd.errors import ScenarioError
+from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import get_baseline_method, per_class_scores, score_by_client
 from fedkd.models import parse_model
@@ -24,6 +24,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.training import trainer
+from fedkd.training.checkpoints import checkpointing
 
 TRANSFER_BASELINE = "student-transfer-labels"
 CENTRALIZED_BASELINE = "centralized"
@@ -119,7 +120,11 @@ def train_baseline(  # noqa: PLR0917 (called by starmap)
     num_classes = len(folder.read_manifest().class_names)
     student_seed = derive_seed(seed, "server", 0, "student")
     public = folder.public_texts("transfer")
-    with single_thread():
+    with (
+        single_thread(),
+        checkpointing(folder.root, lambda: data.text),
+        rescope_error_key("model", "student"),
+    ):
         model = parse_model(model_spec, "student")
         student = model.build(
             num_classes,

@@ -22,6 +22,7 @@ from fedkd.run_directory import Manifest, RunDirectory
 from fedkd.scenario.adversaries import AttackConfig, attacks_by_client
 from fedkd.scenario.config import LabelsConfig, ModelSpec, Scenario
 from fedkd.scenario.load import dump_scenario
+from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.task import get_task
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
@@ -125,6 +126,7 @@ def build_client_config(
     ``texts`` is the directory of the public datasets, relative to the client's directory. It is
     ignored if the server delivers them. A ``deployed`` client derives its noise from a secret.
     """
+    run = scenario.run
     return ClientConfig(
         name=name,
         seed=seed,
@@ -136,6 +138,8 @@ def build_client_config(
         bias_estimator=scenario.release.bias_estimator,
         num_bias_inputs=scenario.release.num_bias_inputs,
         public_dir=DELIVERED_DIR if scenario.data.transfer.delivery == "server" else texts,
+        # A deployed client's operator chooses its hardware.
+        runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         faults=scenario.faults,
         secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
         deployed=deployed,

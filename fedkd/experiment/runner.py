@@ -17,6 +17,7 @@ from fedkd.engines.workers import worker_pool
 from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.results import RunResults
 from fedkd.experiment.settings import read_scenario_values
+from fedkd.models.runtime import use_runtime
 from fedkd.run_directory import RunDirectory, lock_run_directory
 from fedkd.scenario.config import Scenario
 from fedkd.task import check_output_dir, check_resumable, get_task
@@ -47,7 +48,7 @@ def run_scenario(
     check_output_dir(scenario.run.output_dir)
     plan_placement(scenario.run.backend, scenario.clients.count, scenario.run.resources)
     base = scenario.folder()
-    with lock_run_directory(base), ExitStack() as engines:
+    with use_runtime(scenario.run), lock_run_directory(base), ExitStack() as engines:
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)

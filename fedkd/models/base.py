@@ -85,7 +85,7 @@ ValidationFraction = Annotated[
     Fraction, Field(description="Fraction of the training samples held out for early stopping.")
 ]
 MaxLength = Annotated[int, Field(ge=1, description="Texts are truncated to this many tokens.")]
-Precision = Literal["float32", "bfloat16"]
+Precision = Literal["float32", "bfloat16", "float16"]
 
 
 class Classifier(Protocol):
@@ -140,11 +140,13 @@ class StepConfig:
         max_grad_norm: Maximum L2 norm of the gradient, or None to disable clipping.
         warmup_ratio: Fraction of steps with linear warmup, followed by linear decay to 0. None
             keeps the learning rate constant.
+        num_devices: Number of data-parallel processes that share each batch.
     """
 
     num_microbatches: int = 1
     max_grad_norm: float | None = None
     warmup_ratio: float | None = None
+    num_devices: int = 1
 
     def lr_scale(self, step: int, steps: int) -> float:
         """Return the learning rate multiplier at the zero-based ``step`` out of ``steps``."""

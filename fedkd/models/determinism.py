@@ -1,4 +1,4 @@
-"""Thread, random state and device helpers for bitwise reproducible computation."""
+"""Thread and random state helpers for bitwise reproducible computation."""
 
 from __future__ import annotations
 
@@ -39,14 +39,9 @@ def fork_rng(seed: int, device: torch.device | None = None) -> Iterator[None]:
 
     Use this for code that accepts no generator, such as dropout and weight initialization.
     """
-    devices = [device] if device is not None and device.type == "cuda" else []
-    with torch.random.fork_rng(devices=devices):
+    devices = [device] if device is not None and device.type in ("cuda", "mps") else []
+    with torch.random.fork_rng(devices, device_type=devices[0].type if devices else "cuda"):
         torch.default_generator.manual_seed(seed)
         if devices:
-            torch.cuda.manual_seed(seed)
+            getattr(torch, devices[0].type).manual_seed(seed)
         yield
-
-
-def default_device() -> torch.device:
-    """Return the first CUDA device if available, otherwise the CPU."""
-    return torch.device("cuda", 0) if torch.cuda.is_available() else torch.device("cpu")

@@ -20,6 +20,7 @@ from fedkd.models.base import Classifier, DenseClassifier, DenseNetwork
 from fedkd.models.inputs import Inputs
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseKey
+from fedkd.training.checkpoints import Checkpoint
 
 logging.getLogger("opacus").setLevel(logging.WARNING)
 
@@ -66,8 +67,12 @@ def fit_dp_sgd(
     optimizer = torch.optim.SGD(parameters, lr=learning_rate or lr_scale * network.learning_rate)
     targets = torch.from_numpy(label)
     network.layers.train()
-    with Progress("DP-SGD teacher", event.count) as bar:
-        for step in range(event.count):
+    # Noise and sampling are keyed by the step, so resuming neither adds steps nor redraws noise.
+    name = event, key.stream("", "dp-sgd checkpoint").name
+    checkpoint = Checkpoint(name, network.layers, optimizer)
+    steps = range(checkpoint.restore(0), event.count)
+    with Progress("DP-SGD teacher", len(steps)) as bar:
+        for step in steps:
             draws = key.stream(f"step {step}", "dp-sgd sample").uniform((len(label),))
             batch = np.flatnonzero(draws < event.rate)
             _clipped_sum(wrapped, network, inputs, targets, batch)
@@ -78,6 +83,7 @@ def fit_dp_sgd(
                 parameter.grad += event.noise * max_grad_norm * noise
                 parameter.grad /= event.rate * len(label)
             optimizer.step()
+            checkpoint.save(step + 1)
             bar.advance()
     wrapped.to_standard_module()
     if network.copy_back is not None:

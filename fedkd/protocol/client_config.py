@@ -16,6 +16,7 @@ from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.config import Encoding, ModelSpec
 from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.rounds import RoundsConfig
+from fedkd.scenario.runtime import RuntimeConfig
 
 CLIENT_CONFIG_FILE = "client.json"
 DELIVERED_DIR = "public"
@@ -39,6 +40,7 @@ class ClientConfig:
         public_dir: Directory of the public texts, relative to the client's directory.
         faults: Faults to inject in a simulation.
         num_augmented: Number of augmented samples at the end of the transfer set.
+        runtime: Device and determinism settings.
         top_k: Number of classes per sample kept by the "top-k" encoding.
         secure_aggregation: Whether predictions are only released in masked form.
         deployed: Whether the privacy noise depends on a client secret. In simulations it does not,
@@ -62,6 +64,7 @@ class ClientConfig:
     public_dir: str
     faults: FaultsConfig = field(default_factory=FaultsConfig)
     num_augmented: int = 0
+    runtime: RuntimeConfig = field(default_factory=RuntimeConfig)
     top_k: int = 8
     secure_aggregation: bool = False
     deployed: bool = False

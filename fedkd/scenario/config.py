@@ -28,6 +28,7 @@ from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.privacy import MECHANISMS_PACKAGE, PrivacyConfig
 from fedkd.scenario.rounds import RoundsConfig
+from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.scenario.server import ServerConfig
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.scenario.topics import TopicsConfig
@@ -304,8 +305,8 @@ class ResourcesConfig(BaseConfig):
     )
 
 
-class ExecutionConfig(BaseConfig):
-    """Execution settings: backend, output directory, retries and parallelism."""
+class ExecutionConfig(RuntimeConfig):
+    """Execution settings: hardware, backend, output directory, retries and parallelism."""
 
     backend: Backend = Field(
         "inline",
@@ -498,6 +499,7 @@ class Scenario(BaseConfig):
         config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
         unresolve_paths(config, self.run.input_dir)
         config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
+        config |= self.run.numerics.model_dump(exclude_defaults=True)
         if self.run.code_version is not None:
             config["code_version"] = self.run.code_version
         config["plugins"] = [plugin_hash(file) for file in self.plugins]

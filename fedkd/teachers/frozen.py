@@ -23,7 +23,6 @@ from fedkd.models.base import (
     OUTPUT_NAME,
     MaxLength,
 )
-from fedkd.models.determinism import default_device
 from fedkd.models.hf import tokenization, transformer_network
 from fedkd.models.hf.loading import (
     load_config,
@@ -33,6 +32,7 @@ from fedkd.models.hf.loading import (
     token_limit,
 )
 from fedkd.models.mlp import network
+from fedkd.models.runtime import default_device
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 from fedkd.training import trainer

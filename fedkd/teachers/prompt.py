@@ -18,7 +18,6 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError
 from fedkd.models.base import MaxLength
-from fedkd.models.determinism import default_device
 from fedkd.models.hf import tokenization
 from fedkd.models.hf.loading import (
     GGUF_SUFFIX,
@@ -28,6 +27,7 @@ from fedkd.models.hf.loading import (
     resolve_model_dir,
 )
 from fedkd.models.inputs import eval_batches
+from fedkd.models.runtime import default_device
 from fedkd.scenario.base import PositiveInt
 from fedkd.teachers.base import TeacherContext
 from fedkd.teachers.language_model import PromptedTeacher

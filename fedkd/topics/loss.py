@@ -76,12 +76,14 @@ class TopicDistillationLoss:
         return (1 - method.alpha) * elbo_loss + method.alpha * distillation, terms
 
     def _cross_entropy(self, logits: Tensor, probs: Tensor) -> Tensor:
-        return tempered_cross_entropy(logits, probs, self.method.temperature, "sum")
+        return tempered_cross_entropy(
+            logits, probs.to(logits.device), self.method.temperature, "sum"
+        )
 
     def _latent_distance(self, output: ForwardOutput, mean: Tensor, std: Tensor) -> Tensor:
         """Return each document's student-teacher posterior distance over the matched topics."""
         covered = slice(None) if self.targets.covered is None else self.targets.covered
-        mean, std = (x[:, covered].to(output.mean.dtype) for x in (mean, std))
+        mean, std = (x[:, covered].to(output.mean) for x in (mean, std))
         student_mean, log_variance = output.mean[:, covered], output.log_variance[:, covered]
         if self.method.latent_loss == "squared-error":
             errors = student_mean - mean, log_variance - 2 * torch.log(std)

@@ -14,7 +14,7 @@ from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import Inputs, as_indices, eval_batches
 from fedkd.models.subclass_head import MarginalizedClassifier
-from fedkd.training.trainer import EVAL_BATCH_SIZE, as_inputs
+from fedkd.training.trainer import as_inputs, autocast, evaluating
 
 
 def last_layer(classifier: Classifier) -> nn.Linear:
@@ -62,9 +62,8 @@ def embed(classifier: Classifier, texts: Inputs | Sequence[str]) -> Float32Array
     inputs = as_inputs(classifier, texts)
     layer = last_layer(classifier)
     vectors = np.empty((len(inputs), layer.in_features), np.float32)
-    classifier.module.eval()
-    with torch.inference_mode(), capture_inputs(layer) as features:
-        for batch in eval_batches(np.arange(len(inputs)), inputs.lengths, EVAL_BATCH_SIZE):
+    with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
+        for batch in eval_batches(np.arange(len(inputs)), inputs.lengths, size):
             classifier.logits(inputs, batch)
             vectors[batch] = pool_features(features.pop(), inputs, batch).float().cpu().numpy()
     return vectors

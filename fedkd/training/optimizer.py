@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,9 +18,17 @@ class Optimizer:
     """AdamW for dense parameters, combined with sparse SGD for embedding tables.
 
     A :class:`SparseEmbeddingBag` of dimension d uses 100 √d times the AdamW learning rate.
+    ``scale_loss`` enables the dynamic loss scaling that float16 needs.
     """
 
-    def __init__(self, module: nn.Module, learning_rate: float, weight_decay: float) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        learning_rate: float,
+        weight_decay: float,
+        *,
+        scale_loss: bool = False,
+    ) -> None:
         self._initial_lr = self._learning_rate = learning_rate
         self._weight_decay = weight_decay
         self._tables = [
@@ -33,6 +42,20 @@ class Optimizer:
         self._adamw = torch.optim.AdamW(
             [{"params": self._parameters}], learning_rate, weight_decay=weight_decay, fused=fused
         )
+        self.scaler = torch.GradScaler(next(module.parameters()).device.type, enabled=scale_loss)
+
+    def state_dict(self) -> tuple[Any, ...]:
+        """Return the state for a checkpoint."""
+        tables = [(table.sgd_state.squares, table.sgd_state.steps) for table in self._tables]
+        return self._learning_rate, self._adamw.state_dict(), self.scaler.state_dict(), tables
+
+    def load_state_dict(self, state: tuple[Any, ...]) -> None:
+        """Restore the result of :meth:`state_dict`."""
+        self._learning_rate, adamw, scaler, tables = state
+        self._adamw.load_state_dict(adamw)
+        self.scaler.load_state_dict(scaler)
+        for table, values in zip(self._tables, tables, strict=True):
+            table.sgd_state.squares, table.sgd_state.steps = values
 
     def zero_grad(self) -> None:
         """Reset the gradients."""
@@ -46,7 +69,8 @@ class Optimizer:
             table.sgd_step(rate, self._learning_rate * self._weight_decay)
         if self._parameters:
             self._adamw.param_groups[0]["lr"] = self._learning_rate
-            self._adamw.step()
+            self.scaler.step(self._adamw)
+            self.scaler.update()
 
     def cosine_anneal(self, step: int, steps: int) -> None:
         """Advance the cosine learning rate schedule after ``step`` out of ``steps`` steps."""
@@ -59,6 +83,7 @@ class Optimizer:
 
     def clip_grad_norm(self, max_norm: float) -> None:
         """Clip the L2 norm of the gradient, excluding sparse embedding tables."""
+        self.scaler.unscale_(self._adamw)
         nn.utils.clip_grad_norm_(self._parameters, max_norm)
 
 

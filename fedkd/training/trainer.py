@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,9 +20,11 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.progress import Progress
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
-from fedkd.models.base import Classifier, Precision, StepConfig, TrainableModel
+from fedkd.models.base import Classifier, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Inputs, eval_batches, training_batches
+from fedkd.models.runtime import current_runtime, describe_device, use_hardware
+from fedkd.training.checkpoints import Checkpoint, copy_weights
 from fedkd.training.optimizer import Optimizer
 
 LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
@@ -41,6 +44,7 @@ class History:
         best_epoch: Index into ``val_loss`` of the checkpoint that was kept.
         seconds: Mean time per epoch spent in ``forward``, ``loss``, ``backward`` and the optimizer
             ``step``. GPU work is not synchronized before timing.
+        device: Name of the device that the model was trained on.
     """
 
     val_loss: tuple[float, ...]
@@ -49,6 +53,7 @@ class History:
     num_val: int
     warnings: tuple[str, ...] = ()
     seconds: Mapping[str, float] = field(default_factory=dict, compare=False)
+    device: str = "cpu"
 
 
 class StepTimer:
@@ -56,11 +61,11 @@ class StepTimer:
 
     def __init__(self) -> None:
         self._seconds = dict.fromkeys(("forward", "loss", "backward", "step"), 0.0)
-        self._last = 0.0
+        self._last, self._steps = 0.0, 0
 
     def start(self) -> None:
         """Start timing a training step."""
-        self._last = time.perf_counter()
+        self._last, self._steps = time.perf_counter(), self._steps + 1
 
     def lap(self, phase: str) -> None:
         """Add the time since the previous call to ``phase``."""
@@ -68,8 +73,9 @@ class StepTimer:
         self._seconds[phase] += now - self._last
         self._last = now
 
-    def mean_per_epoch(self, epochs: float) -> dict[str, float]:
+    def mean_per_epoch(self, epoch_steps: int) -> dict[str, float]:
         """Return the mean seconds per epoch for each phase."""
+        epochs = max(1, self._steps) / epoch_steps
         return {phase: seconds / epochs for phase, seconds in self._seconds.items()}
 
 
@@ -87,7 +93,7 @@ def fit(
 
     The validation split uses the training loss function, so a student needs no labels. The initial
     weights also count as a checkpoint. Training is bitwise reproducible on one CPU thread and does
-    not change the global random state.
+    not change the global random state. Inside ``checkpointing``, interrupted training resumes.
 
     Args:
         classifier: The classifier to train.
@@ -99,104 +105,115 @@ def fit(
         val_loss_fn: Computes the loss on external validation data, replacing the validation split.
 
     Raises:
-        ModelError: If there are no samples or the initial loss is not finite.
+        ModelError: If there are no samples, the initial loss is not finite or memory runs out.
     """
     inputs = as_inputs(classifier, texts)
-    if settings.max_steps is not None:
-        return _fit_steps(classifier, inputs, loss, settings, seed=seed, progress=progress)
     indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed)
-    if val_loss_fn is None:
-        val_loss_fn = partial(mean_loss, classifier, inputs, loss, val_indices)
-    else:
+    if val_loss_fn is not None or settings.max_steps:
         indices, val_indices = np.arange(len(inputs)), val_indices[:0]
-    generator = make_rng(seed, "", 0, "batches")
-    module = classifier.module
-    optimizer = Optimizer(module, settings.learning_rate, settings.weight_decay)
-    steps, step = settings.epochs * math.ceil(len(indices) / settings.batch_size), 0
-    losses = [val_loss_fn()]
-    _check_initial_loss(losses[0])
-    best, weights, timer = 0, _checkpoint(module), StepTimer()
-    train_batch = partial(training_step, step_config=settings.step_config, timer=timer)
+    if val_loss_fn is None or settings.max_steps:
+        scored = indices if settings.max_steps else val_indices
+        val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
+    device = _device(classifier.module)
     with (
-        fork_rng(derive_seed(seed, "", 0, "dropout"), _device(module)),
-        Progress(progress, settings.epochs) as bar,
+        use_hardware(classifier.module, "model.batch_size"),
+        fork_rng(derive_seed(seed, "", 0, "dropout"), device),
     ):
-        for epoch in range(1, settings.epochs + 1):
-            module.train()
-            for batch in training_batches(indices, inputs.lengths, settings.batch_size, generator):
-                if settings.step_config.warmup_ratio is not None:
-                    optimizer.scale_lr(settings.step_config.lr_scale(step, steps))
-                train_batch(classifier, inputs, loss, batch, optimizer)
-                step += 1
-                if settings.cosine_decay:
-                    optimizer.cosine_anneal(step, steps)
-            losses.append(val_loss_fn())
-            bar.advance(postfix=f"validation loss {losses[-1]:.4f}")
-            if losses[-1] < losses[best]:
-                best, weights = epoch, _checkpoint(module)
-            elif epoch - best >= settings.patience or not math.isfinite(losses[-1]):
-                break
-    module.load_state_dict(weights)
-    module.eval()
+        loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
+        losses, best = loop.run(val_loss_fn, seed, progress)
+    classifier.module.eval()
     warnings: tuple[str, ...] = ()
     if np.array_equal(indices, val_indices):
         message = f"With only {len(indices)} samples, early stopping uses the training set."
         warnings = (Notice(message, code="no_validation_set"),)
-    seconds = timer.mean_per_epoch(len(losses) - 1)
-    return History(tuple(losses), best, len(indices), len(val_indices), warnings, seconds)
+    sizes, seconds = (len(indices), len(val_indices)), loop.timer.mean_per_epoch(loop.epoch_steps)
+    return History(tuple(losses), best, *sizes, warnings, seconds, describe_device(device))
 
 
-def _fit_steps(
-    classifier: Classifier,
-    inputs: Inputs,
-    loss: LossFunction,
-    settings: TrainableModel,
-    *,
-    seed: int,
-    progress: str | None,
-) -> History:
-    """Train on all samples for ``max_steps`` steps with a cosine learning rate schedule."""
-    _check_not_empty(len(inputs))
-    indices, steps = np.arange(len(inputs)), settings.max_steps or 0
-    module, generator = classifier.module, make_rng(seed, "", 0, "batches")
-    optimizer = Optimizer(module, settings.learning_rate, settings.weight_decay)
-    before = mean_loss(classifier, inputs, loss, indices)
-    _check_initial_loss(before)
-    step, timer = 0, StepTimer()
-    train_batch = partial(training_step, step_config=settings.step_config, timer=timer)
-    with (
-        fork_rng(derive_seed(seed, "", 0, "dropout"), _device(module)),
-        Progress(progress, steps) as bar,
-    ):
-        module.train()
-        while step < steps:
-            batches = training_batches(indices, inputs.lengths, settings.batch_size, generator)
-            for batch in islice(batches, steps - step):
-                train_batch(classifier, inputs, loss, batch, optimizer)
-                step += 1
-                optimizer.cosine_anneal(step, steps)
-                bar.advance()
-    module.eval()
-    losses = before, mean_loss(classifier, inputs, loss, indices)
-    seconds = timer.mean_per_epoch(steps / math.ceil(len(indices) / settings.batch_size))
-    return History(losses, 1, len(indices), 0, seconds=seconds)
+@dataclass
+class _TrainingLoop:
+    """The optimizer and schedule of one call to :func:`fit`, which trains on ``indices``."""
+
+    classifier: Classifier
+    inputs: Inputs
+    loss: LossFunction
+    settings: TrainableModel
+    indices: Int64Array
+
+    def __post_init__(self) -> None:
+        settings, module = self.settings, self.classifier.module
+        self.timer, precision = StepTimer(), _option(self.classifier, "precision")
+        for weight in module.parameters():
+            if precision and weight.requires_grad:  # small updates vanish in half precision
+                weight.data = weight.data.float()
+        self.optimizer = Optimizer(
+            module, settings.learning_rate, settings.weight_decay, scale_loss=precision == "float16"
+        )
+        self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
+        self.steps = settings.max_steps or settings.epochs * self.epoch_steps
+
+    def run(
+        self, evaluate: Callable[[], float], seed: int, title: str | None
+    ) -> tuple[list[float], int]:
+        """Train, and return the validation losses and the index of the kept weights' loss."""
+        settings, module, losses = self.settings, self.classifier.module, [evaluate()]
+        _check_initial_loss(losses[0])
+        rng, lengths = make_rng(seed, "", 0, "batches"), self.inputs.lengths
+        checkpoint = Checkpoint((title, settings, seed, len(self.inputs)), module, self.optimizer)
+        step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
+            (0, losses, 0, copy_weights(module), rng.bit_generator.state)
+        )
+        with Progress(title, self.steps) as bar:
+            bar.advance(step)
+            while step < self.steps and len(losses) - best <= settings.patience:
+                module.train()
+                status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
+                batches = training_batches(self.indices, lengths, settings.batch_size, rng)
+                for batch in islice(batches, self.steps - step):
+                    self.step(step, batch)
+                    step += 1
+                    bar.advance(postfix="" if settings.max_steps else status)
+                if not settings.max_steps or step == self.steps:
+                    losses.append(evaluate())
+                    if losses[-1] < losses[best] or settings.max_steps:
+                        best, weights = len(losses) - 1, copy_weights(module)
+                    elif not math.isfinite(losses[-1]):
+                        break
+                checkpoint.save((step, losses, best, weights, rng.bit_generator.state))
+        module.load_state_dict(weights, strict=False)
+        return losses, best
+
+    def step(self, index: int, batch: Int64Array) -> None:
+        """Take the optimizer step ``index`` at its scheduled learning rate."""
+        settings, config = self.settings, self.settings.step_config
+        if config.warmup_ratio is not None and not settings.max_steps:
+            self.optimizer.scale_lr(config.lr_scale(index, self.steps))
+        arguments = self.classifier, self.inputs, self.loss, batch, self.optimizer
+        training_step(*arguments, step_config=config, timer=self.timer)
+        if settings.cosine_decay or settings.max_steps:
+            self.optimizer.cosine_anneal(index + 1, self.steps)
 
 
 def predict_proba(
-    classifier: Classifier,
-    texts: Inputs | Sequence[str],
-    batch_size: int = EVAL_BATCH_SIZE,
+    classifier: Classifier, texts: Inputs | Sequence[str], batch_size: int | None = None
 ) -> Float64Array:
     """Return float64 class probabilities, shape (num_texts, num_classes)."""
     inputs = as_inputs(classifier, texts)
     probs = np.empty((len(inputs), classifier.num_classes))
-    classifier.module.eval()
-    with torch.inference_mode():
-        for indices in eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size):
-            with _autocast(classifier):
-                logits = classifier.logits(inputs, indices)
-            probs[indices] = torch.softmax(logits.double(), dim=-1).cpu().numpy()
+    with evaluating(classifier) as size, autocast(classifier):
+        for indices in eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size):
+            logits = classifier.logits(inputs, indices).cpu()  # MPS has no float64
+            probs[indices] = torch.softmax(logits.double(), dim=-1).numpy()
     return probs
+
+
+@contextmanager
+def evaluating(classifier: Classifier) -> Iterator[int]:
+    """Switch to evaluation mode without gradients, and yield the evaluation batch size."""
+    size = _option(classifier, "eval_batch_size")
+    key = "model.eval_batch_size" if size else "model"
+    with use_hardware(classifier.module.eval(), key), torch.no_grad():
+        yield size or EVAL_BATCH_SIZE
 
 
 def hard_label_loss(label: Int64Array) -> LossFunction:
@@ -244,11 +261,10 @@ def mean_loss(
     classifier: Classifier, inputs: Inputs, loss: LossFunction, indices: Int64Array
 ) -> float:
     """Return the mean loss of the samples at ``indices``, in evaluation mode."""
-    classifier.module.eval()
     total = 0.0
-    with torch.no_grad():
-        for batch in eval_batches(indices, inputs.lengths, EVAL_BATCH_SIZE):
-            with _autocast(classifier):
+    with evaluating(classifier) as size:
+        for batch in eval_batches(indices, inputs.lengths, size):
+            with autocast(classifier):
                 logits = classifier.logits(inputs, batch)
             total += float(loss(logits.float(), torch.from_numpy(batch))) * len(batch)
     return total / len(indices)
@@ -269,12 +285,12 @@ def training_step(
     timer.start()
     optimizer.zero_grad()
     for micro in np.array_split(indices, min(step_config.num_microbatches, len(indices))):
-        with _autocast(classifier):
+        with autocast(classifier):
             logits = classifier.logits(inputs, micro)
         timer.lap("forward")
         scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
         timer.lap("loss")
-        scaled_loss.backward()  # type: ignore[no-untyped-call]  # untyped in PyTorch
+        torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
         timer.lap("backward")
     if step_config.max_grad_norm is not None:
         optimizer.clip_grad_norm(step_config.max_grad_norm)
@@ -282,23 +298,25 @@ def training_step(
     timer.lap("step")
 
 
-def _autocast(classifier: Classifier) -> AbstractContextManager[object]:
-    """Autocast to the model's precision, by default bfloat16 on GPUs that support it."""
-    device, innermost = _device(classifier.module).type, classifier
-    while hasattr(innermost, "inner"):
-        innermost = innermost.inner
-    precision: Precision | None = getattr(innermost, "precision", None)
-    if precision is None and device == "cuda" and torch.cuda.is_bf16_supported():
-        precision = "bfloat16"
-    return torch.autocast(device, torch.bfloat16) if precision == "bfloat16" else nullcontext()
+def autocast(classifier: Classifier) -> AbstractContextManager[object]:
+    """Autocast to the model's precision, by default bfloat16 on GPUs that support it natively."""
+    device, precision = _device(classifier.module).type, _option(classifier, "precision")
+    if precision is None and device == "cuda" and not current_runtime().deterministic:
+        precision = "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else None
+    if precision in (None, "float32"):
+        return nullcontext()
+    return torch.autocast(device, getattr(torch, precision))
+
+
+def _option(classifier: Classifier, name: str) -> Any:
+    """Return an optional attribute of a classifier, looking through its wrappers."""
+    while hasattr(classifier, "inner"):
+        classifier = classifier.inner
+    return getattr(classifier, name, None)
 
 
 def _device(module: torch.nn.Module) -> torch.device:
     return next(module.parameters()).device
-
-
-def _checkpoint(module: torch.nn.Module) -> dict[str, Tensor]:
-    return {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
 
 
 def _check_not_empty(count: int) -> None:

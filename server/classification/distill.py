@@ -19,7 +19,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.classification.transfer import StudentSamples
 from fedkd.data.samples import TextDataset
 from fedkd.engines.workers import parallel_starmap
-from fedkd.errors import ModelError, Notice
+from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -31,6 +31,7 @@ from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, O
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.training.calibration import calibrate, fold_temperature
+from fedkd.training.checkpoints import checkpointing
 from fedkd.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.training.trainer import (
     History,
@@ -340,7 +341,7 @@ class StudentTrainer:
         write_json(folder / HISTORY_FILE, record)
         # Timings stay out of the student's directory, whose hash must be reproducible.
         seconds = {"event": "epoch", "student": method.key, "seconds": history.seconds}
-        self.folder.log("events", seconds)
+        self.folder.log("events", seconds | {"device": history.device})
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
 
@@ -361,6 +362,10 @@ def distill_student(
     )
     buffered = replace(trainer, folder=folder)
     buffered._inputs.update(trainer._inputs)
-    probs = buffered.distill(method, predictions, space)
+    with (
+        checkpointing(folder.root, lambda: (method, predictions.clients)),
+        rescope_error_key("model", "student"),
+    ):
+        probs = buffered.distill(method, predictions, space)
     trainer._inputs.update(buffered._inputs)
     return probs, folder.buffer, time.perf_counter() - start

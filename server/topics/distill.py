@@ -14,6 +14,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.priors import cap_client_sizes
+from fedkd.errors import rescope_error_key
 from fedkd.models.determinism import single_thread
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.topics import TopicsConfig
@@ -36,6 +37,7 @@ from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, student_settings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.model.training import EpochCallback, Objective, negative_elbo
+from fedkd.training.checkpoints import checkpointing
 
 from .store import TopicTeacherPredictions
 
@@ -106,7 +108,11 @@ class TopicStudentTrainer:
         settings = self.settings(method)
         folder = self.folder.student(method.key)
         if not (folder / "fedkd.json").is_file():
-            with single_thread():
+            with (
+                single_thread(),
+                checkpointing(self.folder.root, lambda: (method, self._sizes)),
+                rescope_error_key("model", "topics.student"),
+            ):
                 objective, callback = self._objective(method, settings.num_topics)
                 network, history = train_model(
                     settings,

@@ -46,7 +46,7 @@ class SparseEmbeddingBag(nn.Module):
 
     def reset_state(self) -> None:
         """Reset the optimizer state before a new training run."""
-        self._sgd_state = _SGDState()
+        self.sgd_state = _SGDState()
 
     def sum_bags(self, columns: Tensor, values: Tensor, offsets: Tensor) -> Tensor:
         """Return each bag's weighted embedding sum plus the bias, shape (num_bags, embedding_dim).
@@ -60,13 +60,13 @@ class SparseEmbeddingBag(nn.Module):
             columns, self.weight, offsets, mode="sum", per_sample_weights=values
         ).add_(self.bias)
         if torch.is_grad_enabled():
-            self._sgd_state.bags = columns, values, offsets
-            self._sgd_state.sums = sums.requires_grad_()
+            self.sgd_state.bags = columns, values, offsets
+            self.sgd_state.sums = sums.requires_grad_()
         return sums
 
     def sgd_step(self, learning_rate: float, weight_decay: float, normalize: bool = True) -> None:
         """Scale all weights by ``1 - weight_decay``, then update the rows of the last batch."""
-        state = self._sgd_state
+        state = self.sgd_state
         if state.sums is None or state.sums.grad is None or state.bags is None:
             return
         gradient = state.sums.grad.contiguous()

@@ -16,7 +16,7 @@ from torch import nn
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd._utils.progress import track
 from fedkd.models.base import Precision
-from fedkd.models.determinism import default_device, fork_rng
+from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.embedding_cache import get_or_compute
 from fedkd.models.hf.loading import (
     STATIC_EMBEDDING_DIR,
@@ -36,6 +36,7 @@ from fedkd.models.hf.static_embeddings import (
 )
 from fedkd.models.hf.tokenization import TokenInputs, tokenize
 from fedkd.models.inputs import eval_batches
+from fedkd.models.runtime import default_device
 
 EVAL_BATCH_SIZE = 64
 # Incomplete batches are filled with repeated texts, so a larger token budget would make small

@@ -20,7 +20,7 @@ from fedkd.models.base import (
     StepConfig,
     TrainableModel,
 )
-from fedkd.models.determinism import default_device, fork_rng
+from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import transformer_network
 from fedkd.models.hf.loading import (
     import_transformers,
@@ -30,6 +30,7 @@ from fedkd.models.hf.loading import (
     token_limit,
 )
 from fedkd.models.hf.tokenization import train_tokenizer
+from fedkd.models.runtime import default_device
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.imports import import_optional
 from fedkd.models.base import ExportSpec, Precision
-from fedkd.models.determinism import default_device, fork_rng
+from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.loading import (
     import_transformers,
     load_config,
@@ -25,6 +25,7 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize
 from fedkd.models.inputs import as_indices
+from fedkd.models.runtime import default_device
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,

@@ -13,7 +13,7 @@ from torch import Tensor
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, softmax
 from fedkd.topics.metrics.perplexity import perplexity
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.network import TopicNetwork, check_documents
+from fedkd.topics.model.network import TopicNetwork, check_documents, on_device
 
 BATCH_SIZE = 1024
 NUM_DRAWS = 10
@@ -27,9 +27,10 @@ def infer_posterior(
     """Return the posterior mean and log variance, each float64 of shape (num_docs, num_topics)."""
     check_documents(network, documents)
     network.eval()
-    dtype = network.beta.dtype
-    outputs = [network.encode(bags, v) for _, bags, v in documents.batches(BATCH_SIZE, dtype)]
-    mean, log_variance = (torch.cat([p[i] for p in outputs]).double().numpy() for i in (0, 1))
+    with on_device(network) as device:
+        batches = documents.batches(BATCH_SIZE, network.beta.dtype, device)
+        outputs = [torch.stack(network.encode(bags, vectors)).cpu() for _, bags, vectors in batches]
+    mean, log_variance = torch.cat(outputs, dim=1).double().numpy()
     return mean, log_variance
 
 
@@ -84,17 +85,18 @@ def word_distributions(
     generator = torch.Generator().manual_seed(seed)
     dtype = network.beta.dtype
     words = np.empty((len(mean), network.config.vocab_size), np.float32)
-    for start in range(0, len(mean), BATCH_SIZE):
-        batch = slice(start, start + BATCH_SIZE)
-        mu = torch.from_numpy(np.asarray(mean[batch])).to(dtype)
-        std = torch.exp(0.5 * torch.from_numpy(np.asarray(log_variance[batch])).to(dtype))
-        total = torch.zeros(len(mu), network.config.vocab_size, dtype=dtype)
-        for _ in range(samples):
-            noise = torch.randn(mu.shape, generator=generator, dtype=dtype)
-            theta = torch.softmax(mu + std * noise, dim=1)
-            logits = network.decode(theta) if normalized else raw_logits(network, theta)
-            total += torch.softmax(logits / temperature, dim=1)
-        words[batch] = (total / samples).numpy()
+    with on_device(network) as device:
+        for start in range(0, len(mean), BATCH_SIZE):
+            batch = slice(start, start + BATCH_SIZE)
+            mu = torch.from_numpy(np.asarray(mean[batch])).to(dtype)
+            std = torch.exp(0.5 * torch.from_numpy(np.asarray(log_variance[batch])).to(dtype))
+            total = torch.zeros(len(mu), network.config.vocab_size, dtype=dtype, device=device)
+            for _ in range(samples):
+                noise = torch.randn(mu.shape, generator=generator, dtype=dtype)
+                theta = torch.softmax(mu + std * noise, dim=1).to(device)
+                logits = network.decode(theta) if normalized else raw_logits(network, theta)
+                total += torch.softmax(logits / temperature, dim=1)
+            words[batch] = (total / samples).cpu().numpy()
     return words
 
 

@@ -61,7 +61,10 @@ class DocumentInputs:
         )
 
     def batches(
-        self, batch_size: int, dtype: torch.dtype = torch.float32
+        self,
+        batch_size: int,
+        dtype: torch.dtype = torch.float32,
+        device: torch.device | str = "cpu",
     ) -> Iterator[tuple[slice, SparseBowBatch, Tensor | None]]:
         """Yield the index slice, word counts and embeddings of each consecutive minibatch."""
         bags, (count, words) = self.bags, self.bags.shape
@@ -69,11 +72,12 @@ class DocumentInputs:
         word = torch.from_numpy(bags.indices.astype(np.int64))
         value = torch.from_numpy(bags.data).to(dtype)
         length = torch.from_numpy(np.asarray(bags.sum(axis=1))).to(dtype)[:, None]
+        row, word, value, length = (part.to(device) for part in (row, word, value, length))
         for start in range(0, count, batch_size):
             stop = min(start + batch_size, count)
             a, b = int(bags.indptr[start]), int(bags.indptr[stop])
             vectors = None
             if self.embeddings is not None:
-                vectors = torch.from_numpy(np.array(self.embeddings[start:stop])).to(dtype)
+                vectors = torch.from_numpy(np.array(self.embeddings[start:stop])).to(device, dtype)
             batch = SparseBowBatch(row[a:b], word[a:b], value[a:b], length[start:stop], int(words))
             yield slice(start, stop), batch, vectors

@@ -8,6 +8,8 @@ CombinedTM (Bianchi et al., "Pre-training is a Hot Topic", ACL 2021) and ZeroSho
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -17,6 +19,7 @@ from torch.nn import functional as F
 
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
+from fedkd.models.runtime import default_device, use_hardware
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.settings import TopicArchitecture
 
@@ -145,6 +148,20 @@ def build_network(
     """Initialize a network from ``seed`` without changing the global random state."""
     with fork_rng(seed):
         return network_class(config)
+
+
+@contextmanager
+def on_device(network: TopicNetwork) -> Iterator[torch.device]:
+    """Move a network to ``run.device`` for the duration of the block, and yield that device."""
+    home, device = network.support.device, default_device()
+    if device.type == "mps" and network.first_bias.dtype == torch.float64:  # unsupported
+        device = home
+    try:
+        with use_hardware(network, "model.batch_size"):
+            network.to(device)
+            yield device
+    finally:
+        network.to(home)
 
 
 def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
 from fedkd.errors import DataError, ModelError
 from fedkd.models.determinism import fork_rng
@@ -18,9 +19,11 @@ from fedkd.topics.model.network import (
     ForwardOutput,
     TopicNetwork,
     check_documents,
+    on_device,
     reconstruction_loss,
 )
 from fedkd.topics.model.settings import TrainingSettings
+from fedkd.training.checkpoints import Checkpoint, copy_weights
 from fedkd.training.trainer import train_val_split
 
 LossTerms = dict[str, Tensor]
@@ -59,7 +62,7 @@ def train_network(
 
     The last incomplete batch of each shuffled epoch is dropped because its batch norm statistics
     would be noisy. With early stopping, 10% of the documents form a validation set, and the weights
-    with the lowest validation loss are restored.
+    with the lowest validation loss are restored. Inside ``checkpointing``, training is resumable.
 
     Args:
         network: New or pretrained network.
@@ -76,79 +79,71 @@ def train_network(
         ModelError: If the input dimensions do not match the network or the loss is not finite.
     """
     check_documents(network, documents)
-    train_indices, stopping = np.arange(len(documents)), None
+    train_indices, validation = np.arange(len(documents)), None
     if len(documents) < 2:
         raise DataError("Training a topic model needs at least 2 documents.", key="documents")
     if settings.patience is not None:
         train_indices, val_indices = train_val_split(len(documents), VALIDATION_FRACTION, seed)
-        stopping = _EarlyStopping(documents.select(val_indices), settings.patience, seed)
+        validation = documents.select(val_indices)
     count, batch = len(train_indices), min(settings.batch_size, len(train_indices))
     size = count - count % batch
     epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
-    generator = np.random.default_rng(seed)
-    parameters = list(network.parameters())
-    optimizer = torch.optim.Adam(parameters, settings.learning_rate, ADAM_BETAS, fused=True)
-    history: TrainingHistory = []
-    network.train()
-    with fork_rng(seed), Progress(progress, epochs) as bar:
-        for epoch in range(epochs):
+    rng = np.random.default_rng(seed)
+    with on_device(network) as device, fork_rng(seed, device), Progress(progress, epochs) as bar:
+        rate, fused = settings.learning_rate, device.type in ("cpu", "cuda", "mps")
+        optimizer = torch.optim.Adam(network.parameters(), rate, ADAM_BETAS, fused=fused)
+        name = progress, type(network), network.config, settings, seed, count
+        checkpoint = Checkpoint(name, network, optimizer)
+        initial: Any = [], (math.inf, 0), {}, rng.bit_generator.state
+        history, best, weights, rng.bit_generator.state = checkpoint.restore(initial)
+        bar.advance(len(history))
+        for epoch in range(len(history), epochs):
             if on_epoch_start is not None:
                 on_epoch_start(epoch, network)
-                network.train()
-            order = train_indices[generator.permutation(count)[:size]]
-            indices = torch.from_numpy(order)
-            sums: dict[str, Tensor] = {}
-            for span, bags, vectors in documents.select(order).batches(batch, parameters[0].dtype):
-                loss, terms = objective(network, network(bags, vectors), bags, indices[span])
-                optimizer.zero_grad()
-                torch.autograd.backward(loss)
-                optimizer.step()
-                for name, value in terms.items():
-                    sums[name] = sums.get(name, 0) + value.detach()
-            history.append({name: float(value) / size for name, value in sums.items()})
-            if not np.isfinite(list(history[-1].values())).all():
-                raise ModelError(
-                    f"Training diverged in epoch {epoch}, with loss terms {history[-1]}.",
-                    code="diverged",
-                    hint="Lower `learning_rate`.",
-                )
+            order = train_indices[rng.permutation(count)[:size]].reshape(-1, batch)
+            history.append(_train_epoch(network, documents, order, objective, optimizer))
             bar.advance()
-            if stopping is not None and stopping.should_stop(epoch, network):
-                break
-    if stopping is not None:
-        network.load_state_dict(stopping.weights)
-    network.eval()
-    return history
+            if validation is not None and settings.patience is not None:
+                loss = validation_loss(network, validation, seed)
+                if loss < best[0] or not weights:
+                    best, weights = (loss, epoch), copy_weights(network)
+                if epoch - best[1] >= settings.patience:
+                    break
+            checkpoint.save((history, best, weights, rng.bit_generator.state))
+    network.eval().load_state_dict(weights, strict=False)
+    return list(history)
+
+
+def _train_epoch(
+    network: TopicNetwork,
+    documents: DocumentInputs,
+    order: Int64Array,
+    objective: Objective,
+    optimizer: torch.optim.Optimizer,
+) -> dict[str, float]:
+    """Take a step for each row of document indices in ``order``; return the mean loss terms."""
+    like, sums = network.train().first_bias, dict[str, Tensor]()
+    batches = documents.select(order.ravel()).batches(order.shape[1], like.dtype, like.device)
+    for indices, (_, bags, vectors) in zip(torch.from_numpy(order), batches, strict=True):
+        loss, terms = objective(network, network(bags, vectors), bags, indices)
+        optimizer.zero_grad()
+        torch.autograd.backward(loss)
+        optimizer.step()
+        for name, value in terms.items():
+            sums[name] = sums.get(name, 0) + value.detach()
+    means = {name: float(value) / order.size for name, value in sums.items()}
+    if not np.isfinite(list(means.values())).all():
+        message = f"Training diverged, with loss terms {means}."
+        raise ModelError(message, code="diverged", hint="Lower `learning_rate`.")
+    return means
 
 
 @torch.no_grad()
 def validation_loss(network: TopicNetwork, documents: DocumentInputs, seed: int) -> float:
     """Return the mean negative ELBO per document in eval mode, sampling latents with ``seed``."""
-    network.eval()
-    total = 0.0
-    with fork_rng(seed):
-        for span, bags, vectors in documents.batches(EVAL_BATCH_SIZE, network.beta.dtype):
+    like, total = network.eval().first_bias, 0.0
+    with fork_rng(seed, like.device):
+        for span, bags, vectors in documents.batches(EVAL_BATCH_SIZE, like.dtype, like.device):
             indices = torch.arange(span.start, span.stop)
             total += float(negative_elbo(network, network(bags, vectors), bags, indices)[0])
     return total / len(documents)
-
-
-@dataclass
-class _EarlyStopping:
-    """Track the topic model weights with the lowest validation loss, at a fixed sampling seed."""
-
-    documents: DocumentInputs
-    patience: int
-    seed: int
-    loss: float = math.inf
-    epoch: int = 0
-    weights: dict[str, Tensor] = field(default_factory=dict)
-
-    def should_stop(self, epoch: int, network: TopicNetwork) -> bool:
-        """Return whether the validation loss has not improved for ``patience`` epochs."""
-        loss = validation_loss(network, self.documents, self.seed)
-        network.train()
-        if loss < self.loss or not self.weights:
-            self.loss, self.epoch = loss, epoch
-            self.weights = {name: value.clone() for name, value in network.state_dict().items()}
-        return epoch - self.epoch >= self.patience

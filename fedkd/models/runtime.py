@@ -1,0 +1,110 @@
+"""Selection of the device and CPU threads that models use.
+
+>>> with use_runtime(RuntimeConfig(device="cpu", deterministic=True)):
+...     default_device().type, num_threads()
+('cpu', 1)
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+
+import joblib  # type: ignore[import-untyped]
+import torch
+
+from fedkd.errors import ModelError, ScenarioError
+from fedkd.scenario.runtime import RuntimeConfig
+
+MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
+RUNTIME: ContextVar[RuntimeConfig | None] = ContextVar("runtime", default=None)
+
+
+def current_runtime() -> RuntimeConfig:
+    """Return the hardware settings of the active run, or the defaults."""
+    return RUNTIME.get() or RuntimeConfig()
+
+
+@contextmanager
+def use_runtime(config: RuntimeConfig) -> Iterator[None]:
+    """Activate hardware settings. An outer context wins, so a resumed run can change them."""
+    token = RUNTIME.set(RUNTIME.get() or config)
+    try:
+        yield
+    finally:
+        RUNTIME.reset(token)
+
+
+def default_device() -> torch.device:
+    """Resolve ``run.device``, or raise :class:`ScenarioError` if it is unavailable."""
+    key, name = "run.device", str(current_runtime().device)
+    if name == "auto":
+        key, name = "FEDKD_DEVICE", os.environ.get("FEDKD_DEVICE") or name
+    available = [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
+    if name not in ("auto", *available):
+        message = f"$key is $value, but PyTorch can only use {' or '.join(available)} here."
+        raise ScenarioError(message, key=key, value=name, hint="Set it to 'auto'.")
+    return torch.device(available[0] if name == "auto" else name)
+
+
+def num_threads() -> int:
+    """Resolve ``run.threads``, within ``OMP_NUM_THREADS``, CPU affinity and quotas by default."""
+    config, limit = current_runtime(), re.match(r"[1-9]\d*", os.environ.get("OMP_NUM_THREADS", ""))
+    if config.threads or config.deterministic:
+        return config.threads or 1
+    cores: int = joblib.cpu_count(only_physical_cores=not limit)
+    return min(int(limit[0]), cores) if limit else cores
+
+
+def describe_device(device: torch.device) -> str:
+    """Name a device for the results, such as ``cpu`` or ``cuda (Tesla T4)``."""
+    return f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type
+
+
+def worker_environment(index: int, count: int) -> dict[str, str]:
+    """Return variables that give one of ``count`` local processes its GPU and share of threads."""
+    variables = {"OMP_NUM_THREADS": str(max(1, num_threads() // count))}
+    if total := torch.cuda.device_count():
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(total)))
+        gpus, first = visible.split(","), index % total
+        variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[first:] + gpus[:first])
+    return variables
+
+
+@contextmanager
+def use_hardware(module: torch.nn.Module, memory_key: str) -> Iterator[None]:
+    """Run a module with the active settings, blaming ``memory_key`` if memory runs out.
+
+    A large module gets ``run.threads`` threads, even inside ``single_thread``.
+    """
+    layers = (layer for layer in module.modules() if "Embedding" not in type(layer).__name__)
+    weights = [p for layer in layers for p in layer.parameters(recurse=False)]
+    with explain_out_of_memory(memory_key), ExitStack() as undo:
+        if sum(p.numel() for p in weights) >= MIN_PARALLEL_PARAMETERS:
+            undo.callback(torch.set_num_threads, torch.get_num_threads())
+            torch.set_num_threads(num_threads())
+        if current_runtime().deterministic:
+            os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+            undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
+            torch.set_deterministic_debug_mode("error")
+        yield
+
+
+@contextmanager
+def explain_out_of_memory(key: str) -> Iterator[None]:
+    """Convert a failed CPU, CUDA or MPS allocation to a :class:`ModelError` that names ``key``."""
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        # Only CUDA has a dedicated exception type.
+        if isinstance(error, RuntimeError) and not re.search("(of|allocate) memory", str(error)):
+            raise
+        hint = (
+            "A transformer also needs less with `dtype = 'bfloat16'`, a lower `max_length` and, in "
+            "training, `num_microbatches`, `gradient_checkpointing` or `lora_rank`."
+        )
+        message = "The model ran out of memory. Choose a smaller $key, or change `run.device`."
+        raise ModelError(message, key=key, code="out_of_memory", hint=hint) from error

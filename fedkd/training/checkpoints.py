@@ -1,0 +1,102 @@
+"""Checkpoints from which interrupted training resumes exactly. A teacher's are private data."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from time import monotonic
+from typing import Any
+from zipfile import ZipFile
+
+import torch
+from torch import Tensor, nn
+
+from fedkd._utils.files import atomic_open
+from fedkd._utils.remote_files import fetch, publish
+from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+
+logger = logging.getLogger(__name__)
+
+MIN_INTERVAL = 2.0  # seconds; models that train faster than this never write a checkpoint
+MAX_OVERHEAD = 0.05  # fraction of the training time spent on saving
+_STAGE: ContextVar[tuple[Path, Any, list[Path]] | None] = ContextVar("stage", default=None)
+
+
+@contextmanager
+def checkpointing(folder: Path, inputs: Callable[[], object]) -> Iterator[None]:
+    """Checkpoint the block's training loops in ``folder/checkpoints`` until the block succeeds.
+
+    The ``repr`` of ``inputs()`` must identify their data and loss: other checkpoints are ignored.
+    """
+    files: list[Path] = []
+    token = _STAGE.set((folder / "checkpoints", inputs, files))
+    try:
+        yield
+    finally:
+        _STAGE.reset(token)
+    for file in filter(Path.exists, files):
+        file.unlink()
+        publish(file)
+
+
+class Checkpoint:
+    """The weights, optimizer and random state of a training loop inside :func:`checkpointing`.
+
+    The ``repr`` of ``name`` must distinguish the loop from others that share the directory.
+    """
+
+    def __init__(self, name: object, module: nn.Module, optimizer: Any) -> None:
+        self._module, self._optimizer = module, optimizer
+        self._due, device = monotonic() + MIN_INTERVAL, next(module.parameters()).device.type
+        self._generators = [torch, *([getattr(torch, device)] if device in ("cuda", "mps") else [])]
+        self._file: Path | None = None
+        if (stage := _STAGE.get()) is not None:
+            folder, inputs, files = stage
+            parts = name, (inputs(), device)
+            stem, self._key = (hashlib.sha256(repr(part).encode()).hexdigest() for part in parts)
+            repeats = sum(file.name.startswith(stem) for file in files)
+            self._file = fetch(folder / f"{stem}-{repeats}.pt")
+            files.append(self._file)
+
+    def restore(self, initial: Any) -> Any:
+        """Load the checkpoint and return its loop variables, or ``initial`` if none is usable."""
+        if self._file is None or not self._file.is_file():
+            return initial
+        try:
+            with ZipFile(self._file) as archive:  # torch.load skips the checksums
+                is_intact = archive.testzip() is None
+            key, weights, optimizer, random, variables = torch.load(self._file, "cpu")
+        except Exception:  # a corrupt file can raise any exception
+            is_intact = False
+        if not is_intact or key != self._key:
+            logger.warning("Ignoring the corrupt or outdated checkpoint %s.", self._file)
+            return initial
+        logger.info("Resuming training from a checkpoint.")
+        self._module.load_state_dict(weights, strict=False)
+        self._optimizer.load_state_dict(optimizer)
+        for generator, state in zip(self._generators, random, strict=True):
+            generator.set_rng_state(state)
+        return variables
+
+    def save(self, variables: object) -> None:
+        """Save the state with the loop's variables (tensors and built-in types), if it is due."""
+        if self._file is None or (start := monotonic()) < self._due:
+            return
+        random = [generator.get_rng_state() for generator in self._generators]
+        weights, optimizer = copy_weights(self._module), self._optimizer.state_dict()
+        with atomic_open(self._file, 0o600) as file:
+            torch.save((self._key, weights, optimizer, random, variables), file)
+        publish(self._file)
+        self._due = start + max(MIN_INTERVAL, (monotonic() - start) / MAX_OVERHEAD)
+
+
+def copy_weights(module: nn.Module) -> Mapping[str, Tensor]:
+    """Copy a module's state to the CPU, except for frozen parameters such as LoRA's base model."""
+    dense = (layer for layer in module.modules() if not isinstance(layer, SparseEmbeddingBag))
+    frozen = {p for layer in dense for p in layer.parameters(recurse=False) if not p.requires_grad}
+    state = module.state_dict(keep_vars=True).items()
+    return {name: x.detach().to("cpu", copy=True) for name, x in state if x not in frozen}
