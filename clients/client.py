@@ -169,9 +169,11 @@ class Client:
 
     def load_private_data(self, name: str) -> dict[str, list[Any]]:
         """Load the columns of the "private" training set or of the optional local "test" set."""
-        if name == "test":
-            return read_rows(self.folder / "test.jsonl", missing_ok=True)
-        return read_rows(self._private_file(name))
+        file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
+        columns, own = read_rows(file, missing_ok=name == "test"), self.config.label_set
+        if own and columns:  # Simulations store fine-grained labels, for the baselines.
+            return columns | {"label": [own.groups[label] for label in columns["label"]]}
+        return columns
 
     def public_texts(self, name: str) -> list[str]:
         """Return the texts of a public set, "transfer" or "test"."""

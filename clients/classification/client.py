@@ -28,6 +28,7 @@ from fedkd.protocol.encoding import prediction_mask, probability_dtype, value_dt
 from fedkd.protocol.messages import Fields, Metrics
 from fedkd.protocol.release import PrivacyCost, Release, RowRange, fingerprint
 from fedkd.run_directory import ROUNDS_DIR
+from fedkd.scenario.label_sets import LabelSet
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import (
     ALLOWED_QUERIES_FILE,
@@ -268,7 +269,7 @@ class ClassifierClient:
         else:
             with single_thread():
                 probs = trainer.predict_proba(self.teacher(), test["text"])
-        return score_predictions(probs, test["label"])
+        return score_predictions(probs, test["label"], self.client.config.label_set)
 
     def _fit_teacher(self) -> Metrics:
         """Train and save the teacher, through the privacy mechanism if it handles training."""
@@ -363,9 +364,13 @@ class ClassifierClient:
         return array
 
 
-def score_predictions(probs: Float64Array, label: Sequence[int]) -> Metrics:
+def score_predictions(probs: Float64Array, label: Sequence[int], own: LabelSet | None) -> Metrics:
     """Compute classification metrics, skipping samples without a prediction (all-zero rows)."""
-    valid, y_true = prediction_mask(probs), np.asarray(label, np.int64)
+    y_true = np.asarray(label, np.int64)
+    if own is not None:
+        probs = probs @ np.equal.outer(own.groups, range(len(own.groups)))
+        probs /= probs.sum(axis=1, keepdims=True).clip(min=np.finfo(float).tiny)
+    valid = prediction_mask(probs) & (y_true >= 0)
     if not valid.any():
         return {"num_samples": 0}
     cost = 1.0 - np.eye(probs.shape[1])

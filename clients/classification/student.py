@@ -150,7 +150,7 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
                 student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
                 probs = trainer.predict_proba(student, test["text"])
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
-            metrics["student"] = score_predictions(probs, test["label"])
+            metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             local_only = ClassifierClient(replace(client, round=0))
             metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:

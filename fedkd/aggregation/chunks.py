@@ -11,6 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.ensemble import PROB_FLOOR, Ensemble, correct_bias
+from fedkd.aggregation.label_sets import maximize_likelihood, split_groups
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 
 MAX_CHUNK_FLOATS = 2**22  # 16 MiB per chunk across all teachers
@@ -27,7 +28,12 @@ def iter_chunks(
     """
     for rows in chunk_slices(predictions, predictions.num_teachers):
         probs = np.stack(list(read_teachers(predictions, rows)))
-        yield probs, compute_weights(predictions, rows, probs, weighting, normalize=normalize)
+        weights = compute_weights(predictions, rows, probs, weighting, normalize=normalize)
+        if predictions.groups is not None:  # Impute what each teacher's label set cannot express.
+            consensus = maximize_likelihood(probs, weights, predictions.groups)
+            for teacher, groups in zip(probs, predictions.groups, strict=True):
+                teacher[:] = split_groups(teacher, groups, consensus)
+        yield probs, weights
 
 
 def chunk_slices(predictions: Ensemble, num_teachers: int = 1) -> Iterator[slice]:
@@ -46,6 +52,8 @@ def read_teachers(predictions: Ensemble, rows: slice) -> Iterator[Float32Array]:
 def read_teacher(predictions: Ensemble, teacher_index: int, rows: slice) -> Float32Array:
     """Read a teacher's smoothed, prior-corrected probabilities, shape (chunk_size, num_classes)."""
     probs = predictions.read(teacher_index, rows)
+    if predictions.groups is not None:
+        probs = split_groups(probs, predictions.groups[teacher_index])
     probs += np.float32(PROB_FLOOR)
     if predictions.prior_factors is not None:
         probs *= predictions.prior_factors[teacher_index].astype(np.float32)

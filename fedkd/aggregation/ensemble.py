@@ -8,7 +8,14 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, FloatArray, GenericArray
+from fedkd._utils.arrays import (
+    BoolArray,
+    Float32Array,
+    Float64Array,
+    FloatArray,
+    GenericArray,
+    Int64Array,
+)
 
 PROB_FLOOR = 1e-6  # added to every probability, so that logarithms are finite
 
@@ -69,6 +76,11 @@ class Ensemble(ABC):
     def num_teachers(self) -> int:
         """Number of teachers."""
         return len(self.client_sizes)
+
+    @property
+    def groups(self) -> Int64Array | None:
+        """Label sets, shape (num_teachers, num_classes), or None if all are the student's."""
+        return None
 
     @abstractmethod
     def read(self, teacher_index: int, rows: slice) -> Float32Array:

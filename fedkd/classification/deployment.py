@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd._utils.files import write_json, write_rows
 from fedkd._utils.seeds import teacher_seed
+from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import count_queries, restrict_policy
 from fedkd.classification.prepare import check_pretrained_teacher, share_embeddings
@@ -31,6 +32,7 @@ from fedkd.privacy.policy import calibrate_policy
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
+from fedkd.scenario.label_sets import LabelSet
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.subclass.query import ALLOWED_QUERIES_FILE
 from fedkd.teachers.base import PretrainedTeacher
@@ -50,6 +52,9 @@ class ClassifierDeployment:
         """Return whether ``file`` is a CSV, JSON Lines or Parquet file."""
         return file.is_file() and file.suffix in SUFFIXES
 
+    def _label_set(self, client: str) -> LabelSet | None:
+        return resolve_label_sets(self.scenario.labels, self.public, [client]).get(client)
+
     def read_private(
         self, file: PrivateFile, settings: ClientSettings
     ) -> tuple[TextDataset, Sequence[str]]:
@@ -65,9 +70,10 @@ class ClassifierDeployment:
             dialogue=data.dialogue_column,
             turn=data.turn_column,
         )
-        class_names = self.public.class_names
-        table, warnings = read_table(file.path, file.raw_path, columns, class_names)
-        label = np.array([class_names.index(name) for name in table.label or ()], np.int64)
+        own = self._label_set(settings.name)
+        classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
+        table, warnings = read_table(file.path, file.raw_path, columns, tuple(classes))
+        label = np.array([classes[name] for name in table.label or ()], np.int64)
         dataset = TextDataset(table.text, label, table.domain)
         private = exclude_texts(dataset, normalized_texts(self.transfer_split.transfer))
         if not private:
@@ -112,6 +118,7 @@ class ClassifierDeployment:
                 self.public.transfer.text,
                 self.public.class_names,
                 private,
+                label_set=self._label_set(settings.name),
                 seed=teacher_seed(self.seed, settings.name),
                 timeout=self.scenario.run.timeout,
             )
@@ -136,6 +143,7 @@ class ClassifierDeployment:
             share_embeddings(public, folder, [folder.root])
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.root / "cache")
+        resolve_label_sets(self.scenario.labels, self.public, ())
         server, scenario = self.scenario.server, self.scenario
         if server is None:
             return ()

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.seeds import teacher_seed
+from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import build_policies
 from fedkd.classification.rounds import check_samples_per_round
@@ -37,6 +38,7 @@ from fedkd.privacy.policy import write_policy
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
+from fedkd.scenario.label_sets import LabelSet
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.teachers.base import PretrainedTeacher, TeacherContext, model_errors, sample_few_shot
 from fedkd.teachers.callable import CallableTeacher
@@ -128,6 +130,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
+    label_sets = resolve_label_sets(scenario.labels, federation, names)
+    federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
     for index, method in enumerate(() if student.text_inputs else methods):
@@ -170,6 +174,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             federation.transfer.text,
             federation.class_names,
             client.train,
+            label_set=label_sets.get(client.name),
             seed=teacher_seed(seed, client.name),
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
@@ -318,6 +323,7 @@ def check_pretrained_teacher(
     *,
     seed: int,
     timeout: float | None,
+    label_set: LabelSet | None,
 ) -> Sequence[str]:
     """Check that a pretrained teacher can predict the transfer set; return any warnings.
 
@@ -337,4 +343,4 @@ def check_pretrained_teacher(
     indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.text[i], int(private.label[i])) for i in indices)
     with model_errors(teacher):
-        return teacher.check(transfer, TeacherContext(class_names, examples))
+        return teacher.check(transfer, TeacherContext(class_names, examples).relabel(label_set))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines, check_baselines
 from fedkd.classification.deployment import open_deployment
+from fedkd.classification.label_sets import check_label_sets
 from fedkd.classification.plan import plan
 from fedkd.classification.prepare import input_hashes, prepare
 from fedkd.classification.rounds import check_pretraining, check_rounds
@@ -61,6 +62,7 @@ class ClassificationTask:
         check_rounds(scenario, methods)
         check_transfer(scenario)
         check_pretraining(scenario)
+        check_label_sets(scenario, methods, deployed=deployed)
         check_baselines(scenario, deployed=deployed)
         if scenario.clients.evaluate_student:
             check_portable(parse_model(scenario.student, "student"))

@@ -22,6 +22,7 @@ from fedkd._utils.files import (
     write_rows,
     write_text,
 )
+from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.data.samples import TextDataset
 from fedkd.deploy.settings import (
     SCENARIO_FILE,
@@ -116,6 +117,8 @@ def prepare_client_dirs(folder: Path) -> list[str]:
         if config.secure_aggregation:
             _check_peers(folder, scenario.clients.count)
         with contextlib.chdir(folder):
+            label_sets = resolve_label_sets(scenario.labels, deployment.public, [settings.name])
+            config = replace(config, label_set=label_sets.get(settings.name))
             config = with_attack(config, settings.adversary, scenario.labels, deployment.public)
         notes += _prepare_client_seed(folder, scenario, settings, config, deployment)
     split_address(settings.server)  # Fail early on a malformed address.

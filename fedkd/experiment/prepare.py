@@ -12,6 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_arrays, write_json, write_rows, write_text
+from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset
@@ -47,6 +48,7 @@ def write_federation(
     """Write the directory of every simulated client, then the server's files."""
     names = [client.name for client in federation.clients]
     attacks = attacks_by_client(scenario.adversary, names)
+    label_sets = resolve_label_sets(scenario.labels, federation, names)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
@@ -64,6 +66,7 @@ def write_federation(
             texts=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
         )
+        config = replace(config, label_set=label_sets.get(client.name))
         with_attack(config, attacks.get(client.name), scenario.labels, federation).write(client_dir)
     tests = [client.test for client in federation.clients]
     owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedkd._utils.array_checks import as_cost, check_literal
 from fedkd.aggregation.functional import Solver, barycenter
+from fedkd.aggregation.label_sets import as_groups
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
     Reduction,
@@ -25,6 +26,7 @@ from fedkd.losses._inputs import (
 )
 from fedkd.losses.kd import tempered_cross_entropy
 from fedkd.transport.base import Transport
+from fedkd.transport.rectangular import RectangularTransport
 from fedkd.transport.solver import ConvergenceStats, EntropicTransport, build_transport
 
 Objective = Literal["mixture", "sum", "barycenter"]
@@ -36,6 +38,7 @@ def knot_loss(
     cost: TensorLike,
     *,
     weights: TensorLike | None = None,
+    groups: TensorLike | None = None,
     objective: Objective = "mixture",
     solver: Solver = "auto",
     relative_reg: float = 0.05,
@@ -58,6 +61,8 @@ def knot_loss(
             shape (num_classes, num_classes). See :func:`cost_matrix`.
         weights: Teacher weights w, broadcastable to (..., num_teachers), by default uniform. The
             ``sum`` objective uses them as given, and the others normalize them.
+        groups: The teachers' label sets for the ``sum`` objective, as in
+            :func:`~fedkd.aggregation.merge_label_sets`. A coarse class lies at its group's center.
         objective: ``mixture`` for OT(s, Σ_k w_k p_k), ``sum`` for Σ_k w_k OT(s, p_k), or
             ``barycenter`` for the cross-entropy to the teachers' Wasserstein barycenter.
         solver: ``sinkhorn``, ``pot`` for exact transport with POT, or ``auto``, which uses an exact
@@ -81,6 +86,8 @@ def knot_loss(
     check_literal("solver", solver, Solver)
     check_literal("reduction", reduction, Reduction)
     check_positive(relative_reg=relative_reg, max_iter=max_iter, tolerance=tolerance)
+    if groups is not None and objective != "sum":
+        raise ArgumentError("$key requires `objective='sum'`.", key="groups")
     logits = as_float("logits", logits)
     device, batch_shape, num_classes = logits.device, logits.shape[:-1], logits.shape[-1]
     logits = logits.cpu() if device.type == "mps" else logits  # MPS has no float64
@@ -96,9 +103,15 @@ def knot_loss(
             center = barycenter(probs, weights, cost=cost, solver=solver, relative_reg=relative_reg)
             losses = tempered_cross_entropy(logits, center, 1.0, "none")
             return reduce(losses.view(batch_shape), reduction).to(device)
+        if groups is not None:  # A teacher agrees with the student on classes it does not know.
+            groups = as_groups(groups, tuple(probs.shape[1:]))
+            known, own = torch.tensor(groups >= 0).to(probs), logits.detach().softmax(1)[:, None]
+            probs = torch.nn.functional.normalize((probs + 1e-12) * known, p=1, dim=2)
+            probs = probs * (own * known).sum(dim=2, keepdim=True) + own * (1 - known)
         transport = _cached_transport(
             cost.tobytes(),
             num_classes,
+            b"" if groups is None else np.asarray(groups).tobytes(),
             solver=solver,
             epsilon=relative_reg,
             iterations=max_iter,
@@ -135,10 +148,14 @@ def _teachers(
 
 
 @lru_cache(maxsize=4)
-def _cached_transport(cost: bytes, num_classes: int, **options: Any) -> Transport:
+def _cached_transport(cost: bytes, num_classes: int, groups: bytes, **options: Any) -> Transport:
     """Build an optimal transport solver, cached by the cost matrix's bytes and the options."""
     with torch.inference_mode(False):  # a later call may need gradients
-        return build_transport(np.frombuffer(cost).reshape(num_classes, -1).copy(), **options)
+        matrix = np.frombuffer(cost).reshape(num_classes, -1).copy()
+        if not groups:
+            return build_transport(matrix, **options)
+        label_sets = np.frombuffer(groups, np.int64).reshape(-1, num_classes)
+        return RectangularTransport(matrix, label_sets, lambda c: build_transport(c, **options))
 
 
 def _transport_loss(

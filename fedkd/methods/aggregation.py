@@ -83,6 +83,7 @@ def _hash(predictions: TeacherPredictions, cost: Tensor, epsilon: float, weighti
     arrays = (
         predictions.client_sizes,
         predictions.bias,
+        predictions.groups,
         predictions.mask,
         predictions.prior_factors,
         predictions.trust_weights,

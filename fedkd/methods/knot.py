@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from tempfile import TemporaryFile
 from typing import Annotated, Literal, Self
 
@@ -28,6 +29,7 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
+from fedkd.transport.rectangular import RectangularTransport
 from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
@@ -49,7 +51,8 @@ class TransportTargets(Targets):
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings from building the targets, plus one if Sinkhorn ever failed to converge."""
-        stats = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
+        solver = getattr(self.transport, "square", self.transport)
+        stats = solver.stats if isinstance(solver, EntropicTransport) else None
         if stats is None or not stats.unconverged:
             return self.notes
         text = (
@@ -147,8 +150,8 @@ class KNOT(Method):
             )
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
-        transport = build_transport(
-            space.cost,
+        build = partial(
+            build_transport,
             points=space.points,
             solver=self.solver,
             epsilon=self.relative_reg,
@@ -158,7 +161,15 @@ class KNOT(Method):
             reach=self.reach,
         )
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
-        if self.objective == "mixture":
+        groups, transport = predictions.groups, build(space.cost)
+        if groups is not None and space.geometry != "onehot" and predictions.robust == "none":
+            pools = None
+            if self.objective == "mixture":  # Only teachers with the same classes can be mixed.
+                groups, inverse = np.unique(groups, axis=0, return_inverse=True)
+                pools = np.eye(len(groups), dtype=np.float32)[inverse]
+            transport = RectangularTransport(space.cost, groups, build)
+            prepared, weights = self._prepare_teachers(predictions, transport, pools)
+        elif self.objective == "mixture":
             prepared = transport.prepare(torch.from_numpy(probs)[:, None])
             weights = torch.ones(predictions.num_samples, 1)
         else:
@@ -183,13 +194,25 @@ class KNOT(Method):
         return loss
 
     def _prepare_teachers(
-        self, predictions: TeacherPredictions, transport: Transport
+        self,
+        predictions: TeacherPredictions,
+        transport: Transport,
+        pools: Float32Array | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """Return solver-format teacher probabilities and weights, indexed [sample, teacher]."""
+        """Return solver-format teacher probabilities and weights, indexed [sample, teacher].
+
+        The 0/1 matrix ``pools``, shape (num_teachers, num_pools), selects teachers to mix first.
+        """
         prepared: Float32Array | None = None
-        weights = np.empty((predictions.num_samples, len(predictions.clients)), np.float32)
+        count = len(predictions.clients) if pools is None else pools.shape[1]
+        weights = np.empty((predictions.num_samples, count), np.float32)
         start = 0
-        for probs, chunk_weights in self.iter_chunks(predictions):
+        for teachers in self.iter_chunks(predictions):
+            probs, chunk_weights = teachers
+            if pools is not None:
+                shares = pools.T * chunk_weights[:, None].clip(min=1e-12)
+                chunk_weights = shares.sum(axis=2)
+                probs = (shares / chunk_weights[..., None]) @ probs
             chunk = transport.prepare(torch.from_numpy(probs)).numpy()
             if prepared is None:
                 prepared = _allocate(predictions, chunk.shape[1:])

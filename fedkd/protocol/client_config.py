@@ -15,6 +15,7 @@ from fedkd.registry import load_plugins
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.config import Encoding, ModelSpec
 from fedkd.scenario.faults import FaultsConfig
+from fedkd.scenario.label_sets import LabelSet
 from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.runtime import RuntimeConfig
 
@@ -33,6 +34,7 @@ class ClientConfig:
         name: Client name.
         seed: Run seed, from which the client derives its random streams.
         class_names: Class names, in the order shared by all participants.
+        label_set: The client's own classes, if they differ from ``class_names``.
         teacher: Model type and hyperparameters of the teacher.
         encoding: Wire format of the class probabilities.
         bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
@@ -66,6 +68,7 @@ class ClientConfig:
     num_augmented: int = 0
     runtime: RuntimeConfig = field(default_factory=RuntimeConfig)
     top_k: int = 8
+    label_set: LabelSet | None = None
     secure_aggregation: bool = False
     deployed: bool = False
     plugins: tuple[str, ...] = ()

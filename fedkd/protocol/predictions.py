@@ -6,6 +6,7 @@ import hashlib
 import math
 import os
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -84,9 +85,17 @@ class TeacherPredictions(Ensemble, PredictionFiles):
 
     Attributes:
         fine_labels: True subclasses, shape (num_samples,), for oracle baselines in simulations.
+        label_sets: The ``groups`` of each client that has its own label set.
     """
 
     fine_labels: Int64Array | None = None
+    label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
+
+    @cached_property
+    def groups(self) -> Int64Array | None:
+        """Label sets in the order of ``clients``, or None if all are the student's."""
+        rows = [self.label_sets.get(client, range(self.num_classes)) for client in self.clients]
+        return np.array(rows) if self.label_sets else None
 
     def read(self, teacher_index: int, rows: slice) -> Float32Array:
         """Read and decode a teacher's probabilities, shape (chunk_size, num_classes)."""

@@ -25,6 +25,7 @@ from fedkd.scenario.base import (
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config_hash import config_hash, with_defaults
 from fedkd.scenario.faults import FaultsConfig
+from fedkd.scenario.label_sets import LabelName, LabelSetConfig
 from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.privacy import MECHANISMS_PACKAGE, PrivacyConfig
 from fedkd.scenario.rounds import RoundsConfig
@@ -36,7 +37,6 @@ from fedkd.transport.ground_cost import Geometry
 
 Encoding = Literal["float16", "float32", "uint8", "top-k"]
 Backend = Literal["inline", "ray", "remote"]
-LabelName = Annotated[str, Field(coerce_numbers_to_str=True, min_length=1)]
 
 
 class TransferConfig(BaseConfig):
@@ -158,6 +158,7 @@ class LabelsConfig(BaseConfig):
         {},
         description="Mapping from old to new class names. Classes given the same name are merged.",
     )
+    override: tuple[LabelSetConfig, ...] = ()
 
 
 class PartitionConfig(BaseConfig):
@@ -480,6 +481,7 @@ class Scenario(BaseConfig):
     def _overridden_clients(self) -> Iterator[tuple[str, int | str]]:
         """Yield (key path, client) for each client listed in an override or in ``[faults]``."""
         overrides: dict[str, Sequence[OverrideConfig]] = {
+            "labels.override": self.labels.override,
             "teacher.override": self.teacher.override,
             "privacy.override": self.privacy.override if self.privacy else (),
             "topics.teacher.override": self.topics.teacher.override if self.topics else (),

@@ -24,6 +24,7 @@ from fedkd.errors import FedkdError, ModelError, closest
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
 from fedkd.scenario.base import PositiveInt
+from fedkd.scenario.label_sets import LabelSet
 
 # Settings that locate or give access to a teacher.
 LOCATION_KEYS = ("name", "path", "url", "function", "api_key_env", "trusted_types")
@@ -44,6 +45,14 @@ class TeacherContext:
     class_names: tuple[str, ...]
     examples: tuple[tuple[str, int], ...] = ()
     cache_dir: Path | None = None
+
+    def relabel(self, label_set: LabelSet | None) -> TeacherContext:
+        """Express the classes and examples in the client's own label set, if it has one."""
+        if label_set is None:
+            return self
+        stored = list(label_set.classes.values())
+        examples = tuple((text, stored.index(label_set.groups[y])) for text, y in self.examples)
+        return TeacherContext(tuple(label_set.classes), examples, self.cache_dir)
 
 
 class PretrainedTeacher(ModelConfig):

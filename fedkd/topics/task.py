@@ -135,6 +135,7 @@ def _check_unsupported_keys(scenario: Scenario) -> None:
         ("data.transfer.num_selected", data.transfer.num_selected),
         ("data.transfer.from", data.transfer.from_ != "train" and data.transfer.from_),
         ("server", scenario.server and "a table"),
+        ("labels.override", labels.override and "a table"),
         ("labels.keep", labels.keep),
         ("labels.rename", labels.rename),
     ):

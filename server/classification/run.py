@@ -8,6 +8,7 @@ from dataclasses import replace
 from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
+from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.transfer import StudentSamples
 from fedkd.data.server_data import ServerDataset
@@ -54,6 +55,8 @@ class ClassificationServer:
         )
         geometry = scenario.labels.geometry
         self.space = spaces[geometry]
+        own = resolve_label_sets(scenario.labels, context.manifest, context.clients)
+        self.label_sets = {client: label_set.groups for client, label_set in own.items()}
         self.method_spaces = {m.key: spaces[m.requirements.geometry or geometry] for m in methods}
         student = parse_model(scenario.student, "student")
         texts = context.transfer.texts, context.test.texts
@@ -156,6 +159,9 @@ class ClassificationServer:
                 )
         else:
             replies = run_secure_protocol(dispatcher, settings, self.secagg)
+        transfer = replace(replies.transfer, label_sets=self.label_sets)
+        test = replace(replies.test, label_sets=self.label_sets)
+        replies = replace(replies, transfer=transfer, test=test)
         store, _ = settings.stores(folder)
         predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))

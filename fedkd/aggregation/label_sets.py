@@ -1,0 +1,70 @@
+"""Aggregation of teachers with different label sets (after Vongkulbhisal et al., CVPR 2019).
+
+A teacher's label set is an integer vector ``groups`` of shape (num_classes,). Student classes with
+equal entries form one class of the teacher, and -1 marks a class that it does not know.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from scipy.sparse import csr_array
+
+from fedkd._utils.array_checks import as_array
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.errors import ArgumentError
+
+MAX_ITERATIONS = 1000
+TOLERANCE = 1e-5
+_TINY = 1e-12
+
+
+def membership(groups: Int64Array) -> AnyArray:
+    """Return the 0/1 matrix of a label set, shape (num_classes, num_teacher_classes)."""
+    return np.asarray(groups[:, None] == np.unique(groups[groups >= 0]), np.float32)
+
+
+def split_groups(
+    probs: AnyArray, groups: Int64Array, reference: AnyArray | None = None
+) -> AnyArray:
+    """Divide each group's total in ``probs`` (..., num_classes) evenly or like ``reference``.
+
+    Unknown classes get their probability in ``reference``, or 0 without one.
+    """
+    matrix, known = membership(groups), groups >= 0
+    shares = known / known.sum() if reference is None else reference
+    totals = probs @ matrix + _TINY
+    totals *= (shares @ known / totals.sum(axis=-1))[..., None]
+    return np.asarray(shares * (totals / (shares @ matrix) @ matrix.T + ~known), probs.dtype)
+
+
+def maximize_likelihood(probs: AnyArray, weights: AnyArray, groups: Int64Array) -> AnyArray:
+    """Maximize Σ_k w_k Σ_g p_k(g) log(q(g) / q(classes known to k)) for each sample.
+
+    The first axis of each argument is the teacher. Minorization-maximization (Hunter, 2004) starts
+    from the evenly split mixture, which settles whatever the likelihood leaves undetermined.
+    """
+    label_sets, inverse = np.unique(groups, axis=0, return_inverse=True)
+    matrices, known = [membership(row) for row in label_sets], csr_array(1.0 * (label_sets >= 0))
+    weighted = probs * weights[..., None].astype(np.float64)
+    masses = [weighted[inverse == i].sum(axis=0) @ m + _TINY for i, m in enumerate(matrices)]
+    mass, total = np.hstack(masses), np.stack([m.sum(axis=1) for m in masses], axis=1)
+    matrix = csr_array(np.hstack(matrices))
+    q, active = mass / matrix.sum(axis=0) @ matrix.T, np.arange(len(mass))
+    for _ in range(MAX_ITERATIONS):
+        old = q[active]
+        new = old * (mass[active] / (old @ matrix) @ matrix.T)
+        new /= (total[active] / (old @ known.T) @ known).clip(min=_TINY)
+        q[active] = (new / new.sum(axis=1, keepdims=True)).clip(min=_TINY)
+        active = active[abs(q[active] - old).max(axis=1) > TOLERANCE]
+        if not len(active):
+            break
+    return np.asarray(q)
+
+
+def as_groups(groups: object, shape: tuple[int, ...]) -> Int64Array:
+    """Validate label sets of shape (num_teachers, num_classes), or raise ``ValueError``."""
+    array = as_array("groups", groups)
+    if array.shape != shape or array.dtype.kind not in "iu" or (array.max(axis=1) < 0).any():
+        message = f"$key must be integers of shape {shape}, with a known class for each teacher."
+        raise ArgumentError(message, key="groups")
+    return array.astype(np.int64)

@@ -1,0 +1,137 @@
+"""Clients with different label sets, against SciPy and POT and in complete runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import ot
+import pytest
+import torch
+from scipy.optimize import minimize
+from scipy.special import softmax
+
+from fedkd._utils.files import read_arrays
+from fedkd.aggregation import merge_label_sets
+from fedkd.classification.deployment import open_deployment
+from fedkd.classification.prepare import build_federation
+from fedkd.errors import DataError, ScenarioError
+from fedkd.experiment.runner import run_scenario
+from fedkd.losses import cost_matrix, knot_loss
+from fedkd.report.results import read_result
+from fedkd.scenario.client import ClientSettings, PrivateFile
+from fedkd.scenario.config import LabelsConfig, Scenario
+from fedkd.scenario.label_sets import LabelSetConfig
+from fedkd.scenario.labels import build_label_space
+from fedkd.task import get_task
+from tests.errors import codes, raises
+
+GROUPS = np.array([[0, 1, 2, 3, 4], [0, 0, 1, 2, 2], [0, 0, -1, 1, 1]])
+SIGN = {"bad": [1, 2], "good": [3, 4]}
+
+
+def test_merged_labels_maximize_the_marginal_likelihood() -> None:
+    probs, weights = np.random.default_rng(0).dirichlet(np.ones(5), 3) * (GROUPS >= 0), [1, 3, 4]
+    probs /= probs.sum(axis=1, keepdims=True)
+
+    def loss(logits: np.ndarray) -> float:
+        q = softmax(logits)
+        return -sum(
+            w * p[row == g].sum() * np.log(q[row == g].sum() / q[row >= 0].sum())
+            for w, p, row in zip(weights, probs, GROUPS, strict=True)
+            for g in range(row.max() + 1)
+        )
+
+    expected = softmax(minimize(loss, np.zeros(5)).x)
+    assert merge_label_sets(probs[None], GROUPS, weights)[0] == pytest.approx(expected, abs=1e-3)
+
+
+def test_disjoint_subsets_are_combined_by_their_weights() -> None:
+    probs = np.array([[[0.5, 0.5, 0, 0], [0, 0, 1, 0]]])
+    merged = merge_label_sets(probs, [[0, 1, -1, -1], [-1, -1, 0, -1]], [4, 1])
+    assert merged[0] == pytest.approx([0.4, 0.4, 0.2, 0], abs=1e-6)
+
+
+@pytest.mark.parametrize(("dim", "tolerance"), [(1, 1e-6), (2, 0.03)])
+def test_rectangular_loss_matches_pot(dim: int, tolerance: float) -> None:
+    rng = np.random.default_rng(0)
+    points, (student, teacher) = rng.normal(size=(5, dim)), rng.dirichlet(np.ones(5), 2)
+    centers = np.array([points[GROUPS[1] == g].mean(axis=0) for g in range(3)])
+    exact = ot.emd2(student, np.bincount(GROUPS[1], teacher), ot.dist(points, centers, "euclidean"))
+    options = {"groups": GROUPS[1:2], "objective": "sum", "relative_reg": 0.01}
+    loss = knot_loss(torch.tensor(student).log(), teacher, cost_matrix(points), **options)
+    assert loss.item() == pytest.approx(exact, abs=tolerance)
+
+
+def test_unknown_class_is_not_penalized() -> None:
+    logits, cost = torch.tensor([0.0, 3.0, 0.0]), cost_matrix([1, 2, 3])
+    assert knot_loss(logits, [0.5, 0, 0.5], cost, groups=[[0, -1, 1]], objective="sum") < 1e-6
+
+
+@pytest.mark.parametrize(
+    ("positions", "groups"),
+    [([1.5, 4.5], (0, 0, -1, 3, 3)), (np.linspace(1, 5, 10).tolist(), (0, 1, 2, 3, 4))],
+)
+def test_positions_cover_the_nearest_classes(positions: list[float], groups: tuple) -> None:
+    space = build_label_space(LabelsConfig(values=(1, 2, 3, 4, 5)), "abcde")
+    table = LabelSetConfig(clients=[0], positions={str(p): p for p in positions})
+    assert table.resolve(space, "").groups == groups
+
+
+def scenario(folder: Path, maps: list[dict], **tables: object) -> Scenario:
+    rows = [f"{('awful', 'poor', 'fine', 'superb')[i % 4]} n{i},{i % 4 + 1}" for i in range(400)]
+    (folder / "stars.csv").write_text("\n".join(["text,label", *rows]))
+    override = [{"clients": [f"client-{i}"], "label_map": m} for i, m in enumerate(maps)]
+    values = {
+        "name": "label-sets",
+        "data": {"source": str(folder / "stars.csv"), "transfer": {"max_samples": 80}},
+        "labels": {"geometry": "ordinal", "values": [1, 2, 3, 4], "override": override},
+        "clients": {"count": 2, "evaluate_student": True},
+        "method": [{"name": name} for name in ("knot", "cross-entropy", "symmetric-kl")],
+        "run": {"output_dir": str(folder)},
+    }
+    return Scenario.model_validate(values | tables)
+
+
+def sentiment(texts: list[str]) -> list[dict[str, float]]:
+    return [{"bad" if "awful" in text or "poor" in text else "good": 1.0} for text in texts]
+
+
+def test_student_learns_classes_that_no_teacher_separates(tmp_path: Path) -> None:
+    pretrained = {"clients": [0], "model": "callable", "function": f"{__name__}:sentiment"}
+    maps = [SIGN, {"low": 1, "middle": [2, 3], "high": 4}]
+    (folder,) = run_scenario(scenario(tmp_path, maps, teacher={"override": [pretrained]})).seeds
+    result = read_result(folder)
+    assert all(scores["accuracy"] == 1 for scores in result.methods.values())
+    teacher = read_arrays(folder.predictions_file)["probs/teacher/client-1"]
+    np.testing.assert_array_equal(teacher[:, 1], teacher[:, 2])
+    for client in result.clients.values():  # scored on their own classes
+        assert client["local_test"]["accuracy"] == client["student"]["accuracy"] == 1
+
+
+def test_unknown_classes_are_dropped_and_reported(tmp_path: Path) -> None:
+    federation = build_federation(scenario(tmp_path, [{"a": 1, "b": 2, "c": 4}] * 2), 0)
+    assert set(federation.clients[0].train.label) == {0, 1, 3}
+    assert {"outside_label_set", "indistinguishable_classes"} <= set(codes(federation.warnings))
+
+
+@pytest.mark.parametrize(("extra", "value"), [([7], "7"), ([2, 3], "other")])
+def test_unknown_or_overlapping_class_is_named(tmp_path: Path, extra: list, value: str) -> None:
+    with raises(ScenarioError, key="labels.override.0.label_map", value=value):
+        build_federation(scenario(tmp_path, [SIGN | {"other": extra}]), 0)
+
+
+def test_rounds_are_refused(tmp_path: Path) -> None:
+    config = scenario(tmp_path, [SIGN], rounds={"count": 2})
+    with raises(ScenarioError, key="labels.override", value="rounds"):
+        get_task(config).check(config)
+
+
+def test_deployed_client_reads_its_own_class_names(tmp_path: Path) -> None:
+    deployment = open_deployment(scenario(tmp_path, [SIGN]), 0)
+    file = PrivateFile("data.path", "own.csv", tmp_path / "own.csv")
+    file.path.write_text("text,label\nnice,good\nnasty,bad\n")
+    data, _ = deployment.read_private(file, ClientSettings(name="client-0", server="host:1"))
+    assert data.label.tolist() == [2, 0]
+    with pytest.raises(DataError):
+        deployment.read_private(file, ClientSettings(name="client-1", server="host:1"))
