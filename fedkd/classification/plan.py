@@ -98,7 +98,7 @@ def plan(scenario: Scenario) -> Plan:
     return Plan(
         scenario=scenario,
         class_names=federation.class_names,
-        num_transfer=num_transfer,
+        num_transfer=num_original,
         num_test=num_test,
         clients=clients,
         data=(

@@ -82,7 +82,7 @@ def test_deployment_and_plan_match_the_simulation():
     data, public = build_federation(scenario(), 0), open_deployment(scenario(), 0).public
     assert public.transfer.text == data.transfer.text
     on, off = plan(scenario()), plan(scenario(transfer={"num_augmented": 0}))
-    assert on.num_transfer - off.num_transfer == public.num_augmented > 300
+    assert len(data.transfer) - on.num_transfer == public.num_augmented > 300
     payload = 2 * len(data.class_names) * data.num_augmented
     assert on.clients[0].sent_bytes - off.clients[0].sent_bytes >= payload
 

@@ -44,7 +44,7 @@ class Plan:
     """A dry-run summary of a scenario. ``print(plan)`` gives the output of ``fedkd check``.
 
     Attributes:
-        num_transfer: Number of unlabeled public samples in the transfer set.
+        num_transfer: Number of unlabeled public samples, before augmentation.
         num_test: Number of test samples for evaluating the student.
         clients: The simulated clients. Empty if deployed clients bring their own data.
         data: (heading, description) pairs on the backend and the data.
