@@ -59,7 +59,8 @@ class Optimizer:
 
     def zero_grad(self) -> None:
         """Reset the gradients."""
-        self._adamw.zero_grad()
+        for parameter in self._parameters:  # AdamW.zero_grad takes a tenth of a bag-of-words step
+            parameter.grad = None
 
     @torch.no_grad()
     def step(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, repeat
 
 import numpy as np
 from scipy import sparse
@@ -44,8 +44,9 @@ def _ngrams(text: str, bigrams: bool) -> list[str]:
 def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> sparse.csr_matrix:
     if not texts:
         return sparse.csr_matrix((0, num_buckets))
-    hasher = FeatureHasher(num_buckets, input_type="string", alternate_sign=False, dtype=np.int32)
-    counts: sparse.csr_matrix = hasher.transform(_ngrams(text, bigrams) for text in texts)
+    hasher = FeatureHasher(num_buckets, input_type="pair", alternate_sign=False, dtype=np.int32)
+    pairs = (zip(_ngrams(text, bigrams), repeat(1)) for text in texts)  # faster than strings
+    counts: sparse.csr_matrix = hasher.transform(pairs)
     return counts
 
 
