@@ -152,7 +152,7 @@ def accuracies(folder: RunDirectory) -> dict[str, float]:
     results = {name: metrics["accuracy"] for name, metrics in result["methods"].items()}
     if "ensemble" in result["baselines"]:
         results["ensemble"] = result["baselines"]["ensemble"]["accuracy"]
-    student = classifier.load_classifier(folder.student("joint"), folder.root / "cache")
+    student = classifier.load_classifier(folder.student("joint"), folder.cache.root)
     assert isinstance(student, MarginalizedClassifier)
     untempered = replace(student, layout=replace(student.layout, temperature=1.0))
     lines = (folder.public / "test.jsonl").read_text(encoding="utf-8").splitlines()

@@ -9,6 +9,7 @@ from typing import Any
 
 from fedkd._utils.files import count_rows, hash_directory, hash_file, read_rows
 from fedkd._utils.seeds import derive_seed, teacher_seed
+from fedkd.cache.stages import StageCache
 from fedkd.errors import DataError, ReleaseError
 from fedkd.models import is_pretrained
 from fedkd.privacy.keystream import NoiseKey, NoiseStream, load_noise_secret
@@ -19,7 +20,7 @@ from fedkd.protocol.client_config import ClientConfig, read_client_config
 from fedkd.protocol.messages import Scalar
 from fedkd.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.protocol.release import RowRange, fingerprint
-from fedkd.run_directory import ROUNDS_DIR, run_name
+from fedkd.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.scenario.privacy import PrivacyPolicy
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_texts
@@ -66,9 +67,19 @@ class Client:
         return self.folder.resolve().parents[1] if self.config.deployed else self.folder
 
     @property
+    def cache(self) -> StageCache:
+        """The simulation's cache, or a deployed client's own.
+
+        The latter shares no stages between jobs: reuse would reveal whether private data changed.
+        """
+        if self.config.deployed or self.folder.parent.name != "clients":
+            return StageCache(self.root / "cache", shares_stages=False)
+        return RunDirectory(self.folder.parents[1]).cache
+
+    @property
     def cache_dir(self) -> Path:
-        """Private directory for embeddings and predictions that are reused across runs."""
-        return self.root / "cache"
+        """Directory for embeddings and API responses that are reused across runs."""
+        return self.cache.root
 
     @property
     def run_name(self) -> str | None:

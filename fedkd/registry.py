@@ -182,6 +182,18 @@ def plugin_hash(file: str | Path) -> str | None:
     return None if plugin is None else plugin.sha256
 
 
+def patching_plugins() -> list[ModuleType]:
+    """Return the imported plugins that define no configuration class, so act by side effects."""
+    return [
+        plugin.module
+        for plugin in _plugins.values()
+        if not any(
+            isinstance(value, type(BaseModel)) and value.__module__ == plugin.module.__name__
+            for value in vars(plugin.module).values()
+        )
+    ]
+
+
 def _import_file(path: Path) -> Plugin:
     """Import a file under a unique module name, so that it cannot shadow another module."""
     name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"

@@ -21,6 +21,7 @@ from fedkd._utils.files import (
     suggest_path,
 )
 from fedkd._utils.progress import log_stage
+from fedkd.cache.stages import StageCache, shared_cache_dir
 from fedkd.errors import DataError, EngineError, Notice, ScenarioError
 from fedkd.format_version import check_version, read_marker
 
@@ -109,6 +110,13 @@ class RunDirectory:
     def round_dir(self) -> Path:
         """Directory of the selected round."""
         return self.root if self.round is None else self.root / ROUNDS_DIR / str(self.round)
+
+    @property
+    def cache(self) -> StageCache:
+        """The cache shared by all runs in the output directory, or else one for this run alone."""
+        layout = re.fullmatch(r"(.*/)[^/]+/[0-9a-f]{12}/\d+", str(self.root.absolute()))
+        shared = shared_cache_dir(layout[1]) if layout else None
+        return StageCache(shared or self.root / "cache", shares_stages=shared is not None)
 
     @property
     def scenario(self) -> Path:

@@ -24,6 +24,8 @@ MakePredictions = Callable[..., TeacherPredictions]
 SHARED = Path(__file__).resolve().parents[2] / "shared" / "data"
 if SHARED.is_dir():
     os.environ.setdefault("FEDKD_DATA", str(SHARED))
+# Cache hits would make comparisons between runs vacuous. Tests of the cache opt in.
+os.environ["FEDKD_CACHE"] = "off"
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 # Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -24,7 +24,9 @@ errors logs
 _utils
 validation requests student
 format_version
-registry run_directory
+registry
+cache
+run_directory
 _flower
 transport
 scenario

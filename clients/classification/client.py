@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -10,7 +9,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import read_json, read_json_or_none, write_array, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
@@ -59,6 +58,7 @@ from .pretrained import (
     teacher_context,
 )
 from .pretraining import FINE_TUNE_LR_SCALE, load_with_extended_vocab, pretrain
+from .stages import cached_outputs, cached_teacher
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ class ClassifierClient:
             (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
             if (client.folder / ROUNDS_DIR).exists():
                 shutil.rmtree(client.folder / ROUNDS_DIR)
-            metrics = self._fit_teacher()
+            metrics = cached_teacher(client, self._fit_teacher)
             # Teachers are never published, so they need no model card.
             (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
             write_json(file, metrics)
@@ -124,12 +124,18 @@ class ClassifierClient:
             )
             if targets is None:
                 return {"num_samples": 0}
-            with single_thread():
-                teacher = train_on_consensus(client, texts, targets)
-            if teacher is not None:
-                teacher.save(client.round_dir / "teacher", client.config.class_names)
+
+            def fit() -> Metrics:
+                with single_thread():
+                    teacher = train_on_consensus(client, texts, targets)
+                if teacher is not None:
+                    teacher.save(client.round_dir / "teacher", client.config.class_names)
+                return {"num_samples": len(targets)}
+
+            previous = client.at_round(client.round - 1).round_dir / "teacher"
+            metrics = cached_teacher(client, fit, previous, texts, targets)
             select_personalized_model(client)
-            write_json(file, {"num_samples": len(targets)})
+            write_json(file, metrics)
         return dict(read_json(file))
 
     def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
@@ -199,7 +205,7 @@ class ClassifierClient:
                 ratios = statistics.density_ratios(private, public, test, noise, stream)
             return ratios.astype(np.float32)
 
-        values = np.array(self._cached(name, data_hash + test_id, compute))
+        values = np.array(self._cached(f"{name}-{data_hash[:16]}-{test_id[:16]}", compute))
         return Release(
             "domain",
             {"ratios": values},
@@ -316,7 +322,7 @@ class ClassifierClient:
         def compute() -> GenericArray:
             return poison_probabilities(self.predict(texts), config, name).astype(dtype)
 
-        return self._cached(f"{name}-{dtype}", self._cache_key(), compute)
+        return self._cached(f"{name}-{dtype}", compute)
 
     def _follow_up_values(self, query: FollowUpQuery, texts: Sequence[str]) -> GenericArray:
         """Compute and cache transfer set embeddings or LELP pseudo-subclass probabilities."""
@@ -335,7 +341,7 @@ class ClassifierClient:
                 )
             return encoded
 
-        return self._cached(f"{query.name}-{dtype}", self._cache_key(), compute)
+        return self._cached(f"{query.name}-{dtype}", compute)
 
     def _describe_usage(self, texts: Sequence[str]) -> str:
         """Describe a pretrained teacher's API usage for these texts, or return "" if none."""
@@ -344,24 +350,9 @@ class ClassifierClient:
             return ""
         return pretrained.describe_usage(texts, teacher_context(self.client, pretrained))
 
-    def _cache_key(self) -> str:
-        """Return a cache key that identifies the teacher and the privacy mechanism."""
+    def _cached(self, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
         self.train()
-        mechanism = get_mechanism(self.client.policy)
-        pretrained = get_pretrained_teacher(self.client)
-        teacher_hash = self.client.teacher_hash
-        if pretrained is not None:
-            teacher_hash = pretrained.content_hash(teacher_context(self.client, pretrained))
-        return repr((teacher_hash, mechanism.name, mechanism.parameters))
-
-    def _cached(self, name: str, source: str, compute: Callable[[], GenericArray]) -> GenericArray:
-        """Return an array memory-mapped from the disk cache, computing it on a cache miss."""
-        source_hash = hashlib.sha256(source.encode()).hexdigest()[:16]
-        path = self.client.folder / "predictions" / f"{name}-{source_hash}.npy"
-        if not path.is_file():
-            write_array(path, compute())
-        array: GenericArray = np.load(path, mmap_mode="r", allow_pickle=False)
-        return array
+        return cached_outputs(self.client, name, compute)
 
 
 def score_predictions(probs: Float64Array, label: Sequence[int], own: LabelSet | None) -> Metrics:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 from pydantic import ValidationError
 
-from fedkd._utils.files import hash_directory, read_arrays, read_json, write_arrays, write_json
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.models.determinism import single_thread
@@ -22,7 +23,7 @@ from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
-from fedkd.topics.model.settings import TopicModelSettings, teacher_settings
+from fedkd.topics.model.settings import TopicModelSettings, embeddings_filename, teacher_settings
 from fedkd.topics.protocol.client_config import (
     ALLOWED_QUERIES_FILE,
     TopicClientConfig,
@@ -157,7 +158,12 @@ class TopicClient:
         if not (folder / "metrics.json").is_file():
             self._check_vocabularies(folder)
             with single_thread():
-                write_json(folder / "metrics.json", self._fit(vocabulary, folder, fields))
+                documents = self._documents("private", self.client.texts("private"), vocabulary)
+                key = [self._settings, documents, vocabulary.id, fields.get("beta")]
+                key += [self.client.config.seed, self.client.config.name, fields["round"]]
+                fit = partial(self._fit, documents, vocabulary, folder, fields)
+                metrics = self.client.cache.run("teachers", key, folder, ["model"], fit)
+            write_json(folder / "metrics.json", metrics)
         return dict(read_json(folder / "metrics.json"))
 
     def _check_vocabularies(self, folder: Path) -> None:
@@ -195,10 +201,11 @@ class TopicClient:
             )
         return WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
 
-    def _fit(self, vocabulary: Vocabulary, folder: Path, fields: Fields) -> Metrics:
+    def _fit(
+        self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path, fields: Fields
+    ) -> Metrics:
         """Train and save the topic model, and return the metrics to send to the server."""
         texts, config = self.client.texts("private"), self.client.config
-        documents = self._documents("private", texts, vocabulary)
         beta = None
         if "beta" in fields:
             beta = decode_beta(str(fields["beta"]), len(vocabulary.words))
@@ -226,11 +233,11 @@ class TopicClient:
             allowed = read_json(self.client.folder / ALLOWED_QUERIES_FILE)["queries"]
             if query.model_dump() not in allowed:
                 raise ReleaseError("The approved scenario forbids this topic output.", key="query")
-        version = hash_directory(folder, "model")[:16]
-        files = [folder / f"{part}-{query.name}-{version}.npz" for part in ("summary", "rows")]
-        if not all(file.is_file() for file in files):
+        files = [folder / f"{part}-{query.name}.npz" for part in ("summary", "rows")]
+        upload, config = self.config.upload, self.client.config
+
+        def predict() -> None:
             network, words = _load_model(folder)
-            upload, config = self.config.upload, self.client.config
             with single_thread():
                 summary, predictions, error = predict_for_query(
                     network,
@@ -243,6 +250,13 @@ class TopicClient:
             write_arrays(files[0], summary)
             write_arrays(files[1], predictions)
             write_json(folder / "upload-error.json", {f"upload_{k}": v for k, v in error.items()})
+
+        vectors = self.client.public_folder / embeddings_filename(
+            "transfer", self._settings.encoder
+        )
+        key = [folder / "model", public, vectors, query, upload, config.seed, config.name]
+        outputs = [*(file.name for file in files), "upload-error.json"]
+        self.client.cache.run("predictions", key, folder, outputs, predict)
         return read_arrays(files[0]), read_arrays(files[1])
 
     def _documents(self, name: str, texts: list[str], vocabulary: Vocabulary) -> DocumentInputs:

@@ -45,7 +45,6 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Train the supervised baselines and add their metrics and predictions to the result.
 
     One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
-    Baselines that already have predictions in ``baselines/`` are not retrained.
     """
     if not scenario.data.has_test_set:
         return
@@ -59,8 +58,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if (labels >= 0).all():
         labeled = TextDataset(tuple(transfer[: len(labels)]), labels, ("",) * len(labels))
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
-    missing = [key for key in datasets if not (folder.baselines / f"{key}.npz").is_file()]
-    tasks = ((scenario.student, seed, folder, k, datasets[k], averaging.get(k)) for k in missing)
+    tasks = ((scenario.student, seed, folder, k, datasets[k], averaging.get(k)) for k in datasets)
     for _ in parallel_starmap(train_baseline, tasks):
         pass
     baselines = {
@@ -120,18 +118,18 @@ def train_baseline(  # noqa: PLR0917 (called by starmap)
     num_classes = len(folder.read_manifest().class_names)
     student_seed = derive_seed(seed, "server", 0, "student")
     public = folder.public_texts("transfer")
-    with (
-        single_thread(),
-        checkpointing(folder.root, lambda: data.text),
-        rescope_error_key("model", "student"),
-    ):
-        model = parse_model(model_spec, "student")
+    model, output = parse_model(model_spec, "student"), f"baselines/{key}.npz"
+
+    @single_thread()
+    @checkpointing(folder.root, lambda: data.text)
+    @rescope_error_key("model", "student")
+    def train() -> None:
         student = model.build(
             num_classes,
             seed=student_seed,
             public_texts=public,
             fit_texts=data.text,
-            cache_dir=folder.root / "cache",
+            cache_dir=folder.cache.root,
         )
         if averaging is None:
             loss = trainer.hard_label_loss(data.label)
@@ -141,4 +139,7 @@ def train_baseline(  # noqa: PLR0917 (called by starmap)
             test = folder.public_texts("test"), read_arrays(folder.test_labels)["test"]
             probs, history = FedAvgTrainer(student, model, data, student_seed).fit(averaging, *test)
             write_json(folder.baselines / f"{key}.json", history)
-    write_arrays(folder.baselines / f"{key}.npz", {"test": probs})
+        write_arrays(folder.root / output, {"test": probs})
+
+    inputs = [model, seed, num_classes, data, folder.public, averaging, folder.test_labels]
+    folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

@@ -13,7 +13,7 @@ from fedkd._utils.seeds import teacher_seed
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import count_queries, restrict_policy
-from fedkd.classification.prepare import check_pretrained_teacher, share_embeddings
+from fedkd.classification.prepare import check_pretrained_teacher
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
 from fedkd.classification.transfer import augment_transfer_set
@@ -27,7 +27,6 @@ from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, 
 from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
-from fedkd.models.hf.encoder import EncoderModel
 from fedkd.privacy.policy import calibrate_policy
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
@@ -138,11 +137,8 @@ class ClassifierDeployment:
         """Validate the student, cache the label spaces and write the server's labeled data."""
         student = parse_model(self.scenario.student, "student")
         student.check_files()
-        if isinstance(student, EncoderModel):
-            public = (*self.public.transfer.text, *self.public.test.text)
-            share_embeddings(public, folder, [folder.root])
         methods = parse_methods(self.scenario.method)
-        build_label_spaces(self.scenario.labels, methods, self.public, folder.root / "cache")
+        build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
         server, scenario = self.scenario.server, self.scenario
         if server is None:

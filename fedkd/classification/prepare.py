@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.seeds import teacher_seed
+from fedkd.cache.stages import shared_cache_dir
 from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import build_policies
@@ -31,8 +32,6 @@ from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier
 from fedkd.models.bow.ngrams import WORD_PATTERN
-from fedkd.models.hf.embedding_cache import link_public_cache
-from fedkd.models.hf.encoder import EncoderModel
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import write_policy
 from fedkd.run_directory import RunDirectory
@@ -48,10 +47,10 @@ MAX_OVERLAP_TEXTS = 5000
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
-    """Build one seed's federation and write its policies, server data and caches."""
+    """Build one seed's federation and write its policies and server data."""
     federation = build_federation(scenario, seed)
     build_label_spaces(
-        scenario.labels, parse_methods(scenario.method), federation, folder.root / "cache"
+        scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
     )
     policies = build_policies(scenario, federation).policies
     for index, client in enumerate(federation.clients):
@@ -59,22 +58,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
             write_policy(folder.client(index), policies[client.name])
     if federation.server is not None:
         federation.server.write(folder.server)
-    names = [client.name for client in federation.clients]
-    models = (*parse_teachers(scenario.teacher, names), parse_model(scenario.student, "student"))
-    if any(isinstance(model, EncoderModel) for model in models):
-        # Only public texts are listed, so embeddings of private texts stay with their client.
-        test = (text for client in federation.clients for text in client.test.text)
-        directories = (folder.root, *map(folder.client, range(len(names))))
-        share_embeddings(chain(federation.transfer.text, test), folder, directories)
     return federation
-
-
-def share_embeddings(
-    public: Iterable[str], folder: RunDirectory, client_dirs: Sequence[Path]
-) -> None:
-    """Share one cache of public-text embeddings across seeds and ``client_dirs`` (server first)."""
-    caches = [directory / "cache" for directory in client_dirs]
-    link_public_cache(public, caches, folder.root.parent / "embeddings")
 
 
 def input_hashes(scenario: Scenario) -> dict[str, str]:
@@ -176,6 +160,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             client.train,
             label_set=label_sets.get(client.name),
             seed=teacher_seed(seed, client.name),
+            cache_dir=shared_cache_dir(scenario.run.output_dir),
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
@@ -324,6 +309,7 @@ def check_pretrained_teacher(
     seed: int,
     timeout: float | None,
     label_set: LabelSet | None,
+    cache_dir: Path | None = None,
 ) -> Sequence[str]:
     """Check that a pretrained teacher can predict the transfer set; return any warnings.
 
@@ -343,4 +329,6 @@ def check_pretrained_teacher(
     indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.text[i], int(private.label[i])) for i in indices)
     with model_errors(teacher):
-        return teacher.check(transfer, TeacherContext(class_names, examples).relabel(label_set))
+        return teacher.check(
+            transfer, TeacherContext(class_names, examples, cache_dir).relabel(label_set)
+        )

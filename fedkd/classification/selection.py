@@ -93,7 +93,7 @@ def evaluate_students(
 
 def _predict(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Array:
     with single_thread():
-        student = classifier.load_classifier(folder.student(key), folder.root / "cache")
+        student = classifier.load_classifier(folder.student(key), folder.cache.root)
         return trainer.predict_proba(student, texts)
 
 

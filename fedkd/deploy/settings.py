@@ -12,7 +12,7 @@ from typing import Self, TypeVar
 
 from pydantic import Field, model_validator
 
-from fedkd.engines.apps import code_hash
+from fedkd.cache.keys import code_hash
 from fedkd.errors import DeployError, ScenarioError, closest
 from fedkd.format_version import check_version, read_marker
 from fedkd.scenario.base import BaseConfig, PositiveInt

@@ -6,15 +6,13 @@ In a checkout they are top-level packages. A wheel installs them as ``fedkd._app
 
 from __future__ import annotations
 
-import hashlib
-from functools import cache
 from importlib import import_module
 from types import ModuleType
 
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from fedkd._utils.files import BUNDLED_DIR, bundled_path
+from fedkd._utils.files import BUNDLED_DIR
 
 
 def app_module_name(name: str) -> str:
@@ -37,16 +35,3 @@ def server_app() -> ServerApp:
     """Return fedkd's Flower ServerApp."""
     app: ServerApp = import_app_module("server.app").app
     return app
-
-
-@cache
-def code_hash() -> str:
-    """Return the SHA-256 hash of the source files of fedkd and both apps."""
-    hasher = hashlib.sha256()
-    for package in (BUNDLED_DIR.parent, bundled_path("clients"), bundled_path("server")):
-        for file in sorted(package.rglob("*.py")):
-            name = file.relative_to(package.parent).as_posix()
-            if not name.startswith(f"fedkd/{BUNDLED_DIR.name}/"):
-                hasher.update(f"{name}\0".encode())
-                hasher.update(hashlib.sha256(file.read_bytes()).digest())
-    return hasher.hexdigest()

@@ -22,7 +22,7 @@ from flwr.simulation import run_simulation
 
 from fedkd._flower.runtime import disable_telemetry
 from fedkd._utils.files import read_json
-from fedkd.engines.apps import code_hash
+from fedkd.cache.keys import code_hash
 from fedkd.engines.inline import GridFactory, SimulationGrid, UserConfig
 from fedkd.engines.placement import plan_placement
 from fedkd.engines.ray_cluster import (

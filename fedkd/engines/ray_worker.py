@@ -13,7 +13,8 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.files import BUNDLED_DIR
-from fedkd.engines.apps import client_app, code_hash
+from fedkd.cache.keys import code_hash
+from fedkd.engines.apps import client_app
 
 ROOT = BUNDLED_DIR.parents[1]
 CODE_MISMATCH_PREFIX = "another fedkd:"

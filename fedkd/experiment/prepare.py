@@ -145,6 +145,7 @@ def build_client_config(
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         faults=scenario.faults,
         secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
+        code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,
         density_ratios=scenario.needs_density_ratios,

@@ -99,16 +99,3 @@ def open_engine(
         yield lambda folder, config: InlineGrid(
             client_app, scenario.clients.count, config, on_message
         )
-
-
-def copy_baselines(source: Scenario, target: Scenario, seed: int) -> None:
-    """Reuse the baselines of ``source`` for ``target`` if they have already been trained.
-
-    Both scenarios must have the same data, clients and student.
-    """
-    source_dir, target_dir = RunDirectory(source.folder(seed)), RunDirectory(target.folder(seed))
-    complete = get_task(source).has_baselines(source, source_dir) and source_dir.baselines.is_dir()
-    if source_dir.root != target_dir.root and complete and not target_dir.baselines.is_dir():
-        partial = target_dir.baselines.with_name(".baselines.partial")  # Makes the copy atomic.
-        shutil.copytree(source_dir.baselines, partial, dirs_exist_ok=True)
-        partial.rename(target_dir.baselines)

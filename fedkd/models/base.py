@@ -61,7 +61,7 @@ Then select it in a scenario::
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Protocol, Self, runtime_checkable
@@ -126,6 +126,10 @@ class ModelConfig(BaseConfig):
     def feature_dim(self) -> int | None:
         """Input size of the output layer, or None if the settings do not determine it."""
         return None
+
+    def files(self) -> Iterable[Path]:
+        """Return the files and directories whose content the model depends on, for cache keys."""
+        return ()
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""

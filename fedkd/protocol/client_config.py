@@ -45,6 +45,7 @@ class ClientConfig:
         runtime: Device and determinism settings.
         top_k: Number of classes per sample kept by the "top-k" encoding.
         secure_aggregation: Whether predictions are only released in masked form.
+        code_version: The scenario's ``run.code_version``, for the cache keys of custom teachers.
         deployed: Whether the privacy noise depends on a client secret. In simulations it does not,
             so that runs are reproducible.
         plugins: Python files to import, chosen by the operator or by a simulated scenario.
@@ -70,6 +71,7 @@ class ClientConfig:
     top_k: int = 8
     label_set: LabelSet | None = None
     secure_aggregation: bool = False
+    code_version: str | None = None
     deployed: bool = False
     plugins: tuple[str, ...] = ()
     adversary: AttackConfig | None = None

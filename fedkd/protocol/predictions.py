@@ -69,6 +69,13 @@ class PredictionFiles:
         array: GenericArray = np.load(self.folder / client / f"{name}.npy", mmap_mode="r")
         return array
 
+    def files(self, *, follow_ups: bool) -> list[Path]:
+        """List the clients' arrays, with or without embeddings and pseudo-subclass outputs."""
+        files = (file for c in self.clients for file in sorted((self.folder / c).glob("*.npy")))
+        return [
+            f for f in files if follow_ups or not f.with_name(f"received-{f.stem}.jsonl").exists()
+        ]
+
     def content_hash(self) -> str:
         """Return the SHA-256 hash of all client names and files, in sorted order."""
         hasher = hashlib.sha256()

@@ -8,16 +8,17 @@ from dataclasses import dataclass
 from math import isfinite
 
 from fedkd._utils.progress import disable_progress
+from fedkd.cache.stages import read_stamps
 from fedkd.errors import FedkdError
 from fedkd.experiment.integrity import describe_crash, report_corruption
-from fedkd.experiment.runner import copy_baselines, run_scenario
+from fedkd.experiment.runner import run_scenario
 from fedkd.registry import load_plugins
 from fedkd.report.metrics import Metric
 from fedkd.report.results import mean_bytes_sent, read_result, seed_guarantee
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.sweep.points import Trial
-from fedkd.task import get_task
+from fedkd.task import check_resumable, get_task
 
 COST_METRICS = {
     "epsilon": Metric("Epsilon (RDP)", False, "epsilon", "epsilon", 2),
@@ -50,16 +51,14 @@ def is_complete(trial: Trial) -> bool:
     )
 
 
-def run_trial(
-    trial: Trial, metric_names: Collection[str], baseline_source: Trial | None
-) -> TrialResult:
+def run_trial(trial: Trial, metric_names: Collection[str]) -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and evaluate it.
 
     Errors other than a full disk are returned in the result, so that the sweep can continue.
     """
     try:
         with report_corruption(trial.scenario.folder()):
-            _run_if_incomplete(trial, baseline_source)
+            _run_if_incomplete(trial)
             seeds = trial.scenario.seeds
             return TrialResult({s: _evaluate_seed(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:
@@ -70,13 +69,11 @@ def run_trial(
         return TrialResult({}, describe_crash(error))
 
 
-def _run_if_incomplete(trial: Trial, baseline_source: Trial | None) -> None:
+def _run_if_incomplete(trial: Trial) -> None:
     scenario = trial.scenario
     load_plugins(scenario.plugins)
+    check_resumable(scenario)
     if not is_complete(trial):
-        if baseline_source is not None:
-            for seed in scenario.seeds:
-                copy_baselines(baseline_source.scenario, scenario, seed)
         # The workers already run trials in parallel, so each trial runs its clients serially.
         run = scenario.run.model_copy(update={"num_workers": 1})
         with disable_progress():
@@ -105,7 +102,12 @@ def _costs(folder: RunDirectory, names: Collection[str]) -> dict[str, float]:
     if "bytes" in names:
         costs["bytes"] = mean_bytes_sent([read_result(folder)])
     if "seconds" in names:
-        costs["seconds"] = float(sum(read_result(folder).seconds.values()))
+        # Count reused stages at their original cost, or later trials would always look faster.
+        reused = [
+            s for s in read_stamps(folder.root) if "reused" in s and s["stage"] != "baselines"
+        ]
+        saved = sum(stamp["seconds"] for stamp in reused)
+        costs["seconds"] = float(sum(read_result(folder).seconds.values()) + saved)
     if "epsilon" in names:
         epsilon = seed_guarantee(folder).epsilon_rdp
         if epsilon is not None:

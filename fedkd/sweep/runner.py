@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
@@ -18,10 +18,6 @@ from fedkd.sweep.points import Trial, TrialParams
 from fedkd.sweep.results import EvaluatedTrial, SweepResults
 from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
-# Scenario tables that determine the baselines. For topic models, TRAINING_KEYS do as well.
-PARTITION_KEYS = {"data", "labels", "clients", "student", "server", "topics", "baseline"}
-TRAINING_KEYS = {"teacher", "method", "aggregation", "privacy"}
-
 
 @dataclass
 class SweepRunner:
@@ -29,13 +25,12 @@ class SweepRunner:
 
     plan: SweepPlan
     progress: Progress
-    _sources: dict[str, Trial] = field(default_factory=dict)
 
     def run(self, trials: Sequence[Trial]) -> list[TrialResult]:
         """Run trials and return their results in order. Duplicate trials are run only once."""
         unique = {trial.scenario.folder(): trial for trial in trials}
         names = tuple(self.plan.metrics)
-        jobs = [(trial, names, self._baseline_source(trial)) for trial in unique.values()]
+        jobs = [(trial, names) for trial in unique.values()]
         results = {}
         for folder, result in zip(unique, parallel_starmap(run_trial, jobs), strict=True):
             self.progress.advance(postfix=unique[folder].name)
@@ -59,15 +54,6 @@ class SweepRunner:
         maximize = plan.metrics[objective].higher_is_better is not False
         OptunaSearch(plan.settings, len(seeds), seeds[0], maximize, plan.folder).run(evaluate)
         return [evaluated[number] for number in sorted(evaluated)]
-
-    def _baseline_source(self, trial: Trial) -> Trial | None:
-        """Return an earlier trial with the same baselines, or None if there is none."""
-        tables = PARTITION_KEYS | TRAINING_KEYS if trial.scenario.topics else PARTITION_KEYS
-        values = trial.scenario.resolved_config()
-        first = self._sources.setdefault(
-            repr([values.get(table) for table in sorted(tables)]), trial
-        )
-        return None if first.scenario.folder() == trial.scenario.folder() else first
 
 
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:

@@ -6,9 +6,8 @@ model defines its class names. See :mod:`fedkd.models.base` for a plugin example
 
 from __future__ import annotations
 
-import hashlib
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,7 +17,6 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.files import hash_file, list_files
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import FedkdError, ModelError, closest
 from fedkd.models.base import ModelConfig
@@ -61,10 +59,13 @@ class PretrainedTeacher(ModelConfig):
     Attributes:
         sends_texts: Whether queries leave the client's machine, which limits them to public texts.
         accepts_any_text: Whether it can predict on arbitrary texts, unlike a predictions file.
+        is_self_contained: Whether its settings and ``files`` determine its predictions. If not,
+            other runs only reuse them under the same ``run.code_version``.
     """
 
     sends_texts: ClassVar[bool] = False
     accepts_any_text: ClassVar[bool] = True
+    is_self_contained: ClassVar[bool] = False
 
     num_train_samples: PositiveInt | None = Field(
         None,
@@ -100,16 +101,6 @@ class PretrainedTeacher(ModelConfig):
     def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
         """Describe the API usage incurred for these texts, or return "" if there was none."""
         return ""
-
-    def files(self) -> Iterable[Path]:
-        """Return the files and directories that the teacher's predictions depend on."""
-        return ()
-
-    def content_hash(self, context: TeacherContext) -> str:
-        """Return the SHA-256 hash of the teacher's settings and files."""
-        files = list_files(self.files()).values()
-        content = sorted((file.name, hash_file(file)) for file in files)
-        return hashlib.sha256(f"{self.model_dump_json()}{content}".encode()).hexdigest()
 
 
 class LabelMappedTeacher(PretrainedTeacher):

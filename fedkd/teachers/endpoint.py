@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
+import json
 import os
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -14,7 +14,9 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd._utils.remote_files import fetch, publish
+from fedkd.cache.keys import digest
+from fedkd.cache.texts import cached_results, read_results
 from fedkd.errors import ModelError
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.teachers.base import TeacherContext
@@ -65,25 +67,12 @@ class EndpointTeacher(PromptedTeacher):
         Raises:
             ModelError: If the endpoint is unreachable or gives no usable response for any text.
         """
-        file = self._cache_file(words, context)
-        cache = {entry["prompt"]: entry["top"] for entry in _read_cache(file)}
+        prompts = [self.format_instruction(words) + self.format_example(text) for text in texts]
+        responses, spread = self._responses(prompts, context), self.missing_labels == "spread"
         probs = np.zeros((len(texts), len(words)))
-        with httpx.Client(timeout=self.timeout, headers=self._headers()) as client:
-            for row, text in enumerate(texts):
-                prompt = self.format_instruction(words) + self.format_example(text)
-                if prompt not in cache:
-                    body = self._request(client, prompt)
-                    cache[prompt] = _parse_logprobs(body)
-                    if cache[prompt] and file is not None:
-                        entry = {
-                            "prompt": prompt,
-                            "top": cache[prompt],
-                            "tokens": _token_count(body),
-                        }
-                        append_jsonl(file, entry)
-                probs[row] = top_logprobs_to_probs(
-                    cache[prompt], words, spread_tail=self.missing_labels == "spread"
-                )
+        for row, prompt in enumerate(prompts):
+            top = json.loads(responses[prompt] or "{}").get("top", {})
+            probs[row] = top_logprobs_to_probs(top, words, spread_tail=spread)
         if len(texts) and not probs.any():
             raise ModelError(
                 "The endpoint model $value returned no log-probabilities for any class word.",
@@ -97,16 +86,30 @@ class EndpointTeacher(PromptedTeacher):
         """Describe the number of requests and tokens used for these texts."""
         words = self.verbalize(context.class_names)
         prompts = {self.format_instruction(words) + self.format_example(text) for text in texts}
-        cached = _read_cache(self._cache_file(words, context))
-        tokens = {item["prompt"]: item["tokens"] for item in cached if item["prompt"] in prompts}
-        return f"{len(tokens)} requests and {sum(tokens.values())} tokens at an endpoint"
+        cached = read_results(self._file(context.cache_dir), prompts) if context.cache_dir else {}
+        tokens = sum(json.loads(response)["tokens"] for response in cached.values())
+        return f"{len(cached)} requests and {tokens} tokens at an endpoint"
 
-    def _cache_file(self, words: Sequence[str], context: TeacherContext) -> Path | None:
-        if context.cache_dir is None:
-            return None
-        query = self.model_dump_json(include={"url", "name", "top_logprobs"})
-        name = hashlib.sha256(f"{query}{self.format_instruction(words)}".encode()).hexdigest()[:16]
-        return context.cache_dir / f"endpoint-{name}.jsonl"
+    def _file(self, cache_dir: Path) -> Path:
+        key = digest([self.url, self.name, self.top_logprobs])
+        return fetch(cache_dir / "responses" / f"{key}.sqlite")
+
+    def _responses(self, prompts: Sequence[str], context: TeacherContext) -> dict[str, bytes]:
+        """Return each prompt's response as JSON, or empty if it was unusable."""
+        with httpx.Client(timeout=self.timeout, headers=self._headers()) as client:
+
+            def ask(prompt: str) -> bytes:
+                top = _parse_logprobs(body := self._request(client, prompt))
+                response = {"top": top, "tokens": _token_count(body)}
+                return json.dumps(response).encode() if top else b""
+
+            if context.cache_dir is None:
+                return {prompt: ask(prompt) for prompt in dict.fromkeys(prompts)}
+            file = self._file(context.cache_dir)
+            try:
+                return cached_results(file, prompts, lambda chunk: map(ask, chunk), chunk_size=1)
+            finally:
+                publish(file)
 
     def _headers(self) -> dict[str, str]:
         if self.api_key_env is None:
@@ -184,10 +187,6 @@ def _content(reply: httpx.Response) -> Any:
         return reply.json()
     except ValueError:
         return reply.text
-
-
-def _read_cache(file: Path | None) -> Iterable[dict[str, Any]]:
-    return () if file is None else read_jsonl(file)
 
 
 def _token_count(response: Any) -> int:

@@ -45,6 +45,7 @@ class FrozenTeacher(LabelMappedTeacher):
     """A trained classifier from a Transformers or fedkd directory, or an ONNX or skops file."""
 
     relative_cost = 1
+    is_self_contained = True
 
     model: Literal["frozen"] = "frozen"
     name: str = Field(
@@ -57,8 +58,11 @@ class FrozenTeacher(LabelMappedTeacher):
     )
 
     def files(self) -> Iterable[Path]:
-        """Return the model's file or directory."""
-        return (_locate(self.name),)
+        """Return the model's file or directory, with an ONNX model's tokenizer and weights."""
+        path = _locate(self.name)
+        patterns = (f"{path.name}?*", "*token*.json", "*config.json", "*.txt", "*.model")
+        beside = (file for pattern in patterns for file in sorted(path.parent.glob(pattern)))
+        return (path, *beside) if path.suffix == ".onnx" else (path,)
 
     def predict_raw(self, texts: Sequence[str]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""

@@ -33,6 +33,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
     """
 
     accepts_any_text = False
+    is_self_contained = True
 
     model: Literal["predictions"] = "predictions"
     path: str = Field(description="Parquet, CSV or NPZ file with the teacher's predictions.")

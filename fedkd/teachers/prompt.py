@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -42,6 +41,7 @@ class CausalLMTeacher(PromptedTeacher):
     """
 
     relative_cost = 3
+    is_self_contained = True
 
     model: Literal["prompt"] = "prompt"
     name: str = Field(description="Hub ID, directory or GGUF file of a causal language model.")
@@ -59,11 +59,6 @@ class CausalLMTeacher(PromptedTeacher):
     def files(self) -> Iterable[Path]:
         """Return the model's GGUF file or directory."""
         return (_locate(self.name),)
-
-    def content_hash(self, context: TeacherContext) -> str:
-        """Return the SHA-256 hash of the model files, settings and few-shot examples."""
-        examples = list(context.examples)
-        return hashlib.sha256(f"{super().content_hash(context)}{examples}".encode()).hexdigest()
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
         """Raise :class:`ModelError` if few-shot examples are missing or prediction fails."""

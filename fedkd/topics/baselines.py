@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ import torch
 
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.cache.keys import fields_except
 from fedkd.models.determinism import single_thread
 from fedkd.report.results import read_result
 from fedkd.run_directory import RunDirectory
@@ -54,13 +56,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     method = next((method for method in methods if method.alpha), TopicMethod())
     with single_thread():
         trainer = _build_trainer(topics, seed, folder)
-        for name in topics.baselines:
-            file = folder.baselines / f"{name}.json"
-            if not file.is_file():
-                write_json(file, trainer.train_and_evaluate(name, method))
-    baselines: dict[str, Any] = {
-        name: read_json(folder.baselines / f"{name}.json") for name in topics.baselines
-    }
+        baselines = {str(name): trainer.evaluate_cached(name, method) for name in topics.baselines}
     topic_details = read_json(folder.root / "topics.json")
     for key, model in baselines.items():
         topic_details["topics"][key] = model["topics"]
@@ -89,6 +85,19 @@ class BaselineTrainer:
     vocabulary: Vocabulary
     evaluator: TopicEvaluator
     texts: Mapping[str, Sequence[str]]
+
+    def evaluate_cached(self, name: TopicBaseline, method: TopicMethod) -> dict[str, Any]:
+        """Return a baseline's metrics from the cache, or else :meth:`train_and_evaluate` it."""
+        root = self.folder.root
+        files = [
+            self.folder.public,
+            root / "reference.jsonl",
+            *sorted(root.glob("clients/*/*.npy")),
+        ]
+        key = [fields_except(self.topics, "baselines"), self.seed, self.vocabulary.id, self.texts]
+        key += [files, method if name == "centralized" else None]
+        train = partial(self.train_and_evaluate, name, method)
+        return self.folder.cache.run("baselines", key, root, [f"baselines/{name}"], train)
 
     def train_and_evaluate(self, name: TopicBaseline, method: TopicMethod) -> dict[str, Any]:
         """Train a baseline and return its metrics. ``method`` sets the ``centralized`` loss."""

@@ -179,7 +179,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     encoders = {student_settings(topics.student, topics.encoder).encoder}
     encoders |= {teacher.encoder for teacher in teachers if teacher.inputs != "bow"}
     vectors = {
-        encoder: _embed(corpus.texts, encoder, Path(scenario.run.output_dir) / "vectors", public)
+        encoder: _embed(corpus.texts, encoder, folder.cache.root, public)
         for encoder in sorted(encoders)
     }
     for index, (client, teacher) in enumerate(zip(federation.clients, teachers, strict=True)):

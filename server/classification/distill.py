@@ -16,6 +16,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.cache.keys import digest, fields_except
 from fedkd.classification.transfer import StudentSamples
 from fedkd.data.samples import TextDataset
 from fedkd.engines.workers import parallel_starmap
@@ -80,6 +81,7 @@ class StudentTrainer:
         previous_round: Directory of the previous round, whose students are trained further.
         vocab_texts: Texts to fit the featurizer on, if ``transfer`` is only this round's subset.
         samples: Which transfer samples to train and validate on.
+        code_version: The user's version of custom code, for cache keys.
     """
 
     folder: RunDirectory
@@ -94,11 +96,17 @@ class StudentTrainer:
     previous_round: RunDirectory | None = None
     vocab_texts: Sequence[str] | None = None
     samples: StudentSamples = field(default_factory=StudentSamples)
+    code_version: str | None = None
     _inputs: dict[str, Inputs] = field(default_factory=dict, init=False, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the feature cache when pickling; worker processes rebuild it."""
         return {**vars(self), "_inputs": {}}
+
+    @property
+    def cache_inputs(self) -> object:
+        """The settings and data that all students depend on."""
+        return fields_except(self, "folder", "previous_round", "_inputs")
 
     def distill_all(
         self,
@@ -108,17 +116,16 @@ class StudentTrainer:
     ) -> dict[str, Float64Array]:
         """Train all students and return their test probabilities by method key.
 
-        Training is parallel if the run has workers. Students from an interrupted run are reused.
+        Training is parallel if the run has workers. Cached students are reused.
         """
         files = {m.key: self.folder.student(m.key) / "predictions.npz" for m in methods}
-        missing = [method for method in methods if not files[method.key].is_file()]
-        tasks = ((self, m, predictions[m.key], spaces[m.key]) for m in missing)
+        tasks = ((self, m, predictions[m.key], spaces[m.key]) for m in methods)
         results = parallel_starmap(distill_student, tasks)
-        for method, (probs, records, seconds) in zip(missing, results, strict=True):
-            for name, record in records:
-                self.folder.log(name, record)
-            write_arrays(files[method.key], {"test": probs})
-            self.folder.end_stage(f"distill {method.key}", seconds)
+        for method, (records, seconds) in zip(methods, results, strict=True):
+            if any(record not in self.folder.records(name) for name, record in records):
+                for name, record in records:  # unless an interrupted run has logged them
+                    self.folder.log(name, record)
+                self.folder.end_stage(f"distill {method.key}", seconds)
         return {key: read_arrays(file)["test"].astype(np.float64) for key, file in files.items()}
 
     def distill(
@@ -265,7 +272,7 @@ class StudentTrainer:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
         if self.init_from is not None:
             assert layout == DEFAULT_LAYOUT, "ensured by scenario validation"
-            student = classifier.load_classifier(self.init_from, self.folder.root / "cache")
+            student = classifier.load_classifier(self.init_from, self.folder.cache.root)
             # Undo temperature scaling, since a sharpened student would barely learn.
             history = read_json_or_none(self.init_from / HISTORY_FILE) or {}
             temperature = history.get("temperature", 1.0)
@@ -276,7 +283,7 @@ class StudentTrainer:
             seed=self.student_seed,
             public_texts=texts,
             fit_texts=texts,
-            cache_dir=self.folder.root / "cache",
+            cache_dir=self.folder.cache.root,
         )
 
     def _score_candidate(
@@ -354,18 +361,27 @@ def _reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
 
 def distill_student(
     trainer: StudentTrainer, method: Method, predictions: TeacherPredictions, space: LabelSpace
-) -> tuple[Float64Array, list[Record], float]:
-    """Distill a student in a worker; return its test probabilities, log records and seconds."""
+) -> tuple[list[Record], float]:
+    """Distill or restore a student in a worker; return its log records and the seconds taken."""
     start = time.perf_counter()
     folder = BufferedRunDirectory(
         **{item.name: getattr(trainer.folder, item.name) for item in fields(RunDirectory)}
     )
-    buffered = replace(trainer, folder=folder)
-    buffered._inputs.update(trainer._inputs)
-    with (
-        checkpointing(folder.root, lambda: (method, predictions.clients)),
-        rescope_error_key("model", "student"),
-    ):
+    student, previous = folder.student(method.key), trainer.previous_round
+
+    @checkpointing(folder.root, lambda: digest(key))
+    @rescope_error_key("model", "student")
+    def distill() -> list[Record]:
+        buffered = replace(trainer, folder=folder)
+        buffered._inputs.update(trainer._inputs)
         probs = buffered.distill(method, predictions, space)
-    trainer._inputs.update(buffered._inputs)
-    return probs, folder.buffer, time.perf_counter() - start
+        write_arrays(student / "predictions.npz", {"test": probs})
+        trainer._inputs.update(buffered._inputs)
+        return folder.buffer
+
+    key = [trainer.cache_inputs, previous and previous.student(method.key), method, space]
+    key += [fields_except(predictions, "folder", "headers")]
+    key += predictions.files(follow_ups=bool(method.requirements.follow_ups))
+    outputs = [str(student.relative_to(folder.root)), f"subclasses/{student.name}.json"]
+    records = folder.cache.run("students", key, folder.root, outputs, distill)
+    return records, time.perf_counter() - start

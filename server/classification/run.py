@@ -50,9 +50,7 @@ class ClassificationServer:
             methods = adapt_to_secure_aggregation(methods, aggregation, self.secagg)
         self.context, self.methods = context, methods
         self.settings = protocol_settings(context, methods)
-        spaces = build_label_spaces(
-            scenario.labels, methods, context.manifest, folder.root / "cache"
-        )
+        spaces = build_label_spaces(scenario.labels, methods, context.manifest, folder.cache.root)
         geometry = scenario.labels.geometry
         self.space = spaces[geometry]
         own = resolve_label_sets(scenario.labels, context.manifest, context.clients)
@@ -62,7 +60,7 @@ class ClassificationServer:
         texts = context.transfer.texts, context.test.texts
         trainer = StudentTrainer(folder, student, self.settings.class_names, context.seed, *texts)
         samples = StudentSamples.of(scenario, len(texts[0]), context.manifest.num_augmented)
-        trainer = replace(trainer, samples=samples)
+        trainer = replace(trainer, samples=samples, code_version=scenario.run.code_version)
         if held_out := samples.held_out:
             train = [text for i, text in enumerate(trainer.transfer) if i not in held_out]
             trainer = replace(trainer, test=[texts[0][i] for i in held_out], vocab_texts=train)

@@ -41,8 +41,13 @@ class ServerTeacher:
         self.dataset = data.train if path is None else data.validation
         self.model_dir = folder / "model" if path is None else Path(path)
         file = folder / "predictions.npz"
-        if not file.is_file():
-            write_arrays(file, self._train_and_predict(data))
+        trainer.folder.cache.run(
+            "baselines",
+            [trainer.cache_inputs, data, path and self.model_dir],
+            folder,
+            ["model", file.name],
+            lambda: write_arrays(file, self._train_and_predict(data)),
+        )
         self.probs = {name: array.astype(np.float64) for name, array in read_arrays(file).items()}
 
     def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
@@ -88,7 +93,7 @@ class ServerTeacher:
     def score_student(self, student: Path) -> float:
         """Return a saved student's mean log-likelihood on the server's validation set."""
         with single_thread():
-            model = classifier.load_classifier(student, self.trainer.folder.root / "cache")
+            model = classifier.load_classifier(student, self.trainer.folder.cache.root)
             probs = predict_proba(model, self.validation.text)
         return -negative_log_likelihood(probs, self.validation.label)
 
@@ -98,7 +103,7 @@ class ServerTeacher:
         trainer = self.trainer
         if self.settings.model_path is None:
             self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
-        model = classifier.load_classifier(self.model_dir, trainer.folder.root / "cache")
+        model = classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
         pooled = concat_datasets([data.validation, data.train])
         baseline = self._train(pooled, SERVER_LABELS_BASELINE)
         return {
@@ -116,7 +121,7 @@ class ServerTeacher:
             seed=seed,
             public_texts=trainer.transfer,
             fit_texts=[*trainer.transfer, *dataset.text],
-            cache_dir=trainer.folder.root / "cache",
+            cache_dir=trainer.folder.cache.root,
         )
         loss = hard_label_loss(dataset.label)
         fit(model, dataset.text, loss, trainer.model, seed=seed, progress=name)

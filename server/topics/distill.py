@@ -104,10 +104,11 @@ class TopicStudentTrainer:
     max_client_weight: float = 1.0
 
     def distill(self, method: TopicMethod) -> TopicStudent:
-        """Train and save a method's student with its loss history, or load it if it exists."""
+        """Train and save a method's student with its loss history, unless it is cached."""
         settings = self.settings(method)
         folder = self.folder.student(method.key)
-        if not (folder / "fedkd.json").is_file():
+
+        def train() -> None:
             with (
                 single_thread(),
                 checkpointing(self.folder.root, lambda: (method, self._sizes)),
@@ -127,6 +128,12 @@ class TopicStudentTrainer:
                 encoder = settings.encoder if settings.inputs == "bow" else self._text_encoder
             write_json(folder / "history.json", history)
             save_topic_model(network, folder, self.predictions.vocabulary.words, encoder)
+
+        store = self.predictions
+        key = [method, settings, self.seed, store.round_index, self._sizes, store.vocabulary.id]
+        key += [self.documents.transfer, self.documents.texts, store.files(method)]
+        output = str(folder.relative_to(self.folder.root))
+        self.folder.cache.run("students", key, self.folder.root, [output], train)
         return TopicStudent(folder, load_topic_model(folder)[0])
 
     def settings(self, method: TopicMethod) -> TopicModelSettings:

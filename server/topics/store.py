@@ -114,6 +114,11 @@ class TopicTeacherPredictions:
             word_probs=np.concatenate([decode_word_probs(chunk, background) for chunk in chunks]),
         )
 
+    def files(self, method: TopicMethod) -> list[Path]:
+        """List the files of all clients' predictions for a method."""
+        found = ((self.folder / c).glob(f"{self._name(c, method)}-*.npz") for c in self.clients)
+        return [file for files in found for file in sorted(files)]
+
     def top_words(self, client: str, method: TopicMethod) -> Int64Array:
         """Return the top word indices of a client's topics, shape (num_topics, 10)."""
         summary = read_arrays(self.folder / client / f"{self._name(client, method)}-summary.npz")

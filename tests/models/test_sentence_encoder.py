@@ -14,7 +14,6 @@ import pytest
 
 from fedkd._utils.arrays import Float32Array
 from fedkd.models.determinism import single_thread
-from fedkd.models.hf.embedding_cache import link_public_cache
 from fedkd.models.hf.sentence_encoder import (
     SentenceEncoder,
     fixed_shape_batches,
@@ -78,23 +77,12 @@ def test_embedding_cache_computes_only_new_texts(
     assert np.array_equal(both[:50], first)
 
 
-def test_linked_caches_share_only_public_embeddings(
-    tiny_bert: str, tmp_path: Path, computed: Counter[str]
-):
-    public, private = TEXTS[:30], TEXTS[30:50]
-    caches = [tmp_path / name for name in ("server", "one", "two")]
-    link_public_cache(public, caches, tmp_path / "shared")
-    for cache in caches:
-        embed(tiny_bert, [*public[::-1], *private], cache)
-    assert computed == Counter(public) + Counter(private * 3)
-
-
 @pytest.mark.parametrize("num_bytes", [0, 200, 5000])
 def test_truncated_embedding_cache_is_rebuilt(
     num_bytes: int, tiny_bert: str, tmp_path: Path, computed: Counter[str]
 ):
     first = embed(tiny_bert, TEXTS, tmp_path)
-    (file,) = tmp_path.glob("*.sqlite")
+    (file,) = tmp_path.glob("*/*.sqlite")
     file.write_bytes(file.read_bytes()[:num_bytes])
     assert np.array_equal(embed(tiny_bert, TEXTS, tmp_path), first)
     embed(tiny_bert, TEXTS, tmp_path)

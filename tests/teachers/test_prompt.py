@@ -69,13 +69,8 @@ def test_contextual_calibration_divides_by_content_free_prediction(folder: str) 
     )
 
 
-def test_few_shot_examples_affect_predictions_and_content_hash(folder: str) -> None:
+def test_few_shot_examples_affect_predictions(folder: str) -> None:
     model, other = teacher(folder), make_context(1, seed=4)
-    assert (
-        model.content_hash(CONTEXT)
-        == teacher(folder).content_hash(CONTEXT)
-        != model.content_hash(other)
-    )
     assert not np.allclose(
         *(query_teacher(model, TEXTS[:2], context)[0] for context in (CONTEXT, other))
     )

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ModelError
-from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.model.text_encoder import MAX_TOKENS, TextEncoder, embed_documents
 from tests.errors import raises
@@ -16,7 +16,7 @@ from tests.topics.synthetic import make_sentences
 
 
 @pytest.mark.parametrize("kind", ["lsa:16", "encoder"])
-def test_embeddings_are_cached_and_memory_mapped(
+def test_embeddings_are_cached(
     tmp_path: Path, tiny_bert: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     encoder = tiny_bert if kind == "encoder" else kind
@@ -31,17 +31,17 @@ def test_embeddings_are_cached_and_memory_mapped(
         raise NotImplementedError
 
     monkeypatch.setattr(TextEncoder, "embed", fail)
+    monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", fail)
     second = embed_documents(texts, encoder, tmp_path)
-    assert isinstance(second, np.memmap)
     np.testing.assert_array_equal(first, second)
     with pytest.raises(NotImplementedError):
-        embed_documents([*texts[1:], texts[0]], encoder, tmp_path)
+        embed_documents([*texts, "new"], encoder, tmp_path)
 
 
 def test_corrupt_embedding_cache_is_recomputed(tmp_path: Path) -> None:
     texts = make_sentences(60)
     first = np.array(embed_documents(texts, "lsa:8", tmp_path))
-    (file,) = tmp_path.iterdir()
+    (file,) = tmp_path.glob("*/*")
     file.write_bytes(file.read_bytes()[:200])
     np.testing.assert_array_equal(embed_documents(texts, "lsa:8", tmp_path), first)
 

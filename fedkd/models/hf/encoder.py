@@ -12,6 +12,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.models.base import MaxLength, Precision, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import encoder_network, sentence_encoder
+from fedkd.models.hf.loading import resolve_model_dir
 
 
 class EncoderModel(TrainableModel):
@@ -37,6 +38,10 @@ class EncoderModel(TrainableModel):
     def feature_dim(self) -> int | None:
         """Size of the head's hidden layer, or None for a linear head."""
         return self.hidden_size or None
+
+    def files(self) -> tuple[Path, ...]:
+        """Return the directory of the pretrained weights."""
+        return (resolve_model_dir(self.name),)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""

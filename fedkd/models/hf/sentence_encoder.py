@@ -15,9 +15,9 @@ from torch import nn
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd._utils.progress import track
+from fedkd.cache.texts import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.embedding_cache import get_or_compute
 from fedkd.models.hf.loading import (
     STATIC_EMBEDDING_DIR,
     check_memory,
@@ -83,14 +83,9 @@ class SentenceEncoder:
             tokens = tokenize(self.tokenizer, texts, self.max_tokens)
             batches = eval_batches(np.arange(len(texts)), tokens.lengths, EVAL_BATCH_SIZE)
             return self._embed(tokens, [(indices, None) for indices in batches])
-        distinct = list(dict.fromkeys(texts))
-        vectors = get_or_compute(
-            cache_dir, self.fingerprint, distinct, self.embedding_dim, self.embed_batch_invariant
+        return cached_embeddings(
+            cache_dir, self.fingerprint, texts, self.embedding_dim, self.embed_batch_invariant
         )
-        if len(distinct) == len(texts):
-            return vectors
-        row_of = {text: row for row, text in enumerate(distinct)}
-        return vectors[[row_of[text] for text in texts]]
 
     def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:
         """Embed texts so that each result is bitwise independent of the other texts.

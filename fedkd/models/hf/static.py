@@ -51,6 +51,10 @@ class StaticEmbeddingModel(TrainableModel):
         """Size of the head's hidden layer, or None for a linear head."""
         return self.hidden_size or None
 
+    def files(self) -> tuple[Path, ...]:
+        """Return the directory of the pretrained weights."""
+        return (resolve_model_dir(self.name),)
+
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the embeddings cannot be loaded."""
         sentence_encoder.check_encoder_files(self.name)

@@ -109,6 +109,10 @@ class Transformer(TrainableModel):
         """The hidden size, or None if a pretrained checkpoint determines it."""
         return self.hidden_size if self.name is None else None
 
+    def files(self) -> tuple[Path, ...]:
+        """Return the directory of the pretrained weights."""
+        return () if self.name is None else (resolve_model_dir(self.name),)
+
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a file of the checkpoint is missing."""
         if self.name is not None:

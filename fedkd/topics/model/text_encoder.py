@@ -6,26 +6,24 @@ path of a sentence encoder, whose last hidden states are mean-pooled over the fi
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float16Array, FloatArray
-from fedkd._utils.files import write_array
+from fedkd.cache.texts import cached_embeddings
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models.hf.sentence_encoder import check_encoder_files, load_sentence_encoder
-from fedkd.protocol.release import fingerprint
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
 MAX_TOKENS = 256
 FINGERPRINT_KEY = "encoder_fingerprint"
 _LSA = re.compile(r"lsa:(\d+)")
-_LSA_VERSION = "lsa/1"
 
 
 @dataclass(frozen=True)
@@ -89,12 +87,12 @@ def load_text_encoder(folder: Path, metadata: Mapping[str, Any]) -> TextEncoder:
 def embed_documents(
     texts: Sequence[str], encoder: str, cache_dir: Path, fit_texts: Sequence[str] | None = None
 ) -> Float16Array:
-    """Embed documents, caching the result in a memory-mapped file.
+    """Embed documents, computing only those that are not cached.
 
     Args:
         texts: Space-separated tokens. With LSA, texts with no known words map to zero.
         encoder: Encoder name.
-        cache_dir: Cache directory. Entries are keyed by a hash of the texts and the encoder.
+        cache_dir: Cache directory.
         fit_texts: Texts to fit LSA on, by default ``texts``. Clients that fit on the same public
             texts share an embedding space.
 
@@ -107,20 +105,12 @@ def embed_documents(
     if not texts:
         raise ModelError("There are no documents to embed.", key="texts")
     dim = parse_lsa_dim(encoder)
+    if dim is None:
+        return _l2_normalize(load_sentence_encoder(encoder, MAX_TOKENS).encode(texts, cache_dir))
     fit = texts if fit_texts is None else fit_texts
-    if dim is not None:
-        identity = f"{_LSA_VERSION}/{dim}/{fingerprint(fit)}"
-    else:
-        identity = f"unit/{load_sentence_encoder(encoder, MAX_TOKENS).fingerprint}"
-    key = hashlib.sha256(f"{identity}/{fingerprint(texts)}".encode()).hexdigest()
-    file = cache_dir / f"{key}.npy"
-    vectors = _read_cached(file, len(texts))
-    if vectors is None:
-        write_array(file, fit_text_encoder(encoder, fit).embed(texts))
-        vectors = _read_cached(file, len(texts))
-    if vectors is None:
-        raise ModelError(f"Cannot read back the embeddings cached in {file}.", key="cache_dir")
-    return vectors
+    lsa = cache(lambda: fit_text_encoder(encoder, fit))
+    vectors = cached_embeddings(cache_dir, [encoder, fit], texts, dim, lambda t: lsa().embed(t))
+    return vectors.astype(np.float16)
 
 
 def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
@@ -156,13 +146,3 @@ def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
 def _l2_normalize(vectors: FloatArray) -> Float16Array:
     norm = np.linalg.norm(vectors, axis=1, keepdims=True)
     return (vectors / np.where(norm > 0, norm, 1)).astype(np.float16)
-
-
-def _read_cached(file: Path, num_samples: int) -> Float16Array | None:
-    """Return the cached embeddings, or None if the file is missing or corrupt."""
-    try:
-        vectors: Float16Array = np.load(file, mmap_mode="r", allow_pickle=False)
-    except (OSError, ValueError, EOFError):
-        return None
-    intact = vectors.ndim == 2 and len(vectors) == num_samples and vectors.dtype == np.float16
-    return vectors if intact else None

@@ -1,0 +1,65 @@
+"""The cached stages of a classification client: its teacher and the teacher's raw outputs.
+
+Cached outputs pass through the privacy gate like new ones, so every run has a complete ledger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd._utils.arrays import GenericArray
+from fedkd._utils.files import write_array
+from fedkd.cache.keys import fields_except
+from fedkd.models import MODELS, parse_teacher
+from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.protocol.messages import Metrics
+
+from ..client import Client
+from .pretrained import few_shot_examples, get_pretrained_teacher
+from .pretraining import LABELED_FILE
+
+# Settings that never change a teacher's raw outputs, and those that only apply after training.
+_UNRELATED = ("public_dir", "faults", "plugins", "student", "secure_aggregation", "top_k")
+_LIMITS = ("allowed_requests", "max_queries", "max_bytes")
+_AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs", "adversary")
+
+
+def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) -> Metrics:
+    """Restore this round's teacher or call ``fit``, which may depend on further ``inputs``."""
+    if get_pretrained_teacher(client) is not None:
+        return fit()
+    files = [client.folder / name for name in ("private.jsonl", LABELED_FILE)]
+    if client.config.pretrain_teacher:
+        files.append(client.folder / "test.jsonl")
+    key = [_settings(client, *_AFTER_TRAINING), files, client.public_folder / "transfer.jsonl"]
+    return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
+
+
+def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
+    """Memory-map an output of the trained teacher. ``name`` must identify the query."""
+    cache, key = client.cache, [_settings(client), client.round_dir / "teacher"]
+    if (teacher := get_pretrained_teacher(client)) is not None:
+        key.append(few_shot_examples(client, teacher))
+        # Endpoints cache single responses instead, so that failed ones are requested again.
+        if teacher.sends_texts or not (teacher.is_self_contained or client.config.code_version):
+            cache = replace(cache, shares_stages=False)
+    outputs = [f"predictions/{name}.npy", "not-publishable.json"]  # PATE writes the latter
+    file = client.round_dir / outputs[0]
+    cache.run("predictions", key, client.round_dir, outputs, lambda: write_array(file, compute()))
+    array: GenericArray = np.load(file, mmap_mode="r", allow_pickle=False)
+    return array
+
+
+def _settings(client: Client, *ignored: str) -> object:
+    config, policy = client.config, client.policy
+    teacher, mechanism = parse_teacher(config.teacher, "teacher"), get_mechanism(policy)
+    is_custom = teacher.model not in MODELS.builtin_paths or teacher.model == "callable"
+    return (
+        (teacher, config.code_version if is_custom or config.plugins else None, client.round),
+        fields_except(config, "teacher", "runtime", "code_version", *_UNRELATED, *ignored),
+        fields_except(policy, *_LIMITS, "mechanism", "epsilon", "delta"),
+        (mechanism, policy.epsilon, policy.delta) if mechanism.trains_teacher else mechanism.name,
+    )

@@ -1,0 +1,1 @@
+"""The content-addressed cache of teachers, predictions, embeddings, students and baselines."""
