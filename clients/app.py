@@ -17,7 +17,6 @@ from flwr.clientapp import ClientApp
 
 from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
 from fedkd.models.runtime import use_runtime
-from fedkd.privacy.policy import POLICY_FILE
 from fedkd.protocol.client_config import check_agreement
 from fedkd.protocol.messages import (
     REFUSED,
@@ -56,7 +55,7 @@ Handler = Callable[[Client, Fields], Release | RecordDict]
 def client_folder(context: Context) -> Path:
     """Return the directory of the client that this Flower node represents.
 
-    In a deployment, the node's ``data-dir`` has a subdirectory for each accepted configuration and
+    In a deployment, the node's ``data-dir`` has a subdirectory for each approved job and
     seed, and other runs are refused. In a simulation, the directory is inside the run directory.
     """
     run_folder = str(context.run_config["run-folder"])
@@ -67,7 +66,7 @@ def client_folder(context: Context) -> Path:
         folder = Path(run_folder) if run_folder else _resolve_run_dir(context.run_id, config)
         return folder / "clients" / f"{index:04d}"
     state, run = Path(str(data_dir)), "/".join(run_folder.split("/")[-2:])
-    check_agreement(state, state.parent / POLICY_FILE, run)
+    check_agreement(state, run)
     return state / run
 
 

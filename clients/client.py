@@ -3,16 +3,29 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import secrets
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import count_rows, hash_directory, hash_file, read_rows
+import numpy as np
+
+from fedkd._utils.arrays import GenericArray
+from fedkd._utils.files import (
+    count_rows,
+    hash_directory,
+    hash_file,
+    read_arrays,
+    read_rows,
+    write_arrays,
+)
 from fedkd._utils.seeds import derive_seed, teacher_seed
 from fedkd.cache.stages import StageCache
 from fedkd.errors import DataError, ReleaseError
 from fedkd.models import is_pretrained
-from fedkd.privacy.keystream import NoiseKey, NoiseStream, load_noise_secret
+from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.privacy.policy import check_accepts, permissive_policy, read_policy
 from fedkd.privacy.statistics import statistic_events
@@ -24,6 +37,8 @@ from fedkd.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.scenario.privacy import PrivacyPolicy
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_texts
+
+RELEASES_DIR = "releases"
 
 
 @dataclass(frozen=True)
@@ -43,11 +58,16 @@ class Client:
     @property
     def round_dir(self) -> Path:
         """Directory that contains this round's teacher."""
-        return self.folder / ROUNDS_DIR / str(self.round) if self.round else self.folder
+        return self.folder / ROUNDS_DIR / str(self.round) if self.round else self.teacher_dir
+
+    @property
+    def teacher_dir(self) -> Path:
+        """Directory of the first round's teacher, which outlives a job in a deployment."""
+        return Path(os.path.normpath(self.folder / self.config.teacher_dir))
 
     def at_round(self, number: int) -> Client:
         """Return a copy of this client set to its latest trained round, at most ``number``."""
-        if not (self.folder / "teacher.json").is_file():  # Later teachers depend on the first.
+        if not (self.teacher_dir / "teacher.json").is_file():  # Later teachers depend on the first.
             return replace(self, round=0)
         last = 0 if self.config.rounds is None else self.config.rounds.count - 1
         rounds = (replace(self, round=earlier) for earlier in range(min(number, last), 0, -1))
@@ -82,6 +102,14 @@ class Client:
         return self.cache.root
 
     @property
+    def public_cache_dir(self) -> Path:
+        """Feature cache for public texts. A deployed client keeps it apart from the private one.
+
+        Otherwise a cache hit would reveal membership, by its speed or its batch's rounding errors.
+        """
+        return self.cache_dir / "public" if self.config.deployed else self.cache_dir
+
+    @property
     def run_name(self) -> str | None:
         """Configuration and seed that identify this run in the ledger, or None in simulations."""
         return run_name(self.folder) if self.config.deployed else None
@@ -113,7 +141,9 @@ class Client:
 
     @property
     def num_teacher_samples(self) -> int | None:
-        """Size of the teacher's training set, or None if unknown for a pretrained teacher."""
+        """Public size of the teacher's training set, or None if it is unknown."""
+        if self.config.declared_samples is not None:
+            return self.config.declared_samples
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
         size: int | None = self.config.teacher.settings.get("num_train_samples")
@@ -121,8 +151,8 @@ class Client:
 
     @property
     def noise_key(self) -> NoiseKey:
-        """Key for the client's differential privacy noise, distinct for each round."""
-        secret = load_noise_secret(self.root) if self.config.deployed else b""
+        """Key for DP noise: new on every access if deployed, else fixed by the seed and round."""
+        secret = secrets.token_bytes(32) if self.config.deployed else b""
         seed, name = self.config.seed, self.config.name
         return NoiseKey(
             derive_seed(seed, name, self.round, "noise") if self.round else seed, name, secret
@@ -140,6 +170,24 @@ class Client:
     def get_noise_origin(self, stream: NoiseStream) -> str:
         """Return the ID of a DP noise generator for the privacy ledger, or "" if not recorded."""
         return stream.name if self.tracks_noise_origins else ""
+
+    def release_once(
+        self, request: str, mechanism: str, draw: Callable[[NoiseStream], dict[str, GenericArray]]
+    ) -> tuple[dict[str, GenericArray], str]:
+        """Return the noisy arrays of a request and the ID of their noise.
+
+        A deployed client stores them with the teacher and replays them for the same ``request``,
+        which must consist of public values. Noise is never applied twice or derived from the data.
+        """
+        stream = self.noise_key.stream(request, mechanism)
+        if not self.config.deployed:
+            return draw(stream), self.get_noise_origin(stream)
+        file = self.round_dir / RELEASES_DIR / f"{fingerprint([request, mechanism])}.npz"
+        if not file.is_file():
+            write_arrays(file, draw(stream) | {"origin": np.array(stream.name)})
+        arrays = read_arrays(file)
+        origin = str(arrays.pop("origin"))
+        return arrays, origin
 
     @property
     def teacher_hash(self) -> str:
@@ -161,6 +209,7 @@ class Client:
             delta=policy.delta,
             other_events=statistic_events(policy) if self.config.density_ratios else (),
             cache_dir=self.cache_dir,
+            declared_samples=self.config.declared_samples,
             num_trainings=1 if rounds is None else rounds.num_trainings,
         )
 
@@ -208,13 +257,9 @@ class Client:
     ) -> list[str]:
         """Return the public texts that a request names, after checking its hash and index range."""
         texts = self.public_texts(name)
-        local_id = public_fingerprint(self.folder, self.config, name)
-        if local_id != public_id:
-            raise ReleaseError(
-                f"$key is $value, but this client's {name} set has fingerprint {local_id!r}.",
-                key="transfer_id",
-                value=public_id,
-            )
+        if public_fingerprint(self.folder, self.config, name) != public_id:
+            message = f"$key is $value, which does not match this client's {name} set."
+            raise ReleaseError(message, key="transfer_id", value=public_id)
         if row_range is not None and not 0 <= row_range[0] < row_range[1] <= len(texts):
             raise ReleaseError(
                 f"$key must be a nonempty range within 0..{len(texts)}, but it is $value.",

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._flower.serde import content_bytes, encode_content
-from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import file_lock
+from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.files import file_lock, write_text
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.privacy import laplace_threshold
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_pld, epsilon_rdp, threshold_delta
@@ -21,9 +23,7 @@ from fedkd.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.ledger import LedgerEntry, metrics_entry, release_entry
 from fedkd.privacy.mechanisms import Mechanism, get_mechanism
-from fedkd.privacy.near_duplicates import check_near_duplicates
-from fedkd.privacy.policy import check_policy, permissive_policy, read_policy, require_local_texts
-from fedkd.protocol.client_config import DELIVERED_DIR
+from fedkd.privacy.policy import check_policy, permissive_policy, read_policy
 from fedkd.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.protocol.messages import (
     Fields,
@@ -37,7 +37,7 @@ from fedkd.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.requests import REQUESTS, RequestKind
 from fedkd.scenario.privacy import PrivacyPolicy
 
-from .client import Client
+from .client import RELEASES_DIR, Client
 
 _PROTECTED_ARRAYS = ("probs", "bias")
 _RELATIVE_TOLERANCE = 1e-9
@@ -76,10 +76,6 @@ class Gate:
         if REQUESTS[kind].spends_budget:
             row_range = int(fields.get("start", 0)), int(fields.get("stop", 0))
             self._check_max_queries(row_range, repeated=self._was_released(fields, row_range))
-            limit, client = policy.max_near_duplicate_fraction, self.client
-            if REQUESTS[kind].public_set == "transfer" and limit is not None:
-                require_local_texts(policy, delivered=client.config.public_dir == DELIVERED_DIR)
-                check_near_duplicates(policy, client.folder, client.public_texts("transfer"))
 
     def release_reply(
         self, kind: RequestKind, reply: Release | RecordDict, fields: Fields
@@ -128,18 +124,24 @@ class Gate:
             origin = release.origin or _teacher_origin(self.client.last_trained)
             return replace(release, origin=origin)
         self._check_repeats(release, mechanism)
+
+        def draw(name: str, stream: NoiseStream) -> dict[str, GenericArray]:
+            if (event := self._event(release, mechanism, repeated=False)) and self.budget.run:
+                self._check_budget(event)  # Do not store what can never be sent.
+            raw = release.arrays[name]
+            noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
+            return {name: noisy.reshape(raw.shape).astype(raw.dtype)}
+
         arrays, origin = dict(release.arrays), release.origin
         for name in _PROTECTED_ARRAYS:
             if name in arrays:
-                values = np.atleast_2d(np.asarray(arrays[name], np.float64))
                 # Never reuse noise across different samples or mechanism settings.
                 subject = (release.kind, name, release.transfer_id, release.row_range)
                 purpose = repr((*subject, mechanism.parameters))
-                key = self.client.noise_key.bind(values.tobytes())
-                stream = key.stream(purpose, mechanism.name)
-                origin += self.client.get_noise_origin(stream)
-                changed = _protect(mechanism, values, stream).reshape(arrays[name].shape)
-                arrays[name] = changed.astype(arrays[name].dtype)
+                noisy, noise = self.client.release_once(
+                    purpose, mechanism.name, partial(draw, name)
+                )
+                arrays[name], origin = noisy[name].astype(arrays[name].dtype), origin + noise
         steps = [release.mechanism] if release.mechanism != "none" else []
         processing = "; ".join([*steps, mechanism.name])
         return replace(release, arrays=arrays, mechanism=processing, origin=origin)
@@ -190,7 +192,10 @@ class Gate:
             return None
         start, stop = release.row_range
         num_queries = 1 if release.kind == "statistic" else stop - start
-        return mechanism.event(num_queries, len(self.client.config.class_names))
+        event = mechanism.event(num_queries, len(self.client.config.class_names))
+        # A replay is free in any encoding, and whether or not it is masked.
+        is_replay = event and release.origin and self.budget.is_accounted(event, release.origin)
+        return None if is_replay else event
 
     def _unaccounted_training(self, mechanism: Mechanism) -> PrivacyEvent | None:
         """Return the teacher's DP training cost not yet charged to the privacy budget, or None.
@@ -244,10 +249,9 @@ class Gate:
                 )
 
     def _was_released(self, fields: Fields, row_range: RowRange) -> bool:
-        """Return whether the client already sent predictions for these samples in this run."""
-        key = self.budget.run, str(fields.get("transfer_id"))
-        released = self.budget.ledger.chunks.items()
-        return any(row_range in chunks for (run, _, name), chunks in released if (run, name) == key)
+        """Return whether the client already sent predictions for these samples in any run."""
+        key, released = str(fields.get("transfer_id")), self.budget.ledger.chunks.items()
+        return any(row_range in chunks for (_, _, name), chunks in released if name == key)
 
     def _check_max_queries(self, row_range: RowRange, *, repeated: bool) -> None:
         policy = self.policy
@@ -275,11 +279,13 @@ class Gate:
             )
 
     def _filter_metrics(self, kind: RequestKind, content: RecordDict) -> RecordDict:
-        """Under DP, report only the sample count, since other training metrics leak data."""
-        policy = self.policy
-        if kind != "train" or policy is None or get_mechanism(policy).unit is None:
+        """Report the declared sample count and, under DP, no other training metrics."""
+        if kind != "train":
             return content
-        return metrics_content({"num_samples": parse_metrics(content)["num_samples"]})
+        metrics = {} if get_mechanism(self.client.policy).unit else parse_metrics(content)
+        if metrics and self.client.config.declared_samples is None:
+            return content
+        return metrics_content(metrics | {"num_samples": self.client.num_teacher_samples or 0})
 
 
 @contextmanager
@@ -304,10 +310,13 @@ def get_gate(client: Client) -> Gate:
 
 def _teacher_origin(client: Client) -> str:
     """Return an ID of the teacher's training run, so that its privacy cost is charged once."""
-    if not client.tracks_noise_origins:
-        return ""
-    key = client.noise_key.bind(client.teacher_hash.encode())
-    return client.get_noise_origin(key.stream("teacher", "origin"))
+    if not client.config.deployed:
+        return client.get_noise_origin(client.noise_key.stream("teacher", "origin"))
+    # The ID is random: equal weights must not make a second training free, or visible.
+    file = client.round_dir / RELEASES_DIR / "origin"
+    if not file.is_file():
+        write_text(file, secrets.token_hex(16))
+    return file.read_text(encoding="utf-8")
 
 
 def _merge_events(first: PrivacyEvent, second: PrivacyEvent) -> PrivacyEvent:
@@ -321,7 +330,7 @@ def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> 
 
     DP mechanisms treat these as uniform to hide which are missing. Other mechanisms keep the zeros.
     """
-    missing = ~prediction_mask(probs)
+    missing = ~(prediction_mask(probs) & np.isfinite(probs).all(axis=1))
     if not missing.any():
         return mechanism.apply(probs, stream)
     protected = mechanism.apply(np.where(missing[:, None], 1 / probs.shape[1], probs), stream)

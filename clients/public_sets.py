@@ -1,7 +1,8 @@
 """Read public datasets from a client's disk, or receive them from the server in chunks.
 
 A server that could choose new texts for every query could run adaptive membership inference. A
-client therefore accepts only one transfer set and one test set per configuration and seed.
+client therefore accepts only one transfer set and one test set per configuration and seed. A
+deployed client only uses the sets in the job that it approved.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import numpy as np
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import count_rows, read_json, read_rows, write_array, write_json, write_rows
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.protocol.client_config import DELIVERED_DIR, MIN_TRANSFER_SAMPLES, ClientConfig
+from fedkd.protocol.client_config import DELIVERED_DIR, ClientConfig
 from fedkd.protocol.messages import Fields
 from fedkd.protocol.release import RowRange, fingerprint
 
@@ -58,7 +59,7 @@ def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
     Raises:
         ReleaseError: If server delivery is disabled, the set is too large, or its fingerprint is
             wrong, in which case all chunks are discarded.
-        PolicyError: If the set is too small or differs from the one announced first.
+        PolicyError: If the set differs from the one announced first.
     """
     name, total = str(fields["set"]), int(fields["num_samples"])
     if config.public_dir != DELIVERED_DIR or name not in PUBLIC_SETS:
@@ -69,16 +70,11 @@ def store_text_chunk(folder: Path, config: ClientConfig, fields: Fields) -> int:
     chunk: list[str] = json.loads(str(fields["texts"]))
     announced = {"num_samples": total, "transfer_id": str(fields["transfer_id"])}
     start, manifest = int(fields["start"]), public / f"{name}.json"
-    minimum = MIN_TRANSFER_SAMPLES if config.deployed and name == "transfer" else 1
-    if not manifest.is_file() and total >= minimum:
+    if not manifest.is_file():
         write_json(manifest, announced)
-    if (
-        not manifest.is_file()
-        or read_json(manifest) != announced
-        or not 0 <= start <= total - len(chunk)
-    ):
+    if read_json(manifest) != announced or not 0 <= start <= total - len(chunk):
         raise PolicyError(
-            f"The {name} set must keep its original size and hash and have >= {minimum} samples.",
+            f"The {name} set must keep its original size and hash.",
             code="public_set_refused",
             hint="Use a new seed or configuration to send a different set.",
         )

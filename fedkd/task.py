@@ -16,10 +16,12 @@ from fedkd._utils.files import can_write, read_json
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset
 from fedkd.errors import DataError, ScenarioError
-from fedkd.protocol.client_config import check_transfer_size
+from fedkd.protocol.client_config import ClientConfig, check_transfer_size
+from fedkd.protocol.job import PublicData
 from fedkd.report.metrics import Metric
 from fedkd.report.summary import Summary
 from fedkd.report.terminal.plan import Plan
+from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
@@ -27,47 +29,44 @@ from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.student import Student
 
 
-class Deployment(Protocol):
-    """Task-specific setup of the server and the clients for one seed of a deployment."""
+class ServerSetup(Protocol):
+    """Task-specific setup of a deployed server for one seed of a job."""
 
     @property
     def public(self) -> PublicSets:
-        """The public datasets, which the server and the clients load independently."""
+        """The public datasets, with any labels."""
 
-    def can_read(self, file: Path) -> bool:
-        """Return whether this task supports the file as a private dataset."""
+    def public_data(self) -> PublicData:
+        """Return the public inputs that the job delivers to the clients."""
 
-    def read_private(
-        self, file: PrivateFile, settings: ClientSettings
-    ) -> tuple[TextDataset, Sequence[str]]:
-        """Load a client's private dataset and data quality warnings, or raise ``DataError``."""
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
+        """Validate the student, precompute the server's inputs and return any warnings."""
+
+
+class ClientSetup(Protocol):
+    """Task-specific setup of a deployed client for one seed of a job."""
+
+    @property
+    def num_queries(self) -> int:
+        """Number of predictions that per-prediction DP noise must cover."""
+
+    @property
+    def teacher_inputs(self) -> object:
+        """JSON values outside of the client's configuration that the teacher depends on."""
+
+    def read_private(self, file: PrivateFile) -> tuple[TextDataset, Sequence[str]]:
+        """Load a private dataset and data quality warnings, or raise ``DataError``."""
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Restrict a client's privacy policy to the necessary requests and calibrate its DP noise.
+        """Restrict a policy to the job's requests, or raise ``PolicyError`` if it cannot apply."""
 
-        Raises :class:`~fedkd.errors.PolicyError` if the privacy mechanism is incompatible.
-        """
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the arrays that each kind of request returns. "" means that it returns none."""
 
-    def write_client(
-        self,
-        staging_dir: Path,
-        home: Path,
-        settings: ClientSettings,
-        private: TextDataset,
-        test: TextDataset,
+    def write(
+        self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset
     ) -> Sequence[str]:
-        """Validate a client's model, write its data and return notices for its operator.
-
-        Args:
-            staging_dir: Directory for files that must not change once the teacher is trained.
-            home: The client's directory for this seed, used for precomputed caches.
-            settings: Contents of ``client.toml``. Paths are relative to the working directory.
-            private: The teacher's training set.
-            test: The client's local test set.
-        """
-
-    def prepare_server(self, folder: RunDirectory) -> Sequence[str]:
-        """Validate the student, precompute the server's inputs and return any warnings."""
+        """Validate the teacher, write the task's files to ``folder`` and return any warnings."""
 
 
 class Task(Protocol):
@@ -121,8 +120,13 @@ class Task(Protocol):
     def client_model(self, scenario: Scenario, index: int, name: str) -> BaseModel:
         """Return the model configuration that the scenario assigns to a client."""
 
-    def open_deployment(self, scenario: Scenario, seed: int) -> Deployment:
-        """Load a seed's public datasets."""
+    def server_setup(self, scenario: Scenario, seed: int) -> ServerSetup:
+        """Load a seed's public datasets on a deployed server."""
+
+    def client_setup(
+        self, scenario: Scenario, settings: ClientSettings, public: PublicData
+    ) -> ClientSetup:
+        """Combine a job's scenario and public data with a deployed client's own settings."""
 
     def write_report(self, folder: Path) -> Path:
         """Write the summary and HTML report of the completed seeds and return the report path."""

@@ -13,6 +13,7 @@ import pytest
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
 from fedkd.privacy.mechanisms import MECHANISMS
+from fedkd.scenario.client import ClientSettings
 from fedkd.scenario.config import Scenario
 from fedkd.validation import valid_keys_at
 
@@ -148,7 +149,7 @@ def string_value(node: ast.AST) -> str:
 def is_scenario_key(key: str) -> bool:
     """Return whether the scenario, or a built-in model, method or mechanism, has this key."""
     key = re.sub(r"\.\d+", "", key)
-    candidates = [(Scenario, key.split("."))]
+    candidates = [(Scenario, key.split(".")), (ClientSettings, key.split("."))]
     for table, registry in REGISTRIES.items():
         if key.startswith(f"{table}."):
             path = key.removeprefix(f"{table}.").split(".")

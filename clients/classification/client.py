@@ -41,7 +41,7 @@ from fedkd.training.label_losses import supervised_loss
 from fedkd.training.subclass_distillation import subclass_training_loss
 
 from ..adversary import poison_follow_up, poison_probabilities
-from ..client import Client
+from ..client import RELEASES_DIR, Client
 from .codistillation import (
     PERSONALIZED_LINK,
     check_consensus_request,
@@ -76,15 +76,16 @@ class ClassifierClient:
         if not file.is_file():
             # Discard models derived from a previous teacher, which may not have been private.
             (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
-            if (client.folder / ROUNDS_DIR).exists():
-                shutil.rmtree(client.folder / ROUNDS_DIR)
+            for derived in (client.folder / ROUNDS_DIR, client.round_dir / RELEASES_DIR):
+                if derived.exists():
+                    shutil.rmtree(derived)
             metrics = cached_teacher(client, self._fit_teacher)
             # Teachers are never published, so they need no model card.
             (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
             write_json(file, metrics)
         return dict(read_json(file))
 
-    def teacher(self) -> Classifier:
+    def teacher(self, *, private_inputs: bool = False) -> Classifier:
         """Load the locally trained teacher, raising :class:`ReleaseError` for a pretrained one."""
         self.train()
         if get_pretrained_teacher(self.client) is not None:
@@ -94,7 +95,8 @@ class ClassifierClient:
                 value=self.client.config.teacher.model,
                 hint="Use a distillation method that only needs predictions.",
             )
-        return classifier.load_classifier(self.client.round_dir / "teacher", self.client.cache_dir)
+        cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
+        return classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
 
     def predict(self, texts: Sequence[str]) -> Float64Array:
         """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).
@@ -107,7 +109,8 @@ class ClassifierClient:
         self.train()
         with single_thread():
             mechanism = get_mechanism(self.client.policy)
-            votes = mechanism.predict_ensemble(self.client.teacher_setup, texts)
+            setup = replace(self.client.teacher_setup, cache_dir=self.client.public_cache_dir)
+            votes = mechanism.predict_ensemble(setup, texts)
             return trainer.predict_proba(self.teacher(), texts) if votes is None else votes
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
@@ -158,6 +161,8 @@ class ClassifierClient:
         inputs = random_inputs(texts, config.num_bias_inputs, config.seed)
         probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
         probs = probs[prediction_mask(probs)]
+        if not len(probs) and get_mechanism(self.client.policy).unit:  # A refusal has no noise.
+            probs = np.ones((1, probs.shape[1]))
         probs /= probs.sum(axis=1, keepdims=True)  # Undo float16 rounding of the sums.
         if not len(probs):
             raise ReleaseError(
@@ -274,7 +279,7 @@ class ClassifierClient:
             probs = predict_pretrained(self.client, pretrained, test["text"])
         else:
             with single_thread():
-                probs = trainer.predict_proba(self.teacher(), test["text"])
+                probs = trainer.predict_proba(self.teacher(private_inputs=True), test["text"])
         return score_predictions(probs, test["label"], self.client.config.label_set)
 
     def _fit_teacher(self) -> Metrics:
@@ -346,7 +351,8 @@ class ClassifierClient:
     def _describe_usage(self, texts: Sequence[str]) -> str:
         """Describe a pretrained teacher's API usage for these texts, or return "" if none."""
         pretrained = get_pretrained_teacher(self.client)
-        if pretrained is None:
+        # Token counts depend on the private few-shot examples.
+        if pretrained is None or get_mechanism(self.client.policy).unit:
             return ""
         return pretrained.describe_usage(texts, teacher_context(self.client, pretrained))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -85,7 +86,8 @@ def train_on_consensus(
     config, rounds = client.config, client.config.rounds or RoundsConfig()
     model = parse_model(config.teacher, "teacher")
     mechanism, last = get_mechanism(client.policy), client.at_round(client.round - 1)
-    teacher = load_with_extended_vocab(last.round_dir / "teacher", texts, client.cache_dir)
+    cache_dir = client.public_cache_dir if mechanism.trains_teacher else client.cache_dir
+    teacher = load_with_extended_vocab(last.round_dir / "teacher", texts, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
     trainer.fit(teacher, texts, soft_label_loss(consensus), settings, seed=seed)
@@ -134,7 +136,7 @@ def select_personalized_model(client: Client) -> None:
     link = client.folder / PERSONALIZED_LINK
     link.unlink(missing_ok=True)
     teacher_dir = replace(client, round=chosen).round_dir / "teacher"
-    link.symlink_to(teacher_dir.relative_to(client.folder), target_is_directory=True)
+    link.symlink_to(os.path.relpath(teacher_dir, client.folder), target_is_directory=True)
 
 
 def _predict_classes(client: Client, texts: Sequence[str]) -> Int64Array:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +24,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import check_accepts
 from fedkd.protocol.messages import Fields, Metrics
+from fedkd.protocol.release import fingerprint
 from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
 
@@ -76,8 +78,11 @@ def store_labeled_chunk(client: Client, fields: Fields) -> Metrics:
     if stored == total:
         parts = [read_rows(file) for file in sorted(staging.glob("*.jsonl"))]
         joined = {name: [value for part in parts for value in part[name]] for name in chunk}
-        write_rows(client.folder / LABELED_FILE, joined)
         shutil.rmtree(staging)
+        received = fingerprint([*joined["text"], *map(str, joined["label"])])
+        if client.config.labeled_id not in (None, received):
+            raise ReleaseError("The labeled $key differ from the approved ones.", key="texts")
+        write_rows(client.folder / LABELED_FILE, joined)
     return {"num_samples": stored}
 
 
@@ -113,7 +118,8 @@ def pretrain(client: Client) -> Path | None:
     label = np.asarray(columns["label"], np.int64)[indices]
     model = parse_model(config.teacher, "teacher")
     with single_thread():
-        teacher = client.teacher_setup.build(public, fit_texts=[*public, *texts])
+        setup = replace(client.teacher_setup, cache_dir=client.public_cache_dir)
+        teacher = setup.build(public, fit_texts=[*public, *texts])
         trainer.fit(
             teacher,
             texts,

@@ -13,9 +13,10 @@ from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.models.determinism import single_thread
+from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.laplace_threshold import NAME, UNIT, WordNoise
 from fedkd.protocol.messages import Fields, Metrics
-from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange, fingerprint
+from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery, check_topic_policy
 from fedkd.topics.model.factory import load_embeddings, train_model
@@ -58,17 +59,24 @@ class TopicClient:
         self.client.check_public_set("transfer", public_id)
         texts, min_df = self.client.texts("private"), self.config.vocabulary.min_client_df
         mechanism = f"words in at least {min_df} private documents"
-        noise, cost, origin = None, PrivacyCost(), ""
+        cost, origin = PrivacyCost(), ""
         settings: WordNoise | None = None
         if self.config.vocabulary.strategy == "public":
             texts, mechanism = [], "no words (public vocabulary only)"
         else:
-            settings = self._word_noise(len(texts))
-        if settings is not None:
-            # Never reuse noise across different documents or thresholds.
-            purpose = f"({settings.stream_id}, {min_df}, {fingerprint(texts)!r})"
-            stream = self.client.noise_key.stream("vocabulary", purpose)
-            noise, origin = (settings, stream), self.client.get_noise_origin(stream)
+            settings = self._word_noise(self.client.num_teacher_samples or 0)
+
+        def count(stream: NoiseStream | None = None) -> NamedArrays:
+            noise = (settings, stream) if settings and stream else None
+            counts = release_word_counts(texts, min_df=min_df, noise=noise)
+            frequencies = np.array(list(counts.values()), np.uint32)
+            return {"words": pack_words(tuple(counts)), "frequencies": frequencies}
+
+        if settings is None:
+            arrays = count()
+        else:
+            purpose = f"({settings.stream_id}, {min_df})"
+            arrays, origin = self.client.release_once("vocabulary", purpose, count)
             threshold = max(min_df, settings.threshold)
             parameters = asdict(settings) | {"threshold": threshold}
             cost = PrivacyCost(NAME, parameters, UNIT, event=settings.event.to_dict())
@@ -76,13 +84,9 @@ class TopicClient:
                 f"words with a noisy count of at least {threshold:.4g} private documents, Laplace "
                 f"noise of scale {settings.max_words_per_doc / settings.epsilon:g}"
             )
-        counts = release_word_counts(texts, min_df=min_df, noise=noise)
         return Release(
             "statistic",
-            {
-                "words": pack_words(tuple(counts)),
-                "frequencies": np.array(list(counts.values()), np.uint32),
-            },
+            arrays,
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=(0, 0),
@@ -174,6 +178,7 @@ class TopicClient:
         """
         if not self.client.config.deployed:
             return
+        folder = self.client.folder / "topics" / folder.name  # Count per job, not per teacher.
         seen = {file.name.partition("-")[0] for file in folder.parent.glob("*-*")}
         if len(seen | {folder.name.partition("-")[0]}) > MAX_VOCABULARIES:
             raise PolicyError(
@@ -261,7 +266,8 @@ class TopicClient:
 
     def _documents(self, name: str, texts: list[str], vocabulary: Vocabulary) -> DocumentInputs:
         private = name in ("private", "own-test")
-        folder = self.client.folder if private else self.client.public_folder
+        is_own = private or self.client.config.deployed
+        folder = self.client.teacher_dir if is_own else self.client.public_folder
         embeddings = load_embeddings(
             self._settings, folder, name, texts, self.client.texts("transfer")
         )
@@ -271,7 +277,8 @@ class TopicClient:
         vocabulary_id, round_index = str(fields["vocabulary_id"]), int(fields["round"])
         if not vocabulary_id.isalnum():
             raise ReleaseError("$key must be a hash.", key="vocabulary_id", value=vocabulary_id)
-        return self.client.folder / "topics" / f"{vocabulary_id[:12]}-{round_index}"
+        root = self.client.folder if round_index else self.client.teacher_dir
+        return root / "topics" / f"{vocabulary_id[:12]}-{round_index}"
 
 
 def load_topic_client(client: Client) -> TopicClient:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json, write_rows
+from fedkd._utils.files import write_json
 from fedkd._utils.seeds import teacher_seed
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
@@ -17,91 +17,92 @@ from fedkd.classification.prepare import check_pretrained_teacher
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
 from fedkd.classification.transfer import augment_transfer_set
-from fedkd.data.corpus import Corpus, load_corpus
+from fedkd.classification.unlabeled import check_classes, load_transfer_set
+from fedkd.data.corpus import load_corpus
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import TextDataset
-from fedkd.data.server_data import split_server_data
-from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, split_transfer_set
-from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.data.server_data import ServerDataset, split_server_data
+from fedkd.data.transfer import (
+    split_transfer_set,
+)
+from fedkd.errors import DataError, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
-from fedkd.privacy.policy import calibrate_policy
+from fedkd.protocol.client_config import ClientConfig
+from fedkd.protocol.job import PublicData
+from fedkd.protocol.release import fingerprint
+from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
-from fedkd.scenario.label_sets import LabelSet
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.subclass.query import ALLOWED_QUERIES_FILE
 from fedkd.teachers.base import PretrainedTeacher
 
 
 @dataclass(frozen=True)
-class ClassifierDeployment:
-    """Implementation of :class:`fedkd.task.Deployment` for one seed of a classification run."""
+class ClassifierClientSetup:
+    """Implementation of :class:`fedkd.task.ClientSetup` for classification."""
 
     scenario: Scenario
-    public: PublicSets
-    corpus: Corpus
-    transfer_split: TransferSplit
-    seed: int
+    settings: ClientSettings
+    public: PublicData
+    teacher_inputs = None
 
-    def can_read(self, file: Path) -> bool:
-        """Return whether ``file`` is a CSV, JSON Lines or Parquet file."""
-        return file.is_file() and file.suffix in SUFFIXES
+    @property
+    def num_queries(self) -> int:
+        """Number of predictions to budget for, including a later job's class-bias estimate."""
+        return count_queries(self.scenario, len(self.public.transfer)) + 1
 
-    def _label_set(self, client: str) -> LabelSet | None:
-        return resolve_label_sets(self.scenario.labels, self.public, [client]).get(client)
-
-    def read_private(
-        self, file: PrivateFile, settings: ClientSettings
-    ) -> tuple[TextDataset, Sequence[str]]:
-        """Read a client's labeled data, dropping texts that also occur in the transfer set."""
-        data = settings.data
+    def read_private(self, file: PrivateFile) -> tuple[TextDataset, Sequence[str]]:
+        """Read a client's labeled data. The job only determines how the classes are numbered."""
+        file.check_suffix(SUFFIXES)
+        data, own = self.settings.data, self.public.label_sets.get(self.settings.name)
+        classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
+        if missing := sorted(set(data.class_names or ()) - set(classes)):
+            message = "$key in client.toml lists $value, which are not classes of the job."
+            raise DataError(message, key="data.class_names", value=missing)
+        if data.context_turns != (turns := self.scenario.data.context_turns):
+            message = "The job needs $key = $value in client.toml."
+            raise DataError(message, key="data.context_turns", value=turns)
         columns = ColumnNames(
             data.text_column,
             data.label_column,
             None,
             delimiter=data.delimiter,
             on_bad_rows=data.on_bad_rows,
-            context=self.scenario.data.context_turns,
+            context=data.context_turns,
             dialogue=data.dialogue_column,
             turn=data.turn_column,
         )
-        own = self._label_set(settings.name)
-        classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
-        table, warnings = read_table(file.path, file.raw_path, columns, tuple(classes))
+        declared = data.class_names or tuple(classes)
+        table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)
-        dataset = TextDataset(table.text, label, table.domain)
-        private = exclude_texts(dataset, normalized_texts(self.transfer_split.transfer))
-        if not private:
-            raise DataError(
-                "Every text in $value is in the public transfer set. Point $key to private data.",
-                key=file.key,
-                value=file.raw_path,
-            )
-        if dropped := len(table.text) - len(private):
-            note = f"Dropped {dropped} samples of {file.raw_path} that are in the transfer set."
-            warnings = (*warnings, Notice(note, code="transfer_overlap", count=dropped))
-        return private, warnings
+        return TextDataset(table.text, label, table.domain), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Calibrate a client's DP noise for all seeds, and allow only necessary server requests."""
-        queries = len(self.scenario.seeds) * count_queries(self.scenario, len(self.public.transfer))
-        policy = calibrate_policy(policy, queries, len(self.public.class_names))
+        """Allow only the server requests that the job needs."""
         return restrict_policy(policy, self.scenario)
 
-    def write_client(
-        self,
-        staging_dir: Path,
-        home: Path,
-        settings: ClientSettings,
-        private: TextDataset,
-        test: TextDataset,
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the teacher outputs that each kind of request returns."""
+        texts, test = f"{len(self.public.transfer)} transfer texts", len(self.public.test)
+        outputs = ", ".join(sorted({str(query["kind"]) for query in self._follow_ups}))
+        return {
+            "predict_transfer": f"class probabilities for {texts}",
+            "secagg_masked": f"masked class probabilities for {texts}",
+            "predict_test": f"class probabilities for {test} public test texts" if test else "",
+            "bias": "mean prediction on random texts, which reflects the class distribution",
+            "follow_up": f"the teacher's {outputs} for {texts}",
+        }
+
+    def write(
+        self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset
     ) -> Sequence[str]:
-        """Validate the teacher and write the client's datasets; return any teacher warnings."""
-        table = settings.teacher
+        """Validate the teacher and write the allowed queries; return any teacher warnings."""
+        table = config.teacher
         try:
             teacher = parse_teacher(table, "teacher")
             check_keys(table.settings, "teacher", {table.model})
@@ -114,26 +115,51 @@ class ClassifierDeployment:
         if isinstance(teacher, PretrainedTeacher):
             notes = check_pretrained_teacher(
                 teacher,
-                self.public.transfer.text,
+                self.public.transfer,
                 self.public.class_names,
                 private,
-                label_set=self._label_set(settings.name),
-                seed=teacher_seed(self.seed, settings.name),
+                label_set=config.label_set,
+                seed=teacher_seed(config.seed, config.name),
                 timeout=self.scenario.run.timeout,
             )
-        for name, dataset in (("private", private), ("test", test)):
-            columns = {"text": dataset.text, "label": dataset.label.tolist()}
-            write_rows(staging_dir / f"{name}.jsonl", columns)
-        planned = [
-            q for m in parse_methods(self.scenario.method) for q in m.requirements.follow_ups
-        ]
-        write_json(
-            home / ALLOWED_QUERIES_FILE,
-            [{"kind": kind, **split.to_fields()} for kind, split in planned],
-        )
+        write_json(folder / ALLOWED_QUERIES_FILE, self._follow_ups)
         return notes
 
-    def prepare_server(self, folder: RunDirectory) -> Sequence[str]:
+    @property
+    def _follow_ups(self) -> list[dict[str, object]]:
+        queries = (
+            q for m in parse_methods(self.scenario.method) for q in m.requirements.follow_ups
+        )
+        return [{"kind": kind, **split.to_fields()} for kind, split in queries]
+
+
+@dataclass(frozen=True)
+class ClassifierServerSetup:
+    """Implementation of :class:`fedkd.task.ServerSetup` for classification."""
+
+    scenario: Scenario
+    public: PublicSets
+    labeled: ServerDataset | None = None
+
+    def public_data(self) -> PublicData:
+        """Return the class names, ground cost and unlabeled texts for the clients."""
+        public, labels, server = self.public, self.scenario.labels, self.scenario.server
+        cost, labeled_id = build_label_spaces(labels, (), public)[labels.geometry].cost, ""
+        if server and server.pretrain_teachers and self.labeled is not None:
+            train = self.labeled.train
+            labeled_id = fingerprint([*train.text, *map(str, train.label)])
+        named = [str(client) for table in labels.override for client in table.clients]
+        return PublicData(
+            class_names=public.class_names,
+            transfer=public.transfer.text,
+            test=public.test.text,
+            num_augmented=public.num_augmented,
+            ground_cost=() if np.array_equal(cost, 1 - np.eye(len(cost))) else cost.tolist(),
+            label_sets=resolve_label_sets(labels, public, named),
+            labeled_id=labeled_id,
+        )
+
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, cache the label spaces and write the server's labeled data."""
         student = parse_model(self.scenario.student, "student")
         student.check_files()
@@ -141,31 +167,30 @@ class ClassifierDeployment:
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
         server, scenario = self.scenario.server, self.scenario
-        if server is None:
+        if server is None or self.labeled is None:
             return ()
         evaluate = scenario.clients.evaluate_student
         check_server_model(server, student, self.public.class_names, (), client_evaluation=evaluate)
-        split = split_server_data(
-            self.corpus, self.transfer_split, scenario.data, scenario.labels, server, seed=self.seed
-        )
-        split.dataset.write(folder.server)
-        return split.warnings
+        self.labeled.write(folder.server)
+        return ()
 
 
-def open_deployment(scenario: Scenario, seed: int) -> ClassifierDeployment:
-    """Load the transfer and test sets. The rest of the training split is not given to clients."""
-    server = scenario.server
-    server_split = "train" if server is None else server.from_
-    corpus = load_corpus(scenario.data, scenario.labels, seed, server_split)
-    split = split_transfer_set(corpus, scenario.data, seed)
-    check_samples_per_round(scenario.rounds, len(split.transfer))
-    public = PublicSets(
-        class_names=corpus.class_names,
-        values=corpus.values,
-        coordinates=corpus.coordinates,
-        transfer=split.transfer,
-        test=corpus.splits["test"],
-        warnings=(*corpus.warnings, *split.warnings),
-    )
-    public = augment_transfer_set(public, public.test.text, scenario, seed)
-    return ClassifierDeployment(scenario, public, corpus, split, seed)
+def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
+    """Load the transfer set and any test set. The rest of the data is not given to clients."""
+    data, labels, server, labeled = scenario.data, scenario.labels, scenario.server, None
+    if data.labeled:
+        corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
+        split = split_transfer_set(corpus, data, seed)
+        transfer, warnings = split.transfer, (*corpus.warnings, *split.warnings)
+        if server is not None:
+            own = split_server_data(corpus, split, data, labels, server, seed=seed)
+            labeled, warnings = own.dataset, (*warnings, *own.warnings)
+        test = corpus.splits["test"] if data.has_test_set else transfer.select([])
+        classes = corpus.class_names, corpus.values, corpus.coordinates
+    else:
+        transfer, warnings = load_transfer_set(data, seed)
+        test, classes = transfer.select([]), (check_classes(labels.keep or ()), None, None)
+    check_samples_per_round(scenario.rounds, len(transfer))
+    public = PublicSets(*classes, transfer, test, warnings)
+    public = augment_transfer_set(public, test.text, scenario, seed)
+    return ClassifierServerSetup(scenario, public, labeled)

@@ -29,7 +29,6 @@ from fedkd.privacy.policy import (
     check_policy,
     check_requests,
     check_teacher,
-    require_local_texts,
     restrict_requests,
     scenario_error_paths,
 )
@@ -99,7 +98,6 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
                 check_policy(policy, size)
                 check_teacher(policy, setup.model, pretrained=is_pretrained(setup.model.model))
                 check_requests(policy, required)
-                require_local_texts(policy, delivered=scenario.data.transfer.delivery == "server")
                 _check_limits(policy, scenario, federation)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines, check_baselines
-from fedkd.classification.deployment import open_deployment
+from fedkd.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.classification.label_sets import check_label_sets
 from fedkd.classification.plan import plan
 from fedkd.classification.prepare import input_hashes, prepare
@@ -45,7 +45,8 @@ class ClassificationTask:
     add_baselines = staticmethod(add_baselines)
     selection_metrics = staticmethod(selection_metrics)
     evaluate = staticmethod(evaluate_students)
-    open_deployment = staticmethod(open_deployment)
+    server_setup = staticmethod(server_setup)
+    client_setup = staticmethod(ClassifierClientSetup)
     print_table = staticmethod(print_results)
     headline = staticmethod(headline)
 

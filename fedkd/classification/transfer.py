@@ -117,7 +117,7 @@ def _has_cheap_queries(scenario: Scenario) -> bool:
         for policy in (privacy, *privacy.override):
             if policy.max_queries or (policy.mechanism and policy.mechanism.resolve().unit):
                 return False
-        if privacy.max_bytes or privacy.max_near_duplicate_fraction is not None:
+        if privacy.max_bytes:
             return False
     one_shot = scenario.rounds is None or scenario.rounds.count == 1
     return _teacher_models(scenario) == {"bow"} and one_shot

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fedkd.data.corpus import load_unlabeled
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import numbered_clients
-from fedkd.data.samples import normalize_text
+from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.data.transfer import unique_indices
 from fedkd.errors import ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, TrainableModel, parse_teachers
@@ -21,16 +21,13 @@ def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
     """Raise :class:`ScenarioError` for settings that need a test set or labels."""
     data = scenario.data
     cause = "data.test_size = 0" if data.labeled else "data.labeled = false"
-    if deployed:
-        message = f"Deployments need a labeled public test set, so they do not support `{cause}`."
-        raise ScenarioError(
-            message, key=cause.split(maxsplit=1)[0], hint="Use `fedkd run` on one machine."
-        )
+    if deployed and not data.labeled:
+        check_classes(scenario.labels.keep or ())
     unsupported: dict[str, object] = {
         "rounds": scenario.rounds,
         "baseline": scenario.baseline,
         "server": scenario.server,
-        "clients.evaluate_student": scenario.clients.evaluate_student,
+        "clients.evaluate_student": scenario.clients.evaluate_student and not deployed,
         "aggregation.abstain": scenario.needs_density_ratios,
     }
     if not data.labeled:
@@ -54,23 +51,37 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
     data, names = scenario.data, numbered_clients(scenario.clients.count)
     teachers = parse_teachers(scenario.teacher, names)
     for teacher in teachers:
-        if isinstance(teacher, TrainableModel):
+        if isinstance(teacher, TrainableModel) and scenario.run.backend != "remote":
             message = "$key is $value, which cannot be trained without labels."
-            hint = "Use a pretrained teacher, such as 'frozen', 'predictions' or 'callable'."
+            hint = (
+                "Use a pretrained teacher such as 'frozen', or deploy (`run.backend = 'remote'`)."
+            )
             raise ScenarioError(message, key="teacher.model", value=teacher.model, hint=hint)
-    samples, warnings = load_unlabeled(data.source, data)
-    indices = unique_indices(samples, list(map(normalize_text, samples.text)), seed, set())
-    transfer = samples.select(indices[: data.max_samples][: data.transfer.max_samples])
+    transfer, warnings = load_transfer_set(data, seed)
     classes = scenario.labels.keep or _infer_classes(teachers, transfer.text[:NUM_PROBE_TEXTS])
-    if len(set(classes)) < max(len(classes), 2):
-        message = "Set $key to two or more distinct class names. The classes found are $value."
-        raise ScenarioError(message, key="labels.keep", value=list(classes))
+    check_classes(classes)
     for key in ("values", "coordinates"):
         if isinstance(getattr(scenario.labels, key), tuple) and not scenario.labels.keep:
             message = "$key is a list, so `labels.keep` must define the order of the classes."
             raise ScenarioError(message, key=f"labels.{key}")
-    clients = tuple(ClientDataset(name, samples.select([]), samples.select([])) for name in names)
+    clients = tuple(ClientDataset(name, transfer.select([]), transfer.select([])) for name in names)
     return Federation(classes, None, None, clients, transfer, warnings)
+
+
+def load_transfer_set(data: DataConfig, seed: int) -> tuple[TextDataset, tuple[str, ...]]:
+    """Return the shuffled distinct texts of an unlabeled ``data.source``, and any warnings."""
+    samples, warnings = load_unlabeled(data.source, data)
+    indices = unique_indices(samples, list(map(normalize_text, samples.text)), seed, set())
+    transfer = samples.select(indices[: data.max_samples][: data.transfer.max_samples])
+    return transfer, warnings
+
+
+def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the class names, or raise :class:`ScenarioError` if they cannot define a task."""
+    if len(set(classes)) < max(len(classes), 2):
+        message = "Set $key to two or more distinct class names. The classes found are $value."
+        raise ScenarioError(message, key="labels.keep", value=list(classes))
+    return classes
 
 
 def _infer_classes(teachers: Sequence[ModelConfig], texts: Sequence[str]) -> tuple[str, ...]:

@@ -8,7 +8,10 @@ from typing import Annotated
 
 import typer
 
+from fedkd.cli import approval
+
 app = typer.Typer(help="Create, start and stop a multi-machine deployment.")
+app.add_typer(approval.app)
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Server or client directory.")]
 _NOT_RUNNING = 3
 _OWNER_ONLY = 0o077
@@ -75,7 +78,7 @@ def new_budget(
     reason: Annotated[str, typer.Option(help="Justification to record in the client's ledger.")],
 ) -> None:
     """Start a new privacy budget for new data. Budget spent on reused samples still counts."""
-    from fedkd.deploy.layout import start_new_budget
+    from fedkd.deploy.approval.decisions import start_new_budget
 
     typer.echo(start_new_budget(folder, reason))
 

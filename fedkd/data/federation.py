@@ -26,7 +26,7 @@ from fedkd.scenario.server import ServerConfig
 
 @dataclass(frozen=True)
 class PublicSets:
-    """The public data that the server and each client load independently in a deployment.
+    """The public data that a deployed server loads for a job.
 
     ``test`` is the student's test set. See :class:`Federation` for the other attributes.
     """

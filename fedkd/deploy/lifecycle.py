@@ -35,15 +35,14 @@ SERVER_SCRIPT, CLIENT_SCRIPT = "superlink.sh", "supernode.sh"
 
 def check(folder: Path, log: LogFunction) -> None:
     """Validate and prepare a deployment directory without starting or sending anything."""
-    from fedkd.deploy import layout  # noqa: PLC0415  # Keeps torch out of `status` and `down`.
+    from fedkd.deploy.approval.decisions import check_client  # noqa: PLC0415  # imports torch
 
     server = is_server(folder)
     for warning in check_expiry(folder):
         log(warning)
     check_script(folder)
     check_flower_version(read_server_settings(folder) if server else read_client_settings(folder))
-    prepare = layout.prepare_server_dirs if server else layout.prepare_client_dirs
-    for line in prepare(folder):
+    for line in () if server else check_client(folder):
         log(line)
 
 

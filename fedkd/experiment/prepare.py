@@ -127,7 +127,7 @@ def build_client_config(
     """Build a client's configuration for one seed of a scenario.
 
     ``texts`` is the directory of the public datasets, relative to the client's directory. It is
-    ignored if the server delivers them. A ``deployed`` client derives its noise from a secret.
+    ignored if the server delivers them. A ``deployed`` client draws unpredictable noise.
     """
     run = scenario.run
     return ClientConfig(
@@ -165,12 +165,18 @@ def with_attack(
 
     The ground cost is added too if the attack or the teacher's optimal transport loss needs it.
     """
-    needs_cost = config.teacher.settings.get("loss") == "transport"
-    if not needs_cost and (attack is None or attack.kind != "farthest"):
-        return replace(config, adversary=attack)
+    config = replace(config, adversary=attack)
+    if not needs_ground_cost(config):
+        return config
     spaces = build_label_spaces(labels_config, (), source)
     cost = tuple(map(tuple, spaces[labels_config.geometry].cost.tolist()))
-    return replace(config, adversary=attack, ground_cost=cost)
+    return replace(config, ground_cost=cost)
+
+
+def needs_ground_cost(config: ClientConfig) -> bool:
+    """Return whether a client's attack or its teacher's loss uses the cost between classes."""
+    attack = config.adversary and config.adversary.kind
+    return attack == "farthest" or config.teacher.settings.get("loss") == "transport"
 
 
 def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:

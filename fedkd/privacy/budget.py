@@ -131,13 +131,11 @@ class Budget:
         root, prefix = self.ledger.path.parent, f"{self.ledger.budget_start}-"
         file = root / _HASH_DIR / f"{prefix}{hash_file(private)[:16]}.txt"
         if not file.is_file():
-            hashes = _hash_samples(root, read_rows(private)["text"])
-            overlap = len(hashes & _used_hashes(root, skip=prefix))
-            if overlap:
+            hashes = _hash_samples(root, read_rows(private).get("text", ()))
+            if hashes & _used_hashes(root, skip=prefix):
                 raise BudgetError(
-                    "$value private samples were already used under an earlier privacy budget.",
+                    "Private samples were already used under an earlier privacy budget.",
                     code="samples_in_earlier_budget",
-                    value=overlap,
                     hint=f"Run {_NEW_BUDGET_COMMAND} to carry their cost over.",
                 )
             write_text(file, "\n".join(sorted(hashes)) + "\n")
@@ -249,6 +247,7 @@ def _max_totals(a: Totals, b: Totals) -> Totals:
 def _hash_samples(root: Path, texts: Iterable[str]) -> set[str]:
     """Return HMACs of private texts under the client's secret, ignoring case and whitespace."""
     secret = load_noise_secret(root)
+    texts = list(texts) or [""]  # A model without data always overlaps with its predecessor.
     messages = (b"row\x1f" + normalize_text(text).encode() for text in texts)
     return {hmac.digest(secret, message, "sha256").hex()[:32] for message in messages}
 

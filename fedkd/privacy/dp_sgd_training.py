@@ -35,6 +35,7 @@ def fit_dp_sgd(
     learning_rate: float | None,
     key: NoiseKey,
     lr_scale: float = 1.0,
+    declared_samples: int | None = None,
 ) -> None:
     """Train a classifier in place with DP-SGD.
 
@@ -49,6 +50,7 @@ def fit_dp_sgd(
         learning_rate: Learning rate, or None for the model's default times ``lr_scale``.
         key: Source of randomness for the noise and for Poisson sampling.
         lr_scale: Multiplier for the default learning rate.
+        declared_samples: Public dataset size that scales the gradients. Defaults to the exact one.
 
     Raises:
         ModelError: If the classifier does not consist of linear layers.
@@ -81,7 +83,7 @@ def fit_dp_sgd(
                 noise = torch.from_numpy(stream.normal(tuple(parameter.shape)).astype(np.float32))
                 assert parameter.grad is not None
                 parameter.grad += event.noise * max_grad_norm * noise
-                parameter.grad /= event.rate * len(label)
+                parameter.grad /= event.rate * (declared_samples or len(label))
             optimizer.step()
             checkpoint.save(step + 1)
             bar.advance()

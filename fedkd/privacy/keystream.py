@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-import hmac
 import secrets
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -29,7 +28,7 @@ class NoiseKey:
     Attributes:
         seed: Run seed.
         client: Client name.
-        secret: 32 random bytes that a deployed client stores in ``noise.key``. Empty in
+        secret: 32 random bytes that a deployed client draws anew for each use. Empty in
             simulations for reproducibility. Anyone who knows the seed can then subtract the noise,
             so the guarantee applies to the method but not to that run.
     """
@@ -37,17 +36,6 @@ class NoiseKey:
     seed: int
     client: str
     secret: bytes = b""
-
-    def bind(self, *values: bytes) -> NoiseKey:
-        """Derive a DP noise key tied to the protected values, so new values get fresh noise.
-
-        Reusing noise on different values would reveal their difference. Simulation keys are
-        returned unchanged, since a simulated client never replaces its teacher or policy.
-        """
-        if not self.secret:
-            return self
-        digest = hashlib.sha256(b"".join(hashlib.sha256(value).digest() for value in values))
-        return replace(self, secret=hmac.digest(self.secret, digest.digest(), "sha256"))
 
     def stream(self, request: str, purpose: str) -> NoiseStream:
         """Return the deterministic DP noise generator for a request and a ``purpose`` label."""
@@ -96,11 +84,11 @@ def bits_to_uniform(bits: UInt64Array) -> Float64Array:
 
 
 def load_noise_secret(folder: Path) -> bytes:
-    """Load a deployed client's noise secret, creating it on first use."""
+    """Load a deployed client's key for hashing samples, creating it on first use."""
     file = folder / KEY_FILE
     if not file.is_file():
         write_secret(file, secrets.token_bytes(_KEY_BYTES))
     secret = file.read_bytes()
-    if len(secret) != _KEY_BYTES:  # A short key could be guessed and the noise subtracted.
+    if len(secret) != _KEY_BYTES:  # A short key could be guessed.
         raise PolicyError("$key is corrupt.", key=KEY_FILE, hint="Delete it to generate a new key.")
     return secret

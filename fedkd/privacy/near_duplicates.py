@@ -2,18 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
 from scipy import sparse
 from sklearn.feature_extraction.text import HashingVectorizer
-
-from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.errors import PolicyError
-from fedkd.protocol.release import fingerprint
-from fedkd.scenario.privacy import PrivacyPolicy
 
 SIMILARITY_THRESHOLD = 0.8
 _CHUNK_SIZE = 1024
@@ -39,22 +32,3 @@ def count_near_duplicates(public: Sequence[str], private: Sequence[str]) -> int:
         union = sizes[common.row] + private_sizes[common.col] - common.data
         count += len(np.unique(common.row[common.data >= SIMILARITY_THRESHOLD * union]))
     return count
-
-
-def check_near_duplicates(policy: PrivacyPolicy, folder: Path, public: Sequence[str]) -> None:
-    """Raise :class:`PolicyError` if too many public texts nearly duplicate the client's data."""
-    limit = policy.max_near_duplicate_fraction
-    if limit is None:
-        return
-    private = read_rows(folder / "private.jsonl").get("text", [])
-    name = hashlib.sha256((fingerprint(public) + fingerprint(private)).encode()).hexdigest()[:16]
-    file = folder / "cache" / f"near-duplicates-{name}.json"
-    if not file.is_file():
-        write_json(file, count_near_duplicates(public, private) / max(len(public), 1))
-    if read_json(file) > limit:
-        raise PolicyError(
-            "Too many transfer texts are near-duplicates of private data ($key is $value).",
-            key="max_near_duplicate_fraction",
-            value=limit,
-            hint="Use a different transfer set.",
-        )

@@ -20,7 +20,13 @@ from fedkd.requests import RequestKind
 from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.load import validate_file
-from fedkd.scenario.privacy import ConsentKey, MechanismSpec, PrivacyConfig, PrivacyPolicy
+from fedkd.scenario.privacy import (
+    ClientPolicy,
+    ConsentKey,
+    MechanismSpec,
+    PrivacyConfig,
+    PrivacyPolicy,
+)
 
 POLICY_FILE = "policy.toml"
 _CONSENT_SUBJECTS: Mapping[ConsentKey, str] = {
@@ -34,7 +40,6 @@ _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
     "vocabulary_epsilon": min,
     "max_queries": min,
     "max_bytes": min,
-    "max_near_duplicate_fraction": min,
     "min_train_samples": max,
     "min_clients": max,
 }
@@ -54,6 +59,11 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
         ) from error
 
 
+def read_client_policy(folder: Path) -> ClientPolicy:
+    """Read a deployed client's own policy, including its conditions for approving jobs."""
+    return ClientPolicy(**(read_policy(folder) or PrivacyPolicy()).model_dump(exclude_unset=True))
+
+
 @cache
 def permissive_policy() -> PrivacyPolicy:
     """Return the default policy, which applies if a client has no policy file."""
@@ -62,7 +72,8 @@ def permissive_policy() -> PrivacyPolicy:
 
 def parse_policy(values: dict[str, Any], text: str = "") -> PrivacyPolicy:
     """Validate policy values, raising :class:`PolicyError` with the offending key and line."""
-    return validate_file(PrivacyPolicy, values, POLICY_FILE, text, error_type=PolicyError)
+    kind = ClientPolicy if "approval" in values else PrivacyPolicy
+    return validate_file(kind, values, POLICY_FILE, text, error_type=PolicyError)
 
 
 @contextmanager
@@ -152,20 +163,6 @@ def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
             "$key is $value, but it must be below 1 / (number of private samples).",
             key="delta",
             value=policy.delta,
-        )
-
-
-def require_local_texts(policy: PrivacyPolicy, *, delivered: bool) -> None:
-    """Raise if a policy enables near-duplicate detection while the server sends the public texts.
-
-    The server could otherwise submit candidate texts and infer membership from the refusals.
-    """
-    if delivered and policy.max_near_duplicate_fraction is not None:
-        raise PolicyError(
-            "$key cannot be used when the server sends the public texts.",
-            key="max_near_duplicate_fraction",
-            value=policy.max_near_duplicate_fraction,
-            hint="Set `data.transfer.delivery = 'local'`.",
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import TypeAdapter
 
@@ -46,7 +46,7 @@ class ClientConfig:
         top_k: Number of classes per sample kept by the "top-k" encoding.
         secure_aggregation: Whether predictions are only released in masked form.
         code_version: The scenario's ``run.code_version``, for the cache keys of custom teachers.
-        deployed: Whether the privacy noise depends on a client secret. In simulations it does not,
+        deployed: Whether the privacy noise is random. In simulations it depends on the seed,
             so that runs are reproducible.
         plugins: Python files to import, chosen by the operator or by a simulated scenario.
         adversary: Poisoning attack to apply to the predictions, if any.
@@ -55,6 +55,9 @@ class ClientConfig:
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
+        labeled_id: Fingerprint that this data must have, or None in simulations.
+        declared_samples: Training set size that is reported in place of the exact one.
+        teacher_dir: Relative path of the first round's teacher, which deployed jobs can share.
     """
 
     name: str
@@ -80,6 +83,13 @@ class ClientConfig:
     rounds: RoundsConfig | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
+    labeled_id: str | None = None
+    declared_samples: int | None = None
+    teacher_dir: str = "."
+
+    def to_dict(self, exclude: set[str]) -> dict[str, Any]:
+        """Return the non-default settings as JSON values, which stay stable as fields are added."""
+        return dict(_ADAPTER.dump_python(self, mode="json", exclude=exclude, exclude_defaults=True))
 
     def write(self, folder: Path) -> None:
         """Write ``client.json`` to the client's directory."""
@@ -116,17 +126,21 @@ def write_agreement(state: Path, policy: str | None, runs: Sequence[str]) -> Non
     write_json(state / AGREEMENT_FILE, {"runs": runs, "policy": policy})
 
 
-def check_agreement(state: Path, policy: Path, run: str) -> None:
-    """Check that a deployed client has approved a run under its current policy.
+def approved_runs(state: Path, policy: str | None) -> list[str]:
+    """Return the runs approved under this policy text. Editing it withdraws all approvals."""
+    agreement = read_json_or_none(state / AGREEMENT_FILE)
+    return agreement["runs"] if agreement and agreement["policy"] == policy else []
 
-    Raises:
-        DataError: If the run was not recorded by :func:`write_agreement`.
-        PolicyError: If the policy file has changed since then.
-    """
-    agreement = read_json_or_none(state / AGREEMENT_FILE) or {"runs": []}
-    if run not in agreement["runs"]:
-        hint = "Use the same scenario.toml and seeds as the client."
-        raise DataError("This client has not approved run $value.", key="run", value=run, hint=hint)
-    if agreement["policy"] != read_text_or_none(policy):
-        hint = "Run `fedkd deploy check` on the client."
-        raise PolicyError("$key has changed since it was last checked.", key=policy.name, hint=hint)
+
+def is_approved(state: Path, name: str) -> bool:
+    """Return whether a deployed client currently serves a job (``ID``) or run (``ID/SEED``)."""
+    runs = approved_runs(state, read_text_or_none(state.parent / "policy.toml"))
+    return any(name in (run, run.partition("/")[0]) for run in runs)
+
+
+def check_agreement(state: Path, run: str) -> None:
+    """Raise :class:`PolicyError` unless a deployed client has approved a run."""
+    if "/" not in run or not is_approved(state, run):
+        message = "This client has not approved run $value."
+        hint = "Its operator can run `fedkd deploy review DIR`."
+        raise PolicyError(message, key="run", value=run, code="not_approved", hint=hint)

@@ -37,7 +37,7 @@ from fedkd.report.results import (
     mean_traffic,
 )
 from fedkd.report.sections.audit import audit_section
-from fedkd.report.sections.client_evaluation import client_evaluation_section
+from fedkd.report.sections.client_evaluation import client_evaluation_section, federated_headline
 from fedkd.report.sections.communication import communication_section
 from fedkd.report.sections.confusions import MAX_METHODS, build_confusion_section
 from fedkd.report.sections.leakage import describe_leakage
@@ -78,7 +78,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     render = partial(
         render_page,
         title=summary.scenario,
-        lead=(*headline(summary), *describe_outliers(results)),
+        client_evaluation=client_evaluation_section(results),
+        lead=(*federated_headline(results), *headline(summary), *describe_outliers(results)),
         leakage=describe_leakage(results),
         facts=_facts(results),
         summary=summary,
@@ -112,7 +113,6 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         per_class=per_class,
         partition=draw_partition(results[0], labels),
         client_rows=_client_rows(results),
-        client_evaluation=client_evaluation_section(results),
         communication=communication_section(results, summary),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),

@@ -15,6 +15,7 @@ from fedkd.metrics.scores import METRIC_NAMES
 from fedkd.report.formatting import MINUS, format_interval, format_number, join_words, shorten
 from fedkd.report.metrics import max_bootstrap_error
 from fedkd.report.results import SeedResult, load_results
+from fedkd.report.sections.client_evaluation import federated_headline
 from fedkd.report.sections.sharpness import find_sharpness_controls
 from fedkd.report.summary import (
     AGREEMENT_CAVEAT,
@@ -116,6 +117,7 @@ def print_results(config_folder: Path) -> None:
     summary = summarize(results)
     rows = (*summary.select_baselines(MAX_TEACHERS), *summary.methods_in_order)
     if results[0].num_held_out:
+        print_notes(*federated_headline(results))
         lines = [[r.name, *(format_interval(m.interval) for m in r.metrics.values())] for r in rows]
         print_table(["", *(metric.title for metric in summary.titles.values())], lines)
         note = f"Measured on {results[0].num_held_out:,} held-out samples. This is not accuracy."

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import Field
 
+from fedkd.errors import DataError
 from fedkd.scenario.adversaries import AttackConfig
-from fedkd.scenario.base import BaseConfig
-from fedkd.scenario.config import ModelSpec
+from fedkd.scenario.base import BaseConfig, PositiveInt
+from fedkd.scenario.config import LabelName, ModelSpec
 from fedkd.scenario.topics import TopicModelConfig
 
 CLIENT_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,99}"
@@ -24,6 +26,13 @@ class ClientDataConfig(BaseConfig):
     path: str = Field("", description="CSV, JSON Lines or Parquet file with the training data.")
     text_column: str = "text"
     label_column: str = "label"
+    num_samples: PositiveInt | None = Field(
+        None, description="Training set size to report instead of the exact one. Required with DP."
+    )
+    class_names: tuple[LabelName, ...] | None = Field(
+        None, description="Classes that the labels may have, in index order. Required with DP."
+    )
+    context_turns: int = Field(0, ge=0, description="Previous dialogue turns added to each text.")
     test: str | None = Field(None, description="File with the client's local test set.")
     delimiter: str | None = Field(None, description="CSV delimiter. Detected by default.")
     on_bad_rows: Literal["error", "drop"] = Field(
@@ -55,3 +64,19 @@ class PrivateFile:
     key: str
     raw_path: str
     path: Path
+
+    @classmethod
+    def find(cls, folder: Path, key: str, raw_path: str) -> PrivateFile:
+        """Locate a file relative to the client directory, or raise :class:`DataError`."""
+        if not raw_path or not (folder / raw_path).exists():
+            hint = "Set it in client.toml to an existing CSV, JSONL or Parquet file."
+            raise DataError(
+                "$key is $value, which is not a file.", key=key, value=raw_path, hint=hint
+            )
+        return cls(key, raw_path, folder / raw_path)
+
+    def check_suffix(self, suffixes: Collection[str]) -> None:
+        """Raise :class:`DataError` unless the file has one of these formats."""
+        if self.path.suffix not in suffixes:
+            message = f"$key is $value, but it must end in one of {', '.join(suffixes)}."
+            raise DataError(message, key=self.key, value=self.raw_path)

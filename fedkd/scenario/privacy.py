@@ -100,10 +100,6 @@ class PrivacyPolicy(BaseConfig):
     min_clients: Annotated[int, Field(ge=3)] | None = Field(
         None, description="Minimum clients in a secure aggregation. Defaults to over two thirds."
     )
-    max_near_duplicate_fraction: Annotated[float, Field(ge=0, le=1)] | None = Field(
-        None,
-        description="Maximum fraction of transfer samples that nearly duplicate private samples.",
-    )
     allow_codistillation: bool | None = Field(
         None,
         description="Allow training the teacher on the consensus of all clients' predictions "
@@ -167,6 +163,24 @@ class PrivacyPolicy(BaseConfig):
     def effective_requests(self) -> tuple[RequestKind, ...]:
         """The server requests a client accepts: ``allowed_requests`` or ``covered_requests``."""
         return self.covered_requests if self.allowed_requests is None else self.allowed_requests
+
+
+class ApprovalPolicy(BaseConfig):
+    """The conditions under which a deployed client accepts a job."""
+
+    automatic: bool = Field(False, description="Approve jobs within the policy without a review.")
+    require_secure_aggregation: bool = Field(
+        False, description="Refuse jobs without secure aggregation. `min_clients` implies this."
+    )
+    min_client_df: PositiveInt = Field(
+        5, description="Refuse topic jobs that release words found in fewer private documents."
+    )
+
+
+class ClientPolicy(PrivacyPolicy):
+    """The ``policy.toml`` of a deployed client, with conditions that no scenario can set."""
+
+    approval: ApprovalPolicy = ApprovalPolicy()
 
 
 class PrivacyOverride(OverrideConfig, BaseConfig):

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json, write_rows
+from fedkd._utils.files import write_json
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
@@ -17,16 +17,17 @@ from fedkd.data.samples import TextDataset, format_truncated
 from fedkd.errors import DataError, Notice
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import restrict_requests
+from fedkd.protocol.client_config import ClientConfig
+from fedkd.protocol.job import PublicData
 from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
-from fedkd.topics.data.corpus import TopicCorpus, build_corpus, get_tokenizer
+from fedkd.topics.data.corpus import TopicCorpus, build_corpus, build_vectorizer, get_tokenizer
 from fedkd.topics.data.octis import is_octis, read_octis
 from fedkd.topics.method import (
-    TopicQuery,
     check_topic_policy,
     distinct_queries,
     parse_topic_methods,
@@ -48,56 +49,36 @@ from fedkd.topics.prepare import (
 )
 from fedkd.topics.protocol.client_config import ALLOWED_QUERIES_FILE, topic_client_config
 
-_REQUESTS: tuple[RequestKind, ...] = (
-    "describe",
-    "send_public_data",
-    "train",
-    "predict_transfer",
-    "evaluate",
-)
+_REQUESTS: tuple[RequestKind, ...] = ("describe", "train", "predict_transfer", "evaluate")
 
 
-@dataclass(frozen=True)
-class TopicDeployment:
-    """Implementation of :class:`fedkd.task.Deployment` for topic models.
+class TopicClientSetup:
+    """Implementation of :class:`fedkd.task.ClientSetup` for topic models."""
 
-    Attributes:
-        topics: The scenario's ``[topics]`` table.
-        public: Public transfer and test documents.
-        corpus: Corpus that the public documents are sampled from. The remainder is unused.
-        tokenize: Tokenizer of that corpus.
-        delivered: Whether the server sends the public documents to the clients.
-        queries: Soft labels to request from each teacher.
-        uses_consensus: Whether teachers are initialized from the student's topics in later rounds.
-    """
+    num_queries = 0  # No privacy mechanism applies to topic predictions.
 
-    topics: TopicsConfig
-    public: PublicSets
-    corpus: TopicCorpus
-    tokenize: Callable[[str], list[str]]
-    delivered: bool
-    queries: tuple[TopicQuery, ...]
-    uses_consensus: bool
+    def __init__(self, scenario: Scenario, settings: ClientSettings, public: PublicData) -> None:
+        self.scenario, self.settings, self.public = scenario, settings, public
+        topics = scenario.topics or TopicsConfig()
+        self.config = topic_client_config(topics, settings.topics or TopicModelConfig())
+        analyzer = build_vectorizer(topics.preprocessing).build_analyzer()
+        self.tokenize = str.split if public.pretokenized else analyzer
+        preprocessing = public.pretokenized or topics.preprocessing.model_dump()
+        self.teacher_inputs = self.config.model_dump(), preprocessing
 
-    def can_read(self, file: Path) -> bool:
-        """Return whether the path is a CSV, JSONL or Parquet file or an OCTIS directory."""
-        return (file.is_file() and file.suffix in SUFFIXES) or is_octis(file)
-
-    def read_private(
-        self, file: PrivateFile, settings: ClientSettings
-    ) -> tuple[TextDataset, Sequence[str]]:
+    def read_private(self, file: PrivateFile) -> tuple[TextDataset, Sequence[str]]:
         """Read and tokenize a client's documents, and return them with any warnings.
 
         The test split of an OCTIS directory is used for evaluation and the rest for training. Empty
-        documents are dropped. Duplicates of public documents are reported but kept, as in
-        simulation, since short texts often repeat. Labels are not read.
+        documents are dropped. Labels are not read.
         """
         if is_octis(file.path):
             corpus = build_corpus(*read_octis(file.path, file.raw_path))
             in_split = (corpus.splits == "test") == (file.key == "data.test")
             texts, notices = list(compress(corpus.texts, in_split)), list(corpus.warnings)
         else:
-            data = settings.data
+            file.check_suffix(SUFFIXES)
+            data = self.settings.data
             columns = ColumnNames(
                 data.text_column, None, None, delimiter=data.delimiter, on_bad_rows=data.on_bad_rows
             )
@@ -121,9 +102,6 @@ class TopicDeployment:
                 key=file.key,
                 value=file.raw_path,
             )
-        if count := self._count_public_duplicates(texts):
-            message = f"Kept {count} documents in {file.raw_path} that duplicate a public document."
-            notices.append(Notice(message, code="public_duplicates", count=count))
         return TextDataset(
             tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)
         ), notices
@@ -131,34 +109,55 @@ class TopicDeployment:
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""
         check_topic_policy(policy)
-        return restrict_requests(
-            policy, (*_REQUESTS, "codistill") if self.uses_consensus else _REQUESTS
-        )
+        has_rounds = self.scenario.rounds is not None and self.scenario.rounds.count > 1
+        return restrict_requests(policy, (*_REQUESTS, "codistill") if has_rounds else _REQUESTS)
 
-    def write_client(
-        self,
-        staging_dir: Path,
-        home: Path,
-        settings: ClientSettings,
-        private: TextDataset,
-        test: TextDataset,
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the topic model's outputs and the private words that leave the client."""
+        words, count = self.config.vocabulary, len(self.public.transfer)
+        text = f"topics, their top words, and word distributions of {count} public documents"
+        if words.strategy != "public":
+            noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
+            text += f"; words in at least {words.min_client_df} private documents, with {noise}"
+        return {"predict_transfer": text}
+
+    def write(
+        self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset
     ) -> Sequence[str]:
-        """Validate a client's topic model, save its documents and precompute their embeddings."""
-        config = topic_client_config(self.topics, settings.topics or TopicModelConfig())
-        model = teacher_settings(config.model, config.encoder)
+        """Validate the topic model, precompute embeddings and write the allowed queries."""
+        model, public = teacher_settings(self.config.model, self.config.encoder), self.public
         _check_topics(model, private.text, "private documents", "topics.num_topics")
-        self._embed(model, home, {"private": private, "own-test": test})
-        if not self.delivered:
-            public = {"transfer": self.public.transfer, "test": self.public.test}
-            self._embed(model, home / "texts", public)
-        config.write(staging_dir)
-        queries = [query.model_dump() for query in self.queries]
-        write_json(home / ALLOWED_QUERIES_FILE, {"queries": queries})
-        for name, dataset in (("private", private), ("test", test)):
-            write_rows(staging_dir / f"{name}.jsonl", {"text": dataset.text})
+        sets = {"private": private.text, "own-test": test.text}
+        sets |= {"transfer": public.transfer, "test": public.test}
+        _embed(model, (folder / config.teacher_dir).resolve(), sets)
+        self.config.write(folder)
+        queries = distinct_queries(parse_topic_methods(self.scenario.method))
+        write_json(folder / ALLOWED_QUERIES_FILE, {"queries": [q.model_dump() for q in queries]})
         return ()
 
-    def prepare_server(self, folder: RunDirectory) -> Sequence[str]:
+
+@dataclass(frozen=True)
+class TopicServerSetup:
+    """Implementation of :class:`fedkd.task.ServerSetup` for topic models.
+
+    The public documents are sampled from ``corpus``, and the remainder is unused.
+    """
+
+    topics: TopicsConfig
+    public: PublicSets
+    corpus: TopicCorpus
+    pretokenized: bool
+
+    def public_data(self) -> PublicData:
+        """Return the public documents for the clients."""
+        return PublicData(
+            class_names=self.public.class_names,
+            transfer=self.public.transfer.text,
+            test=self.public.test.text,
+            pretokenized=self.pretokenized,
+        )
+
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, precompute embeddings and write the evaluation data.
 
         Coherence is computed on the transfer and test documents, since the server has no others.
@@ -166,28 +165,19 @@ class TopicDeployment:
         transfer, test = self.public.transfer, self.public.test
         student = student_settings(self.topics.student, self.topics.encoder)
         _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
-        self._embed(student, folder.public, {"transfer": transfer, "test": test})
+        _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})
         documents = [*transfer.text, *test.text]
         write_evaluation_data(folder, documents, self.corpus.vocabulary, self.corpus.topics)
         return baseline_warnings(self.topics)
 
-    def _count_public_duplicates(self, texts: Sequence[str]) -> int:
-        # Public documents are filtered to the corpus vocabulary, so filter these the same way.
-        vocabulary, public = frozenset(self.corpus.vocabulary), frozenset(self.public.transfer.text)
-        return sum(" ".join(w for w in t.split() if w in vocabulary) in public for t in texts)
 
-    def _embed(
-        self, model: TopicModelSettings, folder: Path, sets: Mapping[str, TextDataset]
-    ) -> None:
-        with single_thread():
-            for name, dataset in sets.items():
-                if len(dataset):
-                    load_embeddings(
-                        model, folder, name, list(dataset.text), self.public.transfer.text
-                    )
+def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[str]]) -> None:
+    with single_thread():
+        for name in filter(sets.get, sets):
+            load_embeddings(model, folder, name, list(sets[name]), sets["transfer"])
 
 
-def open_deployment(scenario: Scenario, seed: int) -> TopicDeployment:
+def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
     """Load the public corpus and sample the transfer and test documents."""
     topics = scenario.topics or TopicsConfig()
     corpus = read_corpus(scenario, seed)
@@ -200,15 +190,8 @@ def open_deployment(scenario: Scenario, seed: int) -> TopicDeployment:
         test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
-    return TopicDeployment(
-        topics=topics,
-        public=public,
-        corpus=corpus,
-        tokenize=get_tokenizer(str(scenario.data.source), topics.preprocessing),
-        delivered=scenario.data.transfer.delivery == "server",
-        queries=distinct_queries(parse_topic_methods(scenario.method)),
-        uses_consensus=scenario.rounds is not None and scenario.rounds.count > 1,
-    )
+    tokenize = get_tokenizer(str(scenario.data.source), topics.preprocessing)
+    return TopicServerSetup(topics, public, corpus, pretokenized=tokenize is str.split)
 
 
 def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:

@@ -26,7 +26,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import (
     check_policy,
     check_requests,
-    require_local_texts,
     scenario_error_paths,
     write_policy,
 )
@@ -217,7 +216,6 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
         with scenario_error_paths(scenario.privacy, index, client.name):
             check_policy(policies[client.name], len(client.train))
             check_requests(policies[client.name], requests)
-            require_local_texts(policies[client.name], delivered=delivered)
             _check_vocabulary_budget(
                 policies[client.name], (scenario.topics or TopicsConfig()).vocabulary
             )

@@ -46,7 +46,8 @@ class TopicTask:
     print_table = staticmethod(print_topic_table)
     selection_metrics = staticmethod(selection.selection_metrics)
     evaluate = staticmethod(selection.evaluate_students)
-    open_deployment = staticmethod(deployment.open_deployment)
+    server_setup = staticmethod(deployment.server_setup)
+    client_setup = staticmethod(deployment.TopicClientSetup)
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Reject invalid methods and settings that topic models do not support."""

@@ -18,11 +18,17 @@ from fedkd.report.summary import MAJORITY_BASELINE
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import RunContext
+from .client_evaluation import ClientEvaluation
 from .result import client_metrics, result_hashes, write_labels
 from .round import RoundOutcome
 
 
-def evaluate_agreement(context: RunContext, outcome: RoundOutcome, space: LabelSpace) -> SeedResult:
+def evaluate_agreement(
+    context: RunContext,
+    outcome: RoundOutcome,
+    space: LabelSpace,
+    evaluation: ClientEvaluation | None,
+) -> SeedResult:
     """Compare the students with the teachers' size-weighted mean on held-out transfer samples.
 
     The mean ignores the aggregation settings, so all methods are scored against the same targets.
@@ -55,7 +61,8 @@ def evaluate_agreement(context: RunContext, outcome: RoundOutcome, space: LabelS
         seed=context.seed,
         methods={key: metrics[key] for key in outcome.students},
         baselines={MAJORITY_BASELINE: metrics[MAJORITY_BASELINE]},
-        clients=client_metrics([outcome], None),
+        clients=client_metrics([outcome], evaluation),
+        client_evaluation=evaluation.describe(outcome.methods[0].key) if evaluation else {},
         hashes=result_hashes(outcome) | {"held_out": reference},
         warnings=space.warnings,
         num_held_out=len(held_out),

@@ -38,6 +38,10 @@ class ClientEvaluation:
     withheld: tuple[str, ...]
     absent: tuple[str, ...]
 
+    def describe(self, method: str) -> dict[str, object]:
+        """Return the ``client_evaluation`` field of a result for this method's student."""
+        return {"method": method, "withheld": self.withheld, "absent": self.absent}
+
 
 def evaluate_on_clients(
     dispatcher: RequestDispatcher,

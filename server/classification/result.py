@@ -90,13 +90,7 @@ def evaluate_classifiers(
         warnings=(*space.warnings, *check_against_local(metrics, outcome.methods[0].key)),
         rounds=describe_rounds(history, folder),
         client_evaluation=(
-            {
-                "method": outcome.methods[0].key,
-                "withheld": client_evaluation.withheld,
-                "absent": client_evaluation.absent,
-            }
-            if client_evaluation
-            else {}
+            client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
         ),
     )
 

@@ -100,8 +100,6 @@ class ClassificationServer:
         context, scenario = self.context, self.context.scenario
         for method in self.methods:
             make_standalone(history[-1].folder.student(method.key))
-        if not scenario.data.has_test_set:
-            return evaluate_agreement(context, history[-1], self.space)
         evaluation = None
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
@@ -114,6 +112,8 @@ class ClassificationServer:
                     context.label_id,
                     report_metrics=report_metrics,
                 )
+        if not scenario.data.has_test_set:
+            return evaluate_agreement(context, history[-1], self.space, evaluation)
         baselines = self.teacher.baselines if self.teacher else {}
         return evaluate_classifiers(context, history, self.space, baselines, evaluation)
 

@@ -13,7 +13,7 @@ from scipy.special import softmax
 
 from fedkd._utils.files import read_arrays
 from fedkd.aggregation import merge_label_sets
-from fedkd.classification.deployment import open_deployment
+from fedkd.classification.deployment import server_setup
 from fedkd.classification.prepare import build_federation
 from fedkd.errors import DataError, ScenarioError
 from fedkd.experiment.runner import run_scenario
@@ -128,10 +128,15 @@ def test_rounds_are_refused(tmp_path: Path) -> None:
 
 
 def test_deployed_client_reads_its_own_class_names(tmp_path: Path) -> None:
-    deployment = open_deployment(scenario(tmp_path, [SIGN]), 0)
+    config = scenario(tmp_path, [SIGN | {"clients": ["client-0"]}])
+    public = server_setup(config, 0).public_data()
+    own, other = (
+        get_task(config).client_setup(config, ClientSettings(name=name, server="host:1"), public)
+        for name in ("client-0", "client-1")
+    )
     file = PrivateFile("data.path", "own.csv", tmp_path / "own.csv")
     file.path.write_text("text,label\nnice,good\nnasty,bad\n")
-    data, _ = deployment.read_private(file, ClientSettings(name="client-0", server="host:1"))
+    data, _ = own.read_private(file)
     assert data.label.tolist() == [2, 0]
     with pytest.raises(DataError):
-        deployment.read_private(file, ClientSettings(name="client-1", server="host:1"))
+        other.read_private(file)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.classification.deployment import open_deployment
+from fedkd.classification.deployment import server_setup
 from fedkd.classification.plan import plan
 from fedkd.classification.prepare import build_federation
 from fedkd.classification.selection import evaluate_students
@@ -79,7 +79,7 @@ def test_subsampled_rounds_are_refused(key):
 
 
 def test_deployment_and_plan_match_the_simulation():
-    data, public = build_federation(scenario(), 0), open_deployment(scenario(), 0).public
+    data, public = build_federation(scenario(), 0), server_setup(scenario(), 0).public
     assert public.transfer.text == data.transfer.text
     on, off = plan(scenario()), plan(scenario(transfer={"num_augmented": 0}))
     assert len(data.transfer) - on.num_transfer == public.num_augmented > 300

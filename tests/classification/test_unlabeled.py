@@ -104,7 +104,6 @@ def test_audit_and_deployment_are_refused_for_unlabeled_data(run):
             "privacy": {
                 "mechanism": {"name": "gaussian"},
                 "epsilon": 8,
-                "max_near_duplicate_fraction": 0.1,
             }
         },
     ],

@@ -10,12 +10,11 @@ from flwr.app import RecordDict
 
 from clients.client import load_client
 from fedkd._flower.serde import encode_content
-from fedkd._utils.files import read_json, read_rows, write_json, write_rows
+from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.errors import BudgetError, LedgerError, PolicyError, ReleaseError
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
-from fedkd.privacy.near_duplicates import count_near_duplicates
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.messages import parse_release, read_refusal
 from fedkd.protocol.release import PrivacyCost, Release, fingerprint
@@ -251,20 +250,6 @@ def test_teacher_class_bias_estimate_is_accounted_as_one_dp_query(run_dir, send_
     assert float(np.asarray(release.arrays["bias"], np.float64).sum()) == pytest.approx(1, abs=1e-3)
     set_policy(run_dir, mechanism=MECHANISMS["randomized-response"])
     assert_refused(send_request("query.bias", "again"), PolicyError, key="request")
-
-
-def test_transfer_set_with_near_duplicates_of_private_data_is_refused(run_dir, send_request):
-    set_policy(run_dir, max_near_duplicate_fraction=0.02)
-    assert read_refusal(send_request("query.predict")) is None
-    private = read_rows(run_dir.client(0) / "private.jsonl")["text"]
-    public = read_rows(run_dir.public / "transfer.jsonl")["text"]
-    planted = [f"{text} indeed" for text in private[:20]] + public[20:]
-    assert count_near_duplicates(planted, private) >= 15
-    (run_dir.public / "transfer.jsonl").unlink()
-    write_rows(run_dir.public / "transfer.jsonl", {"text": planted})
-    reply = send_request("query.predict", "again", transfer_id=fingerprint(planted))
-    assert_refused(reply, PolicyError, key="max_near_duplicate_fraction")
-    assert not any(text.encode() in encode_content(reply) for text in private[:20])
 
 
 def test_pate_data_dependent_epsilon_is_saved_locally_but_not_in_the_ledger(run_dir, send_request):

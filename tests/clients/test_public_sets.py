@@ -64,7 +64,7 @@ def test_public_set_exceeding_size_limit_is_refused(tmp_path, config, monkeypatc
     assert len(list((tmp_path / DELIVERED_DIR / "transfer").iterdir())) == 2
 
 
-def test_client_refuses_changed_or_too_small_transfer_set(tmp_path, config):
+def test_client_refuses_changed_transfer_set(tmp_path, config):
     others = ["one", "two", "drei", "vier", "Herr Muster hat Gicht"]
     assert store_text_chunk(tmp_path, config, chunk(0, 5)) == 5
     second = chunk(0, 5, others) | {"transfer_id": fingerprint(others)}
@@ -72,8 +72,6 @@ def test_client_refuses_changed_or_too_small_transfer_set(tmp_path, config):
         with raises(PolicyError, code="public_set_refused"):
             store_text_chunk(tmp_path, config, fields)
     assert public_texts(tmp_path, config, "transfer") == TEXTS
-    with raises(PolicyError, code="public_set_refused"):
-        store_text_chunk(tmp_path / "real", replace(config, deployed=True), chunk(0, 5))
 
 
 def test_client_stores_texts_from_server_only_for_public_sets_and_only_if_enabled(

@@ -10,11 +10,12 @@ import pytest
 from flwr.app import RecordDict
 
 from clients.classification.client import ClassifierClient
-from clients.client import load_client
+from clients.client import Client, load_client
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.errors import PolicyError
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.ledger import read_ledger
 from fedkd.protocol.messages import parse_release
 from fedkd.protocol.release import fingerprint
@@ -38,16 +39,13 @@ def events(client: DeployedClient) -> list[dict[str, object] | None]:
     return [entry["event"] for entry in read_ledger(client.state / "ledger.jsonl")]
 
 
-def test_teacher_retrained_on_different_data_spends_privacy_budget_again(deployed):
+def test_teacher_retrained_on_the_same_data_spends_privacy_budget_again(deployed):
     deployed.set_policy(RUN, epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
     first, client_dir = deployed.request(RUN, "query.predict", "a"), deployed.directory(RUN)
-    remove_teacher(client_dir)
     same = deployed.request(RUN, "query.predict", "a")
     np.testing.assert_array_equal(parse_probs(first, "a"), parse_probs(same, "a"))
-    assert len(events(deployed)) == 1, "the same data and seed give the same teacher"
+    assert len(events(deployed)) == 1, "a stored release is replayed"
     remove_teacher(client_dir)
-    rows = {name: column[1:] for name, column in read_rows(client_dir / "private.jsonl").items()}
-    write_rows(client_dir / "private.jsonl", rows)
     other = parse_release(deployed.request(RUN, "query.predict", "a"), "a")
     assert not np.array_equal(other.arrays["probs"], parse_probs(first, "a"))
     event = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
@@ -85,8 +83,9 @@ MECHANISMS = {
     ("name", "key"), [("dp-sgd", "teacher"), ("pate", "mechanism.num_teachers")]
 )
 def test_cached_non_private_predictions_are_not_released_under_a_dp_policy(
-    name, key, deployed, prepared, tmp_path
+    name, key, deployed, prepared, monkeypatch
 ):
+    monkeypatch.setattr(Client, "noise_key", NoiseKey(0, "food"))
     client_dir = deployed.directory(RUN)
     client = load_client(client_dir)
     public_id = fingerprint(client.public_texts("transfer"))
@@ -98,9 +97,8 @@ def test_cached_non_private_predictions_are_not_released_under_a_dp_policy(
     remove_teacher(client_dir)
     protected = parse_probs(deployed.request(RUN, "query.predict", "a"), "a")
     # Compare with a fresh client that has the same noise key.
-    pristine = DeployedClient(tmp_path / "pristine" / "state", prepared)
+    pristine = DeployedClient(deployed.state.parent / "pristine" / "state", prepared)
     pristine.set_policy(RUN, mechanism=MECHANISMS[name])
-    shutil.copy(deployed.state / "noise.key", pristine.state / "noise.key")
     np.testing.assert_array_equal(
         protected, parse_probs(pristine.request(RUN, "query.predict", "a"), "a")
     )

@@ -6,10 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from flwr.app import Context, Message, RecordDict
-from flwr.clientapp import ClientApp
 
-from clients.app import app
 from fedkd.deploy.init import init_deployment
 from fedkd.errors import Notice
 from fedkd.experiment.prepare import prepare_run
@@ -18,20 +15,6 @@ from tests.deploy.topic_deployment import make_topic_deployment, topic_scenario
 from tests.system.small import small, write_scenario
 
 CLIENTS = ("food", "music+sport", "travel", "work")
-
-
-def deployed_client_app(folder: Path, names: Sequence[str]) -> ClientApp:
-    """Return a ClientApp that serves each node from that client's deployment directory."""
-
-    class DeployedClientApp(ClientApp):
-        def __call__(self, message: Message, context: Context) -> Message:
-            name = names[int(str(context.node_config["partition-id"]))]
-            config = {"data-dir": str(folder / "clients" / name / "state")}
-            return app(
-                message, Context(1, context.node_id, config, RecordDict(), context.run_config)
-            )
-
-    return DeployedClientApp()
 
 
 def notice_counts(notes: Sequence[str], code: str) -> list[int]:

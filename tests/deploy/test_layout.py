@@ -6,7 +6,6 @@ import csv
 from pathlib import Path
 
 import numpy as np
-import psutil
 import pytest
 from flwr.app import Context, RecordDict
 from typer.testing import CliRunner
@@ -16,14 +15,10 @@ from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.files import read_json, read_rows
 from fedkd.cli.app import app
-from fedkd.deploy import lifecycle
-from fedkd.deploy.daemon import Daemon
+from fedkd.deploy.approval.decisions import start_new_budget
 from fedkd.deploy.init import init_deployment
 from fedkd.deploy.layout import (
     load_deployed_scenario,
-    prepare_client_dirs,
-    prepare_server_dirs,
-    start_new_budget,
 )
 from fedkd.errors import (
     DataError,
@@ -37,13 +32,15 @@ from fedkd.experiment.prepare import prepare_run
 from fedkd.privacy.description import describe_guarantee
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.policy import read_policy
-from fedkd.protocol.client_config import DELIVERED_DIR, read_client_config
+from fedkd.protocol.client_config import read_client_config
+from fedkd.protocol.job import Job
 from fedkd.protocol.release import fingerprint
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.load import dump_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.deploy.conftest import CLIENTS, notice_counts
+from tests.deploy.jobs import approve, server_run, submit
 from tests.deploy.topic_deployment import seed_dir, set_data
 from tests.errors import raises
 from tests.system.small import small, write_scenario, write_server_csv
@@ -75,13 +72,13 @@ def test_pretrained_teacher_path_comes_from_client_settings(
     client = folder / "clients" / CLIENTS[0]
     assert "unmapped" in (client / "client.toml").read_text()
     with raises(ScenarioError, key="teacher.path", code="missing_key"):
-        prepare_client_dirs(client)
+        approve(client)
     with (client / "client.toml").open("a") as settings:
         settings.write('\npath = "local.csv"\n')
     covered = read_rows(simulated.public / "transfer.jsonl")["text"][:-10]
     with (client / "local.csv").open("w", newline="") as table:
         csv.writer(table).writerows([("text", "calm", "joy"), *((text, 1, 0) for text in covered)])
-    assert notice_counts(prepare_client_dirs(client), "missing_predictions") == [10]
+    assert notice_counts(approve(client), "missing_predictions") == [10]
     prepared = load_client(seed_dir(client))
     assert prepared.describe()["num_samples"] == prepared.num_samples == 0
     public = fingerprint(prepared.public_texts("transfer"))
@@ -94,13 +91,13 @@ def test_pretrained_teacher_path_comes_from_client_settings(
 def test_deployed_client_files_match_simulation(deployment: Path, simulated: RunDirectory) -> None:
     for index, name in enumerate(CLIENTS):
         client = deployment / "clients" / name
-        prepare_client_dirs(client)
+        approve(client)
         actual, expected = seed_dir(client), simulated.client(index)
         assert (actual / "private.jsonl").read_bytes() == (expected / "private.jsonl").read_bytes()
         transfer = (simulated.public / "transfer.jsonl").read_bytes()
         assert (actual / "texts" / "transfer.jsonl").read_bytes() == transfer
-        config, other = read_json(actual / "client.json"), read_json(expected / "client.json")
-        ignored = {"public_dir": "", "deployed": True}
+        config, other = (vars(read_client_config(folder)) for folder in (actual, expected))
+        ignored = {"public_dir": "", "deployed": True, "teacher_dir": "", "labeled_id": ""}
         assert config | ignored == other | ignored
         assert config["deployed"] and not other["deployed"]
 
@@ -108,20 +105,18 @@ def test_deployed_client_files_match_simulation(deployment: Path, simulated: Run
 def test_server_and_clients_share_public_sets_but_no_private_data(deployment: Path) -> None:
     with (deployment / "server" / "server.toml").open("a") as settings:
         settings.write("max_client_samples = { food = 100 }\n")
-    prepare_server_dirs(deployment / "server")
-    scenario = load_deployed_scenario(deployment / "server")
-    run = RunDirectory(deployment / "server" / "work" / scenario.folder(0))
+    run = server_run(deployment, submit(deployment))
     approved = {name: {} for name in CLIENTS} | {"food": {"num_samples": 100}}
     assert run.client_key("work").is_file()
     (deployment / "server" / "nodes" / "work.pub").unlink()
-    prepare_server_dirs(deployment / "server")
+    run = server_run(deployment, submit(deployment))
     assert not run.client_key("work").exists(), "a revoked key must be removed"
     assert read_json(run.deployment)["clients"] == approved
     texts = {name: read_rows(run.public / f"{name}.jsonl")["text"] for name in ("transfer", "test")}
     private: set[str] = set()
     for name in CLIENTS:
         client = deployment / "clients" / name
-        prepare_client_dirs(client)
+        approve(client)
         for public, server_texts in texts.items():
             assert read_rows(seed_dir(client) / "texts" / f"{public}.jsonl")["text"] == server_texts
         private |= set(read_rows(seed_dir(client) / "private.jsonl")["text"])
@@ -130,21 +125,6 @@ def test_server_and_clients_share_public_sets_but_no_private_data(deployment: Pa
     with np.load(run.test_labels) as truth:
         assert len(truth["test"]) == len(texts["test"])
     assert set(read_json(run.root / "federation.json")["clients"]) == set(CLIENTS)
-
-
-def test_client_accepts_texts_from_server_only_with_server_delivery(deployment: Path) -> None:
-    client = deployment / "clients" / "food"
-    prepare_client_dirs(client)
-    local = load_client(seed_dir(client))
-    assert local.config.public_dir != DELIVERED_DIR
-    text = (client / "scenario.toml").read_text()
-    changed = text.replace("[data.transfer]", '[data.transfer]\ndelivery = "server"')
-    assert changed != text
-    (client / "scenario.toml").write_text(changed)
-    prepare_client_dirs(client)
-    assert seed_dir(client) != local.folder
-    assert load_client(seed_dir(client)).config.public_dir == DELIVERED_DIR
-    assert not list(seed_dir(client).rglob("transfer.jsonl"))
 
 
 def test_client_reads_csv_with_class_names_as_labels(
@@ -161,24 +141,9 @@ def test_client_reads_csv_with_class_names_as_labels(
             for i, (text, y) in enumerate(zip(rows["text"], rows["label"], strict=True))
         )
     set_data(client, "local.csv", 'test = "local.csv"')
-    prepare_client_dirs(client)
+    approve(client)
     assert read_rows(seed_dir(client) / "private.jsonl") == rows
     assert read_rows(seed_dir(client) / "test.jsonl") == rows
-
-
-def test_transfer_texts_are_dropped_from_private_data(
-    deployment: Path, simulated: RunDirectory
-) -> None:
-    client = deployment / "clients" / "food"
-    public = read_rows(simulated.public / "transfer.jsonl")["text"][:3]
-    lines = [f'{{"text": "{text}", "label": 0}}' for text in ["a private text", *public]]
-    (client / "local.jsonl").write_text("\n".join(lines))
-    set_data(client, "local.jsonl")
-    assert notice_counts(prepare_client_dirs(client), "transfer_overlap") == [3]
-    assert read_rows(seed_dir(client) / "private.jsonl")["text"] == ["a private text"]
-    (client / "local.jsonl").write_text("\n".join(lines[1:]))
-    with raises(DataError, key="data.path", value="local.jsonl"):
-        prepare_client_dirs(client)
 
 
 @pytest.mark.parametrize(
@@ -202,7 +167,7 @@ def test_invalid_private_data_is_rejected(
         (client / path).write_text(content)
     set_data(client, path)
     with raises(DataError, **fields):
-        prepare_client_dirs(client)
+        approve(client)
     assert not (seed_dir(client) / "client.json").exists()
 
 
@@ -213,25 +178,10 @@ def test_unknown_teacher_checkpoint_is_rejected(deployment: Path) -> None:
     text = (client / "client.toml").read_text().replace('model = "bow"', 'model = "transformer"')
     (client / "client.toml").write_text(text)
     with raises(ModelError, value="no/such-model"):
-        prepare_client_dirs(client)
+        approve(client)
 
 
-def test_repeated_client_setup_keeps_teacher_and_rejects_changed_data(deployment: Path) -> None:
-    client = deployment / "clients" / "food"
-    prepare_client_dirs(client)
-    ClassifierClient(load_client(seed_dir(client))).train()
-    teacher = {p: p.read_bytes() for p in (seed_dir(client) / "teacher").iterdir()}
-    prepare_client_dirs(client)
-    assert {p: p.read_bytes() for p in (seed_dir(client) / "teacher").iterdir()} == teacher
-    (client / "other.csv").write_text("text,label\nsomething else,0\n")
-    set_data(client, "other.csv")
-    before = (seed_dir(client) / "private.jsonl").read_bytes()
-    with raises(DataError, code="inputs_changed", value=["private.jsonl"]):
-        prepare_client_dirs(client)
-    assert (seed_dir(client) / "private.jsonl").read_bytes() == before
-
-
-def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path) -> None:
+def test_scenario_paths_are_only_opened_on_the_server(tmp_path: Path) -> None:
     with write_server_csv(tmp_path / "public.csv").open(newline="") as file:
         names = {row["label"] for row in csv.DictReader(file)}
     np.save(tmp_path / "cost.npy", 1 - np.eye(len(names)))
@@ -248,38 +198,27 @@ def test_scenario_paths_are_relative_to_each_deployment_directory(tmp_path: Path
     root = tmp_path / "deployment"
     init_deployment(root, ["a"], "localhost", 8443, write_scenario(tmp_path / "s.toml", scenario))
     server, client = root / "server", root / "clients" / "a"
-    set_data(client, "public.csv")
-    for folder in (server, client):
-        with raises(DataError, key="data.source", mentions="public.csv"):
-            lifecycle.check(folder, print)
-        for name in ("public.csv", "cost.npy"):
-            (folder / name).write_bytes((tmp_path / name).read_bytes())
-    outputs = [" ".join(prepare_server_dirs(server)), " ".join(prepare_client_dirs(client))]
-    transfer = fingerprint(load_client(seed_dir(client)).public_texts("transfer"))
-    assert all(transfer[:16] in output for output in outputs)
+    set_data(client, str(tmp_path / "public.csv"))
+    with raises(DataError, key="data.source", mentions="public.csv"):
+        submit(root)
+    for name in ("public.csv", "cost.npy"):
+        (server / name).write_bytes((tmp_path / name).read_bytes())
+    job = submit(root)
+    approve(client, job)
+    prepared = load_client(seed_dir(client))
+    assert prepared.public_texts("transfer") == server_run(root, job).public_texts("transfer")
+    np.testing.assert_array_equal(prepared.config.ground_cost, np.load(tmp_path / "cost.npy"))
 
 
 def test_starting_a_new_privacy_budget_warns_if_ledger_is_lost(
     deployment: Path,
 ) -> None:
     client = deployment / "clients" / CLIENTS[0]
-    prepare_client_dirs(client)
+    approve(client)
     assert start_new_budget(client, "new dataset").code == "budget_started"
     # The client writes this file when the server has seen entries that its ledger lacks.
     (client / "state" / "seen.json").write_text("7")
     assert start_new_budget(client, "disk failure").code == "ledger_lost"
-
-
-def test_server_preparation_preserves_existing_run_directory(deployment: Path) -> None:
-    server = deployment / "server"
-    prepare_server_dirs(server)
-    run = RunDirectory(server / "work" / load_deployed_scenario(server).folder(0))
-    run.transfer_predictions.mkdir()
-    (run.transfer_predictions / "probs.npy").write_text("kept")
-    before = (run.root / "federation.json").stat().st_mtime_ns
-    prepare_server_dirs(server)
-    assert (run.transfer_predictions / "probs.npy").read_text() == "kept"
-    assert (run.root / "federation.json").stat().st_mtime_ns == before
 
 
 def resolve_run(client: Path, run_folder: str) -> Path:
@@ -290,8 +229,8 @@ def resolve_run(client: Path, run_folder: str) -> Path:
 
 def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> None:
     client = deployment / "clients" / "food"
-    prepare_client_dirs(client)
-    approved = load_deployed_scenario(client).folder(0).as_posix()
+    approve(client)
+    approved = seed_dir(client).as_posix()
 
     assert resolve_run(client, approved) == seed_dir(client)
     others = (
@@ -302,7 +241,7 @@ def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> Non
         f"{approved}/../../{seed_dir(client).parent.name}",
     )
     for other in others:
-        with raises(DataError, key="run"):
+        with raises(PolicyError, code="not_approved"):
             resolve_run(client, other)
     other_transfer = fingerprint(["another transfer set"])
     with raises(ReleaseError, key="transfer_id"):
@@ -311,38 +250,18 @@ def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> Non
         )
     # Editing the policy revokes earlier approvals, so no run continues under the old policy.
     (client / "policy.toml").write_text("max_queries = 5\n")
-    with raises(PolicyError, key="policy.toml"):
+    with raises(PolicyError, code="not_approved"):
         resolve_run(client, approved)
-    file = client / "scenario.toml"
-    file.write_text(file.read_text().replace("epochs = ", "epochs = 1"))
-    prepare_client_dirs(client)
-    assert resolve_run(client, load_deployed_scenario(client).folder(0).as_posix()) == seed_dir(
-        client
-    )
-    with raises(DataError, key="run"):
+    approve(client)
+    assert resolve_run(client, seed_dir(client).as_posix()) == seed_dir(client)
+    with raises(PolicyError, code="not_approved"):
         resolve_run(client, approved)
-
-
-def test_deploy_up_applies_changed_policy_without_restarting_client(
-    deployment: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    client = deployment / "clients" / "food"
-    prepare_client_dirs(client)
-    approved = load_deployed_scenario(client).folder(0).as_posix()
-    (client / "policy.toml").write_text("max_queries = 5000\n")
-    with raises(PolicyError, key="policy.toml"):
-        resolve_run(client, approved)
-    monkeypatch.setattr(Daemon, "process", lambda daemon: psutil.Process())
-    monkeypatch.setattr(Daemon, "start", lambda *_: pytest.fail("the client was restarted"))
-    lifecycle.up(client, print)
-    policy = read_policy(resolve_run(client, approved))
-    assert policy is not None and policy.max_queries == 5000
 
 
 def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     assert read_policy(client) == PrivacyPolicy()
-    notes = prepare_client_dirs(client)
+    notes = approve(client)
     assert any(describe_guarantee(PrivacyPolicy()) in note for note in notes)
     needed = ("describe", "train", "predict_transfer", "predict_test", "evaluate")
     assert read_policy(seed_dir(client)) == PrivacyPolicy(allowed_requests=needed)
@@ -350,6 +269,7 @@ def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
 
 def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:
     client = deployment / "clients" / "food"
+    approve(client)
     command = ["deploy", "new-budget", str(client), "--reason", "other patients"]
     assert CliRunner().invoke(app, command).exit_code == 0
     (entry,) = read_ledger(client / "state" / "ledger.jsonl")
@@ -357,21 +277,19 @@ def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:
 
 
 def test_transfer_set_below_minimum_size_is_rejected(deployment: Path) -> None:
-    for folder, prepare in (
-        ("clients/food", prepare_client_dirs),
-        ("server", prepare_server_dirs),
-    ):
-        file = deployment / folder / "scenario.toml"
-        file.write_text(file.read_text().replace("max_samples = 150", "max_samples = 49"))
-        with raises(DataError, key="data.transfer.max_samples", value=49):
-            prepare(deployment / folder)
+    with raises(DataError, key="data.transfer.max_samples", value=49):
+        submit(deployment, "data.transfer.max_samples=49")
+    job = submit(deployment, "data.transfer.num_augmented=0")
+    public = job.public[0].model_copy(update={"transfer": job.public[0].transfer[:49]})
+    with raises(DataError, key="data.transfer.max_samples", value=49):
+        approve(deployment / "clients/food", Job(**job.model_dump() | {"public": {0: public}}))
 
 
 def test_invalid_policy_aborts_client_preparation(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     (client / "policy.toml").write_text("unit = 'record'\nepsilon = 0\n")
     with raises(PolicyError, file="policy.toml", line=2):
-        prepare_client_dirs(client)
+        approve(client)
     assert not seed_dir(client).exists()
 
 
@@ -379,18 +297,24 @@ def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deploymen
     client = deployment / "clients" / "food"
     policy = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'gaussian' }\n"
     (client / "policy.toml").write_text(policy)
-    notes = prepare_client_dirs(client)
+    classes = list(submit(deployment).public[0].class_names)
+    for key, value in (("num_samples", 100), ("class_names", classes)):
+        with raises(DataError, key=f"data.{key}"):
+            approve(client)
+        file = client / "client.toml"
+        file.write_text(file.read_text().replace("[data]\n", f"[data]\n{key} = {value}\n"))
+    notes = approve(client)
     calibrated = read_policy(seed_dir(client))
     assert calibrated is not None and (calibrated.mechanism.noise_scale or 0) > 1
     assert (calibrated.epsilon, calibrated.delta) == (3, 1e-6)
     assert any(describe_guarantee(calibrated) in note for note in notes)
-    file = client / "scenario.toml"
+    file = deployment / "server" / "scenario.toml"
     relaxed = file.read_text() + "\n[privacy]\nepsilon = 50\nmechanism = { name = 'argmax' }\n"
     file.write_text(relaxed)
     with raises(PolicyError, key="privacy.mechanism", value="argmax"):
-        prepare_client_dirs(client)
+        approve(client)
     file.write_text(relaxed.replace("argmax", "gaussian"))
-    prepare_client_dirs(client)
+    approve(client)
     merged = read_policy(seed_dir(client))
     assert merged is not None and merged.epsilon == 3 and merged.delta == 1e-6
 
@@ -406,10 +330,10 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
     )
     (client / "policy.toml").write_text('mechanism = { name = "mine" }\n')
     with raises(PolicyError, code="unknown_name", value="mine"):
-        prepare_client_dirs(client)
+        approve(client)
     settings = (client / "client.toml").read_text()
     (client / "client.toml").write_text(f'plugins = ["mine.py"]\n{settings}')
-    prepare_client_dirs(client)
+    approve(client)
     assert read_client_config(seed_dir(client)).plugins == (str(client / "mine.py"),)
     assert read_policy(seed_dir(client)).mechanism.name == "mine"
 
@@ -418,7 +342,7 @@ def test_adversary_is_configured_in_client_settings(deployment: Path) -> None:
     client = deployment / "clients" / CLIENTS[0]
     with (client / "client.toml").open("a") as file:
         file.write('\n[adversary]\nkind = "farthest"\nfraction = 0.5\n')
-    prepare_client_dirs(client)
+    approve(client)
     config = read_client_config(seed_dir(client))
     assert config.adversary == AttackConfig(kind="farthest", fraction=0.5)
     assert np.shape(config.ground_cost) == (len(config.class_names),) * 2

@@ -8,12 +8,9 @@ import pytest
 
 from fedkd._utils.files import read_json
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.layout import load_deployed_scenario, prepare_client_dirs, prepare_server_dirs
-from fedkd.engines.inline import InlineGrid
 from fedkd.errors import DataError
-from fedkd.run_directory import RunDirectory
-from server.run import run_seed
-from tests.deploy.conftest import CLIENTS, deployed_client_app
+from tests.deploy.conftest import CLIENTS
+from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.errors import raises
 from tests.system.small import run, small, write_scenario
@@ -38,18 +35,13 @@ def test_deployed_secure_aggregation_matches_simulation_and_requires_peer_keys(
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
     for index, name in enumerate(CLIENTS):
         set_data(folder / "clients" / name, str(inline.client(index) / "private.jsonl"))
-        prepare_client_dirs(folder / "clients" / name)
-    prepare_server_dirs(folder / "server")
-    deployed = load_deployed_scenario(folder / "server")
+    job = submit(folder)
     for seed in (0, 1):
-        run_dir = RunDirectory(folder / "server" / "work" / deployed.folder(seed))
-        config = {"seed": seed, "run-folder": str(run_dir.root)}
-        grid = InlineGrid(deployed_client_app(folder, CLIENTS), len(CLIENTS), config, None)
-        run_seed(grid, deployed, seed, run_dir)
+        run_dir = run_job(folder, job, seed)
         result = read_json(run_dir.result)
         assert "teachers-mean" in result["baselines"], "the test set sum must be unmasked too"
         if seed == 0:
             assert result["hashes"] == read_json(inline.result)["hashes"]
     (folder / "clients" / "food" / "peers" / "work.pub").unlink()
     with raises(DataError, code="missing_peer_keys", value=3):
-        prepare_client_dirs(folder / "clients" / "food")
+        approve(folder / "clients" / "food")

@@ -11,16 +11,15 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json, read_rows
-from fedkd.deploy.layout import load_deployed_scenario, prepare_client_dirs, prepare_server_dirs
 from fedkd.deploy.settings import read_client_settings
-from fedkd.engines.inline import InlineGrid
 from fedkd.experiment.runner import run_scenario
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.load import parse_scenario
+from fedkd.topics.prepare import baseline_warnings
 from fedkd.topics.protocol.client_config import read_topic_client_config
 from fedkd.topics.report.page import write_topic_report
-from server.run import run_seed
-from tests.deploy.conftest import deployed_client_app, notice_counts
+from tests.deploy.conftest import notice_counts
+from tests.deploy.jobs import approve, run_job, server_run, submit
 from tests.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,
@@ -28,7 +27,6 @@ from tests.deploy.topic_deployment import (
     set_data,
     topic_scenario,
 )
-from tests.errors import codes
 
 
 def test_client_settings_include_per_client_topic_model_overrides(topic_deployment: Path) -> None:
@@ -61,13 +59,9 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     for name in NAMES:
         with (folder / "clients" / name / "policy.toml").open("a") as policy:
             policy.write("\nallow_codistillation = true\n")
-        prepare_client_dirs(folder / "clients" / name)
-    notes = prepare_server_dirs(folder / "server")
-    skipped = notes[codes(notes).index("baselines_skipped")]
-    deployed = load_deployed_scenario(folder / "server")
-    run = RunDirectory(folder / "server" / "work" / deployed.folder(0))
-    config = {"seed": 0, "run-folder": str(run.root)}
-    run_seed(InlineGrid(deployed_client_app(folder, NAMES), 3, config, None), deployed, 0, run)
+    job = submit(folder)
+    run = run_job(folder, job)
+    (skipped,) = baseline_warnings(scenario.topics)
     result, expected = read_json(run.result), read_json(inline.result)
     assert result["hashes"] == expected["hashes"]
     paths = sorted(
@@ -83,7 +77,7 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     assert metrics["perplexity"] == pytest.approx(expected_metrics["perplexity"], rel=0.01)
     assert "lda" not in result["baselines"] and skipped in result["warnings"]
     assert write_topic_report(run.root.parent).is_file()
-    trained = sorted((folder / "clients").glob("*/state/*/0/topics/*/metrics.json"))
+    trained = sorted((folder / "clients").glob("*/state/*/*/topics/*/metrics.json"))
     before = [file.stat().st_mtime_ns for file in trained]
     for file in (
         run.topics_checkpoint(rounds - 1),
@@ -91,8 +85,11 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
         run.transfer_predictions / "client-1" / f"round-{rounds - 1}-bn-2-000000000.npz",
     ):
         file.unlink(missing_ok=True)
-    run_seed(InlineGrid(deployed_client_app(folder, NAMES), 3, config, None), deployed, 0, run)
+    run_job(folder, job)
     assert read_json(run.result)["hashes"] == expected["hashes"]
+    if rounds == 1:  # A new job reuses the teachers too.
+        assert read_json(run_job(folder, submit(folder)).result)["hashes"] == expected["hashes"]
+        assert sorted((folder / "clients").rglob("metrics.json")) == trained
     assert len(before) == 3 * rounds and [file.stat().st_mtime_ns for file in trained] == before
     assert not list((folder / "server").rglob("private.jsonl"))
 
@@ -105,9 +102,7 @@ def arrays(file: Path) -> dict[str, bytes]:
 def test_server_and_clients_share_public_but_no_private_documents(
     topic_deployment: Path, simulated_topics: RunDirectory
 ) -> None:
-    prepare_server_dirs(topic_deployment / "server")
-    deployed = load_deployed_scenario(topic_deployment / "server")
-    run = RunDirectory(topic_deployment / "server" / "work" / deployed.folder(0))
+    run = server_run(topic_deployment, submit(topic_deployment))
     public = read_rows(run.public / "transfer.jsonl")["text"]
     assert public == read_rows(simulated_topics.public / "transfer.jsonl")["text"]
     test = read_rows(run.public / "test.jsonl")["text"]
@@ -116,7 +111,7 @@ def test_server_and_clients_share_public_but_no_private_documents(
     server_texts = set(public) | set(test)
     for index, name in enumerate(NAMES):
         client = topic_deployment / "clients" / name
-        prepare_client_dirs(client)
+        approve(client)
         run_dir = seed_dir(client)
         assert read_rows(run_dir / "texts" / "transfer.jsonl")["text"] == public
         private = read_rows(run_dir / "private.jsonl")["text"]
@@ -139,8 +134,8 @@ def test_duplicates_of_public_documents_are_reported_and_kept(
         writer.writerow(["id", "text"])
         writer.writerows(enumerate([*private, public[0], f"  {public[1]} unheard-of"]))
     set_data(client, "local.csv", 'test = "local.csv"')
-    notes = prepare_client_dirs(client)
-    assert notice_counts(notes, "public_duplicates") == [2, 2]  # Training and test data.
+    notes = approve(client)
+    assert notice_counts(notes, "near_duplicates") == [2]
     expected = [*private, public[0], f"{public[1]} unheard-of"]
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == expected
     assert read_rows(seed_dir(client) / "test.jsonl")["text"] == expected
@@ -155,7 +150,7 @@ def test_client_reads_private_data_from_octis_directory(topic_deployment: Path) 
     (client / "octis" / "corpus.tsv").write_text("\n".join(lines) + "\n")
     (client / "octis" / "vocabulary.txt").write_text("\n".join(words) + "\n")
     set_data(client, "octis", 'test = "octis"')
-    assert notice_counts(prepare_client_dirs(client), "small_test_set") == [1]
+    assert notice_counts(approve(client), "small_test_set") == [1]
     assert len(read_rows(seed_dir(client) / "private.jsonl")["text"]) == 10
     assert read_rows(seed_dir(client) / "test.jsonl")["text"] == ["word3 word1"]
 
@@ -189,7 +184,7 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
         "text\nThe CAFÉS and a Zeppelin\n42!\nThe zeppelin; loud\nLoud?\n"
     )
     set_data(client, "local.csv")
-    notes = prepare_client_dirs(client)
+    notes = approve(client)
     assert notice_counts(notes, "short_documents") == [1]
     texts = ["cafes zeppelin", "zeppelin loud", "loud"]
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == texts

@@ -10,7 +10,6 @@ import pytest
 from clients.client import load_client
 from clients.topics.client import TopicClient, load_topic_client
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.layout import prepare_client_dirs, prepare_server_dirs
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -18,14 +17,13 @@ from fedkd.errors import (
     ModelError,
     PolicyError,
     ReleaseError,
-    ScenarioError,
 )
 from fedkd.protocol.messages import Fields
 from fedkd.protocol.release import fingerprint
-from fedkd.run_directory import RunDirectory
 from fedkd.task import make_plan
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
+from tests.deploy.jobs import approve, submit
 from tests.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,
@@ -63,27 +61,23 @@ def test_client_preparation_rejects_unusable_data_or_encoder(
     file = client / "client.toml"
     file.write_text(f"{file.read_text()}\n{settings}\n")
     with raises(error, **fields):
-        prepare_client_dirs(client)
+        approve(client)
     assert not seed_dir(client).exists()
 
 
-def test_topic_client_rejects_privacy_mechanism_teacher_table_and_invalid_toml(
+def test_topic_client_rejects_privacy_mechanism_and_teacher_table(
     topic_deployment: Path,
 ) -> None:
     client = topic_deployment / "clients" / "client-0"
     (client / "policy.toml").write_text("epsilon = 3\nmechanism = { name = 'gaussian' }\n")
     with raises(PolicyError, key="mechanism", value="gaussian"):
-        prepare_client_dirs(client)
+        approve(client)
     (client / "policy.toml").write_text("")
     file = client / "client.toml"
     before = file.read_text()
     file.write_text(f'{before}\n[teacher]\nmodel = "bow"\n')
     with raises(DeployError, key="teacher"):
-        prepare_client_dirs(client)
-    file.write_text(before)
-    (client / "scenario.toml").write_text((client / "scenario.toml").read_text() + "\nbroken")
-    with raises(ScenarioError, code="invalid_toml"):
-        prepare_client_dirs(client)
+        approve(client)
 
 
 def test_deployed_client_rejects_unapproved_requests_and_limits_vocabularies(
@@ -91,7 +85,7 @@ def test_deployed_client_rejects_unapproved_requests_and_limits_vocabularies(
 ) -> None:
     """Without the limit, a server could count the private documents that contain any word."""
     folder = topic_deployment / "clients" / "client-0"
-    prepare_client_dirs(folder)
+    approve(folder)
     client = load_topic_client(load_client(seed_dir(folder)))
     monkeypatch.setattr(TopicClient, "_fit", lambda *_: {"num_samples": 1.0})
 
@@ -118,24 +112,13 @@ def test_deployed_client_rejects_unapproved_requests_and_limits_vocabularies(
         )
 
 
-def test_settings_or_documents_changed_after_training_are_rejected(
-    topic_deployment: Path, simulated_topics: RunDirectory
-) -> None:
+def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
-    prepare_client_dirs(client)
-    trained = seed_dir(client) / "topics" / "0123456789ab-0" / "metrics.json"
-    trained.parent.mkdir(parents=True)
-    trained.write_text("{}")
-    prepare_client_dirs(client)
-    file = client / "client.toml"
-    before = file.read_text()
-    file.write_text(before.replace("num_topics = 5", "num_topics = 6"))
-    with raises(DataError, code="inputs_changed", value=["topics.json"]):
-        prepare_client_dirs(client)
-    file.write_text(before)
-    set_data(client, str(simulated_topics.client(1) / "private.jsonl"))
-    with raises(DataError, code="inputs_changed", value=["private.jsonl"]):
-        prepare_client_dirs(client)
+    job = submit(topic_deployment, "topics.vocabulary.min_client_df=1")
+    with raises(PolicyError, key="topics.vocabulary.min_client_df", value=1):
+        approve(client, job)
+    (client / "policy.toml").write_text("approval.min_client_df = 1")
+    approve(client, job)
 
 
 @pytest.mark.parametrize(
@@ -173,4 +156,4 @@ def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Pa
         tmp_path, topic_scenario(tmp_path, data=data, topics=topics), None
     )
     with raises(DataError, key="topics.student.num_topics", value=61):
-        prepare_server_dirs(folder / "server")
+        submit(folder)

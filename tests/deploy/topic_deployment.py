@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.deploy.init import init_deployment
-from fedkd.deploy.layout import load_deployed_scenario
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from tests.system.small import write_scenario
@@ -43,4 +42,5 @@ def set_data(client: Path, path: str, extra: str = "") -> None:
 
 
 def seed_dir(folder: Path) -> Path:
-    return folder / "state" / load_deployed_scenario(folder).config_hash / "0"
+    """Return a client's directory for seed 0 of the job that it received last."""
+    return max(folder.glob("state/*/job.json"), key=lambda f: f.stat().st_mtime_ns).parent / "0"

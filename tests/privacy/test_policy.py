@@ -62,7 +62,6 @@ def test_policy_round_trips_through_toml(tmp_path):
         delta=1e-6,
         mechanism={"name": "pate", "noise_scale": 20},
         max_queries=10,
-        max_near_duplicate_fraction=0.0,
         allowed_requests=("describe", "train", "predict_transfer"),
     )
     write_policy(tmp_path, policy)

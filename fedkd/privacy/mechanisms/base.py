@@ -70,6 +70,7 @@ class TeacherSetup:
         init_from: Directory of a classifier to warm-start from, or None to train from scratch.
         lr_scale: Multiplier for the model's default learning rate.
         cache_dir: Directory for cached features, or None to disable caching.
+        declared_samples: Public size of the training set, or None if the exact size is public.
     """
 
     folder: Path
@@ -84,6 +85,7 @@ class TeacherSetup:
     init_from: Path | None = None
     lr_scale: float = 1.0
     cache_dir: Path | None = None
+    declared_samples: int | None = None
 
     def build(
         self, public: Sequence[str], *, fit_texts: Sequence[str], num_outputs: int | None = None
@@ -165,9 +167,21 @@ class Mechanism(BaseConfig):
         """Whether the noise level for predictions is set, or none is needed."""
         return True
 
+    def with_noise(self, noise: float) -> Self:
+        """Return a copy with this noise level, unless one is set. Larger is more private."""
+        return self
+
     def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
         """Return a copy with the least noise that makes ``num_samples`` predictions (ε, δ)-DP."""
-        return self
+
+        def event(noise: float) -> PrivacyEvent:
+            cost = self.with_noise(noise).event(num_samples, num_classes)
+            assert cost is not None, "only mechanisms with a cost per prediction are uncalibrated"
+            return cost
+
+        return (
+            self if self.is_calibrated else self.with_noise(calibrate_noise(event, epsilon, delta))
+        )
 
     def merge(self, other: Self) -> Self:
         """Merge two configurations of this mechanism, keeping the stricter value of each setting.
@@ -235,13 +249,9 @@ class OutputPerturbation(Mechanism):
         """The noise scale. Raises :class:`PolicyError` if it is not calibrated yet."""
         return require_calibrated(self.noise_scale, "noise_scale")
 
-    def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
-        """Return a copy with the least noise that makes ``num_samples`` predictions (ε, δ)-DP."""
-
-        def event(noise: float) -> PrivacyEvent:
-            return self.model_copy(update={"noise_scale": noise}).event(num_samples, num_classes)
-
-        return self.model_copy(update={"noise_scale": calibrate_noise(event, epsilon, delta)})
+    def with_noise(self, noise: float) -> Self:
+        """Return a copy with this noise scale, unless one is set."""
+        return self.model_copy(update={"noise_scale": self.noise_scale or noise})
 
     @abstractmethod
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:

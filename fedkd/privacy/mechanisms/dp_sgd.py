@@ -3,24 +3,21 @@
 Proof. Each step sums the gradients of a Poisson sample with rate q, each clipped to L2 norm C, so
 adding or removing one record (the privacy unit) changes the sum by at most C. Noise with standard
 deviation σC makes the step a subsampled Gaussian mechanism, and the steps compose. All later
-predictions are post-processing. The guarantee covers neither the sample count nor local test data.
+predictions are post-processing. The sum is divided by a public, declared dataset size.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import Literal
+from typing import Literal, Self
 
 import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import hash_directory, read_json, write_json
+from fedkd._utils.files import read_json, write_json
 from fedkd.errors import PolicyError
-from fedkd.models import Classifier, classifier
+from fedkd.models import classifier
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
@@ -51,6 +48,10 @@ class DPSGD(Mechanism):
     stricter_if_smaller = ("sample_rate", "steps")
     needs_linear_layers = True
 
+    def with_noise(self, noise: float) -> Self:
+        """Return a copy with this noise multiplier, unless one is set."""
+        return self.model_copy(update={"noise_multiplier": self.noise_multiplier or noise})
+
     def training_event(self, setup: TeacherSetup) -> PrivacyEvent:
         """Return the privacy event of the saved teacher's training, or else of the planned one.
 
@@ -69,12 +70,12 @@ class DPSGD(Mechanism):
         noise = self.noise_multiplier
         if noise is None:
             noise = calibrate_noise(
-                lambda noise: self._event(noise, setup.num_trainings),
+                lambda noise: self.steps_event(noise, setup.num_trainings),
                 require_epsilon(setup.epsilon, self.name),
                 setup.delta,
                 setup.other_events,
             )
-        return self._event(noise)
+        return self.steps_event(noise)
 
     def fit_teacher(
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
@@ -89,15 +90,6 @@ class DPSGD(Mechanism):
                 if setup.init_from is None
                 else classifier.load_classifier(setup.init_from, setup.cache_dir)
             )
-            # Different training runs must not share noise, or subtracting them would cancel it.
-            settings = self.model_dump(), setup.model.settings, setup.seed, setup.lr_scale, event
-            key = setup.noise_key
-            if key.secret:  # Binding is a no-op in simulations, so skip the hashing.
-                key = key.bind(
-                    repr(settings).encode(),
-                    json.dumps([texts, label.tolist(), public]).encode(),
-                    _hash_teacher(teacher, setup.class_names),
-                )
             fit_dp_sgd(
                 teacher,
                 teacher.featurize(texts),
@@ -106,7 +98,8 @@ class DPSGD(Mechanism):
                 max_grad_norm=self.max_grad_norm,
                 learning_rate=self.learning_rate,
                 lr_scale=setup.lr_scale,
-                key=key,
+                key=setup.noise_key,
+                declared_samples=setup.declared_samples,
             )
         teacher.save(setup.folder / "teacher", setup.class_names)
         write_json(setup.folder / "teacher" / PRIVACY_COST_FILE, event.to_dict())
@@ -116,12 +109,6 @@ class DPSGD(Mechanism):
         """Return an empty array, since DP-SGD uses no validation set."""
         return np.empty(0, np.int64)
 
-    def _event(self, noise: float, num_trainings: int = 1) -> PrivacyEvent:
+    def steps_event(self, noise: float, num_trainings: int = 1) -> PrivacyEvent:
+        """Return the privacy event of ``num_trainings`` trainings with this noise multiplier."""
         return PrivacyEvent("sampled-gaussian", noise, self.steps * num_trainings, self.sample_rate)
-
-
-def _hash_teacher(teacher: Classifier, class_names: Sequence[str]) -> bytes:
-    """Hash a teacher's saved files, covering its weights, classes and encoder."""
-    with TemporaryDirectory() as folder:
-        teacher.save(Path(folder) / "teacher", class_names)
-        return hash_directory(Path(folder), "teacher").encode()

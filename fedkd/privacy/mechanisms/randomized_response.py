@@ -13,7 +13,7 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, keep_probability
+from fedkd.privacy.accountant import PrivacyEvent, keep_probability
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.mechanisms.base import Mechanism, require_calibrated
 from fedkd.scenario.base import PositiveFloat
@@ -39,14 +39,9 @@ class RandomizedResponse(Mechanism):
         """Whether ``epsilon_per_query`` is set."""
         return self.epsilon_per_query is not None
 
-    def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
-        """Return a copy with the largest per-query epsilon that stays within the total budget."""
-
-        def event(noise: float) -> PrivacyEvent:
-            return PrivacyEvent("randomized-response", 1 / noise, num_samples, labels=num_classes)
-
-        epsilon_per_query = 1 / calibrate_noise(event, epsilon, delta)
-        return self.model_copy(update={"epsilon_per_query": epsilon_per_query})
+    def with_noise(self, noise: float) -> Self:
+        """Return a copy with a per-query epsilon of ``1 / noise``, unless one is set."""
+        return self.model_copy(update={"epsilon_per_query": self.epsilon_per_query or 1 / noise})
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
         """Return the privacy event for releasing ``num_samples`` randomized labels."""

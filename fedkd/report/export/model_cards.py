@@ -16,6 +16,7 @@ from fedkd.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.report.formatting import DASH, format_interval, format_number, sanitize
 from fedkd.report.metrics import MetricStats
 from fedkd.report.results import SeedResult
+from fedkd.report.sections.client_evaluation import federated_headline
 from fedkd.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.run_directory import RunDirectory
 
@@ -39,10 +40,12 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         data, privacy = data_section(scenario, result), privacy_section(result.folder)
         for key, tables in students.items():
             metrics = by_method.get(key, {})
+            lead = federated_headline([result]) * (key == result.client_evaluation.get("method"))
+            table = metrics_section(metrics, index, result.num_held_out)
             sections = {
                 "Data": data,
                 "Training": training_section(key, result, tables),
-                "Evaluation": metrics_section(metrics, index, result.num_held_out),
+                "Evaluation": "\n\n".join([*lead, table]),
                 "Privacy": privacy,
             }
             metadata = card_metadata(result, source_names(scenario), metrics, index)

@@ -5,11 +5,32 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 
+from fedkd.errors import Notice
 from fedkd.report.formatting import DASH, format_number, join_words
 from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
 
 _METRICS = ("accuracy", "macro_f1", "nll")
+
+
+def federated_headline(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """State the accuracy over all clients' test samples, if the server has no test set."""
+    reports = [
+        (name, client["student"])
+        for result in results
+        for name, client in result.clients.items()
+        if result.num_held_out and client.get("student", {}).get("num_samples")
+    ]
+    if not reports:
+        return ()
+    accuracy = fmean([m["accuracy"] for _, m in reports], [m["num_samples"] for _, m in reports])
+    sizes = {name: metrics["num_samples"] for name, metrics in reports}
+    text = (
+        f"The {results[0].client_evaluation['method']} student has an accuracy of "
+        f"{format_number(accuracy)} on {sum(sizes.values()):,.0f} local test samples, as reported "
+        f"by {len(sizes)} of {len(results[0].clients)} clients."
+    )
+    return (Notice(text, code="federated_accuracy", accuracy=accuracy),)
 
 
 def client_evaluation_section(results: Sequence[SeedResult]) -> str:

@@ -1,0 +1,1 @@
+"""Review, approval and preparation of jobs on a deployed client."""

@@ -1,0 +1,244 @@
+"""Check a job against a client's policy, and write the directories from which it is served.
+
+Every check that a coordinator can influence uses public or operator-declared values, because the
+coordinator sees whether a job is approved.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import chdir
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.files import read_json, read_text_or_none, write_json, write_rows
+from fedkd.data.samples import TextDataset
+from fedkd.deploy.approval.data_version import (
+    DATA_DIR,
+    TEACHERS_DIR,
+    VERSION_FILE,
+    current_version,
+    load_settings,
+)
+from fedkd.deploy.layout import check_deployable
+from fedkd.deploy.settings import STATE_DIR, check_model_section
+from fedkd.errors import DataError, DeployError, Notice, PolicyError
+from fedkd.experiment.prepare import build_client_config, needs_ground_cost
+from fedkd.models import is_pretrained
+from fedkd.privacy import policy as policies
+from fedkd.privacy.budget import open_budget
+from fedkd.privacy.forecast import plan_spending
+from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.protocol.client_config import CLIENT_CONFIG_FILE, ClientConfig, check_transfer_size
+from fedkd.protocol.job import Job
+from fedkd.protocol.release import fingerprint
+from fedkd.protocol.signatures import PEERS_DIR
+from fedkd.scenario.client import PrivateFile
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.load import parse_scenario
+from fedkd.scenario.paths import resolve_paths
+from fedkd.scenario.privacy import MechanismSpec, PrivacyConfig
+from fedkd.scenario.rounds import RoundsConfig
+from fedkd.task import ClientSetup, get_task
+
+TEXTS_DIR, MECHANISM_FILE = "texts", "mechanism.json"
+_MIN_TEST_SAMPLES = 20
+# Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
+_JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
+_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version"}
+
+
+@dataclass(frozen=True)
+class SeedPlan:
+    """A client's directory, configuration and task-specific setup for one seed of a job."""
+
+    run_dir: Path
+    config: ClientConfig
+    setup: ClientSetup
+
+    @property
+    def teacher_dir(self) -> Path:
+        """Directory of the teacher, which other jobs may share."""
+        return (self.run_dir / self.config.teacher_dir).resolve()
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether an earlier job trained the teacher."""
+        return any(any(self.teacher_dir.glob(p)) for p in ("teacher.json", "topics/*/metrics.json"))
+
+
+class JobPlan:
+    """What a client would do for a job. Creating a plan changes nothing.
+
+    Attributes:
+        policy: The stricter of the client's and the job's policy, limited to the job's requests.
+        mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
+        epsilon: The client's total epsilon after the job, or None without DP.
+        notes: Data quality warnings for the operator.
+
+    Raises:
+        FedkdError: If the job is invalid, the policy forbids it or the private data is unusable.
+    """
+
+    def __init__(self, folder: Path, job: Job) -> None:
+        self.folder, self.state, self.job = folder.resolve(), folder.resolve() / STATE_DIR, job
+        self.settings = settings = load_settings(folder)
+        self.policy_text = read_text_or_none(folder / policies.POLICY_FILE)
+        self.scenario = scenario = parse_job(job, folder)
+        task, privacy = get_task(scenario), scenario.privacy or PrivacyConfig()
+        check_model_section(settings, task.client_config_key)
+        setups = {s: task.client_setup(scenario, settings, p) for s, p in job.public.items()}
+        first, self.requested = setups[scenario.seeds[0]], privacy.for_client(-1, settings.name)
+        self.own_policy = policies.read_client_policy(folder)
+        self.policy = first.resolve_policy(policies.merge_policies(self.own_policy, self.requested))
+        self._check_policy(secure=privacy.secure_aggregation)
+        self.notes: list[str] = []
+        self._read_data(first)
+        self.version = current_version(folder, settings)
+        self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
+        new = [seed for seed in self.seeds if not seed.is_trained]
+        self.mechanism, self.epsilon = plan_spending(
+            self.policy,
+            open_budget(self.state, "").ledger,
+            num_queries=sum(seed.setup.num_queries for seed in new),
+            num_trainings=len(new) * (scenario.rounds or RoundsConfig(count=1)).num_trainings,
+            num_classes=len(self.seeds[0].config.class_names),
+        )
+
+    def write(self) -> None:
+        """Validate the teacher and write each seed's directory. Hold the client's lock."""
+        for seed in self.seeds:
+            run_dir, config = seed.run_dir, seed.config
+            with chdir(self.folder):
+                self.notes += seed.setup.write(run_dir, config, self.private, self.test)
+            public = self.job.public[config.seed]
+            for name, texts in (("transfer", public.transfer), ("test", public.test)):
+                write_rows(run_dir / TEXTS_DIR / f"{name}.jsonl", {"text": texts})
+            for name, dataset in (("private", self.private), ("test", self.test)):
+                _link_dataset(run_dir / f"{name}.jsonl", dataset, self.state / DATA_DIR)
+            file = seed.teacher_dir / MECHANISM_FILE
+            if not seed.is_trained:
+                write_json(file, self.mechanism.spec.model_dump())
+            update = {"mechanism": MechanismSpec(**read_json(file))}
+            policies.write_policy(run_dir, self.policy.model_copy(update=update))
+            config.write(run_dir)
+            if config.secure_aggregation:  # Marks the job for the standing policy.
+                (run_dir.parent / "secure").mkdir(exist_ok=True)
+        write_json(self.state / VERSION_FILE, self.version)
+
+    def _check_policy(self, *, secure: bool) -> None:
+        rules, settings, topics = self.own_policy.approval, self.settings, self.scenario.topics
+        pretrained = is_pretrained(settings.teacher.model)
+        policies.check_teacher(self.policy, settings.teacher, pretrained=pretrained)
+        if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
+            message = "The client's policy requires $key, which the job does not enable."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=False)
+        count = len(list((self.folder / PEERS_DIR).glob("*.pub")))
+        if secure and count < len(self.job.clients):
+            message = f"Secure aggregation needs {len(self.job.clients)} peer keys, not $value."
+            hint = "Accept the current roster on this client."
+            raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
+        words = topics.vocabulary if topics and topics.vocabulary.strategy != "public" else None
+        if words and words.min_client_df < rules.min_client_df:
+            message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
+            key, hint = "topics.vocabulary.min_client_df", "See [approval] in policy.toml."
+            raise PolicyError(message, key=key, value=words.min_client_df, hint=hint)
+
+    def _read_data(self, setup: ClientSetup) -> None:
+        data, size = self.settings.data, self.settings.data.num_samples
+        self.private = self.test = TextDataset((), np.empty(0, np.int64), ())
+        if data.path or not is_pretrained(self.settings.teacher.model):
+            uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
+            names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
+            for key, needed in (("num_samples", uses_dp), ("class_names", names_needed)):
+                if needed and getattr(data, key) is None:
+                    message = "Declare $key in client.toml, so that a job cannot probe the data."
+                    hint = "The declared value is public. A rounded size is good enough."
+                    raise DataError(message, key=f"data.{key}", code="missing_key", hint=hint)
+            file = PrivateFile.find(self.folder, "data.path", data.path)
+            self.private, notes = setup.read_private(file)
+            self.notes += notes
+            size = size or len(self.private)
+        policies.check_policy(self.policy, size)
+        if data.test is not None:
+            file = PrivateFile.find(self.folder, "data.test", data.test)
+            self.test, notes = setup.read_private(file)
+            self.notes += notes
+            if (count := len(self.test)) < _MIN_TEST_SAMPLES:
+                text = f"Metrics over only {count} test samples can reveal individual predictions."
+                self.notes.append(Notice(text, code="small_test_set", count=count))
+
+    def _plan_seed(self, seed: int, setup: ClientSetup) -> SeedPlan:
+        settings, public = self.settings, self.job.public[seed]
+        config = build_client_config(
+            self.scenario,
+            seed,
+            settings.name,
+            class_names=public.class_names,
+            teacher=settings.teacher,
+            texts=TEXTS_DIR,
+            plugins=settings.plugins,
+            deployed=True,
+        )
+        config = replace(
+            config,
+            public_dir=TEXTS_DIR,
+            adversary=settings.adversary,
+            declared_samples=settings.data.num_samples,
+            label_set=public.label_sets.get(settings.name),
+            labeled_id=public.labeled_id,
+            num_augmented=public.num_augmented,
+        )
+        if needs_ground_cost(config):
+            cost = public.ground_cost or (1 - np.eye(len(public.class_names))).tolist()
+            config = replace(config, ground_cost=tuple(map(tuple, cost)))
+        teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
+        run_dir = self.state / self.job.id / str(seed)
+        earlier = run_dir / CLIENT_CONFIG_FILE
+        if earlier.is_file() and read_json(earlier)["teacher_dir"] != teacher_dir:
+            message = "Job $value was approved for another data version or teacher."
+            hint = "Ask the coordinator to submit the scenario again."
+            raise DeployError(message, value=self.job.id, code="outdated_job", hint=hint)
+        return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
+
+    def _teacher_id(self, config: ClientConfig, setup: ClientSetup) -> str:
+        """Name a teacher after its public inputs and the data version, never the data itself."""
+        mechanism, rounds = get_mechanism(self.policy), config.rounds or RoundsConfig(count=1)
+        num_charged = rounds.count if mechanism.spends_per_release else rounds.num_trainings
+        inputs = [
+            self.version[0],
+            config.to_dict(exclude=_JOB_FIELDS),
+            setup.teacher_inputs,
+            (mechanism.model_dump(), self.requested.epsilon),
+            config.pretrain_teacher and self.policy.allow_pretraining,
+            mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
+            bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
+        ]
+        texts = self.job.public[config.seed].transfer
+        return fingerprint([json.dumps(inputs, sort_keys=True), *texts])[:32]
+
+
+def parse_job(job: Job, folder: Path) -> Scenario:
+    """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
+    scenario = parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
+    check_deployable(scenario, job.clients)
+    formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
+    if set(job.public) != set(scenario.seeds) or len(formats) > 1:
+        raise DeployError("The job's public data does not match its seeds.", code="malformed_job")
+    for public in job.public.values():
+        check_transfer_size(len(public.transfer) - public.num_augmented)
+    return scenario
+
+
+def _link_dataset(link: Path, dataset: TextDataset, store: Path) -> None:
+    """Point ``link`` to the client's single copy of a private dataset."""
+    labels = dataset.label.tolist()
+    file = store / f"{fingerprint([*dataset.text, repr(labels)])[:32]}.jsonl"
+    if not file.is_file():
+        write_rows(file, {"text": dataset.text, "label": labels})
+    link.unlink(missing_ok=True)
+    link.symlink_to(os.path.relpath(file, link.parent))

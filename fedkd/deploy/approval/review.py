@@ -1,0 +1,88 @@
+"""Describe what a job asks of a client, and what changed since the client's last approval."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fedkd.deploy.approval.plan import JobPlan
+from fedkd.errors import Notice
+from fedkd.privacy.budget import describe_budget
+from fedkd.privacy.description import describe_guarantee
+from fedkd.privacy.near_duplicates import count_near_duplicates
+from fedkd.protocol.job import Job
+from fedkd.protocol.release import fingerprint
+from fedkd.requests import REQUESTS
+
+
+def describe_plan(plan: JobPlan) -> Iterator[str]:
+    """List every reply that a job can obtain, its privacy cost and any warnings."""
+    policy, first = plan.policy, plan.seeds[0]
+    config, details = first.config, first.setup.describe_releases()
+    yield "The server can ask for:"
+    for kind in policy.effective_requests:
+        if text := details.get(kind, REQUESTS[kind].reply_description or kind):
+            yield Notice(f"  {kind}: {text}", code="release", kind=kind)
+    opt_ins = {
+        "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
+        "allow_pretraining": config.pretrain_teacher,
+        "allow_student_evaluation": config.student is not None,
+    }
+    for key in filter(opt_ins.get, opt_ins):
+        allowed = bool(getattr(policy, key))
+        state = "allowed" if allowed else f"declined unless policy.toml sets {key} = true"
+        feature = key.removeprefix("allow_").replace("_", " ")
+        yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
+    yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
+    yield f"Privacy: {describe_guarantee(policy)}"
+    yield f"  {describe_budget(plan.state, policy)}"
+    if plan.epsilon is not None:
+        text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
+        yield Notice(text, code="forecast", epsilon=plan.epsilon)
+    sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
+    yield f"Data version {plan.version[0]}: {sizes}"
+    for seed in plan.seeds:
+        teacher = "reused; earlier releases are replayed" if seed.is_trained else "new"
+        text = f"  teacher of seed {seed.config.seed}: {teacher}"
+        yield Notice(text, code="teacher", reused=seed.is_trained)
+    # Under DP, an operator who acted on this count would reveal what the noise hides.
+    texts = {text for data in plan.job.public.values() for text in (*data.transfer, *data.test)}
+    if not plan.mechanism.unit and (count := count_near_duplicates([*texts], plan.private.text)):
+        text = (
+            f"{count} public texts nearly duplicate private ones, which eases membership attacks."
+        )
+        yield Notice(text, code="near_duplicates", count=count)
+    yield from dict.fromkeys(plan.notes)
+
+
+def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
+    """List the settings and public datasets that differ from ``previous``, or all of them."""
+    new, old = _terms(job), _terms(previous) if previous else {}
+    keys = [key for key in new | old if new.get(key) != old.get(key)]
+    since = f"Changes since approved job {previous.id}" if previous else "Settings"
+    yield f"{since}:{'' if keys else ' none'}"
+    for key in keys:
+        before = f"{old.get(key, 'not set')} -> " if previous else ""
+        yield Notice(f"  {key}: {before}{new.get(key, 'not set')}", code="change", key=key)
+
+
+def _terms(job: Job) -> dict[str, str]:
+    terms = dict(_flatten(job.scenario)) | {"participants": ", ".join(job.clients)}
+    for seed, public in job.public.items():
+        for name, value in public.model_dump(exclude_defaults=True).items():
+            is_long = isinstance(value, tuple) and name != "class_names"
+            terms[f"seed {seed} {name}"] = (
+                f"{len(value)} rows, hash {fingerprint(map(str, value))[:16]}"
+                if is_long
+                else json.dumps(value, ensure_ascii=False)
+            )
+    return terms
+
+
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    for key, value in table.items():
+        if isinstance(value, dict) and value:
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,142 @@
+"""Review and approval of jobs, and the reuse of teachers and releases between jobs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from fedkd._utils.files import hash_directory, read_json, read_jsonl
+from fedkd.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
+from fedkd.errors import BudgetError, DataError, DeployError, ScenarioError
+from fedkd.privacy.accountant import epsilon_rdp
+from fedkd.privacy.budget import open_budget
+from fedkd.privacy.ledger import read_ledger
+from fedkd.report.page import write_report
+from fedkd.report.results import load_results
+from fedkd.report.sections.client_evaluation import federated_headline
+from fedkd.scenario.load import read_scenario
+from fedkd.task import make_plan
+from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.reviews import (
+    DP_SGD,
+    GAUSSIAN,
+    WORDS,
+    configure,
+    deploy_reviews,
+    reviews,
+    write_csv,
+)
+from tests.errors import codes, raises, run_cli
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    return tmp_path / "deployment"
+
+
+def spent(client: Path) -> float:
+    return epsilon_rdp(open_budget(client / "state", "").ledger.events, 1e-5)
+
+
+def details(lines, code: str, name: str) -> set:
+    return {line.details[name] for line in lines if getattr(line, "code", None) == code}
+
+
+def releases(run) -> dict[str, str]:
+    entries = read_ledger(run.root / "ledger.jsonl")
+    return {e["client"]: e["sha256"] for e in entries if e["kind"] == "probabilities"}
+
+
+def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root, capsys):
+    client = deploy_reviews(root)
+    assert "bias" not in details(approve(client), "release", "kind")
+    write_csv(root / "server/public.csv", reviews(100, "other"))
+    job = submit(root, "method=[{name='knot', weights='bias'}]")
+    assert not receive_job(client, job.to_bytes()) and pending_jobs(client) == [job.id]
+    before, lines = hash_directory(client, "state"), review_job(client, job.id)
+    assert details(lines, "change", "key") == {"method", "seed 0 transfer"}
+    assert {"bias", "predict_transfer"} <= details(lines, "release", "kind")
+    run_cli("deploy", "review", client)
+    check_client(client)
+    assert job.id in capsys.readouterr().out and hash_directory(client, "state") == before
+    run_cli("deploy", "approve", client, job.id)
+    assert receive_job(client, job.to_bytes()) and not pending_jobs(client)
+    tampered = job.to_bytes().replace(b"lamp", b"gout", 1)
+    assert not receive_job(client, tampered)
+    with raises(DeployError, code="malformed_job"):
+        receive_job(client, tampered[:-9])
+    with raises(DeployError, key="JOB"):
+        run_cli("deploy", "approve", client, "../..")
+
+
+def test_standing_policy_approves_only_routine_jobs_and_respects_rejections(root):
+    client = deploy_reviews(root, "approval.automatic = true\nmin_clients = 3", list("abc"))
+    plain = submit(root)
+    first, second = (submit(root, "privacy.secure_aggregation=true") for _ in range(2))
+    approved = [receive_job(client, job.to_bytes()) for job in (plain, first, second)]
+    assert approved == [False, True, False]
+    assert "refused" in codes(review_job(client, plain.id))
+    run_cli("deploy", "reject", client, first.id)
+    assert not receive_job(client, first.to_bytes())
+    log = [(e["approved"], e["by"]) for e in read_jsonl(client / "state/approvals.jsonl")]
+    assert log == [(True, "policy"), (False, "operator")]
+
+
+@pytest.mark.parametrize("policy", [DP_SGD, GAUSSIAN], ids=["dp-sgd", "gaussian"])
+def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy):
+    client, other = deploy_reviews(root, policy, ["a", "b"]), root / "clients/b"
+    old_job = submit(root)
+    first, epsilon = releases(run_job(root, old_job)), spent(client)
+    assert 0.99 < epsilon <= 1
+    changes = "student.epochs=1", "clients.quorum=1", "aggregation.instance_weights=none"
+    assert releases(run_job(root, submit(root, "method.0.name=knot", *changes))) == first
+    run_job(root, submit(root, "release.encoding=uint8"))
+    assert spent(client) == epsilon
+
+    write_csv(client / "private.csv", reviews(45, "a"))
+    with raises(DataError, code="inputs_changed"):
+        approve(client)
+    run_cli("deploy", "refresh", client)
+    with raises(BudgetError, key="epsilon"):
+        approve(client)
+    (client / "policy.toml").write_text(policy.replace("epsilon = 1", "epsilon = 2"))
+    with raises(DeployError, code="outdated_job"):
+        approve(client, old_job)
+    third = releases(run_job(root, submit(root)))
+    assert third["a"] != first["a"] and third["b"] == first["b"]
+    assert 1.98 < spent(client) <= 2 and spent(other) == epsilon
+    assert len(list(client.glob("state/data/*"))) == 2, "one training set and one test set"
+
+
+def test_seeds_share_the_privacy_budget_as_forecast(root):
+    client, job = deploy_reviews(root, DP_SGD), submit(root, "seeds=[0, 1]")
+    (forecast,) = details(approve(client, job), "forecast", "epsilon")
+    for seed in (0, 1):
+        run_job(root, job, seed)
+    assert spent(client) == pytest.approx(forecast, rel=1e-3) and 0.99 < forecast <= 1
+
+
+def keyword_teacher(texts):
+    return np.array(
+        [[0.9, 0.1] if text.split()[0] in WORDS["bad"] else [0.1, 0.9] for text in texts]
+    )
+
+
+def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root):
+    client = deploy_reviews(root, "allow_student_evaluation = true", list("abc"))
+    teacher = {"model": "callable", "function": f"{__name__}:keyword_teacher"}
+    configure(client, data={}, teacher=teacher | {"class_names": ["bad", "good"]})
+    make_plan(read_scenario(root / "server/scenario.toml", ["run.backend=remote"]))
+    with raises(ScenarioError, key="labels.keep"):
+        submit(root, "labels={}")
+    run = run_job(root, submit(root, "student.epochs=10"))
+    assert set(releases(run)) == set("abc")
+    local = [
+        read_json(f)["student"]["accuracy"] for f in root.glob("*/[bc]/state/*/0/student.json")
+    ]
+    (lead,) = federated_headline(load_results(run.root.parent))
+    assert lead.details["accuracy"] == pytest.approx(np.mean(local)) and min(local) > 0.6
+    assert lead in write_report(run.root.parent).read_text()
+    assert lead in (run.root / "student/README.md").read_text()

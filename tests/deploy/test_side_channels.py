@@ -1,0 +1,181 @@
+"""Attacks by a coordinator who chooses the jobs, the public data and every request."""
+
+from __future__ import annotations
+
+import json
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+from flwr.app import RecordDict
+
+from fedkd._flower.serde import encode_content
+from fedkd.deploy.approval.decisions import receive_job
+from fedkd.engines.inline import InlineGrid
+from fedkd.errors import DeployError, PolicyError
+from fedkd.privacy.ledger import read_ledger
+from fedkd.protocol.job import Job
+from fedkd.protocol.messages import (
+    ARRAYS,
+    METADATA,
+    parse_description,
+    read_refusal,
+    request_content,
+)
+from fedkd.protocol.release import fingerprint
+from fedkd.requests import REQUESTS
+from tests.deploy.jobs import approve, deployed_client_app, submit
+from tests.deploy.reviews import DP_SGD, GAUSSIAN, deploy_reviews, reviews, write_csv
+from tests.errors import raises
+
+MEMBER, OUTSIDER = reviews(40, "a")[0], reviews(1, "outsider")[0]
+PUBLIC = reviews(99, "public")
+FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
+
+
+def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:
+    app = deployed_client_app(client.parents[1], [client.name])
+    grid = InlineGrid(app, 1, {"seed": 0, "run-folder": run})
+    content = request_content(
+        {"request_id": "r", "set": "transfer", "start": 0, "stop": 50} | fields
+    )
+    (node,) = grid.get_node_ids()
+    (reply,) = grid.send_and_receive([grid.create_message(content, message_type, node, "")])
+    return reply.content
+
+
+def offer(client: Path, public: list[tuple[str, str]], *overrides: str) -> tuple[str, str]:
+    """Have a job on these public rows approved; return its run and transfer set fingerprint."""
+    write_csv(client.parents[1] / "server/public.csv", public)
+    job = submit(client.parents[1], *overrides)
+    approve(client, job)
+    return job.runs[0], fingerprint(job.public[0].transfer)
+
+
+def forge(job: Job, **tables: Any) -> Job:
+    """Change a job's scenario without the checks of an honest server."""
+    return Job(**job.model_dump() | {"scenario": job.scenario | tables})
+
+
+def test_planted_texts_change_neither_sample_count_nor_training_set(tmp_path):
+    client = deploy_reviews(tmp_path / "d", DP_SGD)
+    runs = [offer(client, [suspect, *PUBLIC])[0] for suspect in (MEMBER, OUTSIDER)]
+    first, second = (parse_description(ask(client, run, "query.describe")) for run in runs)
+    assert first == second
+    assert len({file.resolve() for file in client.rglob("private.jsonl")}) == 1
+
+
+def test_equality_of_replies_does_not_reveal_membership(tmp_path):
+    """The attacker has a suspect approved as public data, then asks about fixed other texts."""
+    client, texts = deploy_reviews(tmp_path / "d", FIXED_NOISE), [text for text, _ in PUBLIC]
+    fixed = {"transfer_id": fingerprint(texts), "num_samples": 99, "texts": json.dumps(texts)}
+    replies = []
+    for index, suspects in enumerate(([], [MEMBER], [OUTSIDER])):
+        changes = "data.transfer.delivery=server", f"name=probe{index}"
+        run, approved_id = offer(client, [*suspects, *PUBLIC], *changes)
+        refused = read_refusal(ask(client, run, "query.send_public_data", **fixed))
+        public_id = approved_id if refused else fingerprint(texts)
+        replies.append(
+            ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"].data
+        )
+    assert (replies[0] == replies[1]) == (replies[0] == replies[2])
+    assert sum(bool(entry["event"]) for entry in read_ledger(client / "state/ledger.jsonl")) == 3
+
+
+def test_private_file_named_as_public_data_is_not_hashed_into_refusals(tmp_path):
+    client = deploy_reviews(tmp_path / "d", DP_SGD)
+    private = reviews(100, "a")
+    write_csv(client / "private.csv", private)
+    write_csv(tmp_path / "d/server/private.csv", PUBLIC)
+    data = "{source='private.csv', test_size=0.01, transfer={max_samples=50}}"
+    run, _ = offer(client, PUBLIC, f"data={data}")
+    refusal = read_refusal(ask(client, run, "query.predict", set="test", transfer_id="wrong"))
+    assert refusal.key == "transfer_id"
+    assert not any(fingerprint([text]) in refusal.reason for text, _ in (*private, *PUBLIC))
+    public = "".join(file.read_text() for file in client.glob("state/*/0/texts/*"))
+    assert public and not any(text in public for text, _ in private)
+
+
+@pytest.mark.parametrize("rule", ["min_clients = 3", "approval.require_secure_aggregation = true"])
+def test_job_cannot_drop_required_secure_aggregation(tmp_path, rule):
+    with raises(PolicyError, key="privacy.secure_aggregation"):
+        offer(deploy_reviews(tmp_path / "d", rule), PUBLIC)
+
+
+def test_fault_injection_is_refused_by_server_and_client(tmp_path):
+    client = deploy_reviews(tmp_path / "d")
+    with raises(DeployError, key="faults"):
+        offer(client, PUBLIC, "faults.rate=0.5")
+    with raises(DeployError, key="faults"):
+        approve(client, forge(submit(tmp_path / "d"), faults={"rate": 0.5}))
+
+
+def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
+    """Send generated requests; return all that the server sees, except for DP-protected values.
+
+    Those are replaced by the index of their first occurrence, which keeps equality observable.
+    """
+    rng, seen = random.Random(seed), []
+    observed: list[Any] = [receive_job(client, job.to_bytes()) for job in jobs]
+    types = sorted({name for spec in REQUESTS.values() for name in spec.message_types})
+    types += ["query.predict"] * 20 + ["query.bias", "train.teacher", "query.describe"] * 4
+    for message_type in rng.sample(types * 2, 2 * len(types)):
+        job = rng.choice(jobs[:3] * 4 + jobs)
+        start, stop = rng.choice([(0, 50), (50, 100)] * 3 + [(20, 70), (0, 101)])
+        public_id = rng.choice([fingerprint(job.public[0].transfer)] * 7 + ["wrong"])
+        fields = {"start": start, "stop": stop, "transfer_id": public_id}
+        reply = ask(client, job.runs[0], message_type, request_id=f"r{rng.randrange(3)}", **fields)
+        observed.append(reply.pop("receipt", {}).get("number"))
+        for name, array in reply.pop(ARRAYS, {}).items():
+            assert name in ("probs", "bias") and float(reply[METADATA]["epsilon_spent"]) > 0
+            seen.append(array.data)
+            # Two noisy bias vectors can be clipped to the same corner by chance.
+            observed.append((name, array.shape, name == "probs" and seen.index(array.data)))
+        observed.append(encode_content(reply))
+    assert len(seen) > len(set(seen)) > 1, "the requests must cover new and replayed releases"
+    return observed
+
+
+@pytest.mark.parametrize(
+    ("seed", "policy"),
+    [
+        (0, FIXED_NOISE),
+        (1, GAUSSIAN),
+        (2, "mechanism = { name = 'pate', num_teachers = 3, noise_scale = 50 }\n"),
+    ],
+    ids=["dp-sgd", "gaussian", "pate"],
+)
+def test_neighboring_datasets_give_the_same_transcript_apart_from_dp_outputs(
+    tmp_path, seed, policy
+):
+    clients = [
+        deploy_reviews(tmp_path / name, f"{policy}approval.automatic = true") for name in "xy"
+    ]
+    # The extra record is public, and is the only one of its class.
+    common = reviews(80, "a")[1::2]
+    write_csv(clients[0] / "private.csv", common)
+    write_csv(clients[1] / "private.csv", [*common, MEMBER])
+    write_csv(tmp_path / "x/server/public.csv", [MEMBER, *PUBLIC])
+    changes = (
+        ["student.epochs=1"],
+        ["method=[{name='knot', weights='bias'}]", "release.num_bias_inputs=50"],
+        ["labels.keep=['good', 'bad']"],
+        ["labels.keep=['good', 'other']"],
+        ["privacy.min_train_samples=41"],
+    )
+    jobs = [submit(tmp_path / "x", *overrides) for overrides in changes]
+    assert transcript(clients[0], jobs, seed) == transcript(clients[1], jobs, seed)
+
+
+def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, monkeypatch):
+    """With equal noise and no record sampled, nothing may distinguish two datasets."""
+    monkeypatch.setattr("clients.client.secrets.token_bytes", lambda size: b"\1" * size)
+    policy = FIXED_NOISE.replace("steps = 2", "steps = 2, sample_rate = 1e-5, learning_rate = 1e-5")
+    replies = []
+    for size in (40, 41):
+        client = deploy_reviews(tmp_path / f"d{size}", policy)
+        write_csv(client / "private.csv", reviews(size, "a"))
+        run, public_id = offer(client, PUBLIC)
+        replies.append(ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"])
+    assert replies[0].numpy().std() > 0.01 and replies[0].data == replies[1].data
