@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
+from fedkd.aggregation.open_set import MAX_ODDS
 from fedkd.protocol.client_config import ClientConfig
 from fedkd.scenario.adversaries import AttackConfig
 
@@ -26,6 +27,13 @@ def poison_probabilities(probs: Float64Array, config: ClientConfig, set_name: st
         return probs
     poisoned = _apply_attack(probs, attack, config, set_name)
     return np.where(_poison_mask(len(probs), attack, config, set_name)[:, None], poisoned, probs)
+
+
+def poison_odds(odds: Float64Array, config: ClientConfig, set_name: str) -> Float64Array:
+    """Claim the largest open-set odds for the poisoned samples."""
+    if config.adversary is None:
+        return odds
+    return np.where(_poison_mask(len(odds), config.adversary, config, set_name), MAX_ODDS, odds)
 
 
 def poison_follow_up(values: Float64Array, config: ClientConfig, query: str) -> Float64Array:

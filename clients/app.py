@@ -193,15 +193,6 @@ def release_bias(client: Client, fields: Fields) -> Release:
     return ClassifierClient(client).release_bias(str(fields["transfer_id"]))
 
 
-@app.query("density_ratio")
-@gated
-def release_density_ratios(client: Client, fields: Fields) -> Release:
-    """Release the private-to-public density ratio of each public sample."""
-    return ClassifierClient(client).release_density_ratios(
-        str(fields["transfer_id"]), str(fields["test_id"])
-    )
-
-
 @app.query("send_consensus")
 @gated
 def receive_consensus(client: Client, fields: Fields) -> RecordDict:

@@ -28,7 +28,6 @@ from fedkd.models import is_pretrained
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.privacy.policy import check_accepts, permissive_policy, read_policy
-from fedkd.privacy.statistics import statistic_events
 from fedkd.protocol.client_config import ClientConfig, read_client_config
 from fedkd.protocol.messages import Scalar
 from fedkd.protocol.receipts import EntrySigner, receipt_signer
@@ -130,6 +129,11 @@ class Client:
         return read_policy(self.folder) or permissive_policy()
 
     @property
+    def sends_instance_weights(self) -> bool:
+        """Whether the scenario asks for instance weights and the client's policy allows them."""
+        return self.config.instance_weights and self.policy.permits_instance_weights
+
+    @property
     def num_samples(self) -> int:
         """Number of private training samples."""
         return count_rows(self._private_file("private"))
@@ -207,7 +211,6 @@ class Client:
             noise_key=self.noise_key,
             epsilon=policy.epsilon,
             delta=policy.delta,
-            other_events=statistic_events(policy) if self.config.density_ratios else (),
             cache_dir=self.cache_dir,
             declared_samples=self.config.declared_samples,
             num_trainings=1 if rounds is None else rounds.num_trainings,

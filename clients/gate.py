@@ -152,7 +152,8 @@ class Gate:
         encoding, top_k = self.client.config.encoding, self.client.config.top_k
         probs = np.asarray(release.arrays["probs"])
         processing = describe_encoding(release.mechanism, encoding, top_k, probs.shape[1])
-        return replace(release, arrays=encode(probs, encoding, top_k), mechanism=processing)
+        arrays = {**release.arrays, **encode(probs, encoding, top_k)}
+        return replace(release, arrays=arrays, mechanism=processing)
 
     def _account(self, release: Release, draft: LedgerEntry) -> PrivacyCost:
         """Return a release's privacy cost, raising :class:`BudgetError` if it is over budget."""
@@ -166,11 +167,7 @@ class Gate:
         if mechanism.unit is None:
             return PrivacyCost(mechanism.name, mechanism.parameters)
         name, parameters = mechanism.name, mechanism.parameters
-        if release.privacy_cost.event is None:
-            event = self._event(release, mechanism, repeated=repeated)
-        else:  # The handler already added noise to this statistic.
-            name, parameters = release.privacy_cost.mechanism, dict(release.privacy_cost.parameters)
-            event = None if repeated else PrivacyEvent.from_dict(release.privacy_cost.event)
+        event = self._event(release, mechanism, repeated=repeated)
         if event is not None:
             self._check_budget(event)
         cost = None if event is None else event.to_dict()

@@ -13,7 +13,7 @@ import lazy_loader
 
 if TYPE_CHECKING:
     from fedkd.api import load_student, plan, run
-    from fedkd.distillation.api import DistillResult, distill
+    from fedkd.distillation.api import DistillResult, distill, open_set_odds
     from fedkd.experiment.results import RunResults
     from fedkd.methods.base import Method, Requirements
     from fedkd.privacy.mechanisms.base import Mechanism
@@ -37,6 +37,7 @@ __all__ = [
     "distill",
     "load_scenario",
     "load_student",
+    "open_set_odds",
     "plan",
     "run",
 ]
@@ -45,7 +46,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "api": ["load_student", "plan", "run"],
-        "distillation.api": ["DistillResult", "distill"],
+        "distillation.api": ["DistillResult", "distill", "open_set_odds"],
         "experiment.results": ["RunResults"],
         "methods.base": ["Method", "Requirements"],
         "privacy.mechanisms.base": ["Mechanism"],

@@ -19,7 +19,6 @@ RequestKind = Literal[
     "predict_transfer",
     "predict_test",
     "bias",
-    "density_ratio",
     "send_consensus",
     "follow_up",
     "send_student",
@@ -104,14 +103,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         is_individual=True,
         fault_stages=("bias",),
         not_covered_by=("noisy-labels",),
-    ),
-    # Computed from private data directly, not from the teacher, so it is noised separately.
-    "density_ratio": RequestSpec(
-        ("query.density_ratio",),
-        public_set="transfer",
-        is_individual=True,
-        fault_stages=("bias",),
-        not_covered_by=("noisy-probabilities", "noisy-labels"),
     ),
     # Follow-up queries use the teacher's output layer weights, which only DP training protects.
     "send_consensus": RequestSpec(

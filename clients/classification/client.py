@@ -20,12 +20,10 @@ from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
-from fedkd.privacy import statistics
-from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.protocol.messages import Fields, Metrics
-from fedkd.protocol.release import PrivacyCost, Release, RowRange, fingerprint
+from fedkd.protocol.release import Release, RowRange, fingerprint
 from fedkd.run_directory import ROUNDS_DIR
 from fedkd.scenario.label_sets import LabelSet
 from fedkd.subclass.assignment import SubclassConfig
@@ -40,7 +38,7 @@ from fedkd.training import trainer
 from fedkd.training.label_losses import supervised_loss
 from fedkd.training.subclass_distillation import subclass_training_loss
 
-from ..adversary import poison_follow_up, poison_probabilities
+from ..adversary import poison_follow_up, poison_odds, poison_probabilities
 from ..client import RELEASES_DIR, Client
 from .codistillation import (
     PERSONALIZED_LINK,
@@ -51,6 +49,7 @@ from .codistillation import (
     train_on_consensus,
 )
 from .follow_up import compute_follow_up, read_consensus
+from .open_set import class_prior, has_open_set, open_set_odds, train_open_set
 from .pretrained import (
     get_pretrained_teacher,
     predict_pretrained,
@@ -79,7 +78,7 @@ class ClassifierClient:
             for derived in (client.folder / ROUNDS_DIR, client.round_dir / RELEASES_DIR):
                 if derived.exists():
                     shutil.rmtree(derived)
-            metrics = cached_teacher(client, self._fit_teacher)
+            metrics = cached_teacher(client, self._fit)
             # Teachers are never published, so they need no model card.
             (client.round_dir / "teacher" / README_FILE).unlink(missing_ok=True)
             write_json(file, metrics)
@@ -144,10 +143,17 @@ class ClassifierClient:
     def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
         """Release the teacher's class probabilities for a range of the transfer or test set."""
         texts = self.client.check_public_set(set_name, public_id, row_range)
-        probs = self._probabilities(f"{set_name}-{public_id[:16]}", texts)
+        name, rows = f"{set_name}-{public_id[:16]}", slice(*row_range)
+        probs = self._probabilities(name, texts)
+        arrays = {"probs": np.ascontiguousarray(probs[rows])}
+        if has_open_set(self.client):
+            arrays["log_odds"] = np.array(self._log_odds(name, texts)[rows])
+            # A pretrained teacher also knows classes that its owner lacks.
+            if get_pretrained_teacher(self.client) is None:
+                arrays["class_prior"] = class_prior(self.client, probs)
         return Release(
             "probabilities",
-            {"probs": np.ascontiguousarray(probs[slice(*row_range)])},
+            arrays,
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=row_range,
@@ -188,38 +194,6 @@ class ClassifierClient:
         probs = self._probabilities(f"transfer-{fingerprint(texts)[:16]}", texts)
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
-
-    def release_density_ratios(self, public_id: str, test_id: str) -> Release:
-        """Release private-to-public density ratios for the transfer set, then the test set."""
-        public = self.client.check_public_set("transfer", public_id)
-        test = self.client.check_public_set("test", test_id)
-        client = replace(self.client, round=0)  # The private data is the same in every round.
-        if not client.config.density_ratios:  # No privacy budget was reserved for them.
-            raise ReleaseError("The client never approved density-ratio weighting.", key="request")
-        noise = statistics.statistic_noise(client.policy)
-        cost = PrivacyCost()
-        if noise is not None:
-            event = PrivacyEvent("gaussian", noise).to_dict()
-            cost = PrivacyCost(statistics.NAME, {"noise": noise}, event=event)
-        name, data_hash = f"domain-{public_id[:16]}-{noise}", client.data_hash
-        stream = client.noise_key.bind(data_hash.encode()).stream(name, statistics.NAME)
-
-        def compute() -> GenericArray:
-            private = client.load_private_data("private")["text"]
-            with single_thread():
-                ratios = statistics.density_ratios(private, public, test, noise, stream)
-            return ratios.astype(np.float32)
-
-        values = np.array(self._cached(f"{name}-{data_hash[:16]}-{test_id[:16]}", compute))
-        return Release(
-            "domain",
-            {"ratios": values},
-            transfer_id=public_id,
-            label_id=client.label_id,
-            row_range=(0, len(values)),
-            privacy_cost=cost,
-            origin="" if noise is None else client.get_noise_origin(stream),
-        )
 
     def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
         """Send teacher embeddings or LELP pseudo-subclass probabilities for a transfer set chunk.
@@ -282,6 +256,11 @@ class ClassifierClient:
                 probs = trainer.predict_proba(self.teacher(private_inputs=True), test["text"])
         return score_predictions(probs, test["label"], self.client.config.label_set)
 
+    def _fit(self) -> Metrics:
+        metrics = self._fit_teacher()
+        train_open_set(self.client)
+        return metrics
+
     def _fit_teacher(self) -> Metrics:
         """Train and save the teacher, through the privacy mechanism if it handles training."""
         pretrained = get_pretrained_teacher(self.client)
@@ -328,6 +307,15 @@ class ClassifierClient:
             return poison_probabilities(self.predict(texts), config, name).astype(dtype)
 
         return self._cached(f"{name}-{dtype}", compute)
+
+    def _log_odds(self, name: str, texts: Sequence[str]) -> GenericArray:
+        """Return cached open-set odds as logarithms, which float16 can represent."""
+
+        def compute() -> GenericArray:
+            odds = poison_odds(open_set_odds(self.client, texts), self.client.config, name)
+            return np.log(odds).astype(np.float16)
+
+        return cached_outputs(replace(self.client, round=0), f"odds-{name}", compute)
 
     def _follow_up_values(self, query: FollowUpQuery, texts: Sequence[str]) -> GenericArray:
         """Compute and cache transfer set embeddings or LELP pseudo-subclass probabilities."""

@@ -17,6 +17,7 @@ from fedkd.training.embeddings import embed, head_weights
 
 from ..client import load_latest_client
 from .client import ClassifierClient
+from .open_set import has_open_set, open_set_odds
 from .pretrained import few_shot_examples, get_pretrained_teacher
 
 
@@ -30,6 +31,12 @@ def probe(folder: Path, texts: Sequence[str]) -> GenericArray:
         return probs
     stream = client.noise_key.stream("audit", mechanism.name)
     return mechanism.apply(probs.astype(np.float64), stream).astype(dtype)
+
+
+def probe_odds(folder: Path, texts: Sequence[str]) -> Float64Array:
+    """Return the open-set odds that a client would release, or ones if it releases none."""
+    client = load_latest_client(folder)
+    return open_set_odds(client, texts) if has_open_set(client) else np.ones(len(texts))
 
 
 def validation_indices(folder: Path) -> Int64Array:

@@ -14,13 +14,14 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, get_args
 
 import numpy as np
 
 from fedkd._utils.files import read_json, write_secret
+from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.data.samples import normalize_text
 from fedkd.errors import ReleaseError
@@ -30,7 +31,7 @@ from fedkd.privacy.secure_aggregation.shamir import split_secret
 from fedkd.protocol.encoding import decode
 from fedkd.protocol.messages import Fields, Scalar
 from fedkd.protocol.receipts import NODE_KEY_FILE
-from fedkd.protocol.release import Release
+from fedkd.protocol.release import Release, fingerprint
 from fedkd.protocol.signatures import PEERS_DIR, sign, verify_signature
 from fedkd.run_directory import run_name
 
@@ -38,6 +39,7 @@ from ..client import Client
 from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS
 from .client import ClassifierClient
+from .open_set import has_open_set, weigh_locally
 
 SIGNATURE = "signature"
 MEMBERS, WEIGHTS = "members", "weights"  # Pinned across all sessions of a configuration.
@@ -115,7 +117,8 @@ class SecureAggregationClient:
         teacher = ClassifierClient(self.client)
         teacher.train()
         # Pin the teacher, since a retrained one would reuse the masks on different predictions.
-        self._pin("sum", settings.to_dict() | {"teacher": self.client.teacher_hash})
+        source = {"teacher": self.client.teacher_hash, "open_set": has_open_set(self.client)}
+        self._pin("sum", settings.to_dict() | source)
         self._pin(f"{WEIGHTS}-{set_name}", {"weights": scheme, "prior_strength": strength})
         per_release = get_mechanism(self.client.policy).spends_per_release
         if scheme == "bias" and per_release:
@@ -133,14 +136,24 @@ class SecureAggregationClient:
         bias = None
         if scheme == "bias":
             bias = np.asarray(teacher.release_bias(transfer_id).arrays["bias"], np.float64)
-        weighted = masking.weighted_contribution(
+        factors = teacher.prior_correction_factors(strength) if strength else None
+        weights = np.ones(1, np.float32)
+        if "log_odds" in unmasked.arrays:
+            texts = self.client.public_texts("transfer")
+            rows = 0, len(texts) - self.client.config.num_augmented
+            transfer = teacher.release_predictions("transfer", rows, fingerprint(texts))
+            factors, weights = weigh_locally(unmasked, transfer)
+            unmasked = replace(unmasked, mechanism="open-set instance weights")
+        if self.client.config.instance_weights:  # All members leave room for the largest weight.
+            weights /= MAX_WEIGHT
+        weighted = weights[:, None] * masking.weighted_contribution(
             decode(unmasked.arrays["probs"], len(self.client.config.class_names)).astype(
                 np.float64
             ),
             scheme,
             size_fraction=(size or 0) / total,
             bias=bias,
-            prior_factors=teacher.prior_correction_factors(strength) if strength else None,
+            prior_factors=factors,
         )
         secrets, purpose = self._secrets(), settings.key_context(self.session)
         shared_seeds = {

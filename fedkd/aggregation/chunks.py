@@ -79,7 +79,9 @@ def compute_weights(
     if predictions.mask is not None:
         factors = factors * predictions.mask[:, rows]
     if (trust := predictions.trust_weights) is not None:
-        factors = factors * (trust[:, None] if trust.ndim == 1 else trust[:, rows])
+        factors = factors * trust[:, None]
+    if predictions.instance_weights is not None:
+        factors = factors * predictions.instance_weights[:, rows]
     sizes = predictions.client_sizes
     bias = correct_bias(predictions.bias, predictions.prior_factors)
     weights = scheme_weights(

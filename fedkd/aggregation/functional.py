@@ -29,6 +29,7 @@ from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.label_sets import as_groups, maximize_likelihood
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
+from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
 from fedkd.aggregation.robust import RobustEstimator, RobustRule, robust_aggregate
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
@@ -51,6 +52,8 @@ def soft_labels(
     robust: RobustRule = "none",
     max_client_weight: float = 1.0,
     bias: ArrayLike | None = None,
+    odds: ArrayLike | None = None,
+    class_counts: ArrayLike | None = None,
 ) -> ArrayT:
     """Compute a scenario's distillation targets, shape (num_samples, num_classes).
 
@@ -66,6 +69,9 @@ def soft_labels(
             with no others, or ``expguard`` to down-weight outliers (Roux et al., 2025).
         max_client_weight: Cap on a teacher's fraction of the total size.
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes).
+        odds: Each client's ``fedkd.open_set_odds``, shape (num_samples, num_teachers).
+        class_counts: Each client's samples per class, shape (num_teachers, num_classes), to
+            calibrate ``odds``. Use a row of zeros for a pretrained teacher or unknown counts.
 
     Raises:
         ValueError: If ``probs`` are not probabilities, or a shape or an option is invalid.
@@ -74,7 +80,7 @@ def soft_labels(
         >>> soft_labels(torch.tensor([[[0.9, 0.1], [0.5, 0.5]]]), sizes=[30, 10], prior_strength=0)
         tensor([[0.8000, 0.2000]])
     """
-    ensemble = _ensemble(probs, sizes, weighting, bias)
+    ensemble = _with_odds(_ensemble(probs, sizes, weighting, bias), odds, class_counts)
     ensemble = _fit(ensemble, prior_strength, robust, max_client_weight)
     return _like(probs, mixture(ensemble, weighting))
 
@@ -88,6 +94,8 @@ def prepare_teachers(
     robust: RobustRule = "none",
     max_client_weight: float = 1.0,
     bias: ArrayLike | None = None,
+    odds: ArrayLike | None = None,
+    class_counts: ArrayLike | None = None,
 ) -> tuple[ArrayT, ArrayT]:
     """Run :func:`soft_labels`, with the same arguments and errors, without the final average.
 
@@ -100,7 +108,7 @@ def prepare_teachers(
         >>> prepare_teachers(torch.tensor([[[0.9, 0.1], [0.5, 0.5]]]), sizes=[30, 10])[1]
         tensor([[0.7500, 0.2500]])
     """
-    ensemble = _ensemble(probs, sizes, weighting, bias)
+    ensemble = _with_odds(_ensemble(probs, sizes, weighting, bias), odds, class_counts)
     corrected, weights = _load(_fit(ensemble, prior_strength, robust, max_client_weight), weighting)
     return _like(probs, corrected), _like(probs, weights)
 
@@ -332,6 +340,19 @@ def _ensemble(
     for rows in chunk_slices(ensemble, ensemble.num_teachers):
         check_distributions("probs", array[rows])
     return ensemble
+
+
+def _with_odds(ensemble: ArrayEnsemble, odds: object, counts: object) -> ArrayEnsemble:
+    if odds is None and counts is not None:
+        raise ArgumentError("$key requires `odds`.", key="class_counts")
+    if odds is None:
+        return ensemble
+    shape = ensemble.probs.shape
+    return replace(
+        ensemble,
+        odds=as_non_negative("odds", odds, shape[:2]).T.clip(MIN_ODDS, MAX_ODDS),
+        class_counts=None if counts is None else as_non_negative("class_counts", counts, shape[1:]),
+    )
 
 
 def _as_weights(name: str, values: object, *shapes: tuple[int, ...]) -> Float64Array:

@@ -9,14 +9,15 @@ the teacher's mean prediction on the transfer set, or its prediction on content-
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Literal, TypeVar
+from typing import Literal
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
-from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
+from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights, reported_priors
 from fedkd.aggregation.robust import AgreementScores, RobustRule, compute_agreement_scores
 
 PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class
@@ -24,53 +25,73 @@ MIN_PSEUDO_COUNT = 0.25  # for classes that a teacher almost never predicts
 MAX_ACCURACY_DROP = 0.0025  # tolerated loss of estimated accuracy when tuning the strength
 MIN_STRENGTH_STEP = 1 / 32
 
-EnsembleT = TypeVar("EnsembleT", bound=Ensemble)
-
 
 def fit_ensemble(
     predictions: EnsembleT,
     *,
     prior_correction: Literal["none", "mean-prediction", "bias"] = "mean-prediction",
     prior_strength: float | Literal["tuned"],
-    abstain: Literal["none", "density-ratio"] = "none",
+    instance_weights: Literal["open-set", "none"] = "open-set",
     robust: RobustRule,
     max_client_weight: float,
     agreement_scores: AgreementScores | None = None,
 ) -> EnsembleT:
-    """Apply abstention, robust aggregation, weight capping and prior correction to predictions.
+    """Apply robust aggregation, weight capping, instance weights and prior correction.
 
     Returns a view of ``predictions``. ``agreement_scores`` are computed if needed and not given.
     """
-    if abstain == "density-ratio":
-        ratios = predictions.density_ratios
-        assert ratios is not None
-        # Normalize to mean 1, so that a client cannot gain weight by inflating its ratios.
-        ratios = ratios / ratios.mean(axis=1, keepdims=True)
-        predictions = replace(predictions, trust_weights=ratios)
     match robust:
         case "agreement" | "expguard" as rule:
             agreement_scores = agreement_scores or compute_agreement_scores(
                 predictions, mean_predictions(predictions)
             )
             trust = agreement_scores.trust_weights(rule)
-            if predictions.trust_weights is not None:
-                trust = predictions.trust_weights * trust[:, None]
             predictions = replace(predictions, trust_weights=trust)
         case estimator:
             predictions = replace(predictions, robust=estimator)
     sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
     predictions = replace(predictions, client_sizes=sizes)
-    strength = prior_strength
-    if prior_correction != "none" and strength:
-        use_bias = prior_correction == "bias"
-        priors = predictions.bias if use_bias else mean_predictions(predictions)
-        assert priors is not None
-        if strength == "tuned":
-            strength = tune_prior_strength(predictions, priors)
-        if strength:
-            factors = prior_correction_factors(priors, strength, predictions.num_samples)
-            predictions = replace(predictions, prior_factors=factors, prior_strength=strength)
+    strength = 0.0 if prior_correction == "none" else prior_strength
+    priors = predictions.bias
+    if strength and prior_correction == "mean-prediction":
+        priors = mean_predictions(predictions)
+    if instance_weights == "open-set" and predictions.odds is not None:
+        if prior_correction == "bias":  # Scaling to the class counts would cancel this correction.
+            predictions = replace(predictions, class_counts=None)
+        predictions = fit_instance_weights(predictions)
+    if not strength:
+        return predictions
+    assert priors is not None
+    if predictions.class_scales is not None and reported_priors(predictions).any():
+        return _correct_pooled_prior(predictions, priors, strength)
+    if strength == "tuned":
+        strength = tune_prior_strength(predictions, priors)
+    if strength:
+        factors = prior_correction_factors(priors, strength, predictions.num_samples)
+        predictions = replace(predictions, prior_factors=factors, prior_strength=strength)
     return predictions
+
+
+def _correct_pooled_prior(
+    predictions: EnsembleT, priors: Float64Array, strength: float | Literal["tuned"]
+) -> EnsembleT:
+    """Remove the prior of the instance-weighted mixture, which is that of the pooled data.
+
+    Teachers without class counts are corrected for their own ``priors`` instead.
+    """
+    assert predictions.class_scales is not None
+    size = predictions.num_samples - predictions.num_augmented
+    probs = mixture(replace(predictions, num_samples=size))[:, None]
+    pooled = ArrayEnsemble(size, predictions.num_classes, np.ones(1), probs=probs)
+    prior, reported = mean_predictions(pooled), reported_priors(predictions)
+    if strength == "tuned":
+        strength = tune_prior_strength(pooled, prior)
+    factors = prior_correction_factors(prior, strength, size)
+    known = reported.any(axis=1, keepdims=True)
+    scales = predictions.class_scales * np.where(known, factors / (factors * prior).sum(), 1)
+    factors = np.where(known, scales, prior_correction_factors(priors, strength, size))
+    weighted = apply_class_scales(predictions, scales)
+    return replace(weighted, prior_factors=factors, prior_strength=strength)
 
 
 def mean_predictions(predictions: Ensemble) -> Float64Array:

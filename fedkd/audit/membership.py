@@ -27,6 +27,7 @@ class AttackInputs:
         other_probs: The other clients' predictions, stacked. Empty under secure aggregation.
         shadow_probs: The shadow models' predictions, shape (num_models, num_samples, num_classes).
         pooled: Whether to include this client in the metrics pooled over clients.
+        odds: Open-set odds as seen by the server, shape (num_samples,). Constant if there are none.
     """
 
     num_members: int
@@ -35,6 +36,7 @@ class AttackInputs:
     other_probs: Float64Array
     shadow_probs: Float64Array
     pooled: bool = True
+    odds: Float64Array | None = None
 
     def scores(self) -> Iterator[tuple[str, Float64Array]]:
         """Yield the name and per-sample membership scores of each applicable attack."""
@@ -43,6 +45,8 @@ class AttackInputs:
             yield "cooperative-lira", lira_scores(self.target_probs, self.other_probs, self.label)
         if len(self.shadow_probs):
             yield "distilled-lira", lira_scores(self.target_probs, self.shadow_probs, self.label)
+        if self.odds is not None and np.ptp(self.odds):
+            yield "open-set", self.odds * self.target_probs[np.arange(len(self.label)), self.label]
 
 
 def run_membership_attacks(

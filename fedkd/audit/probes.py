@@ -91,30 +91,35 @@ def collect_attack_inputs(
     ends = np.cumsum([len(challenge.texts) for challenge in sets.values()], dtype=np.int64)
     spans = [slice(end - len(s.texts), end) for end, s in zip(ends, sets.values(), strict=True)]
     teacher_probs = np.zeros((len(client_dirs), len(texts), num_classes))
+    odds = np.ones(teacher_probs.shape[:2])
     with Progress("querying teachers", len(client_dirs), stage=True) as progress:
         for index, (client, path) in enumerate(client_dirs.items()):
             rows = spans[index] if client in few_shot else slice(None)
             if texts[rows]:
                 teacher_probs[index, rows] = decode(probe.probe(path, texts[rows]), num_classes)
+                odds[index, rows] = probe.probe_odds(path, texts[rows])
             progress.advance(postfix=client)
     _write_probes(folder.root / "audit", sets, teacher_probs)
     shadows = _query_shadow_models(
         sets, predictions, student, transfer, seed=seed, secure_aggregation=secure_aggregation
     )
-    inputs = {}
+    inputs, means = {}, [probe.probe_odds(path, transfer).mean() for path in client_dirs.values()]
     for index, (client, challenge) in enumerate(sets.items()):
         queried = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
         probs, target = teacher_probs[queried, spans[index]], queried.index(index)
-        weights = [sizes[i] for i in queried]
+        # This approximates the clients' instance weights, which also have per-class scales.
+        weights = np.array([sizes[i] * odds[i, spans[index]] / means[i] for i in queried])
+        total = weights.sum(axis=0)
         inputs[client] = AttackInputs(
             num_members=len(challenge.members),
             label=challenge.label,
-            target_probs=np.average(probs, axis=0, weights=weights)
+            target_probs=np.einsum("kn,knc->nc", weights / total, probs)
             if secure_aggregation
             else probs[target],
             other_probs=probs[:0] if secure_aggregation else np.delete(probs, target, axis=0),
             shadow_probs=shadows.get(client, probs[:0]),
             pooled=client not in few_shot,
+            odds=total if secure_aggregation else odds[index, spans[index]],
         )
     return inputs
 

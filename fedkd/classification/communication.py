@@ -35,6 +35,16 @@ def prediction_bytes(
     return total
 
 
+def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -> int:
+    """Return the bytes that open-set odds and class frequencies add to the predictions."""
+    total = 0
+    for size, count in _chunk_sizes(num_samples, chunk_size).items():
+        base = {"probs": np.zeros(size)}
+        extra = {"log_odds": np.zeros(size, "f2"), "class_prior": np.zeros(num_classes, "f4")}
+        total += count * (release_bytes(base | extra) - release_bytes(base))
+    return total
+
+
 def follow_up_bytes(
     methods: Sequence[Method],
     release: ReleaseConfig,

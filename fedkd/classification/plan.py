@@ -7,7 +7,12 @@ from statistics import fmean
 
 import numpy as np
 
-from fedkd.classification.communication import follow_up_bytes, prediction_bytes, release_bytes
+from fedkd.classification.communication import (
+    follow_up_bytes,
+    instance_weight_bytes,
+    prediction_bytes,
+    release_bytes,
+)
 from fedkd.classification.label_spaces import build_label_spaces, describe_labels
 from fedkd.classification.policies import (
     ClientPolicies,
@@ -24,7 +29,7 @@ from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
-from fedkd.models import parse_model, parse_teachers
+from fedkd.models import parse_teachers
 from fedkd.privacy.description import describe_guarantee, disclaimers
 from fedkd.report.formatting import format_bytes
 from fedkd.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
@@ -82,9 +87,17 @@ def plan(scenario: Scenario) -> Plan:
     }
     if secagg is None and needs_bias(methods, scenario.aggregation):
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
-    if scenario.needs_density_ratios:
-        ratios = np.zeros(num_transfer + num_test, "f4")
-        byte_counts["for density ratios"] = release_bytes({"ratios": ratios})
+    weighted = [
+        client.name
+        for client in (federation.clients if scenario.needs_instance_weights else ())
+        if len(client.train)
+        and resolved.policies.get(client.name, policies[0]).permits_instance_weights
+    ]
+    if weighted and not masked:
+        byte_counts["for instance weights"] = sum(
+            instance_weight_bytes(size, num_classes, run.chunk_size)
+            for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
+        )
     clients = tuple(_plan_clients(scenario, methods, federation, sum(byte_counts.values())))
     if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
         byte_counts["at most for subclasses or embeddings"] = extra
@@ -109,6 +122,7 @@ def plan(scenario: Scenario) -> Plan:
             *_describe_server(scenario.server, federation.server),
         ),
         releases=(
+            ("weights", _describe_instance_weights(len(weighted), len(clients))),
             *_describe_uploads(scenario, byte_counts),
             *_describe_privacy(scenario, federation, resolved),
             *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
@@ -183,21 +197,23 @@ def _label_skew_advice(
         return
     skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
     keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
-    if keys and len(federation.clients) >= 3:
+    if keys and len(federation.clients) >= 3 and not scenario.needs_instance_weights:
         yield Notice(
             f"{skew} The objective of {', '.join(keys)} follows the median teacher, which has not "
             "seen the class (accuracy 0.20 instead of 0.68 on 77 intents). "
             "Set `objective = 'mixture'`.",
             code="knot_label_skew",
         )
-    text_inputs = parse_model(scenario.student, "student").text_inputs
-    # Privacy noise would cancel almost all of the benefit of abstention.
-    if scenario.aggregation.abstain == "none" and not scenario.privacy and text_inputs:
-        yield Notice(
-            f"{skew} Set `aggregation.abstain = 'density-ratio'` to downweight teachers on "
-            "out-of-distribution texts, which improved accuracy by up to 0.07 in our benchmarks.",
-            code="abstention_recommended",
-        )
+
+
+def _describe_instance_weights(count: int, num_clients: int) -> Notice:
+    text = (
+        f"{count} of {num_clients} clients use open-set instance weights, which reveal their class "
+        "distribution and which public samples resemble their data"
+        if count
+        else "no instance weights; they are disabled, or need private data and no privacy mechanism"
+    )
+    return Notice(text, code="instance_weights", count=count)
 
 
 def _describe_privacy(

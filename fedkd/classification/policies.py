@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from fedkd.classification.communication import prediction_bytes
+from fedkd.classification.communication import instance_weight_bytes, prediction_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
@@ -231,8 +231,6 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
         kinds["codistill"] = "[rounds]"
     if needs_bias(methods, scenario.aggregation):
         kinds["bias"] = "weights = 'bias' or prior_correction = 'bias'"
-    if scenario.needs_density_ratios:
-        kinds["density_ratio"] = "[aggregation]"
     for method in methods:
         if method.requirements.follow_ups:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
@@ -257,8 +255,8 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     num_samples = rounds.count * per_round * (1 + len(follow_ups))
     if not masked and needs_bias(methods, scenario.aggregation):
         num_samples += rounds.count * scenario.release.num_bias_inputs
-    if not masked and scenario.needs_density_ratios:
-        num_samples += num_transfer + sum(len(client.test) for client in federation.clients)
+    if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
+        size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
     for key, limit, required in (
         ("privacy.max_queries", policy.max_queries, seeds * num_samples),
         ("privacy.max_bytes", policy.max_bytes, seeds * size),

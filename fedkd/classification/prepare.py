@@ -25,8 +25,8 @@ from fedkd.data.federation import Federation, split_federation
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import TextDataset
 from fedkd.data.transfer import held_out_start
-from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
-from fedkd.methods import Method, aggregation_key_path, needs_bias, parse_methods
+from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
@@ -118,13 +118,6 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
-    for index, method in enumerate(() if student.text_inputs else methods):
-        if scenario.aggregation.for_method(method.aggregation).abstain == "density-ratio":
-            raise ScenarioError(
-                "$key = $value requires text inputs, not feature vectors. Set it to 'none'.",
-                key=aggregation_key_path(method, index, "abstain"),
-                value="density-ratio",
-            )
     if scenario.server is not None:
         evaluate = scenario.clients.evaluate_student
         check_server_model(

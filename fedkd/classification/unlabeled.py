@@ -28,7 +28,6 @@ def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
         "baseline": scenario.baseline,
         "server": scenario.server,
         "clients.evaluate_student": scenario.clients.evaluate_student and not deployed,
-        "aggregation.abstain": scenario.needs_density_ratios,
     }
     if not data.labeled:
         teachers = (scenario.teacher, *scenario.teacher.override)

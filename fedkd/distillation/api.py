@@ -46,6 +46,7 @@ from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
 from fedkd.student import Prediction
+from fedkd.training.open_set import fit_open_set, open_set_config, predict_odds
 from fedkd.training.trainer import History, LossFunction, fit
 from fedkd.validation import suggest
 
@@ -127,7 +128,8 @@ def distill(
             columns. By default, they are inferred from the teachers if that is unambiguous.
         input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
         sizes: Each teacher's training set size, for weighting. Equal by default.
-        cost: KNOT's ground cost, shape (num_classes, num_classes). Uniform by default.
+        cost: KNOT's ground cost, shape (num_classes, num_classes). The default is uniform,
+            which also adds a cross-entropy term.
         temperature: Softmax temperature, by default 2 for ``kd`` and 4 for ``lelp``.
         embeddings: For LELP, each teacher's embeddings of ``transfer``, shape (num_samples, dim).
         head_weights: For LELP's null-space projection, the weight of each teacher's output layer,
@@ -140,7 +142,7 @@ def distill(
         device: Device to train a module or ``transformer`` on. Other students train on the CPU.
         progress: Whether to show progress bars for slow steps.
         aggregation: Further keyword arguments of ``fedkd.aggregation.soft_labels``, such as
-            ``weighting``, ``prior_strength`` and ``robust``.
+            ``odds``, ``class_counts``, ``weighting``, ``prior_strength`` and ``robust``.
 
     Raises:
         ValueError: If shapes or classes mismatch, a teacher's outputs are not probabilities, the
@@ -177,8 +179,9 @@ def distill(
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
     _check_option_names(aggregation)
     # Trial calls reject invalid options before any slow or paid teacher is queried.
-    width = np.shape(aggregation.get("bias", 0))[-1:] or (2,)
-    soft_labels(np.full((2, len(teachers), *width), 1 / width[0]), sizes=sizes, **aggregation)
+    width = np.shape(aggregation.get("class_counts", aggregation.get("bias")))[-1:] or (2,)
+    shape = (len(inputs) if "odds" in aggregation else 2, len(teachers), *width)
+    soft_labels(np.broadcast_to(1 / width[0], shape), sizes=sizes, **aggregation)
     kd_loss(torch.zeros(1, 2), [0], temperature=temperature)
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
@@ -202,6 +205,52 @@ def distill(
     _warn_if_untrained(trained, inputs, labels, history)
     result = model.module if isinstance(config, ModuleConfig) else trained
     return DistillResult(result, labels, classes, history, trained)
+
+
+def open_set_odds(
+    private: Any,
+    labels: Any,
+    transfer: Any,
+    model: str | Mapping[str, Any] | None = None,
+    *,
+    input_column: str | Sequence[str] = "text",
+    seed: int = 0,
+) -> Float32Array:
+    """Estimate how typical each transfer sample is of a client's data, shape (num_samples,).
+
+    Trains a classifier with the transfer set as an extra class (compare Diao et al., 2023). Stack
+    the clients' results as columns and pass them as ``odds`` to ``distill`` or ``soft_labels``.
+
+    Args:
+        private: The client's training inputs, in any format that ``distill`` accepts.
+        labels: Their class names or indices, shape (num_private,).
+        transfer: The public transfer set.
+        model: A built-in model type or its settings, by default ``bow`` or ``mlp``.
+        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        seed: Seed of initialization and shuffling.
+
+    Raises:
+        ValueError: If a dataset is empty, or its inputs or labels do not match.
+
+    Example:
+        >>> odds = open_set_odds(["good film"] * 5, [0] * 5, ["fine film", "rainy day"])
+        >>> bool(odds[0] > odds[1])
+        True
+    """
+    own: Any = read_inputs(private, input_column, "private")
+    public: Any = read_inputs(transfer, input_column, "transfer")
+    if not (len(own) and len(public)) or np.shape(own[0]) != np.shape(public[0]):
+        raise ArgumentError("$key and `transfer` need samples of the same kind.", key="private")
+    if np.shape(labels) != (len(own),):
+        raise ArgumentError(f"$key must have shape ({len(own)},).", key="labels")
+    if isinstance(config := parse_student(model, public), ModuleConfig):
+        raise ArgumentTypeError("$key must be a built-in model type.", key="model")
+    if not config.text_inputs:
+        ranges = np.ptp(public := parse_vectors(public), axis=0)
+        own, public = (parse_vectors(x) / np.where(ranges > 0, ranges, 1) for x in (own, public))
+    with torch.enable_grad():
+        trained = fit_open_set(open_set_config(config, public), own, labels, public, seed=seed)
+    return predict_odds(trained, public).astype(np.float32)
 
 
 def _warn_if_untrained(model: TrainedClassifier, inputs: Any, labels: Any, log: History) -> None:
@@ -250,7 +299,13 @@ def _knot_loss(targets: Tensor, cost: Any, classes: Names) -> LossFunction:
     uniform = 1 - np.eye(len(classes))
     cost = uniform if cost is None else as_non_negative("cost", cost, uniform.shape)
     cost = torch.from_numpy(cost / (cost.max() or 1))  # so that learning rates suit any unit
-    return lambda logits, rows: knot_loss(logits, targets[rows], cost, tolerance=1e-2)
+    is_uniform = np.array_equal(cost, uniform)
+
+    def loss(logits: Tensor, rows: Tensor) -> Tensor:
+        value = knot_loss(logits, targets[rows], cost, tolerance=1e-2)
+        return value + kd_loss(logits, targets[rows], temperature=1.0) if is_uniform else value
+
+    return loss
 
 
 def _subclasses(

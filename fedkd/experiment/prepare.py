@@ -148,7 +148,7 @@ def build_client_config(
         code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,
-        density_ratios=scenario.needs_density_ratios,
+        instance_weights=scenario.needs_instance_weights,
         rounds=scenario.rounds,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
         student=scenario.student if scenario.clients.evaluate_student else None,

@@ -32,6 +32,7 @@ def reply_with_predictions(
     class_names: Sequence[Any],
     num_examples: int,
     input_column: str | Sequence[str] = "text",
+    odds: Any = None,
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with a model's class probabilities.
 
@@ -44,6 +45,7 @@ def reply_with_predictions(
             Named outputs, such as an estimator's ``classes_``, are matched by name instead.
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
         input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        odds: The result of ``fedkd.open_set_odds``, to send as instance weights.
 
     Returns:
         A reply with float32 probabilities of shape (num_samples, num_classes). If an argument is
@@ -65,12 +67,15 @@ def reply_with_predictions(
         _check_task(message, task)
         size = check_count("num_examples", num_examples)
         probs = align_classes(predict_teacher(model, inputs, transfer, "model"), classes, "model")
+        arrays = ArrayRecord({"probs": Array(probs)})
+        if odds is not None:
+            arrays["odds"] = Array(as_non_negative("odds", odds, (len(probs),)))
     except Exception as error:  # Flower would forward its text, which can quote private data.
         logger.exception("Could not predict on the transfer set.")
         where = f" in `{error.key}`" if isinstance(error, StructuredError) and error.key else ""
         reason = f"{type(error).__name__}{where}. See the client's log."
         return Message(Error(_CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
-    arrays, metrics = ArrayRecord({"probs": Array(probs)}), MetricRecord({"num-examples": size})
+    metrics = MetricRecord({"num-examples": size})
     content = RecordDict({"arrays": arrays, "metrics": metrics, "task": task})
     return Message(content, reply_to=message)
 
@@ -89,19 +94,22 @@ def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> C
 
 def read_reply(
     reply: Message, task: ConfigRecord, shape: tuple[int, int]
-) -> tuple[Float32Array, int]:
-    """Return an untrusted reply's probabilities and sample count, or raise a structured error."""
+) -> tuple[Float32Array, int, AnyArray]:
+    """Validate an untrusted reply and return its probabilities, sample count and odds."""
     if reply.has_error():
         raise ReleaseError("The node failed: $value", value=reply.error.reason, code="client_error")
     _check_task(reply, task)
     try:
-        array = reply.content.array_records["arrays"]["probs"].numpy()
+        arrays = reply.content.array_records["arrays"]
+        array = arrays["probs"].numpy()
+        odds = arrays["odds"].numpy() if "odds" in arrays else np.ones(shape[0])
     except Exception as error:  # NumPy raises many exception types on malformed bytes.
         raise ReleaseError("$key is missing or not a NumPy array.", key="probs") from error
     probs = as_non_negative("probs", array, shape).astype(np.float32)
     check_distributions("probs", probs)
     metrics = reply.content.metric_records.get("metrics", MetricRecord())
-    return probs, check_count("num-examples", metrics.get("num-examples"))
+    size = check_count("num-examples", metrics.get("num-examples"))
+    return probs, size, as_non_negative("odds", odds, shape[:1])
 
 
 def check_count(key: str, value: object) -> int:

@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import nn
 
 from fedkd._utils.array_checks import as_array
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.distillation.api import DistillResult, distill
 from fedkd.distillation.inputs import read_inputs
 from fedkd.distillation.students import parse_student
@@ -69,7 +69,7 @@ class DistillationStrategy(Strategy):
         **options: Any,
     ) -> None:
         for key, value in options.items():
-            if key in ("sizes", "bias", "embeddings") or str(value) in ("lelp", "bias"):
+            if key in ("sizes", "bias", "embeddings", "odds") or str(value) in ("lelp", "bias"):
                 message = "Unsupported $key: clients send only probabilities and dataset sizes."
                 raise ArgumentError(message, key=key)
         self.min_replies = check_count("min_replies", min_replies)
@@ -151,8 +151,10 @@ class DistillationStrategy(Strategy):
         valid = self._read_replies(replies)
         self._check_quorum(len(valid))
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
-        probs, sizes = zip(*sorted(valid, key=lambda v: (v[1], v[0].tobytes())), strict=True)
-        self.distilled = self._distill(teachers=probs, sizes=sizes)
+        valid.sort(key=lambda reply: (reply[1], reply[0].tobytes(), reply[2].tobytes()))
+        probs, sizes, odds = zip(*valid, strict=True)
+        weights = {"odds": np.stack(odds, axis=1)} if np.ptp(odds) else {}
+        self.distilled = self._distill(teachers=probs, sizes=sizes, **weights)
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
         return _weights(self.distilled._classifier.model.module), metrics
 
@@ -169,7 +171,7 @@ class DistillationStrategy(Strategy):
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
 
-    def _read_replies(self, replies: Iterable[Message]) -> list[tuple[Float32Array, int]]:
+    def _read_replies(self, replies: Iterable[Message]) -> list[tuple[Float32Array, int, AnyArray]]:
         by_node, valid = defaultdict(list), []
         for reply in replies:
             by_node[reply.metadata.src_node_id].append(reply)

@@ -56,12 +56,6 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
     return tuple(methods)
 
 
-def aggregation_key_path(method: Method, index: int, key: str) -> str:
-    """Return the dotted config path (per-method or global) that sets an aggregation option."""
-    overridden = method.aggregation is not None and key in method.aggregation.model_fields_set
-    return f"method.{index}.aggregation.{key}" if overridden else f"aggregation.{key}"
-
-
 def needs_bias(methods: Sequence[Method], settings: AggregationConfig) -> bool:
     """Return whether any method needs bias vectors (teacher predictions on random text)."""
     return any(

@@ -12,6 +12,7 @@ from torch import Tensor
 from fedkd._utils.files import write_arrays
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.functional import chunked_barycenters
+from fedkd.aggregation.open_set import apply_class_scales
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme
@@ -41,21 +42,19 @@ def apply_same_aggregation(
     if not set(reference.clients) <= set(predictions.clients):
         return None
     order = [predictions.clients.index(client) for client in reference.clients]
-    trust = reference.trust_weights
-    if trust is not None and trust.ndim == 2:  # density ratios times a factor for each teacher
-        assert reference.density_ratios is not None and predictions.density_ratios is not None
-        factors = trust.max(axis=1) / reference.density_ratios.max(axis=1)
-        trust = factors[:, None] * predictions.density_ratios[order]
-    return replace(
+    view = replace(
         predictions,
         clients=reference.clients,
         client_sizes=reference.client_sizes,
         bias=reference.bias,
         mask=None if predictions.mask is None else predictions.mask[order],
-        prior_factors=reference.prior_factors,
-        trust_weights=trust,
+        odds=None if predictions.odds is None else predictions.odds[order],
+        trust_weights=reference.trust_weights,
         robust=reference.robust,
     )
+    if reference.class_scales is not None:
+        view = apply_class_scales(view, reference.class_scales)
+    return replace(view, prior_factors=reference.prior_factors)
 
 
 def cached_barycenters(
@@ -87,6 +86,7 @@ def _hash(predictions: TeacherPredictions, cost: Tensor, epsilon: float, weighti
         predictions.mask,
         predictions.prior_factors,
         predictions.trust_weights,
+        predictions.instance_weights,
     )
     for part in (*arrays, cost.numpy()):
         hasher.update(b"none" if part is None else np.ascontiguousarray(part).tobytes())

@@ -58,14 +58,7 @@ COMPATIBILITY_RULES = (
     ),
     CompatibilityRule("prior_strength", ("tuned",), {"topics": _NO_CLASSES}),
     CompatibilityRule(
-        "abstain",
-        ("density-ratio",),
-        {
-            "secure aggregation": _REVEALS_CLIENT,
-            "noisy-probabilities": _UNPROTECTED,
-            "noisy-labels": _UNPROTECTED,
-            "topics": "they use `weights = 'likelihood'` instead",
-        },
+        "instance_weights", ("open-set",), {"topics": "they use `weights = 'likelihood'` instead"}
     ),
     CompatibilityRule(
         "robust",

@@ -43,10 +43,12 @@ class TransportTargets(Targets):
         transport: Solver that computes the transport cost.
         teachers: The ``prepared`` and ``weights`` arguments of :meth:`Transport.total_cost`. They
             are stored in a tuple so that :meth:`to` keeps them on the CPU.
+        ce_weight: Weight of the cross-entropy term.
     """
 
     transport: Transport
     teachers: tuple[Tensor, Tensor]
+    ce_weight: float = 0.0
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -101,8 +103,10 @@ class KNOT(Method):
         description="Use unbalanced optimal transport with this marginal penalty, as a fraction of "
         "the largest ground cost. Mass that would move farther is discarded.",
     )
-    ce_weight: Annotated[float, Field(ge=0)] = Field(
-        0.0, description="Weight of a cross-entropy term added to the transport loss."
+    ce_weight: Annotated[float, Field(ge=0)] | None = Field(
+        None,
+        description="Weight of a cross-entropy term added to the transport loss. The default is 1 "
+        "for the `mixture` objective with the `onehot` geometry, and 0 otherwise.",
     )
 
     @model_validator(mode="after")
@@ -174,8 +178,12 @@ class KNOT(Method):
             weights = torch.ones(predictions.num_samples, 1)
         else:
             prepared, weights = self._prepare_teachers(predictions, transport)
+        default = float(self.objective == "mixture" and space.geometry == "onehot")
         return TransportTargets(
-            probs=torch.from_numpy(probs), transport=transport, teachers=(prepared, weights)
+            probs=torch.from_numpy(probs),
+            transport=transport,
+            teachers=(prepared, weights),
+            ce_weight=default if self.ce_weight is None else self.ce_weight,
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
@@ -189,8 +197,8 @@ class KNOT(Method):
             return cross_entropy(logits, targets.probs[indices])
         student = torch.softmax(logits, dim=1)
         loss = targets.transport.total_cost(student, *targets.teachers, indices) / len(logits)
-        if self.ce_weight:
-            loss = loss + self.ce_weight * cross_entropy(logits, targets.probs[indices])
+        if targets.ce_weight:
+            loss = loss + targets.ce_weight * cross_entropy(logits, targets.probs[indices])
         return loss
 
     def _prepare_teachers(

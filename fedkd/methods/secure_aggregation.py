@@ -35,7 +35,7 @@ def plan_secure_aggregation(
 ) -> SecureAggregationPlan | None:
     """Plan one secure aggregation for all methods, or return None if it is disabled.
 
-    With ``prior_strength = "tuned"``, the server removes the class prior from the aggregate.
+    With instance weights or ``prior_strength = "tuned"``, the server corrects the sum's prior.
 
     Raises:
         ScenarioError: If the settings would require or reveal individual clients' predictions.
@@ -79,6 +79,12 @@ def plan_secure_aggregation(
             value="bias",
             hint="Set `weights = 'norm'`.",
         )
+    sources = {config.for_method(m.aggregation).instance_weights for m in methods}
+    if len(sources) > 1:
+        message = "$key must be the same for all methods with secure aggregation."
+        raise ScenarioError(message, key="aggregation.instance_weights", value=sorted(sources))
+    if sources == {"open-set"} and (privacy.override or privacy.permits_instance_weights):
+        return SecureAggregationPlan(scheme)
     strengths = {_client_strength(config.for_method(m.aggregation)) for m in methods}
     if len(strengths) > 1:
         raise ScenarioError(

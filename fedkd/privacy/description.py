@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fedkd.privacy import laplace_threshold, statistics
+from fedkd.privacy import laplace_threshold
 from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism
 from fedkd.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.requests import REQUESTS
@@ -15,7 +15,6 @@ _KINDS: dict[str, str] = {
     **{kind: spec.reply_description for kind, spec in REQUESTS.items() if spec.reply_description},
     "probabilities": "class probabilities for public samples",
     "statistic": "bias vector on random inputs, which reflects the client's class distribution",
-    "domain": "private-to-public density ratios of public samples",
     "embeddings": "embeddings of public samples",
     "subclasses": "subclass probabilities for public samples",
     "topics": "topic proportions and word distributions of public documents",
@@ -41,6 +40,10 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
         count = int(entry["arrays"]["frequencies"]["shape"][0])
     elif "top_words" in entry["arrays"]:
         subject = "top words, topic proportions and mean word distribution on public documents"
+    elif "log_odds" in entry["arrays"]:
+        subject = f"open-set odds and {subject}"
+        if "class_prior" in entry["arrays"]:
+            subject = f"the client's class frequencies, {subject}"
     processing = _describe_mechanism(str(entry["mechanism"]))
     if entry["epsilon_rdp"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
@@ -106,7 +109,5 @@ def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
 def _describe_mechanism(name: str) -> str:
     if name == laplace_threshold.NAME:
         return "thresholded after adding Laplace noise"
-    if name == statistics.NAME:
-        return "with separately accounted Gaussian noise"
     mechanism = MECHANISMS.find(name)
     return name if mechanism is None else mechanism.description

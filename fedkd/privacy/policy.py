@@ -42,6 +42,7 @@ _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
     "max_bytes": min,
     "min_train_samples": max,
     "min_clients": max,
+    "allow_instance_weights": min,
 }
 
 

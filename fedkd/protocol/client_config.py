@@ -51,7 +51,7 @@ class ClientConfig:
         plugins: Python files to import, chosen by the operator or by a simulated scenario.
         adversary: Poisoning attack to apply to the predictions, if any.
         ground_cost: Cost matrix between classes, for the "farthest" attack and the teacher's loss.
-        density_ratios: Whether the client may release density ratios.
+        instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
@@ -79,7 +79,7 @@ class ClientConfig:
     plugins: tuple[str, ...] = ()
     adversary: AttackConfig | None = None
     ground_cost: tuple[tuple[float, ...], ...] = ()
-    density_ratios: bool = False
+    instance_weights: bool = False
     rounds: RoundsConfig | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False

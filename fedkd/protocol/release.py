@@ -8,8 +8,9 @@ kind           arrays and shapes         dtype             values
 probabilities  probs (n, C)              float16, float32  class probabilities
                probs (n, C)              uint8             their quantized square roots
                probs, top (n, k)         uint8, uint16     the k largest, with class indices
+               log_odds (n,), optional   float16, float32  open-set log odds, for instance weights
+               class_prior (C,), ditto   float16, float32  class frequencies of the private data
 statistic      bias (C,)                 float16, float32  class distribution on random inputs
-domain         ratios (n,)               float16, float32  density ratios, client to public data
 subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses per class
 embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer
 masked         masked (n, C + 1)         uint32            masked input to secure aggregation
@@ -42,7 +43,6 @@ ReleaseKind = Literal[
     "subclasses",
     "topics",
     "statistic",
-    "domain",
     "masked",
 ]
 RowRange = tuple[int, int]
@@ -51,7 +51,7 @@ JsonScalar = bool | int | float | str | None
 
 SCHEMA_VERSION = 1
 MAX_EMBEDDING_DIM = 4096
-_DISTRIBUTIONS = ("probs", "bias", "subclasses")
+_DISTRIBUTIONS = ("probs", "bias", "subclasses", "class_prior")
 
 
 @dataclass(frozen=True)
@@ -155,11 +155,12 @@ def check_release(
     shapes: dict[str, dict[str, tuple[int, ...]]] = {
         "probabilities": {"probs": (count, num_classes)},
         "statistic": {"bias": (num_classes,)},
-        "domain": {"ratios": (count,)},
         "subclasses": {"subclasses": (count, num_classes, columns)},
         "embeddings": {"embeddings": (count, _width(release)), "probs": (count, num_classes)},
         "masked": {"masked": (count, num_classes + 1)},
     }
+    optional = {"log_odds": (count,), "class_prior": (num_classes,)}
+    shapes["probabilities"] |= {name: optional[name] for name in optional if name in release.arrays}
     names = set(shapes[kind])
     quantized = kind == "probabilities" and is_quantized(release.arrays)
     if quantized:
@@ -174,7 +175,7 @@ def check_release(
     )
     if quantized:
         check_quantized(release.arrays, count, num_classes)
-        return
+        del shapes[kind]["probs"]
     for name, shape in shapes[kind].items():
         array = release.arrays[name]
         allowed = ("uint32",) if kind == "masked" else tuple(SIMPLEX_TOLERANCE)
@@ -182,7 +183,7 @@ def check_release(
             message = f"$key must be {' or '.join(allowed)}, got $value."
             raise ReleaseError(message, key=f"{name}.dtype", value=array.dtype.name)
         check_field(f"{name}.shape", array.shape, shape)
-        if kind == "probabilities":
+        if (kind, name) == ("probabilities", "probs"):
             array = array[prediction_mask(array)]
         if kind != "masked":
             _check_values(name, array)
@@ -232,9 +233,6 @@ def _check_values(name: str, array: GenericArray) -> None:
     values: Float64Array = np.asarray(array, np.float64)
     if count := int((~np.isfinite(values)).sum()):
         raise ReleaseError("$key contains $value NaN or infinite values.", key=name, value=count)
-    if name == "ratios" and values.size and not (values.min() >= 0 and values.any()):
-        message = "$key must be non-negative and not all zero, but its minimum is $value."
-        raise ReleaseError(message, key=name, value=float(values.min()))
     if name not in _DISTRIBUTIONS or not values.size:
         return
     tolerance = SIMPLEX_TOLERANCE[array.dtype.name]

@@ -27,9 +27,10 @@ class AggregationConfig(BaseConfig):
         description="Exponent of the prior correction, from 0 (none) to 1 (full). 'tuned' picks "
         "the largest value with negligible accuracy loss, estimated without labels.",
     )
-    abstain: Literal["none", "density-ratio"] = Field(
-        "none",
-        description="`density-ratio` down-weights a teacher on samples unlike its training data.",
+    instance_weights: Literal["open-set", "none"] = Field(
+        "open-set",
+        description="Weight each teacher by how typical a sample is of its client's data. Clients "
+        "then also send open-set odds and class frequencies, unless they use a privacy mechanism.",
     )
     robust: RobustRule = Field(
         "none",

@@ -521,11 +521,13 @@ class Scenario(BaseConfig):
         return config
 
     @property
-    def needs_density_ratios(self) -> bool:
-        """Whether any method weights the teachers by density ratios."""
+    def needs_instance_weights(self) -> bool:
+        """Whether any method uses instance weights and the privacy settings may allow them."""
+        if self.privacy and not (self.privacy.override or self.privacy.permits_instance_weights):
+            return False
         tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
         configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
-        return any(c.abstain == "density-ratio" for c in configs)
+        return self.topics is None and any(c.instance_weights == "open-set" for c in configs)
 
     def folder(self, seed: int | None = None) -> Path:
         """Return the results directory of this configuration, or of one of its seeds."""

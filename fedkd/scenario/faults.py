@@ -12,7 +12,7 @@ from fedkd.scenario.base import BaseConfig
 FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
 ]
-# Follow-up requests are opt-in, since most methods send none. "bias" includes density ratios.
+# Follow-up requests are opt-in, since most methods send none.
 _DEFAULT_STAGES: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias", "evaluate")
 
 

@@ -115,6 +115,11 @@ class PrivacyPolicy(BaseConfig):
         description="Allow evaluating the student on local test data (`clients.evaluate_student`). "
         "Defaults to true in a simulation and false in a deployment.",
     )
+    allow_instance_weights: bool = Field(
+        True,
+        description="Allow sending open-set odds and class frequencies with the predictions. They "
+        "are never sent with a privacy mechanism.",
+    )
 
     @field_validator("allowed_mechanisms")
     @classmethod
@@ -152,6 +157,11 @@ class PrivacyPolicy(BaseConfig):
             hint = f"Protected request kinds: {', '.join(self.covered_requests)}."
             raise ScenarioError(message, key="allowed_requests", value=uncovered, hint=hint)
         return self
+
+    @property
+    def permits_instance_weights(self) -> bool:
+        """Whether open-set odds and class frequencies may be sent. No mechanism protects them."""
+        return self.allow_instance_weights and self.mechanism.name == "none"
 
     @property
     def covered_requests(self) -> tuple[RequestKind, ...]:
@@ -204,6 +214,9 @@ class PrivacyOverride(OverrideConfig, BaseConfig):
     )
     allow_student_evaluation: bool | None = Field(
         None, description="Allow evaluating the student on these clients' local test sets."
+    )
+    allow_instance_weights: bool | None = Field(
+        None, description="Allow these clients to send open-set odds and class frequencies."
     )
 
 

@@ -16,14 +16,11 @@ from .protocol import ClientReplies, ProtocolSettings
 
 def write_checkpoint(folder: RunDirectory, replies: ClientReplies) -> None:
     """Save the clients' dataset sizes and metrics, and the hashes of their predictions."""
-    stored = {"bias": replies.transfer.bias, "domain": replies.transfer.density_ratios}
-    vectors = [name for name, values in stored.items() if values is not None]
     write_json(
         folder.checkpoint,
         {
             "sizes": replies.client_sizes,
             "teachers": replies.teacher_metrics,
-            "vectors": vectors,
             "transfer": replies.transfer.content_hash(),
             "test": replies.test.content_hash(),
         },
@@ -43,7 +40,6 @@ def read_checkpoint(folder: RunDirectory, settings: ProtocolSettings) -> ClientR
         replies = ClientReplies.read(
             *settings.stores(folder),
             sizes=sizes,
-            vectors=checkpoint["vectors"],
             teacher_metrics=checkpoint["teachers"],
         )
         hashes = (replies.transfer.content_hash(), replies.test.content_hash())

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from math import log
 from typing import Self
 
 from flwr.app import RecordDict
 
+from fedkd._utils.files import write_array
 from fedkd.data.samples import TextDataset
 from fedkd.errors import Notice, ReleaseError
 from fedkd.metrics.calibration import PROB_FLOOR
-from fedkd.protocol.messages import Metrics, Scalar, parse_metrics, parse_release
+from fedkd.protocol.messages import Metrics, parse_metrics, parse_release
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.protocol.release import fingerprint
 from fedkd.run_directory import RunDirectory
@@ -29,7 +30,7 @@ from ..requests import Request, RequestDispatcher, require_quorum
 from ..store import FRAMING_BYTES, PublicSet
 from .consensus import Consensus, send_consensus
 from .pretraining import send_labeled_data
-from .store import MAX_ITEM_BYTES, PredictionStore, VectorName
+from .store import MAX_ITEM_BYTES, PredictionStore
 
 _METRIC_LIMITS = {
     "num_samples": MAX_SAMPLES,
@@ -53,7 +54,6 @@ class ProtocolSettings:
         test: The public test set.
         num_bias_inputs: Number of random inputs per bias vector, or None to request no vectors.
         send_texts: Whether the server sends the public texts to the clients.
-        density_ratios: Whether to request density ratios.
         evaluate: Whether to request predictions on the test set and local test metrics.
         absent: Clients that were not sampled for this round.
         trained: Clients whose teachers were trained in an earlier round.
@@ -68,18 +68,11 @@ class ProtocolSettings:
     test: PublicSet
     num_bias_inputs: int | None
     send_texts: bool = False
-    density_ratios: bool = False
     evaluate: bool = True
     absent: frozenset[str] = frozenset()
     trained: frozenset[str] = frozenset()
     consensus: Consensus | None = None
     labeled: TextDataset | None = None
-
-    @property
-    def vectors(self) -> tuple[VectorName, ...]:
-        """Statistics to request: mean prediction on random text, private/public density ratios."""
-        bias: tuple[VectorName, ...] = () if self.num_bias_inputs is None else ("bias",)
-        return (*bias, "domain") if self.density_ratios else bias
 
     def stores(self, folder: RunDirectory) -> tuple[PredictionStore, PredictionStore]:
         """Open a round's prediction stores for the transfer set and the test set."""
@@ -106,16 +99,11 @@ class ClientReplies:
         test: PredictionStore,
         *,
         sizes: dict[str, int],
-        vectors: Collection[VectorName],
         teacher_metrics: dict[str, Metrics],
     ) -> Self:
-        """Load the clients' predictions and requested class-bias estimates or density ratios."""
-        per_sample = [name for name in vectors if name == "domain"]
+        """Load the stored predictions of the clients in ``sizes``."""
         return cls(
-            transfer.load_predictions(sizes, vectors),
-            test.load_predictions(sizes, per_sample),
-            teacher_metrics,
-            sizes,
+            transfer.load_predictions(sizes), test.load_predictions(sizes), teacher_metrics, sizes
         )
 
 
@@ -133,9 +121,9 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
     transfer, test = settings.stores(dispatcher.folder)
     clients = list(sizes)
     _collect(dispatcher, transfer, clients, settings.quorum)
-    for name in settings.vectors:
-        clients = _collect_vector(dispatcher, settings, clients, name)
-        require_quorum(name, len(clients), settings.quorum)
+    if settings.num_bias_inputs is not None:
+        clients = _collect_bias(dispatcher, transfer, clients, settings.num_bias_inputs)
+        require_quorum("bias", len(clients), settings.quorum)
     if settings.evaluate:
         _collect(dispatcher, test, clients, 0)  # last, as it may exhaust a query limit
     sizes = {client: sizes[client] for client in clients}
@@ -150,9 +138,7 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
     if settings.evaluate:
         requests = [Request(client, "evaluate.teacher", f"evaluate/{client}") for client in clients]
         teachers = collect_replies(dispatcher, requests, parse_local_metrics, "evaluating teachers")
-    return ClientReplies.read(
-        transfer, test, sizes=sizes, vectors=settings.vectors, teacher_metrics=teachers
-    )
+    return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics=teachers)
 
 
 def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> dict[str, int]:
@@ -185,43 +171,24 @@ def _collect(
     collect_chunks(dispatcher, store, queries, f"predicting {name} samples", quorum=quorum)
 
 
-def _collect_vector(
-    dispatcher: RequestDispatcher,
-    settings: ProtocolSettings,
-    clients: Sequence[str],
-    name: VectorName,
+def _collect_bias(
+    dispatcher: RequestDispatcher, store: PredictionStore, clients: Sequence[str], count: int
 ) -> list[str]:
-    """Request class-bias estimates or private-to-public density ratios; return who sent them."""
-    store, test = settings.stores(dispatcher.folder)
-    num_transfer = len(store.public.texts)
-    count = {"bias": settings.num_bias_inputs or 0, "domain": num_transfer + len(test.public)}[name]
+    """Request class-bias estimates from ``count`` random inputs; return who sent them."""
 
     def accept(request: Request, content: RecordDict) -> Callable[[], None]:
         release = parse_release(content, request.request_id)
-        store.check_vector(name, release, count)
-        (values,) = release.arrays.values()
+        store.check_bias(release, count)
+        return lambda: write_array(store.bias_file(request.client), release.arrays["bias"])
 
-        def write() -> None:
-            if name == "domain":
-                test.write_vector(request.client, name, values[num_transfer:])
-            vector = values[slice(*store.public.row_range)] if name == "domain" else values
-            store.write_vector(request.client, name, vector)
-
-        return write
-
-    fields: dict[str, Scalar] = {"transfer_id": store.public.id}
-    if name == "domain":
-        fields["test_id"] = test.public.id
-    message_type = {"bias": "query.bias", "domain": "query.density_ratio"}[name]
     limit = FRAMING_BYTES + MAX_ITEM_BYTES * max(store.num_classes, count)
     requests = [
-        Request(client, message_type, f"{name}/{client}", fields, limit)
+        Request(client, "query.bias", f"bias/{client}", {"transfer_id": store.public.id}, limit)
         for client in clients
-        if not store.has_vector(client, name)
+        if not store.bias_file(client).is_file()
     ]
-    titles = {"bias": "bias vectors", "domain": "density ratios"}
-    dispatcher.send(requests, accept, titles[name])
-    return [client for client in clients if store.has_vector(client, name)]
+    dispatcher.send(requests, accept, "bias vectors")
+    return [client for client in clients if store.bias_file(client).is_file()]
 
 
 def parse_local_metrics(content: RecordDict) -> Metrics:

@@ -9,7 +9,10 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import read_arrays
+from fedkd.aggregation.open_set import reported_priors
 from fedkd.aggregation.robust import AgreementScores
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.base import Method
 from fedkd.protocol.predictions import TeacherPredictions
@@ -84,6 +87,17 @@ def method_ensembles(
         if probs is not None:
             ensembles[method.key] = probs
     return ensembles
+
+
+def warn_about_untaught_classes(
+    predictions: TeacherPredictions, class_names: Sequence[str], folder: RunDirectory
+) -> None:
+    """Warn about classes that no participating client has, if all sent their class frequencies."""
+    present = reported_priors(predictions) > 1e-9
+    names = [class_names[index] for index in np.flatnonzero(~present.any(axis=0))]
+    if names and present.any(axis=1).all():
+        text = f"No participating client has samples of these classes: {format_truncated(names)}."
+        folder.warn(Notice(text, code="untaught_classes", classes=names))
 
 
 def with_true_subclasses(

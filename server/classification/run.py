@@ -31,7 +31,13 @@ from .distill import StudentTrainer
 from .follow_up import request_follow_ups
 from .protocol import ClientReplies, ProtocolSettings, run_protocol
 from .result import evaluate_classifiers
-from .round import RoundOutcome, method_ensembles, method_views, with_true_subclasses
+from .round import (
+    RoundOutcome,
+    method_ensembles,
+    method_views,
+    warn_about_untaught_classes,
+    with_true_subclasses,
+)
 from .secure_aggregation import run_secure_protocol
 from .server_teacher import ServerTeacher
 from .stale_predictions import add_stale_predictions, clear_stale_predictions
@@ -162,6 +168,8 @@ class ClassificationServer:
         replies = replace(replies, transfer=transfer, test=test)
         store, _ = settings.stores(folder)
         predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
+        predictions = replace(predictions, num_augmented=self.context.manifest.num_augmented)
+        warn_about_untaught_classes(predictions, settings.class_names, folder)
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
         all_teachers = teacher.add_predictions(predictions, "transfer") if teacher else predictions
         aggregation = self.context.scenario.aggregation
@@ -192,6 +200,5 @@ def protocol_settings(context: RunContext, methods: Sequence[Method]) -> Protoco
         labeled=ServerDataset.read(context.folder.server).train if pretrains else None,
         num_bias_inputs=scenario.release.num_bias_inputs if biased else None,
         send_texts=scenario.data.transfer.delivery == "server",
-        density_ratios=scenario.needs_density_ratios,
         evaluate=scenario.run.baselines and scenario.data.has_test_set,
     )

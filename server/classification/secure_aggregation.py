@@ -63,7 +63,7 @@ def run_secure_protocol(
         uniform = replace(plan, weights="uniform")
         if settings.test.texts:
             SecureAggregationServer(dispatcher, test, uniform, members, quorum).run()
-    return ClientReplies.read(transfer, test, sizes=sizes, vectors=(), teacher_metrics={})
+    return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
 
 
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:

@@ -18,8 +18,6 @@ from fedkd.data.transfer import random_inputs
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.keystream import NoiseKey
-from fedkd.privacy.statistics import density_ratios
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.config import ReleaseConfig
 from fedkd.scenario.server import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
@@ -78,15 +76,15 @@ class ServerTeacher:
         file.parent.mkdir(parents=True, exist_ok=True)
         write_array(file, probs.astype(np.float32))
         index = sum(client < SERVER for client in predictions.clients)
-        bias, ratios, mask = predictions.bias, predictions.density_ratios, predictions.mask
+        bias, mask = predictions.bias, predictions.mask
+        odds, counts = predictions.odds, predictions.class_counts
         return replace(
             predictions,
             clients=(*predictions.clients[:index], SERVER, *predictions.clients[index:]),
             client_sizes=np.insert(predictions.client_sizes, index, len(self.dataset)),
             bias=None if bias is None else np.insert(bias, index, self._bias(), axis=0),
-            density_ratios=(
-                None if ratios is None else np.insert(ratios, index, self._ratios(name), axis=0)
-            ),
+            odds=None if odds is None else np.insert(odds, index, 1, axis=0),
+            class_counts=None if counts is None else np.insert(counts, index, 0, axis=0),
             mask=None if mask is None else np.insert(mask, index, True, axis=0),
         )
 
@@ -134,11 +132,3 @@ class ServerTeacher:
         with single_thread():
             probs = predict_proba(classifier.load_classifier(self.model_dir), inputs)
         return bias_vector(probs, self.release.bias_estimator)
-
-    def _ratios(self, name: str) -> Float64Array:
-        stream = NoiseKey(self.trainer.seed, SERVER).stream("", "")  # unused: no noise is added
-        ratios = density_ratios(
-            self.dataset.text, self.trainer.transfer, self.trainer.test, None, stream
-        )
-        split = len(self.trainer.transfer)
-        return ratios[:split] if name == "transfer" else ratios[split:]

@@ -42,7 +42,6 @@ def add_stale_predictions(
     return ClientReplies.read(
         *settings.stores(folder),
         sizes=replies.client_sizes | absent,
-        vectors=settings.vectors,
         teacher_metrics=replies.teacher_metrics,
     )
 

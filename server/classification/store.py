@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import write_array
+from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.protocol.encoding import prediction_mask, to_storage_format
 from fedkd.protocol.predictions import TeacherPredictions
@@ -21,8 +21,6 @@ from ..store import FRAMING_BYTES, ReleaseStore
 
 MAX_ITEM_BYTES = 8
 MASK_FILE = "mask.npy"
-VectorName = Literal["bias", "domain"]
-"""A statistic sent in a single reply: the bias vector, or the density ratios ("domain")."""
 
 
 @dataclass(frozen=True)
@@ -76,27 +74,27 @@ class PredictionStore(ClassificationStore):
             _create(mask_file, (len(self.public),), np.dtype(np.bool_), fill_value=True)
         if mask_file.is_file():
             _fill(mask_file, mask, rows)
+        if "log_odds" in release.arrays:
+            if not (file := path.with_name("log_odds.npy")).is_file():
+                _create(file, (len(self.public),), np.dtype(np.float16))
+            _fill(file, release.arrays["log_odds"].clip(*np.log([MIN_ODDS, MAX_ODDS])), rows)
+        if "class_prior" in release.arrays:
+            write_array(path.with_name("class_prior.npy"), release.arrays["class_prior"])
 
     def count_abstentions(self, client: str) -> int:
         """Count the samples in a client's received chunks that have no prediction."""
         mask_file = self.folder / client / MASK_FILE
         return int((~np.load(mask_file, allow_pickle=False)).sum()) if mask_file.is_file() else 0
 
-    def check_vector(self, name: VectorName, release: Release, count: int) -> None:
-        """Validate a client's class-bias estimate or per-sample weights from ``count`` inputs."""
-        self._validate(release, "statistic" if name == "bias" else name, (0, count))
+    def check_bias(self, release: Release, count: int) -> None:
+        """Validate a client's class-bias estimate from ``count`` random inputs."""
+        self._validate(release, "statistic", (0, count))
 
-    def write_vector(self, client: str, name: VectorName, values: GenericArray) -> None:
-        """Write a client's class-bias estimate or the density ratios that weight its samples."""
-        write_array(self.folder / client / f"{name}.npy", values)
+    def bias_file(self, client: str) -> Path:
+        """Return the path of a client's class-bias estimate."""
+        return self.folder / client / "bias.npy"
 
-    def has_vector(self, client: str, name: VectorName) -> bool:
-        """Return whether a client's class-bias estimate or density ratios (``name``) are stored."""
-        return (self.folder / client / f"{name}.npy").is_file()
-
-    def load_predictions(
-        self, sizes: Mapping[str, int], vectors: Collection[VectorName] = ()
-    ) -> TeacherPredictions:
+    def load_predictions(self, sizes: Mapping[str, int]) -> TeacherPredictions:
         """Return a read-only view of the clients in ``sizes`` that delivered at least one chunk."""
         clients = tuple(client for client in sorted(sizes) if self.received_chunks(client))
         present = np.zeros((len(clients), len(self.public)), bool)
@@ -106,20 +104,22 @@ class PredictionStore(ClassificationStore):
             if (mask_file := self.folder / client / MASK_FILE).is_file():
                 present[index] &= np.load(mask_file, allow_pickle=False)
 
-        def read(name: VectorName) -> Float64Array | None:
-            if name not in vectors or not clients:
-                return None
+        def read(name: str, size: int) -> Float64Array | None:
             files = [self.folder / client / f"{name}.npy" for client in clients]
-            return np.stack([np.load(f, allow_pickle=False) for f in files]).astype(np.float64)
+            if not any(file.is_file() for file in files):
+                return None
+            return np.array([np.load(f) if f.is_file() else np.zeros(size) for f in files], float)
 
+        log_odds = read("log_odds", len(self.public))
         return TeacherPredictions(
             folder=self.folder,
             clients=clients,
             num_samples=len(self.public),
             num_classes=self.num_classes,
             client_sizes=np.array([sizes[client] for client in clients], np.float64),
-            bias=read("bias"),
-            density_ratios=read("domain"),
+            bias=read("bias", self.num_classes),
+            odds=None if log_odds is None else np.exp(log_odds, dtype=np.float32),
+            class_counts=read("class_prior", self.num_classes),
             mask=None if present.all() else present,
         )
 

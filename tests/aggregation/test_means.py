@@ -78,7 +78,7 @@ def test_mean_of_teacher_probabilities_is_bitwise_independent_of_chunk_size(
 
 @pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize("scheme", get_args(WeightingScheme))
-def test_teacher_average_applies_prior_correction_trust_weights_and_abstention_mask(
+def test_teacher_average_applies_prior_correction_instance_weights_and_mask(
     scheme: WeightingScheme, tmp_path: Path
 ) -> None:
     predictions, rng = write_predictions(tmp_path, "float16", 6), np.random.default_rng(1)
@@ -86,7 +86,7 @@ def test_teacher_average_applies_prior_correction_trust_weights_and_abstention_m
     present[:, 3] = False  # no teacher predicted this sample
     trust = rng.random((5, NUM_SAMPLES))
     predictions = replace(
-        predictions, prior_factors=rng.uniform(0.5, 3, (5, 6)), trust_weights=trust, mask=present
+        predictions, prior_factors=rng.uniform(0.5, 3, (5, 6)), instance_weights=trust, mask=present
     )
     probs = reference_probs(predictions)
     bias = (predictions.bias + PROB_FLOOR) * predictions.prior_factors

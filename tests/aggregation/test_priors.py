@@ -1,8 +1,6 @@
-"""Prior correction, client weight caps and density-ratio weighting."""
+"""Prior correction and client weight caps."""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -171,15 +169,3 @@ def test_cap_client_sizes_limits_each_client_weight(sizes, max_weight, expected)
     np.testing.assert_allclose(
         limited / limited.sum(), np.array(expected) / np.sum(expected), atol=1e-6
     )
-
-
-def test_density_ratios_weight_clients_per_sample(make_predictions) -> None:
-    probs = random_probs(teachers=2, num_samples=4)
-    ratios = np.array([[2.0, 2, 0, 0], [0, 30, 30, 0]])  # client 1 inflates its ratios
-    predictions = replace(make_predictions(probs), density_ratios=ratios)
-    targets = mixture(
-        predictions, AggregationConfig(prior_correction="none", abstain="density-ratio")
-    )
-    np.testing.assert_allclose(targets[0], probs[0, 0], atol=1e-5)
-    np.testing.assert_allclose(targets[2], probs[1, 2], atol=1e-5)
-    np.testing.assert_allclose(targets[[1, 3]], probs.mean(axis=0)[[1, 3]], atol=1e-5)

@@ -70,7 +70,7 @@ def test_audit_reports_metrics_for_every_client_and_attack(audited):
     for metrics in actual["label_inference"].values():
         assert {"tv", "kl", "uniform_tv", "constant_tv", "tv_inverted"} <= set(metrics)
     for attacks in actual["membership"].values():
-        assert set(attacks) == {"confidence", "cooperative-lira", "distilled-lira"}
+        assert set(attacks) == {"confidence", "cooperative-lira", "distilled-lira", "open-set"}
         for metrics in attacks.values():
             assert set(metrics) >= MEMBERSHIP_KEYS
             assert metrics["low"] <= metrics["auc"] <= metrics["high"]

@@ -24,15 +24,6 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
     ("tables", "expected"),
     [
         (
-            {
-                "data": {"source": "generated:clusters", "transfer": {"max_samples": 9}},
-                "student": {"model": "mlp"},
-                "teacher": {"model": "mlp"},
-                "method": [{"name": "kd", "aggregation": {"abstain": "density-ratio"}}],
-            },
-            {"key": "method.0.aggregation.abstain", "value": "density-ratio"},
-        ),
-        (
             {"method": [{"name": "kd"}, {"name": "knot", "geometry": "ordinal"}]},
             {"key": "method.1.geometry", "value": "ordinal"},
         ),

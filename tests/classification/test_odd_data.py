@@ -181,21 +181,6 @@ def test_plan_rejects_unusable_data(tmp_path: Path, files, tables, expected) -> 
         plan(tmp_path, files, tables)
 
 
-@pytest.mark.parametrize(("classes_per_client", "advised"), [(1, True), (2, True), (3, False)])
-def test_plan_recommends_abstention_under_strong_label_skew(
-    tmp_path: Path, classes_per_client: int, advised: bool
-) -> None:
-    lines = [
-        f"text {site} {label} {index},{(site + label) % 4},{site}\n"
-        for site, label, index in product(range(4), range(classes_per_client), range(30))
-    ]
-    files = {"train.csv": "text,label,site\n" + "".join(lines)}
-    tables = BY_SITE | {"clients": {"count": 4, "partition": {"by": "domain"}}}
-    assert ("abstention_recommended" in codes(plan(tmp_path, files, tables).warnings)) == advised
-    abstaining = tables | {"aggregation": {"abstain": "density-ratio"}}
-    assert "abstention_recommended" not in codes(plan(tmp_path, files, abstaining).warnings)
-
-
 def test_numeric_domain_and_class_names_match_across_int_and_float_spellings(
     tmp_path: Path,
 ) -> None:

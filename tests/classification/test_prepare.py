@@ -60,15 +60,6 @@ def test_uniform_ground_cost_warning_applies_only_to_optimal_transport_methods()
     assert "uniform_ground_cost" not in codes(plan(labels=labels, method=plain).warnings)
 
 
-def test_density_ratio_abstention_is_not_recommended_for_vector_data() -> None:
-    shards = {"count": 4, "partition": {"by": "shards", "shards_per_client": 1}}
-    vectors = {"source": "generated:clusters", "transfer": {"max_samples": 9}}
-    mlp = {"model": "mlp"}
-    assert "abstention_recommended" in codes(plan(clients=shards).warnings)
-    warnings = plan(clients=shards, data=vectors, teacher=mlp, student=mlp).warnings
-    assert "abstention_recommended" not in codes(warnings)
-
-
 def test_plan_checks_min_train_samples_for_every_seed(tmp_path: Path) -> None:
     rows = [f"text {n} of {n % 7},{n % 2},{'B' if n % 15 == 14 else 'A'}\n" for n in range(60)]
     (tmp_path / "a.csv").write_text(f"text,label,site\n{''.join(rows)}")

@@ -52,14 +52,14 @@ def test_all_runs_share_one_privacy_budget(client):
     assert [entry["run"] for entry in entries] == [RUN_A, RUN_B]
 
 
-@pytest.mark.parametrize("limit", [{"max_queries": 120}, {"max_bytes": 3000}])
+@pytest.mark.parametrize("limit", [{"max_queries": 120}, {"max_bytes": 4000}])
 def test_query_and_byte_limits_apply_across_runs(limit, deployed):
     for run in (RUN_A, RUN_B):
         deployed.set_policy(run, **limit)
     replies = [deployed.request(run, "query.predict", run) for run in (RUN_A, RUN_B)]
     assert [read_refusal(reply) for reply in replies] == [None, None]
     sent = sum(len(encode_content(reply)) for reply in replies)
-    assert 2000 < sent < 3000, "a third reply must exceed the byte limit"
+    assert 3000 < sent < 4000, "a third reply must exceed the byte limit"
     reply = deployed.request(RUN_A, "query.predict", start=50, stop=100)
     assert_refused(reply, PolicyError, key=next(iter(limit)))
 

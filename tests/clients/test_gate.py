@@ -10,14 +10,14 @@ from flwr.app import RecordDict
 
 from clients.client import load_client
 from fedkd._flower.serde import encode_content
-from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.errors import BudgetError, LedgerError, PolicyError, ReleaseError
+from fedkd._utils.files import read_json
+from fedkd.errors import BudgetError, LedgerError, PolicyError
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.messages import parse_release, read_refusal
-from fedkd.protocol.release import PrivacyCost, Release, fingerprint
+from fedkd.protocol.release import PrivacyCost, Release
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.errors import assert_refused
@@ -259,30 +259,3 @@ def test_pate_data_dependent_epsilon_is_saved_locally_but_not_in_the_ledger(run_
     assert note["warning"] and note["data_dependent_epsilon"] > 0
     assert "data_dependent" not in str(entries(run_dir))
     assert len(list((run_dir.client(0) / "teacher").glob("[0-9]*"))) == 4
-
-
-def test_density_ratios_get_separately_accounted_noise_under_dp_sgd(run_dir, send_request):
-    client_dir = run_dir.client(0)
-    test = fingerprint(read_rows(run_dir.public / "test.jsonl")["text"])
-    # No budget is reserved for density ratios unless the scenario uses them.
-    assert_refused(
-        send_request("query.density_ratio", "refused", test_id=test), ReleaseError, key="request"
-    )
-    write_json(
-        client_dir / "client.json", read_json(client_dir / "client.json") | {"density_ratios": True}
-    )
-    exact = expect_release(
-        send_request("query.density_ratio", "exact", test_id=test), "exact"
-    ).arrays["ratios"]
-    set_policy(run_dir, epsilon=3, mechanism={"name": "dp-sgd", "steps": 5})
-    (client_dir / "ledger.jsonl").unlink()
-    first, again = (
-        expect_release(send_request("query.density_ratio", name, test_id=test), name)
-        for name in ("first", "again")
-    )
-    np.testing.assert_array_equal(first.arrays["ratios"], again.arrays["ratios"])
-    assert first.privacy_cost.event is not None and again.privacy_cost.event is None
-    assert not np.array_equal(exact, first.arrays["ratios"])
-    expect_release(send_request("query.predict", "predict"), "predict")
-    last = entries(run_dir)[-1]
-    assert last["event"]["name"] == "sampled-gaussian" and 2.9 < last["epsilon_rdp"] <= 3

@@ -29,7 +29,7 @@ def store_replies(folder: RunDirectory, **first_class_probs: float) -> ClientRep
         for client, prob in first_class_probs.items():
             probs = np.tile(np.float32([prob, 1 - prob]), (3, 1))
             store.add(client, Release("probabilities", {"probs": probs}, "", "", (0, 3)), (0, 3))
-    return ClientReplies.read(*stores, sizes={"a": 5, "b": 7}, vectors=(), teacher_metrics={})
+    return ClientReplies.read(*stores, sizes={"a": 5, "b": 7}, teacher_metrics={})
 
 
 def merge_stale(replies: ClientReplies, before: ClientReplies, folder: RunDirectory) -> list[float]:

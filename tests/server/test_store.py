@@ -109,14 +109,10 @@ def test_teacher_class_bias_estimates_are_validated_and_loaded_in_client_order(t
         accept(store, client, probabilities(CHUNKS[0]))
         bias = release("statistic", (0, 50), bias=PROBS[ord(client) - ord("a")])
         with raises(ReleaseError, key="row_range"):
-            store.check_vector("bias", bias, 60)
-        store.check_vector("bias", bias, 50)
-        assert not store.has_vector(client, "bias")
-        store.write_vector(client, "bias", bias.arrays["bias"])
-    assert store.has_vector("a", "bias")
-    np.testing.assert_array_equal(
-        store.load_predictions({"a": 1, "b": 1}, ["bias"]).bias, PROBS[:2]
-    )
+            store.check_bias(bias, 60)
+        store.check_bias(bias, 50)
+        np.save(store.bias_file(client), bias.arrays["bias"])
+    np.testing.assert_array_equal(store.load_predictions({"a": 1, "b": 1}).bias, PROBS[:2])
 
 
 def test_missing_pseudo_subclass_predictions_are_nan(tmp_path):

@@ -15,16 +15,13 @@ from fedkd.protocol.release import fingerprint
 from fedkd.task import make_plan
 from tests.system.small import Recorder, run, small
 
-AGGREGATION = {"abstain": "density-ratio"}
-STATISTIC_QUERIES = ("query.bias", "query.density_ratio")
-
 
 @pytest.fixture(scope="module")
 def traffic(tmp_path_factory):
     """A completed run and all its serialized messages."""
     recorder = Recorder()
     methods = [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy"}]
-    scenario = small(tmp_path_factory.mktemp("wire"), method=methods, aggregation=AGGREGATION)
+    scenario = small(tmp_path_factory.mktemp("wire"), method=methods)
     return run(scenario, tap=recorder), recorder.messages
 
 
@@ -38,7 +35,7 @@ def test_client_server_messages_contain_only_expected_fields(traffic):
         if direction == "down":
             assert set(content) == {"request"}
             fields |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
-        elif message_type in ("query.predict", *STATISTIC_QUERIES):
+        elif message_type in ("query.predict", "query.bias"):
             identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
             fields |= set(release.arrays)
@@ -53,11 +50,9 @@ def test_client_server_messages_contain_only_expected_fields(traffic):
         ("down", "train.teacher"): set(),
         ("up", "train.teacher"): {"num_samples", "epochs"},
         ("down", "query.predict"): {"set", "start", "stop", "transfer_id"},
-        ("up", "query.predict"): {"probs"},
+        ("up", "query.predict"): {"probs", "log_odds", "class_prior"},
         ("down", "query.bias"): {"transfer_id"},
         ("up", "query.bias"): {"bias"},
-        ("down", "query.density_ratio"): {"transfer_id", "test_id"},
-        ("up", "query.density_ratio"): {"ratios"},
         ("down", "evaluate.teacher"): set(),
         ("up", "evaluate.teacher"): {"num_samples", "accuracy", "macro_f1", "nll", "ece"},
     }
@@ -105,7 +100,6 @@ def test_client_and_server_ledgers_match(traffic):
         "train",
         "probabilities",
         "statistic",
-        "domain",
         "evaluate",
     }
 
@@ -113,15 +107,13 @@ def test_client_and_server_ledgers_match(traffic):
 def test_plan_estimates_upload_size(traffic, tmp_path):
     _, messages = traffic
     methods = [{"name": "knot", "weights": "bias"}]
-    plan = make_plan(small(tmp_path, method=methods, aggregation=AGGREGATION))
+    plan = make_plan(small(tmp_path, method=methods))
     for node, planned in zip(
         sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
             len(data)
             for direction, kind, client, data in messages
-            if direction == "up"
-            and client == node
-            and kind in ("query.predict", *STATISTIC_QUERIES)
+            if direction == "up" and client == node and kind in ("query.predict", "query.bias")
         )
         assert abs(sent - planned.sent_bytes) <= 0.02 * sent

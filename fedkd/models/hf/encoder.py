@@ -9,7 +9,14 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.models.base import MaxLength, Precision, TrainableModel
+from fedkd.models.base import (
+    Epochs,
+    LearningRate,
+    MaxLength,
+    Precision,
+    TrainableModel,
+    ValidationFraction,
+)
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import encoder_network, sentence_encoder
 from fedkd.models.hf.loading import resolve_model_dir
@@ -19,15 +26,19 @@ class EncoderModel(TrainableModel):
     """A classification head trained on the embeddings of a frozen sentence encoder."""
 
     relative_cost = 1
+    cosine_decay = True
     is_portable = True
 
     model: Literal["encoder"] = "encoder"
+    epochs: Epochs = 20
+    learning_rate: LearningRate = 0.005
+    validation_fraction: ValidationFraction = 0.05
     name: str = Field(
         description="Local directory or Hugging Face Hub ID of the sentence encoder, such as "
         "'sentence-transformers/all-MiniLM-L6-v2'."
     )
     hidden_size: Annotated[int, Field(ge=0)] = Field(
-        64, description="Hidden layer size of the classification head, or 0 for a linear head."
+        0, description="Hidden layer size of the classification head, or 0 for a linear head."
     )
     max_length: MaxLength = 128
     dtype: Precision | None = Field(

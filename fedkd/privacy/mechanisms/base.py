@@ -65,7 +65,6 @@ class TeacherSetup:
         folder: Client directory. The teacher is saved in its ``teacher`` subdirectory.
         seed: Seed for weight initialization.
         epsilon: The client's privacy budget at ``delta``, or None if it is unlimited.
-        other_events: Other privacy events that the same budget must cover.
         num_trainings: Number of training runs that share the budget.
         init_from: Directory of a classifier to warm-start from, or None to train from scratch.
         lr_scale: Multiplier for the model's default learning rate.
@@ -80,7 +79,6 @@ class TeacherSetup:
     noise_key: NoiseKey
     epsilon: float | None
     delta: float
-    other_events: tuple[PrivacyEvent, ...] = ()
     num_trainings: int = 1
     init_from: Path | None = None
     lr_scale: float = 1.0

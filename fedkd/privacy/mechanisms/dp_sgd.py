@@ -73,7 +73,6 @@ class DPSGD(Mechanism):
                 lambda noise: self.steps_event(noise, setup.num_trainings),
                 require_epsilon(setup.epsilon, self.name),
                 setup.delta,
-                setup.other_events,
             )
         return self.steps_event(noise)
 

@@ -20,6 +20,7 @@ _ATTACKS = {
     "confidence": ("blue", "confidence"),
     "cooperative-lira": ("orange", "cooperative LiRA"),
     "distilled-lira": ("purple", "distilled LiRA"),
+    "open-set": ("grey", "open-set odds"),
 }
 _ESTIMATORS = {
     "tv": ("blue", "attack"),

@@ -1,0 +1,80 @@
+"""A client's open-set model, which is trained once and weights its teacher in every round."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
+from fedkd.models import parse_teacher
+from fedkd.models.classifier import load_classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.serialization import README_FILE
+from fedkd.protocol.encoding import prediction_mask
+from fedkd.protocol.release import Release
+from fedkd.training.open_set import fit_open_set, open_set_config, predict_odds
+
+from ..client import Client
+
+OPEN_SET_DIR = "teacher/open_set"
+
+
+def train_open_set(client: Client) -> None:
+    """Train and save the open-set model, if the client sends instance weights and has data."""
+    if not client.sends_instance_weights or not (client.folder / "private.jsonl").is_file():
+        return
+    if not (data := client.load_private_data("private")).get("text"):
+        return
+    public = client.public_texts("transfer")
+    public = public[: len(public) - client.config.num_augmented]
+    config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
+    label, seed, cache = np.array(data["label"]), client.teacher_setup.seed, client.cache_dir
+    with single_thread():
+        model = fit_open_set(config, data["text"], label, public, seed=seed, cache_dir=cache)
+    model.save(client.folder / OPEN_SET_DIR, [str(index) for index in range(model.num_classes)])
+    (client.folder / OPEN_SET_DIR / README_FILE).unlink(missing_ok=True)
+
+
+def has_open_set(client: Client) -> bool:
+    """Return whether the client has an open-set model that its current policy lets it use."""
+    return client.sends_instance_weights and (client.folder / OPEN_SET_DIR).is_dir()
+
+
+def open_set_odds(client: Client, texts: Sequence[str]) -> Float64Array:
+    """Return the odds that each text is from the client's data rather than the transfer set."""
+    with single_thread():
+        return predict_odds(load_classifier(client.folder / OPEN_SET_DIR, client.cache_dir), texts)
+
+
+def class_prior(client: Client, probs: AnyArray) -> Float32Array:
+    """Return the private class frequencies. An adversary reports those of its ``probs``."""
+    counts = np.bincount(client.load_private_data("private")["label"], minlength=probs.shape[1])
+    if client.config.adversary is not None:
+        counts = probs.sum(axis=0, dtype=np.float64)
+    return np.asarray(counts / counts.sum(), np.float32)
+
+
+def weigh_locally(chunk: Release, transfer: Release) -> tuple[Float64Array, Float32Array]:
+    """Return a chunk's class scales and instance weights as the server would compute them."""
+    scales = fit_instance_weights(_as_ensemble(transfer)).class_scales
+    assert scales is not None
+    weights = apply_class_scales(_as_ensemble(chunk), scales).instance_weights
+    assert weights is not None
+    return scales[0], weights[0]
+
+
+def _as_ensemble(release: Release) -> ArrayEnsemble:
+    arrays = {name: np.asarray(array, np.float64)[None] for name, array in release.arrays.items()}
+    (probs,) = arrays["probs"]
+    return ArrayEnsemble(
+        len(probs),
+        probs.shape[1],
+        np.ones(1),
+        odds=np.exp(arrays["log_odds"]),
+        class_counts=arrays.get("class_prior"),
+        mask=prediction_mask(probs)[None],
+        probs=probs[:, None],
+    )

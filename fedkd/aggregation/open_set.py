@@ -1,0 +1,66 @@
+"""Instance weights from the odds of open-set models (:mod:`fedkd.training.open_set`).
+
+If teacher k has odds o_k(x) ∝ p_k(x) / p_public(x), then Σ_k n_k o_k(x) p_k(c|x) is proportional to
+the posterior of the pooled data, whatever the partition. Estimated odds are poorly calibrated, so
+each class is scaled by s_kc until the mean of s_kc o_k(x) p_k(c|x) is the client's class frequency.
+The instance weight is the sum over c. Its mean is at most 1, however large the reported odds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.aggregation.chunks import chunk_slices, read_teachers
+from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.aggregation.label_sets import split_groups
+
+MIN_ODDS, MAX_ODDS = 1e-9, 1e3
+MIN_WEIGHT, MAX_WEIGHT = 1e-4, 256.0  # bounds on the instance weight of a single sample
+MIN_CLASS_SCALE = 1e-3  # for classes that a client lacks; zero would break logit averaging
+MAX_MEAN_WEIGHT = 2.0  # relative to the median teacher, including augmented samples
+
+
+def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
+    """Fit the class scales s on the original transfer samples, and apply them."""
+    assert predictions.odds is not None
+    mass = np.zeros((predictions.num_teachers, predictions.num_classes))
+    counts = np.zeros((predictions.num_teachers, 1))
+    original = replace(predictions, num_samples=predictions.num_samples - predictions.num_augmented)
+    for rows in chunk_slices(original):
+        mask = predictions.read_mask(rows).astype(np.float64)
+        counts += mask.sum(axis=1, keepdims=True)
+        for index, probs in enumerate(read_teachers(predictions, rows)):
+            mass[index] += (mask[index] * predictions.odds[index, rows]) @ probs
+    mass = np.where(counts > 0, mass / np.maximum(counts, 1), 1.0)
+    total, priors = mass.sum(axis=1, keepdims=True), reported_priors(predictions)
+    ratios = np.where(priors.any(axis=1, keepdims=True), priors * total / mass, 1.0)
+    return apply_class_scales(predictions, np.maximum(ratios, MIN_CLASS_SCALE) / total)
+
+
+def reported_priors(predictions: Ensemble) -> Float64Array:
+    """Return class frequencies, shape (num_teachers, num_classes), with zero rows if unknown."""
+    counts = predictions.class_counts
+    if counts is None:
+        return np.zeros((predictions.num_teachers, predictions.num_classes))
+    totals = counts.sum(axis=1, keepdims=True)
+    if predictions.groups is not None:
+        counts = totals * np.array(list(map(split_groups, counts, predictions.groups)))
+    return np.asarray(counts / np.where(totals > 0, totals, 1), np.float64)
+
+
+def apply_class_scales(predictions: EnsembleT, scales: Float64Array) -> EnsembleT:
+    """Compute instance weights from class ``scales`` of shape (num_teachers, num_classes)."""
+    raw = replace(predictions, prior_factors=None)
+    weights = np.empty((raw.num_teachers, raw.num_samples), np.float32)
+    for rows in chunk_slices(raw):
+        for index, probs in enumerate(read_teachers(raw, rows)):
+            odds = 1.0 if raw.odds is None else raw.odds[index, rows]
+            weight = odds * (probs * scales[index]).sum(axis=1)
+            weights[index, rows] = weight.clip(MIN_WEIGHT, MAX_WEIGHT)
+    if raw.num_augmented:  # The scales do not limit the total weight of these samples.
+        means = weights.mean(axis=1, keepdims=True)
+        weights *= np.minimum(1, MAX_MEAN_WEIGHT * np.median(means) / means)
+    return replace(raw, class_scales=scales, prior_factors=scales, instance_weights=weights)

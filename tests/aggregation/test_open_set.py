@@ -1,0 +1,121 @@
+"""Instance weights from open-set odds, on arrays and in a federation."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils.files import read_json
+from fedkd.aggregation import prepare_teachers, soft_labels
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.open_set import MAX_WEIGHT, fit_instance_weights
+from fedkd.errors import ArgumentError, ReleaseError
+from fedkd.privacy.policy import merge_policies
+from fedkd.protocol.encoding import encode
+from fedkd.protocol.release import Release, check_release
+from fedkd.scenario.privacy import PrivacyPolicy
+from tests.errors import raises
+from tests.system.small import run, small
+
+# Expected counts by (sample, client, class). Each client lacks a class.
+JOINT = np.random.default_rng(0).gamma(1.0, size=(200, 3, 4)) * (1 - np.eye(3, 4)) * [1, 1, 2, 4]
+PROBS = JOINT / JOINT.sum(axis=2, keepdims=True)
+EXACT = {"odds": JOINT.sum(axis=2), "class_counts": JOINT.sum(axis=0), "sizes": JOINT.sum((0, 2))}
+SHARDS = {"count": 4, "partition": {"by": "shards", "shards_per_client": 1}}
+
+
+@pytest.mark.parametrize("strength", [0, 1])
+def test_miscalibrated_odds_give_the_pooled_posterior(strength):
+    biased = JOINT * np.random.default_rng(1).uniform(0.2, 5, (3, 4))
+    odds = biased.sum(axis=2)
+    labels = soft_labels(
+        biased / odds[..., None], prior_strength=strength, **EXACT | {"odds": odds}
+    )
+    pooled = JOINT.sum(axis=1) / JOINT.sum(axis=(1, 2))[:, None]
+    pooled /= (pooled.sum(axis=0) + 1) ** strength
+    np.testing.assert_allclose(labels, pooled / pooled.sum(axis=1, keepdims=True), atol=1e-4)
+
+
+def test_sample_unknown_to_all_teachers_falls_back_to_size_weights():
+    odds = EXACT["odds"] * (np.arange(200) > 0)[:, None]
+    _, weights = prepare_teachers(PROBS, **EXACT | {"odds": odds})
+    np.testing.assert_allclose(weights[0], EXACT["sizes"] / JOINT.sum(), rtol=1e-5)
+
+
+def test_total_and_per_sample_weights_are_bounded():
+    odds = np.ones((3, 1000))
+    odds[0], odds[1, :-1] = 1e3, 1e-9
+    ensemble = ArrayEnsemble(1000, 4, np.ones(3), odds=odds, probs=np.tile(PROBS, (5, 1, 1)))
+    weights = fit_instance_weights(ensemble).instance_weights
+    np.testing.assert_allclose(weights[0], 1, rtol=1e-5)
+    assert weights[1].max() == MAX_WEIGHT
+    odds[1, 500:] = 1e3
+    weights = fit_instance_weights(replace(ensemble, num_augmented=500)).instance_weights
+    assert weights[1].mean() == pytest.approx(2, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("odds", -EXACT["odds"]), ("odds", [1, 1]), ("class_counts", [[1]])]
+)
+def test_invalid_arguments_are_rejected(key, value):
+    with raises(ArgumentError, key=key):
+        soft_labels(PROBS, **EXACT | {key: value})
+
+
+@pytest.mark.parametrize("encoding", ["float16", "top-k"])
+@pytest.mark.parametrize(("key", "value"), [("log_odds", np.inf), ("class_prior", 0.5)])
+def test_invalid_releases_are_rejected(encoding, key, value):
+    header = {"kind": "probabilities", "transfer_id": "t", "label_id": "l", "row_range": (0, 4)}
+    arrays = encode(PROBS[:4, 0], encoding, 2) | {key: np.full(4, value, "f2")}
+    with raises(ReleaseError, key=key):
+        check_release(Release(arrays=arrays, **header), num_classes=4, **header)
+
+
+def test_clients_with_five_samples_of_one_class_teach_a_student():
+    rng, label = np.random.default_rng(0), np.arange(90) % 3
+    transfer = rng.normal(np.eye(3)[label], 0.1)
+    private = [rng.normal(center, 0.1, (5, 3)) for center in np.eye(3)]
+    odds = np.column_stack([fedkd.open_set_odds(x, ["a"] * 5, transfer) for x in private])
+    result = fedkd.distill(np.tile(np.eye(3), (90, 1, 1)), transfer, odds=odds, epochs=30)
+    np.testing.assert_array_equal(result.predict(transfer).probabilities.argmax(axis=1), label)
+
+
+def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
+    methods = [{"name": "cross-entropy"}]
+    plain = run(small(tmp_path, clients=SHARDS, method=methods))
+    masked = run(
+        small(tmp_path, clients=SHARDS, method=methods, privacy={"secure_aggregation": True})
+    )
+    clients = read_json(plain.result)["clients"]
+    probs, log_odds, priors = (
+        np.stack([np.load(plain.transfer_predictions / c / f"{name}.npy") for c in clients], axis=1)
+        for name in ("probs", "log_odds", "class_prior")
+    )
+    sizes = [client["num_samples"] for client in clients.values()]
+    odds = np.exp(log_odds.astype(float))
+    labels = soft_labels(probs, sizes=sizes, odds=odds, class_counts=priors.T, prior_strength=0)
+    total = np.load(masked.transfer_predictions / "sum" / "probs.npy")
+    np.testing.assert_allclose(total, labels, atol=1e-3)
+
+
+def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
+    override = [
+        {"clients": [0], "allow_instance_weights": False},
+        {"clients": [1], "mechanism": {"name": "argmax"}},
+        {"clients": [2], "mechanism": {"name": "randomized-response"}, "epsilon": 50},
+    ]
+    folder = run(small(tmp_path, clients=SHARDS, privacy={"override": override}))
+    sent = {(e["client"], name) for e in folder.records("ledger") for name in e["arrays"]}
+    extra = {("client-3", "log_odds"), ("client-3", "class_prior")}
+    assert sent == {(f"client-{index}", "probs") for index in range(4)} | extra
+    refusal = PrivacyPolicy(allow_instance_weights=False)
+    assert not merge_policies(refusal, PrivacyPolicy()).permits_instance_weights
+
+
+def test_class_of_an_absent_client_is_reported(tmp_path):
+    privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
+    folder = run(small(tmp_path, clients=SHARDS | {"quorum": 2}, privacy=privacy))
+    assert "untaught_classes" in {event.get("code") for event in folder.records("events")}
