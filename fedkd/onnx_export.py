@@ -23,7 +23,9 @@ from fedkd.models import classifier
 from fedkd.models.base import CLASS_NAMES_KEY, OUTPUT_NAME, ExportableClassifier, ExportSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.runtime import use_runtime
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.training import trainer
 
@@ -62,6 +64,7 @@ class ExportResult:
         return f"onnx     {self.file}  ({deviation})"
 
 
+@use_runtime(RuntimeConfig(device="cpu"))
 def export_onnx(student: Path, file: Path) -> ExportResult:
     """Export a saved classifier as an ONNX model that outputs class probabilities.
 

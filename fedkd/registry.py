@@ -176,6 +176,11 @@ def load_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
     return tuple(str(path) for path in paths)
 
 
+def loaded_plugins() -> list[str]:
+    """Return the plugin files that this process has imported."""
+    return list(map(str, _plugins))
+
+
 def plugin_hash(file: str | Path) -> str | None:
     """Return the SHA-256 hash of a plugin at import time, or None if it was not imported."""
     plugin = _plugins.get(Path(file).resolve())

@@ -12,10 +12,12 @@ from typing import Protocol
 
 from pydantic import BaseModel
 
-from fedkd._utils.files import can_write, read_json
+from fedkd._utils.files import read_json
+from fedkd._utils.uploads import check_output_dir
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset
-from fedkd.errors import DataError, ScenarioError
+from fedkd.errors import DataError
+from fedkd.models.runtime import default_device, use_runtime
 from fedkd.protocol.client_config import ClientConfig, check_transfer_size
 from fedkd.protocol.job import PublicData
 from fedkd.report.metrics import Metric
@@ -24,7 +26,7 @@ from fedkd.report.terminal.plan import Plan
 from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
-from fedkd.scenario.config import Scenario
+from fedkd.scenario.config import ExecutionConfig, Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.student import Student
 
@@ -159,20 +161,20 @@ def make_plan(scenario: Scenario) -> Plan:
     """Run the checks that precede a run and return its plan, without training anything."""
     task = get_task(scenario)
     task.check(scenario, deployed=scenario.run.backend == "remote")
-    check_output_dir(scenario.run.output_dir)
+    check_execution(scenario.run)
     check_resumable(scenario)
-    plan = task.plan(scenario)
+    with use_runtime(scenario.run):
+        plan = task.plan(scenario)
     if scenario.run.backend == "remote":
         check_transfer_size(plan.num_transfer)
     return plan
 
 
-def check_output_dir(out: str) -> None:
-    """Raise :class:`ScenarioError` unless ``run.output_dir`` can be written to."""
-    if not can_write(Path(out), is_dir=True):
-        raise ScenarioError(
-            "$key must be a writable directory, but it is $value.", key="run.output_dir", value=out
-        )
+def check_execution(run: ExecutionConfig) -> None:
+    """Raise :class:`ScenarioError` if the output location or the device is unusable."""
+    check_output_dir(run.output_dir)
+    with use_runtime(run):
+        default_device()
 
 
 def check_resumable(scenario: Scenario) -> None:

@@ -33,6 +33,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
         bytes=traffic_totals(folder),
         seconds=stage_seconds(folder),
+        devices={e["student"]: e["device"] for e in folder.records("events") if "device" in e},
         epoch_seconds=epoch_seconds(folder),
         warnings=[*manifest.warnings, *result.warnings, *folder.warnings()],
     ).write()

@@ -18,6 +18,7 @@ from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset
 from fedkd.format_version import write_marker
 from fedkd.models import is_pretrained
+from fedkd.models.runtime import default_device, describe_device, num_threads
 from fedkd.protocol.client_config import DELIVERED_DIR, ClientConfig
 from fedkd.run_directory import Manifest, RunDirectory
 from fedkd.scenario.adversaries import AttackConfig, attacks_by_client
@@ -199,6 +200,8 @@ def environment_info() -> dict[str, object]:
         "python": platform.python_version(),
         "system": platform.system(),
         "machine": platform.machine(),
+        "device": describe_device(default_device()),
+        "threads": num_threads(),
         "packages": {name: metadata.version(name) for name in _PACKAGES},
     }
 

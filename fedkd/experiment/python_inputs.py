@@ -17,6 +17,7 @@ from torch import nn
 
 from fedkd._utils.files import hash_file
 from fedkd._utils.session import SESSION_MODULE, Session, open_session
+from fedkd._utils.uploads import check_output_dir, local_output_dir
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partitioners import apply_partitioner
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
@@ -32,7 +33,6 @@ from fedkd.scenario.load import (
     set_value,
 )
 from fedkd.scenario.paths import resolve_paths, unresolve_paths
-from fedkd.task import check_output_dir
 
 ScenarioLike = str | Path | Mapping[str, Any] | Scenario
 Table = dict[str, Any]
@@ -211,7 +211,7 @@ def _save_frames(values: Table) -> dict[str, str]:
     output_dir = str(_table(values, "run").get("output_dir", ExecutionConfig().output_dir))
     check_output_dir(output_dir)
     columns, transfer = _columns(data), _table(data, "transfer")
-    writer = FrameWriter(Path(output_dir).resolve() / ".data", list(columns.values()))
+    writer = FrameWriter(local_output_dir(output_dir).resolve() / ".data", list(columns.values()))
     if not data.get("labeled", True):
         clients.setdefault("count", 1)
     if frames := client_frames(data.get("source")):

@@ -10,6 +10,7 @@ from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.progress import LogFunction
+from fedkd._utils.uploads import upload_results
 from fedkd.engines import apps
 from fedkd.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
 from fedkd.engines.placement import plan_placement
@@ -20,7 +21,7 @@ from fedkd.experiment.settings import read_scenario_values
 from fedkd.models.runtime import use_runtime
 from fedkd.run_directory import RunDirectory, lock_run_directory
 from fedkd.scenario.config import Scenario
-from fedkd.task import check_output_dir, check_resumable, get_task
+from fedkd.task import check_execution, check_resumable, get_task
 
 
 def run_scenario(
@@ -45,7 +46,7 @@ def run_scenario(
     """
     task = get_task(scenario)
     task.check(scenario)
-    check_output_dir(scenario.run.output_dir)
+    check_execution(scenario.run)
     plan_placement(scenario.run.backend, scenario.clients.count, scenario.run.resources)
     base = scenario.folder()
     with use_runtime(scenario.run), lock_run_directory(base), ExitStack() as engines:
@@ -73,7 +74,9 @@ def run_scenario(
                 with folder.stage("baselines"):
                     task.add_baselines(scenario, seed, folder)
         engines.close()
-        return RunResults(base, tuple(folders), task.write_report(base), reused)
+        report = task.write_report(base)
+        upload_results(base, scenario.run.output_dir, fresh=fresh)
+        return RunResults(base, tuple(folders), report, reused)
 
 
 def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:

@@ -18,13 +18,7 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.means import mixture
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
 from fedkd.methods.aggregation import cached_barycenters
-from fedkd.methods.base import (
-    Method,
-    Requirements,
-    Targets,
-    check_logits,
-    cross_entropy,
-)
+from fedkd.methods.base import Method, Requirements, Targets, check_logits, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.transport.base import Transport
@@ -195,8 +189,10 @@ class KNOT(Method):
         check_logits(logits, targets)
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, targets.probs[indices])
-        student = torch.softmax(logits, dim=1)
+        # One copy for the compiled CPU solver replaces hundreds of small GPU kernel launches.
+        student = torch.softmax(logits, dim=1).cpu()
         loss = targets.transport.total_cost(student, *targets.teachers, indices) / len(logits)
+        loss = loss.to(logits.device)
         if targets.ce_weight:
             loss = loss + targets.ce_weight * cross_entropy(logits, targets.probs[indices])
         return loss

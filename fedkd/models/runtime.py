@@ -44,10 +44,13 @@ def default_device() -> torch.device:
     if name == "auto":
         key, name = "FEDKD_DEVICE", os.environ.get("FEDKD_DEVICE") or name
     available = [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
-    if name not in ("auto", *available):
+    # Ray's driver and CPU tasks do not see the GPUs, which are reserved for other tasks.
+    on_ray = getattr(current_runtime(), "backend", None) == "ray"
+    is_unreserved = on_ray and name == "cuda" and not os.environ.get("CUDA_VISIBLE_DEVICES")
+    if name not in ("auto", *available) and not is_unreserved:
         message = f"$key is $value, but PyTorch can only use {' or '.join(available)} here."
         raise ScenarioError(message, key=key, value=name, hint="Set it to 'auto'.")
-    return torch.device(available[0] if name == "auto" else name)
+    return torch.device(name if name in available else available[0])
 
 
 def num_threads() -> int:

@@ -69,9 +69,8 @@ def fit_dp_sgd(
     optimizer = torch.optim.SGD(parameters, lr=learning_rate or lr_scale * network.learning_rate)
     targets = torch.from_numpy(label)
     network.layers.train()
-    # Noise and sampling are keyed by the step, so resuming neither adds steps nor redraws noise.
-    name = event, key.stream("", "dp-sgd checkpoint").name
-    checkpoint = Checkpoint(name, network.layers, optimizer)
+    # Resuming adds no step, and the steps lost since the checkpoint were never released.
+    checkpoint = Checkpoint(event, network.layers, optimizer)
     steps = range(checkpoint.restore(0), event.count)
     with Progress("DP-SGD teacher", len(steps)) as bar:
         for step in steps:

@@ -38,6 +38,7 @@ class SeedResult:
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, and those that reported nothing.
         vocab_size: Vocabulary size of a topic model.
+        devices: The device that trained each student.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
     """
 
@@ -53,6 +54,7 @@ class SeedResult:
     bytes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     seconds: Mapping[str, float] = field(default_factory=dict)
     epoch_seconds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    devices: Mapping[str, str] = field(default_factory=dict)
     hashes: Mapping[str, Any] = field(default_factory=dict)
     warnings: Sequence[str] = ()
     rounds: Sequence[Mapping[str, Any]] = ()
@@ -90,6 +92,7 @@ class SeedResult:
         """This seed's reproducibility hashes, including one per student, flattened for display."""
         hashes = dict(self.hashes)
         students = hashes.pop("student", {})
+        hashes |= {f"device {name}": device for name, device in self.devices.items()}
         return hashes | {f"student {name}": value for name, value in students.items()}
 
     @cached_property

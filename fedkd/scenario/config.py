@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from fedkd._utils.uploads import local_output_dir
 from fedkd.errors import ScenarioError
 from fedkd.registry import plugin_hash
 from fedkd.scenario.adversaries import AdversaryConfig
@@ -317,7 +318,9 @@ class ExecutionConfig(RuntimeConfig):
     input_dir: str | None = Field(
         None, description="Base of relative input paths. Defaults to the scenario file's directory."
     )
-    output_dir: str = Field("runs", description="Results path, relative to the working directory.")
+    output_dir: str = Field(
+        "runs", description="Results path, relative to the working directory, or an fsspec URL."
+    )
     chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
         1, description="Maximum number of retries for a failed request to a client."
@@ -531,5 +534,5 @@ class Scenario(BaseConfig):
 
     def folder(self, seed: int | None = None) -> Path:
         """Return the results directory of this configuration, or of one of its seeds."""
-        base = Path(self.run.output_dir) / self.name / self.config_hash
+        base = local_output_dir(self.run.output_dir) / self.name / self.config_hash
         return base if seed is None else base / str(seed)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.uploads import local_output_dir
 from fedkd.errors import ScenarioError, closest
 from fedkd.experiment.settings import flatten_keys
 from fedkd.report.metrics import Metric
@@ -54,7 +55,9 @@ class SweepPlan:
     @property
     def folder(self) -> Path:
         """The sweep's output directory, next to the run directories."""
-        return Path(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
+        return (
+            local_output_dir(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
+        )
 
     @property
     def size(self) -> str:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
+from fedkd._utils.uploads import upload_results
 from fedkd.data.samples import format_truncated
 from fedkd.engines.workers import parallel_starmap, worker_pool
 from fedkd.errors import DataError
@@ -110,4 +111,5 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             )
         write_json(plan.folder / "sweep.json", results.to_dict())
         write_sweep_page(results, plan.source)
+        upload_results(plan.folder, plan.scenario.run.output_dir)
     return results

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, softmax
 from fedkd._utils.imports import import_optional
-from fedkd.errors import ModelError
+from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
 from fedkd.models.base import (
     CLASS_NAMES_KEY,
@@ -25,14 +25,15 @@ from fedkd.models.base import (
 )
 from fedkd.models.hf import tokenization, transformer_network
 from fedkd.models.hf.loading import (
+    InferenceConfig,
     load_config,
-    load_model,
     load_tokenizer,
     resolve_model_dir,
     token_limit,
 )
+from fedkd.models.inputs import eval_batches
 from fedkd.models.mlp import network
-from fedkd.models.runtime import default_device
+from fedkd.models.runtime import default_device, num_threads
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 from fedkd.training import trainer
@@ -41,7 +42,7 @@ NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
 PredictFunction = Callable[[Sequence[str]], NamedProbs]
 
 
-class FrozenTeacher(LabelMappedTeacher):
+class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
     """A trained classifier from a Transformers or fedkd directory, or an ONNX or skops file."""
 
     relative_cost = 1
@@ -67,13 +68,14 @@ class FrozenTeacher(LabelMappedTeacher):
     def predict_raw(self, texts: Sequence[str]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""
         path = _locate(self.name)
-        mtime = path.stat().st_mtime_ns
-        return _open(path, mtime, self.name, self.max_length, self.trusted_types)(texts)
+        version = path.stat().st_mtime_ns, default_device(), num_threads()
+        with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
+            return _open(path, version, self.model_dump_json())(texts)
 
 
 def _locate(name: str) -> Path:
     path = Path(name).expanduser()
-    if path.suffix in _LOADERS:
+    if path.suffix in (".onnx", ".skops"):
         if path.is_file():
             return path
         raise ModelError(
@@ -94,19 +96,20 @@ def _locate(name: str) -> Path:
 
 
 @lru_cache(maxsize=2)
-def _open(
-    path: Path, mtime: int, name: str, max_tokens: int, trusted: tuple[str, ...]
-) -> PredictFunction:
-    """Load a classifier as a prediction function. ``mtime`` only invalidates the cache."""
-    if path.suffix in _LOADERS:
-        return _LOADERS[path.suffix](path, max_tokens, trusted)
+def _open(path: Path, version: object, settings: str) -> PredictFunction:
+    """Load a classifier as a prediction function. ``version`` only invalidates the cache."""
+    teacher = FrozenTeacher.model_validate_json(settings)
+    if path.suffix == ".onnx":
+        return _open_onnx(path, teacher.max_length, teacher.batch_size)
+    if path.suffix == ".skops":
+        return _open_skops(path, teacher.trusted_types)
     if (path / METADATA_FILE).is_file():
         student, names = classifier.load_classifier(path), classifier.load_class_names(path)
-        return lambda texts: (names, trainer.predict_proba(student, texts))
-    return _open_transformer(path, name, max_tokens)
+        return lambda texts: (names, trainer.predict_proba(student, texts, teacher.batch_size))
+    return _open_transformer(path, teacher.name, teacher)
 
 
-def _open_transformer(folder: Path, name: str, max_tokens: int) -> PredictFunction:
+def _open_transformer(folder: Path, name: str, teacher: FrozenTeacher) -> PredictFunction:
     config, tokenizer = load_config(folder, name), load_tokenizer(folder, name)
     kinds = config.architectures or ["no architecture"]
     if not kinds[0].endswith("ForSequenceClassification") or config.num_labels < 2:
@@ -118,20 +121,24 @@ def _open_transformer(folder: Path, name: str, max_tokens: int) -> PredictFuncti
             code="not_a_classifier",
         )
     config.pad_token_id = tokenizer.pad_token_id
-    module = load_model(transformer_network.AUTO_CLASS, folder, name, config).to(default_device())
-    limit = token_limit(tokenizer, config, max_tokens)
-    model = transformer_network.TransformerClassifier(config.num_labels, tokenizer, module, limit)
+    module = teacher.load_on_device(transformer_network.AUTO_CLASS, folder, name, config)
+    limit = token_limit(tokenizer, config, teacher.max_length)
+    model = transformer_network.TransformerClassifier(
+        config.num_labels, tokenizer, module, limit, teacher.dtype, teacher.batch_size
+    )
     names = tuple(str(config.id2label[i]) for i in range(config.num_labels))
     return lambda texts: (names, trainer.predict_proba(model, texts))
 
 
-def _open_onnx(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> PredictFunction:
+def _open_onnx(file: Path, max_tokens: int, batch_size: int) -> PredictFunction:
     """Load an ONNX model of strings, vectors or token IDs (with a tokenizer in its directory)."""
     runtime = import_optional("onnxruntime", "onnx")
     options = runtime.SessionOptions()
-    options.intra_op_num_threads = options.inter_op_num_threads = 1
+    options.intra_op_num_threads = num_threads()
+    wanted = f"{default_device().type.upper()}ExecutionProvider", "CPUExecutionProvider"
+    providers = [name for name in runtime.get_available_providers() if name in wanted]
     try:
-        session = runtime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
+        session = runtime.InferenceSession(str(file), options, providers=providers)
     except Exception as error:  # ONNX Runtime's exceptions have no common base class
         reason = " ".join(str(error).split())[-160:]  # the cause comes last
         message = f"Cannot load the ONNX model $value given by $key (…{reason}). Export it again."
@@ -171,22 +178,25 @@ def _open_onnx(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> Predict
         names = tuple(str(labels[i]) for i in range(len(labels)))
 
     def predict_tokens(texts: Sequence[str]) -> NamedProbs:
-        tokens, rows = tokenization.tokenize(tokenizer, texts, limit), []
-        for row in range(len(texts)):
-            batch = {k: v.numpy() for k, v in tokens.batch(np.array([row])).items()}
-            if EMPTY_INPUT_KEY in metadata and not tokens.lengths[row]:
+        tokens, rows = tokenization.tokenize(tokenizer, texts, limit), dict[int, object]()
+        size, lengths = 1 if inputs[0].shape[:1] == [1] else batch_size, tokens.lengths
+        # Equally long texts need no padding, which an arbitrary graph may not ignore.
+        groups = (np.flatnonzero(lengths == length) for length in np.unique(lengths))
+        for indices in (part for group in groups for part in eval_batches(group, None, size)):
+            batch = {k: v.numpy() for k, v in tokens.batch(indices).items()}
+            if EMPTY_INPUT_KEY in metadata and not lengths[indices[0]]:
                 batch["attention_mask"] = np.zeros_like(batch["input_ids"])
             batch["token_type_ids"] = np.zeros_like(batch["input_ids"])
             feed = {node.name: batch[node.name] for node in inputs}
-            rows.append(session.run(None, feed)[0][0])
-        outputs = np.array(rows, np.float64).reshape(len(texts), -1)
+            rows.update(zip(indices, session.run(None, feed)[0], strict=True))
+        outputs = np.array([rows[i] for i in sorted(rows)], np.float64).reshape(len(texts), -1)
         gives_probabilities = session.get_outputs()[0].name == OUTPUT_NAME
         return names, outputs if gives_probabilities else softmax(outputs)
 
     return predict_tokens
 
 
-def _open_skops(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> PredictFunction:
+def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:
     """Load a scikit-learn pipeline from a skops file, refusing untrusted types."""
     skops = import_optional("skops.io", "skops")
     unknown = sorted(set(skops.get_untrusted_types(file=file)) - set(trusted))
@@ -199,9 +209,3 @@ def _open_skops(file: Path, max_tokens: int, trusted: tuple[str, ...]) -> Predic
         raise ModelError(message, key="teacher.name", value=str(file))
     names = tuple(str(name) for name in pipeline.classes_)
     return lambda texts: (names, np.asarray(pipeline.predict_proba(list(texts)), np.float64))
-
-
-_LOADERS: dict[str, Callable[[Path, int, tuple[str, ...]], PredictFunction]] = {
-    ".onnx": _open_onnx,
-    ".skops": _open_skops,
-}

@@ -20,21 +20,20 @@ from fedkd.models.base import MaxLength
 from fedkd.models.hf import tokenization
 from fedkd.models.hf.loading import (
     GGUF_SUFFIX,
+    InferenceConfig,
     load_config,
-    load_model,
     load_tokenizer,
     resolve_model_dir,
 )
 from fedkd.models.inputs import eval_batches
-from fedkd.models.runtime import default_device
-from fedkd.scenario.base import PositiveInt
+from fedkd.models.runtime import default_device, use_hardware
 from fedkd.teachers.base import TeacherContext
 from fedkd.teachers.language_model import PromptedTeacher
 
 _GENERATIVE = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
 
 
-class CausalLMTeacher(PromptedTeacher):
+class CausalLMTeacher(InferenceConfig, PromptedTeacher):
     """A local causal language model that classifies texts by few-shot prompting.
 
     Its predictions can leak the private examples in the prompt.
@@ -49,7 +48,6 @@ class CausalLMTeacher(PromptedTeacher):
         4, description="Private few-shot examples per class. Predictions can leak these examples."
     )
     max_length: MaxLength = 128
-    batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
 
     @property
     def num_shots(self) -> int:
@@ -76,7 +74,9 @@ class CausalLMTeacher(PromptedTeacher):
             ModelError: If two words share their first token or the prompt is too long.
         """
         path = _locate(self.name)
-        lm = load_causal_lm(path, path.stat().st_mtime_ns, self.name)
+        lm = load_causal_lm(
+            path, (path.stat().st_mtime_ns, default_device()), self.name, self.inference
+        )
         examples = self._truncate(lm, [text for text, _ in context.examples])
         shots = [
             f"{self.format_example(text)} {words[label]}\n\n"
@@ -142,7 +142,7 @@ class CausalLM:
                 hint="Lower `shots_per_class` or `max_length`.",
             )
         device, probs = self.module.device, np.zeros((len(sequences), len(token_ids)))
-        with torch.inference_mode():
+        with use_hardware(self.module, "teacher.batch_size"), torch.inference_mode():
             prefix_cache = None
             if prefix:
                 prefix_cache = self.module(torch.tensor([prefix], device=device)).past_key_values
@@ -161,7 +161,7 @@ class CausalLM:
                     logits_to_keep=torch.from_numpy(ends).to(device),
                 ).logits
                 chosen = logits[torch.arange(len(batch)), torch.from_numpy(end)][:, token_ids]
-                probs[batch] = torch.softmax(chosen.double(), dim=-1).cpu().numpy()
+                probs[batch] = torch.softmax(chosen.cpu().double(), dim=-1).numpy()
         return probs
 
 
@@ -182,10 +182,10 @@ def _locate(name: str) -> Path:
 
 
 @lru_cache(maxsize=1)
-def load_causal_lm(path: Path, mtime: int, name: str) -> CausalLM:
+def load_causal_lm(path: Path, version: object, name: str, options: InferenceConfig) -> CausalLM:
     """Load a causal language model from a directory or GGUF file, or raise :class:`ModelError`.
 
-    ``mtime`` only invalidates the cache, and ``name`` is used in error messages.
+    ``version`` only invalidates the cache, and ``name`` is used in error messages.
     """
     config = load_config(path, name)
     kind = (config.architectures or ["ForCausalLM"])[0]  # GGUF files list no architectures
@@ -197,5 +197,5 @@ def load_causal_lm(path: Path, mtime: int, name: str) -> CausalLM:
             hint="Try HuggingFaceTB/SmolLM2-135M-Instruct, or `model = 'frozen'` for a classifier.",
             code="not_causal_lm",
         )
-    module = load_model("AutoModelForCausalLM", path, name, config).to(default_device())
+    module = options.load_on_device("AutoModelForCausalLM", path, name, config)
     return CausalLM(load_tokenizer(path, name), module)

@@ -40,6 +40,7 @@ from fedkd.topics.model.mixtures import ETM, NeuralLDA
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, student_settings, teacher_settings
 from fedkd.topics.model.training import Objective, negative_elbo
+from fedkd.training.checkpoints import checkpointing
 
 BOW_MODELS: Mapping[str, type[TopicNetwork]] = {
     "prodlda": TopicNetwork,
@@ -97,7 +98,8 @@ class BaselineTrainer:
         key = [fields_except(self.topics, "baselines"), self.seed, self.vocabulary.id, self.texts]
         key += [files, method if name == "centralized" else None]
         train = partial(self.train_and_evaluate, name, method)
-        return self.folder.cache.run("baselines", key, root, [f"baselines/{name}"], train)
+        with checkpointing(self.folder.root, lambda: name):
+            return self.folder.cache.run("baselines", key, root, [f"baselines/{name}"], train)
 
     def train_and_evaluate(self, name: TopicBaseline, method: TopicMethod) -> dict[str, Any]:
         """Train a baseline and return its metrics. ``method`` sets the ``centralized`` loss."""

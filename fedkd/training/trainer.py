@@ -163,14 +163,14 @@ class _TrainingLoop:
         step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
             (0, losses, 0, copy_weights(module), rng.bit_generator.state)
         )
-        with Progress(title, self.steps) as bar:
+        with Progress(title, self.steps) as bar, self._replicate() as take_step:
             bar.advance(step)
             while step < self.steps and len(losses) - best <= settings.patience:
                 module.train()
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
                 for batch in islice(batches, self.steps - step):
-                    self.step(step, batch)
+                    take_step(step, batch)
                     step += 1
                     bar.advance(postfix="" if settings.max_steps else status)
                 if not settings.max_steps or step == self.steps:
@@ -183,13 +183,20 @@ class _TrainingLoop:
         module.load_state_dict(weights, strict=False)
         return losses, best
 
-    def step(self, index: int, batch: Int64Array) -> None:
+    def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
+        if (count := self.settings.step_config.num_devices) == 1:
+            return nullcontext(self.step)
+        from fedkd.training.distributed import replicate  # noqa: PLC0415  # imports Accelerate
+
+        return replicate(self.step, self.classifier.module, count)
+
+    def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
         """Take the optimizer step ``index`` at its scheduled learning rate."""
         settings, config = self.settings, self.settings.step_config
         if config.warmup_ratio is not None and not settings.max_steps:
             self.optimizer.scale_lr(config.lr_scale(index, self.steps))
         arguments = self.classifier, self.inputs, self.loss, batch, self.optimizer
-        training_step(*arguments, step_config=config, timer=self.timer)
+        training_step(*arguments, step_config=config, timer=self.timer, accelerator=accelerator)
         if settings.cosine_decay or settings.max_steps:
             self.optimizer.cosine_anneal(index + 1, self.steps)
 
@@ -279,12 +286,17 @@ def training_step(
     *,
     step_config: StepConfig = DEFAULT_STEP_CONFIG,
     timer: StepTimer | None = None,
+    accelerator: Any = None,
 ) -> None:
-    """Take one optimizer step on a batch, with optional gradient accumulation and clipping."""
+    """Take one optimizer step on a batch, with optional gradient accumulation and clipping.
+
+    With an ``accelerate.Accelerator``, its processes split the batch and sum their gradients.
+    """
     timer = timer or StepTimer()
     timer.start()
     optimizer.zero_grad()
-    for micro in np.array_split(indices, min(step_config.num_microbatches, len(indices))):
+    own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
+    for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
         with autocast(classifier):
             logits = classifier.logits(inputs, micro)
         timer.lap("forward")
@@ -292,6 +304,8 @@ def training_step(
         timer.lap("loss")
         torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
         timer.lap("backward")
+    if accelerator is not None:
+        optimizer.sum_gradients(accelerator)
     if step_config.max_grad_norm is not None:
         optimizer.clip_grad_norm(step_config.max_grad_norm)
     optimizer.step()

@@ -14,8 +14,10 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.priors import cap_client_sizes
+from fedkd.cache.keys import digest
 from fedkd.errors import rescope_error_key
 from fedkd.models.determinism import single_thread
+from fedkd.models.runtime import default_device, describe_device
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.topics import TopicsConfig
 from fedkd.topics.aggregation import TopicAggregator, document_weights
@@ -108,10 +110,10 @@ class TopicStudentTrainer:
         settings = self.settings(method)
         folder = self.folder.student(method.key)
 
-        def train() -> None:
+        def train() -> str:
             with (
                 single_thread(),
-                checkpointing(self.folder.root, lambda: (method, self._sizes)),
+                checkpointing(self.folder.root, lambda: digest(key)),
                 rescope_error_key("model", "topics.student"),
             ):
                 objective, callback = self._objective(method, settings.num_topics)
@@ -128,12 +130,14 @@ class TopicStudentTrainer:
                 encoder = settings.encoder if settings.inputs == "bow" else self._text_encoder
             write_json(folder / "history.json", history)
             save_topic_model(network, folder, self.predictions.vocabulary.words, encoder)
+            return describe_device(default_device())
 
         store = self.predictions
         key = [method, settings, self.seed, store.round_index, self._sizes, store.vocabulary.id]
         key += [self.documents.transfer, self.documents.texts, store.files(method)]
         output = str(folder.relative_to(self.folder.root))
-        self.folder.cache.run("students", key, self.folder.root, [output], train)
+        device = self.folder.cache.run("students", key, self.folder.root, [output], train)
+        self.folder.log("events", {"event": "trained", "student": method.key, "device": device})
         return TopicStudent(folder, load_topic_model(folder)[0])
 
     def settings(self, method: TopicMethod) -> TopicModelSettings:

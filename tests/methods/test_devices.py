@@ -118,7 +118,7 @@ def test_transformer_student_training_matches_across_devices(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on_cpu = weights(KNOT(objective="sum"), TRANSFORMER)
-    monkeypatch.setattr("fedkd.models.hf.transformer.default_device", lambda: SECOND)
+    monkeypatch.setattr("fedkd.models.hf.transformer_network.default_device", lambda: SECOND)
     with SecondDevice():
         on_device = weights(KNOT(objective="sum"), TRANSFORMER)
     for one, other in zip(on_cpu, on_device, strict=True):

@@ -13,6 +13,7 @@ import torch
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
+from fedkd.models.hf.loading import InferenceConfig
 from fedkd.teachers import prompt
 from fedkd.teachers.base import TeacherContext, query_teacher, sample_few_shot
 from fedkd.teachers.prompt import CausalLMTeacher
@@ -47,7 +48,9 @@ def teacher(folder: str, **settings: Any) -> CausalLMTeacher:
 def test_prompt_teacher_matches_forward_pass_on_full_prompt(folder: str) -> None:
     model, shots = teacher(folder, shots_per_class=2, batch_size=3), make_context(2).examples
     predictions, _ = query_teacher(model, TEXTS[:7], make_context(model.num_shots))
-    lm = prompt.load_causal_lm(Path(folder), Path(folder).stat().st_mtime_ns, folder)
+    lm = prompt.load_causal_lm(
+        Path(folder), Path(folder).stat().st_mtime_ns, folder, InferenceConfig()
+    )
     assert sorted(label for _, label in shots) == [0, 0, 1, 1, 2, 2]
     examples = "".join(f"Text: {text}\nLabel: {LABELS[label]}\n\n" for text, label in shots)
     prefix = f"Choose the label of each text: {', '.join(LABELS)}.\n\n{examples}"

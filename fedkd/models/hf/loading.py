@@ -7,14 +7,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import psutil
 import torch
+from pydantic import Field
 from safetensors import safe_open
 
 from fedkd._utils.files import read_json_or_none
+from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError
+from fedkd.models.base import Precision
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
     SAFETENSORS_FILES,
@@ -23,6 +26,8 @@ from fedkd.models.hf.hub import (
     download_model,
     model_load_error,
 )
+from fedkd.models.runtime import default_device, explain_out_of_memory
+from fedkd.scenario.base import BaseConfig, PositiveInt
 
 GGUF_SUFFIX = ".gguf"
 STATIC_EMBEDDING_DIR = "0_StaticEmbedding"  # subdirectory used by sentence-transformers
@@ -79,28 +84,72 @@ def load_config(folder: Path, name: str, **values: Any) -> Any:
         return import_transformers().AutoConfig.from_pretrained(**_path_kwargs(folder), **values)
 
 
-def load_model(auto_class: str, folder: Path, name: str, config: Any) -> Any:
-    """Load a Transformers model in float32 and evaluation mode.
+def load_model(
+    auto_class: str,
+    folder: Path,
+    name: str,
+    config: Any,
+    dtype: torch.dtype = torch.float32,
+    **options: Any,
+) -> Any:
+    """Load a Transformers model in evaluation mode.
 
     Args:
         auto_class: Name of the loading class, such as ``"AutoModel"``.
         folder: Model directory or GGUF file.
         name: Model name for error messages.
         config: The result of :func:`load_config`.
+        dtype: Type of the weights.
+        **options: Further arguments of ``from_pretrained``.
     """
-    check_memory(folder, name)
+    if not options.get("device_map"):
+        check_memory(folder, name, dtype)
     reader = getattr(import_transformers(), auto_class)
     with quiet_transformers(), wrap_load_errors(name, SAFETENSORS_FILES[0]):
         return reader.from_pretrained(
-            **_path_kwargs(folder), config=config, dtype=torch.float32, ignore_mismatched_sizes=True
+            **_path_kwargs(folder),
+            config=config,
+            dtype=dtype,
+            ignore_mismatched_sizes=True,
+            **options,
         ).eval()
 
 
-def check_memory(folder: Path, name: str) -> None:
-    """Raise :class:`ModelError` if the model's float32 weights exceed the machine's total RAM."""
+class InferenceConfig(BaseConfig):
+    """Memory settings of a pretrained teacher."""
+
+    batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
+    dtype: Precision = Field("float32", description="Precision of a Transformers model's weights.")
+    quantization: Literal["8bit", "4bit"] | None = Field(
+        None, description="Quantize a Transformers model's weights with bitsandbytes."
+    )
+    device_map: Literal["auto"] | None = Field(
+        None, description="Split a Transformers model over all visible GPUs and the CPU."
+    )
+
+    @property
+    def inference(self) -> InferenceConfig:
+        """Only the memory settings, which are hashable."""
+        return InferenceConfig(**self.model_dump(include=set(InferenceConfig.model_fields)))
+
+    def load_on_device(self, auto_class: str, folder: Path, name: str, config: Any) -> Any:
+        """Call :func:`load_model` with these settings, loading directly onto ``run.device``."""
+        device, dtype = default_device().type, getattr(torch, self.dtype)
+        options: dict[str, Any] = {}
+        if device != "cpu" or self.quantization:
+            options["device_map"] = (device != "cpu" and self.device_map) or device
+        if self.quantization:
+            import_optional("bitsandbytes", "quantization")
+            bits = {f"load_in_{self.quantization}": True, "bnb_4bit_compute_dtype": dtype}
+            options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)
+        return load_model(auto_class, folder, name, config, dtype, **options)
+
+
+def check_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) -> None:
+    """Raise :class:`ModelError` if the model's weights exceed the machine's total RAM."""
     files = [folder] if folder.suffix == GGUF_SUFFIX else list(folder.glob("*.safetensors"))
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
-        needed = 4 * sum(map(_count_weights, files))
+        needed = dtype.itemsize * sum(map(_count_weights, files))
     memory = psutil.virtual_memory().total
     if needed > memory:
         raise ModelError(
@@ -163,8 +212,11 @@ def quiet_transformers() -> Iterator[None]:
 def wrap_load_errors(name: str, file: str) -> Iterator[None]:
     """Convert any exception raised while loading ``file`` to a :class:`ModelError`."""
     try:
-        yield
+        with explain_out_of_memory("model.name"):
+            yield
     except Exception as error:
+        if isinstance(error, ModelError) and error.code == "out_of_memory":
+            raise
         reason = " ".join(str(error).split())[:160]
         raise model_load_error(
             name, f"its {file} is unreadable ({reason})", code="unreadable_file"

@@ -36,12 +36,12 @@ from fedkd.models.hf.static_embeddings import (
 )
 from fedkd.models.hf.tokenization import TokenInputs, tokenize
 from fedkd.models.inputs import eval_batches
-from fedkd.models.runtime import default_device
+from fedkd.models.runtime import current_runtime, default_device, use_hardware
 
 EVAL_BATCH_SIZE = 64
 # Incomplete batches are filled with repeated texts, so a larger token budget would make small
 # inputs up to twice as slow while barely speeding up large ones.
-BATCH_TOKENS = {"cpu": 256, "cuda": 16384}
+BATCH_TOKENS = {"cpu": 256, "cuda": 1024, "mps": 1024}
 MAX_LABEL_TOKENS = 128
 
 
@@ -69,7 +69,7 @@ class SentenceEncoder:
 
     def with_precision(self, precision: Precision | None) -> SentenceEncoder:
         """Return an encoder that runs in the given floating-point precision."""
-        if precision != "bfloat16":
+        if precision in (None, "float32"):
             return self
         return replace(self, precision=precision, fingerprint=f"{self.fingerprint}-{precision}")
 
@@ -83,8 +83,10 @@ class SentenceEncoder:
             tokens = tokenize(self.tokenizer, texts, self.max_tokens)
             batches = eval_batches(np.arange(len(texts)), tokens.lengths, EVAL_BATCH_SIZE)
             return self._embed(tokens, [(indices, None) for indices in batches])
+        threads = current_runtime().numerics.threads  # like the device, they affect rounding
+        key = hashlib.sha256(f"{self.fingerprint} {self._device} {threads}".encode()).hexdigest()
         return cached_embeddings(
-            cache_dir, self.fingerprint, texts, self.embedding_dim, self.embed_batch_invariant
+            cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant
         )
 
     def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:
@@ -100,18 +102,22 @@ class SentenceEncoder:
 
     @property
     def _device(self) -> torch.device:
-        return next(self.backbone.parameters()).device
+        return (
+            torch.device("cpu") if isinstance(self.backbone, StaticBackbone) else default_device()
+        )
 
     def _embed(
         self, tokens: TokenInputs, batches: Sequence[tuple[Int64Array, int | None]]
     ) -> Float32Array:
         """Embed batches given as pairs of sample indices and padded length."""
         vectors = np.empty((len(tokens), self.embedding_dim), np.float32)
-        autocast = torch.autocast(self._device.type, torch.bfloat16, self.precision == "bfloat16")
-        with torch.inference_mode(), autocast:
+        device, dtype = self._device, getattr(torch, self.precision or "bfloat16")
+        autocast = torch.autocast(device.type, dtype, self.precision is not None)
+        with use_hardware(self.network, "model.max_length"), torch.no_grad(), autocast:
+            self.network.to(device)
             for indices, length in track(batches, "Embedding texts"):
                 inputs = tokens.batch(indices, length)
-                batch = {name: value.to(self._device) for name, value in inputs.items()}
+                batch = {name: value.to(device) for name, value in inputs.items()}
                 vectors[indices] = self.network(batch)["sentence_embedding"].float().cpu().numpy()
         return vectors
 
@@ -140,7 +146,6 @@ def load_sentence_encoder(name: str, max_tokens: int) -> SentenceEncoder:
     tokenizer, backbone, network, dim = _load(name)
     limit = token_limit(tokenizer, backbone.config, max_tokens)
     fingerprint = _fingerprint(tokenizer, backbone, limit, network)
-    network.to("cpu" if isinstance(backbone, StaticBackbone) else default_device())
     return SentenceEncoder(name, tokenizer, backbone, limit, fingerprint, network, dim)
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
+import torch
 from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import ScenarioError
+from fedkd.errors import ModelError, ScenarioError
 from fedkd.models.base import (
     BatchSize,
     Epochs,
@@ -30,7 +32,6 @@ from fedkd.models.hf.loading import (
     token_limit,
 )
 from fedkd.models.hf.tokenization import train_tokenizer
-from fedkd.models.runtime import default_device
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 
 
@@ -72,7 +73,16 @@ class Transformer(TrainableModel):
         1, description="Split each batch into this many gradient accumulation steps to save memory."
     )
     dtype: Precision | None = Field(
-        None, description="Compute precision. Defaults to bfloat16 on capable GPUs, else float32."
+        None,
+        description="Precision of computation and of the weights that LoRA freezes. By default, "
+        "weights are float32, and GPUs that support bfloat16 compute in it.",
+    )
+    gradient_checkpointing: bool = Field(False, description="Recompute activations to save memory.")
+    eval_batch_size: PositiveInt | None = Field(
+        None, description="Batch size of inference. Defaults to one device's training microbatch."
+    )
+    num_devices: PositiveInt = Field(
+        1, description="GPUs, or else CPU processes, of one machine that share each training batch."
     )
     max_grad_norm: PositiveFloat | None = Field(
         None, description="Clip the gradient to this L2 norm. By default it is not clipped."
@@ -102,7 +112,9 @@ class Transformer(TrainableModel):
     @property
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
-        return StepConfig(self.num_microbatches, self.max_grad_norm, self.warmup_ratio)
+        return StepConfig(
+            self.num_microbatches, self.max_grad_norm, self.warmup_ratio, self.num_devices
+        )
 
     @property
     def feature_dim(self) -> int | None:
@@ -139,8 +151,9 @@ class Transformer(TrainableModel):
             tokenizer = load_tokenizer(folder, self.name)
             config.pad_token_id = tokenizer.pad_token_id
             tokenizer.model_max_length = token_limit(tokenizer, config, self.max_length)
+            dtype = getattr(torch, self.dtype if self.lora_rank and self.dtype else "float32")
             with fork_rng(seed):
-                module = transformer_network.load_with_new_head(folder, self.name, config)
+                module = transformer_network.load_with_new_head(folder, self.name, config, dtype)
         else:
             tokenizer = train_tokenizer(public_texts, self.vocab_size, self.max_length)
             config = import_transformers().BertConfig(
@@ -156,11 +169,17 @@ class Transformer(TrainableModel):
             )
             with fork_rng(seed):
                 module = import_transformers().BertForSequenceClassification(config)
-        module = module.eval().to(default_device())  # LoRA adapters inherit the device
+        module = transformer_network.prepare_module(module, recompute=self.gradient_checkpointing)
+        kind, count = module.device.type, self.num_devices
+        if kind in ("cuda", "mps") and count > getattr(torch, kind).device_count():
+            message = "$key is $value, but fewer GPUs are visible. Lower it."
+            raise ModelError(message, key="model.num_devices", value=count)
         if self.lora_rank is not None:
             module = transformer_network.add_lora_adapters(module, self.lora_rank, seed)
+        microbatch = math.ceil(self.batch_size / self.num_microbatches / self.num_devices)
+        options = self.dtype, self.eval_batch_size or microbatch
         return transformer_network.TransformerClassifier(
-            num_classes, tokenizer, module, tokenizer.model_max_length, self.dtype
+            num_classes, tokenizer, module, tokenizer.model_max_length, *options
         )
 
     @classmethod

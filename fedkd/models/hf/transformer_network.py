@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.imports import import_optional
+from fedkd.errors import ModelError
 from fedkd.models.base import ExportSpec, Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.loading import (
@@ -25,7 +26,7 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize
 from fedkd.models.inputs import as_indices
-from fedkd.models.runtime import default_device
+from fedkd.models.runtime import default_device, explain_out_of_memory
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,
@@ -41,14 +42,27 @@ def load_transformer(folder: Path) -> TransformerClassifier:
     metadata, name = read_metadata(folder), str(resolve_model_dir(str(folder)))
     config = load_config(folder, name)
     with fork_rng(0):
-        module = load_model(AUTO_CLASS, folder, name, config)
+        module = load_model(AUTO_CLASS, folder, name, config, config.dtype)
     return TransformerClassifier(
         len(metadata.class_names),
         load_tokenizer(folder, name),
-        module.to(default_device()),
+        prepare_module(module, recompute=metadata.values.get("gradient_checkpointing", False)),
         metadata.get_int("max_length"),
         metadata.values.get("dtype"),
+        metadata.get_int("eval_batch_size"),
     )
+
+
+def prepare_module(module: Any, *, recompute: bool) -> Any:
+    """Move a model to ``run.device``, and enable gradient checkpointing if ``recompute`` is set."""
+    if recompute:
+        if not module.supports_gradient_checkpointing:
+            raise ModelError(
+                "This model does not support $key.", key="model.gradient_checkpointing"
+            )
+        module.activation_checkpointing_enable({"use_reentrant": False})
+    with explain_out_of_memory("model.name"):
+        return module.eval().to(default_device())
 
 
 def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
@@ -59,15 +73,15 @@ def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
         return peft.get_peft_model(module, settings).eval()
 
 
-def load_with_new_head(folder: Path, name: str, config: Any) -> Any:
+def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype) -> Any:
     """Load a checkpoint with a randomly initialized classification head.
 
     An existing head is discarded, because its classes or their order may differ.
     """
     if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
-        return load_model(AUTO_CLASS, folder, name, config)
-    module = getattr(import_transformers(), AUTO_CLASS).from_config(config).eval()
-    backbone = load_model("AutoModel", folder, name, config)
+        return load_model(AUTO_CLASS, folder, name, config, dtype)
+    module = getattr(import_transformers(), AUTO_CLASS).from_config(config, dtype=dtype).eval()
+    backbone = load_model("AutoModel", folder, name, config, dtype)
     getattr(module, module.base_model_prefix).load_state_dict(backbone.state_dict(), strict=False)
     return module
 
@@ -81,6 +95,7 @@ class TransformerClassifier:
     module: torch.nn.Module
     max_tokens: int
     precision: Precision | None = None
+    eval_batch_size: int = 32
 
     def featurize(self, texts: Sequence[str]) -> TokenInputs:
         """Tokenize texts."""
@@ -99,14 +114,19 @@ class TransformerClassifier:
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, with token IDs and attention mask as inputs."""
-        return token_export_spec(LogitsWrapper(self.module), self.tokenizer, self.max_tokens)
+        return token_export_spec(
+            LogitsWrapper(self.module.float()), self.tokenizer, self.max_tokens
+        )
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the model and tokenizer in the standard ``save_pretrained`` format."""
         names = check_class_names(class_names, self.num_classes)
         module: Any = self.module
         if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
-            module = copy.deepcopy(module).merge_and_unload()
+            on_cpu = {
+                id(p): torch.nn.Parameter(p.to("cpu", copy=True)) for p in module.parameters()
+            }
+            module = copy.deepcopy(module, on_cpu).merge_and_unload()  # no second copy on the GPU
         config = module.config
         config.id2label = dict(enumerate(names))
         config.label2id = {name: index for index, name in enumerate(names)}
@@ -114,6 +134,8 @@ class TransformerClassifier:
             module.save_pretrained(folder)
             self.tokenizer.save_pretrained(folder)
         values: dict[str, Any] = {"max_length": self.max_tokens}
+        values["eval_batch_size"] = self.eval_batch_size
+        values["gradient_checkpointing"] = module.is_activation_checkpointing
         if self.precision is not None:
             values["dtype"] = self.precision
         metadata = ModelMetadata("transformer", names, values)

@@ -1,0 +1,37 @@
+"""Results at an fsspec URL."""
+
+from __future__ import annotations
+
+import fsspec
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd.errors import ScenarioError
+from fedkd.experiment.runner import run_scenario
+from fedkd.task import make_plan
+from tests.errors import raises
+from tests.system.small import small
+
+
+def test_results_are_uploaded_without_client_data(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    results = run_scenario(small(tmp_path, run={"output_dir": "memory://out", "baselines": False}))
+    copy, storage = tmp_path / "copy", fsspec.filesystem("memory")
+    storage.get(f"/out/small/{results.folder.name}", str(copy), recursive=True)
+    storage.rm("/out", recursive=True)
+    assert (copy / "report.html").read_bytes() == results.report.read_bytes()
+    assert list(results.folder.rglob("private.jsonl")) and not list(copy.rglob("private.jsonl"))
+    students = fedkd.load_student(copy), results.student
+    np.testing.assert_array_equal(
+        *(student.predict(["so happy"]).probabilities for student in students)
+    )
+
+
+@pytest.mark.parametrize("start", [make_plan, run_scenario])
+@pytest.mark.parametrize("url", ["typo://bucket", "http://localhost:1/x", "file:///dev/null/x"])
+def test_unusable_url_is_refused_before_any_work(url, start, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with raises(ScenarioError, key="run.output_dir", value=url):
+        start(small(tmp_path, run={"output_dir": url}))
+    assert not list(tmp_path.iterdir())
