@@ -90,15 +90,13 @@ def knot_loss(
         raise ArgumentError("$key requires `objective='sum'`.", key="groups")
     logits = as_float("logits", logits)
     device, batch_shape, num_classes = logits.device, logits.shape[:-1], logits.shape[-1]
-    logits = logits.cpu() if device.type == "mps" else logits  # MPS has no float64
+    logits = logits.cpu()  # where the compiled solvers run
     cost = as_cost(cost, num_classes)
     probs, weights = _teachers(logits, targets, weights, objective)
     if not len(probs):
         return reduce(logits.sum(dim=-1), reduction).to(device)
     logits = logits.reshape(-1, num_classes)
-    backend = logits.device.type
-    backend = backend if torch.amp.is_autocast_available(backend) else "cpu"
-    with torch.autocast(backend, enabled=False):
+    with torch.autocast("cpu", enabled=False):
         if objective == "barycenter":
             center = barycenter(probs, weights, cost=cost, solver=solver, relative_reg=relative_reg)
             losses = tempered_cross_entropy(logits, center, 1.0, "none")

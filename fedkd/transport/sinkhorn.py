@@ -16,15 +16,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd.transport._kernels.sinkhorn import solve_compiled
+from fedkd.transport._kernels.stabilized import solve_stabilized
 from fedkd.transport.kernel import GibbsKernel
-from fedkd.transport.kernel_domain import solve_kernel_domain
-from fedkd.transport.log_domain import solve_log_domain
-
-try:
-    from fedkd.transport._kernels.sinkhorn import solve_compiled
-    from fedkd.transport._kernels.stabilized import solve_stabilized
-except ImportError:  # Numba is unavailable on this platform
-    solve_compiled = solve_stabilized = None  # type: ignore[assignment]  # checked before use
 
 
 @dataclass(frozen=True)
@@ -49,7 +43,7 @@ class SinkhornOutput:
 def solve(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, *, iterations: int = 200, tolerance: float = 1e-3
 ) -> SinkhornOutput:
-    """Solve a batch of transport problems, without validating the inputs.
+    """Solve a batch of transport problems on the CPU, without validating the inputs.
 
     ``b`` may have n times as many rows as ``a``, which pairs each row of ``a`` with n consecutive
     rows of ``b``. Up to two classes are solved in closed form. Otherwise the kernel domain is tried
@@ -69,16 +63,8 @@ def solve(
     if kernel is None:
         return _solve_stable(_repeated(a, repeat), b, gibbs, iterations, tolerance)
     x, y = a.detach().to(kernel.dtype), b.to(kernel.dtype)
-    if solve_compiled is not None and x.device.type == "cpu":
-        parts = solve_compiled(x, y, gibbs, kernel, iterations=iterations, tolerance=tolerance)
-        solution = _in_dtype(parts, a.dtype)
-    else:
-        row_sums, column_sums, steps, error = solve_kernel_domain(
-            _repeated(x, repeat), y, kernel, iterations=iterations, tolerance=tolerance
-        )
-        f = row_sums.log_().mul_(-gibbs.epsilon)
-        g = column_sums.log_().mul_(-gibbs.epsilon)
-        solution = _centered(x, y, (f, g, steps, error), a.dtype)
+    parts = solve_compiled(x, y, gibbs, kernel, iterations=iterations, tolerance=tolerance)
+    solution = _in_dtype(parts, a.dtype)
     if not math.isfinite(float(solution.value.sum())):
         failed = ~torch.isfinite(solution.value)
         retry = _solve_stable(_repeated(a, repeat)[failed], b[failed], gibbs, iterations, tolerance)
@@ -167,21 +153,12 @@ def _solve_two_classes(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tu
 def _solve_stable(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, iterations: int, tolerance: float
 ) -> SinkhornOutput:
-    use_jit = solve_stabilized is not None and a.device.type == "cpu"
-    solve_pairs = solve_stabilized if use_jit else solve_log_domain
-    cost = gibbs.cost.to(a.device)
-    parts = solve_pairs(a, b, cost, gibbs.epsilon, iterations=iterations, tolerance=tolerance)
-    return _centered(a, b, parts, a.dtype)
-
-
-def _centered(
-    a: Tensor, b: Tensor, parts: tuple[Tensor, ...], dtype: torch.dtype
-) -> SinkhornOutput:
-    """Shift the dual potentials to (f + c, g − c) so that f has mean 0."""
-    f, g, steps, error = parts
+    f, g, steps, error = solve_stabilized(
+        a, b, gibbs.cost, gibbs.epsilon, iterations=iterations, tolerance=tolerance
+    )
     mean = f.mean(dim=1, keepdim=True)
     f, g = f - mean, g + mean
-    return _in_dtype((f, g, dual_value(a.to(f.dtype), b.to(f.dtype), f, g), steps, error), dtype)
+    return _in_dtype((f, g, dual_value(a.to(f.dtype), b.to(f.dtype), f, g), steps, error), a.dtype)
 
 
 def _in_dtype(parts: tuple[Tensor, ...], dtype: torch.dtype) -> SinkhornOutput:

@@ -10,17 +10,13 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ScenarioError
+from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
 from fedkd.transport.base import Transport
 from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.exact import ExactTransport
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
 from fedkd.transport.kernel import GibbsKernel, gibbs_kernel
 from fedkd.transport.sinkhorn import attach_gradient, solve, weighted_costs
-
-try:
-    from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
-except ImportError:  # Numba is unavailable on this platform
-    pad_marginals = total_cost_compiled = None  # type: ignore[assignment]  # checked before use
 
 Solver = Literal["auto", "sinkhorn", "pot", "geomloss_compat"]
 CLOSED_FORM_TOLERANCE = 1e-6  # for detecting costs with a closed form, relative to the largest cost
@@ -101,11 +97,9 @@ class EntropicTransport(Transport):
     def _use_jit(self, like: Tensor) -> bool:
         kernel = self.gibbs.kernel(torch.float32, self.tolerance)
         return (
-            total_cost_compiled is not None
-            and len(self.gibbs.cost) > 2
+            len(self.gibbs.cost) > 2
             and kernel is not None
             and kernel.dtype == like.dtype == torch.float32
-            and like.device.type == "cpu"
         )
 
     def _count(self, solved: int, converged: int) -> None:

@@ -108,10 +108,9 @@ def test_mlp_student_training_matches_across_devices(
         on_device = weights(
             ALL_METHODS[name], DeviceMLP(hidden_sizes=(8,), place=SECOND.type, **SHORT)
         )
-    # Two steps change a weight by about 0.02. For small ε, the devices use different solvers.
-    atol = 3e-3 if name == SMALL_EPSILON else 1e-3
+    # Two steps change a weight by about 0.02.
     for one, other in zip(on_cpu, on_device, strict=True):
-        np.testing.assert_allclose(one, other, atol=atol)
+        np.testing.assert_allclose(one, other, atol=1e-3)
 
 
 def test_transformer_student_training_matches_across_devices(

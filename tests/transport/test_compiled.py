@@ -11,8 +11,13 @@ from fedkd.transport import sinkhorn as module
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import solve
 from tests.oracles import transport_cost
+from tests.transport.kernel_domain import solve_kernel_domain
 
-pytest.importorskip("numba")
+
+def solve_in_torch(a, b, gibbs, kernel, **settings):
+    *sums, steps, error = solve_kernel_domain(a, b, kernel, **settings)
+    f, g = (-gibbs.epsilon * part.log() for part in sums)
+    return f, g, module.dual_value(a, b, f, g), steps, error
 
 
 def problem(
@@ -55,7 +60,7 @@ def test_compiled_sinkhorn_agrees_with_torch(
     a, b = a / a.sum(dim=1, keepdim=True), b / b.sum(dim=1, keepdim=True)
     gibbs = gibbs_kernel(cost, epsilon)
     fast = solve(a, b, gibbs, iterations=50_000, tolerance=1e-10)
-    monkeypatch.setattr(module, "solve_compiled", None)
+    monkeypatch.setattr(module, "solve_compiled", solve_in_torch)
     slow = solve(a, b, gibbs, iterations=50_000, tolerance=1e-10)
     assert float(fast.marginal_error.max()) <= 1e-10
     assert int(fast.iterations.sum()) <= int(slow.iterations.sum()) + 10 * len(a)

@@ -32,7 +32,7 @@ EXP_DIVISOR = 4096.0  # exp(z) = exp(z/4096)^4096, twelve squarings
 def solve_stabilized(
     a: Tensor, b: Tensor, cost: Tensor, epsilon: float, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Run the compiled equivalent of :func:`~fedkd.transport.log_domain.solve_log_domain`."""
+    """Return the float64 potentials f and g, iteration counts and L1 marginal errors."""
     check_shape("cost", cost.shape, (len(cost), len(cost)))
     check_shape("a", a.shape, (len(a), len(cost)))
     check_shape("b", b.shape, (len(a), len(cost)))

@@ -1,4 +1,4 @@
-"""Kernel-domain Sinkhorn in PyTorch, used on GPUs and if Numba is unavailable."""
+"""Kernel-domain Sinkhorn in PyTorch, as a reference for the compiled solver."""
 
 from __future__ import annotations
 
