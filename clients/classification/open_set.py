@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -19,8 +21,6 @@ from fedkd.training.open_set import fit_open_set, open_set_config, predict_odds
 
 from ..client import Client
 
-OPEN_SET_DIR = "teacher/open_set"
-
 
 def train_open_set(client: Client) -> None:
     """Train and save the open-set model, if the client sends instance weights and has data."""
@@ -34,19 +34,19 @@ def train_open_set(client: Client) -> None:
     label, seed, cache = np.array(data["label"]), client.teacher_setup.seed, client.cache_dir
     with single_thread():
         model = fit_open_set(config, data["text"], label, public, seed=seed, cache_dir=cache)
-    model.save(client.folder / OPEN_SET_DIR, [str(index) for index in range(model.num_classes)])
-    (client.folder / OPEN_SET_DIR / README_FILE).unlink(missing_ok=True)
+    model.save(_folder(client), [str(index) for index in range(model.num_classes)])
+    (_folder(client) / README_FILE).unlink(missing_ok=True)
 
 
 def has_open_set(client: Client) -> bool:
     """Return whether the client has an open-set model that its current policy lets it use."""
-    return client.sends_instance_weights and (client.folder / OPEN_SET_DIR).is_dir()
+    return client.sends_instance_weights and _folder(client).is_dir()
 
 
 def open_set_odds(client: Client, texts: Sequence[str]) -> Float64Array:
     """Return the odds that each text is from the client's data rather than the transfer set."""
     with single_thread():
-        return predict_odds(load_classifier(client.folder / OPEN_SET_DIR, client.cache_dir), texts)
+        return predict_odds(load_classifier(_folder(client), client.public_cache_dir), texts)
 
 
 def class_prior(client: Client, probs: AnyArray) -> Float32Array:
@@ -64,6 +64,10 @@ def weigh_locally(chunk: Release, transfer: Release) -> tuple[Float64Array, Floa
     weights = apply_class_scales(_as_ensemble(chunk), scales).instance_weights
     assert weights is not None
     return scales[0], weights[0]
+
+
+def _folder(client: Client) -> Path:
+    return replace(client, round=0).round_dir / "teacher" / "open_set"
 
 
 def _as_ensemble(release: Release) -> ArrayEnsemble:

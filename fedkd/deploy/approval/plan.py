@@ -49,7 +49,7 @@ TEXTS_DIR, MECHANISM_FILE = "texts", "mechanism.json"
 _MIN_TEST_SAMPLES = 20
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
-_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version"}
+_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version", "instance_weights"}
 
 
 @dataclass(frozen=True)
@@ -212,6 +212,7 @@ class JobPlan:
         inputs = [
             self.version[0],
             config.to_dict(exclude=_JOB_FIELDS),
+            config.instance_weights and self.policy.permits_instance_weights,
             setup.teacher_inputs,
             (mechanism.model_dump(), self.requested.epsilon),
             config.pretrain_teacher and self.policy.allow_pretraining,

@@ -24,6 +24,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     for kind in policy.effective_requests:
         if text := details.get(kind, REQUESTS[kind].reply_description or kind):
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
+    if config.instance_weights and policy.permits_instance_weights and len(plan.private):
+        text = "your class frequencies and how typical each public sample is of your data"
+        yield Notice(f"  instance weights: {text}", code="allow_instance_weights", allowed=True)
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
         "allow_pretraining": config.pretrain_teacher,
