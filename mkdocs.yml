@@ -25,6 +25,7 @@ nav:
       - Training on your own data: own-data.md
       - Training with differential privacy: private-run.md
       - Deployment: deploy.md
+      - Approving jobs: approval.md
   - Guides:
       - Running scenarios from Python: python.md
       - Distilling in memory: distill.md

@@ -110,7 +110,6 @@ SCENARIOS: dict[str, dict[str, Any]] = {
             "transfer": {
                 "from": "train",
                 "max_samples": 150,
-                "delivery": "server",
                 "num_augmented": 0,
             }
         },

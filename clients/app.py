@@ -36,13 +36,11 @@ from fedkd.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
-from .classification.pretraining import store_labeled_chunk
 from .classification.secure_aggregation import SecureAggregationClient
 from .classification.student import read_student_metrics, store_student_chunk
 from .client import Client, load_client
 from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
-from .public_sets import store_text_chunk
 from .refusals import check_refusals, refusal_message
 
 if TYPE_CHECKING:
@@ -136,20 +134,6 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
 def describe(client: Client, fields: Fields) -> RecordDict:
     """Report the client's name, sample count and teacher type."""
     return description_content(client.describe())
-
-
-@app.query("send_public_data")
-@gated
-def receive_texts(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of public texts from the server."""
-    return metrics_content({"num_samples": store_text_chunk(client.folder, client.config, fields)})
-
-
-@app.query("labeled")
-@gated
-def receive_labeled(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of the server's labeled data for pretraining the teacher."""
-    return metrics_content(store_labeled_chunk(client, fields))
 
 
 @app.train("teacher")

@@ -26,6 +26,7 @@ from fedkd.cache.stages import StageCache
 from fedkd.errors import DataError, ReleaseError
 from fedkd.models import is_pretrained
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
+from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.privacy.policy import check_accepts, permissive_policy, read_policy
 from fedkd.protocol.client_config import ClientConfig, read_client_config
@@ -162,19 +163,6 @@ class Client:
             derive_seed(seed, name, self.round, "noise") if self.round else seed, name, secret
         )
 
-    @property
-    def tracks_noise_origins(self) -> bool:
-        """Whether the privacy ledger records an ID for the DP noise behind each reply.
-
-        The ID distinguishes reused noise, which is already accounted for, from fresh noise. It is
-        omitted only in round 0 of a simulation.
-        """
-        return self.config.deployed or self.round > 0
-
-    def get_noise_origin(self, stream: NoiseStream) -> str:
-        """Return the ID of a DP noise generator for the privacy ledger, or "" if not recorded."""
-        return stream.name if self.tracks_noise_origins else ""
-
     def release_once(
         self, request: str, mechanism: str, draw: Callable[[NoiseStream], dict[str, GenericArray]]
     ) -> tuple[dict[str, GenericArray], str]:
@@ -185,7 +173,7 @@ class Client:
         """
         stream = self.noise_key.stream(request, mechanism)
         if not self.config.deployed:
-            return draw(stream), self.get_noise_origin(stream)
+            return draw(stream), stream.name if self.round else ""
         file = self.round_dir / RELEASES_DIR / f"{fingerprint([request, mechanism])}.npz"
         if not file.is_file():
             write_arrays(file, draw(stream) | {"origin": np.array(stream.name)})
@@ -221,6 +209,19 @@ class Client:
         """Directory that contains the public texts."""
         return (self.folder / self.config.public_dir).resolve()
 
+    @property
+    def pretrains(self) -> bool:
+        """Whether the scenario, policy and teacher allow pretraining on the server's data."""
+        config, mechanism = self.config, get_mechanism(self.policy)
+        allowed = self.policy.allow_pretraining
+        return (
+            config.pretrain_teacher
+            and (not config.deployed if allowed is None else allowed)
+            and not (mechanism.trains_teacher and mechanism.spends_per_release)
+            and not is_pretrained(config.teacher.model)
+            and "num_subclasses" not in config.teacher.settings
+        )
+
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
         return {
@@ -228,6 +229,7 @@ class Client:
             "num_samples": self.num_teacher_samples or 0,
             "label_id": self.label_id,
             "teacher": self.config.teacher.model,
+            **({"pretrains": int(self.pretrains)} if self.config.pretrain_teacher else {}),
         }
 
     def load_private_data(self, name: str) -> dict[str, list[Any]]:

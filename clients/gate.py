@@ -308,7 +308,7 @@ def get_gate(client: Client) -> Gate:
 def _teacher_origin(client: Client) -> str:
     """Return an ID of the teacher's training run, so that its privacy cost is charged once."""
     if not client.config.deployed:
-        return client.get_noise_origin(client.noise_key.stream("teacher", "origin"))
+        return client.noise_key.stream("teacher", "origin").name if client.round else ""
     # The ID is random: equal weights must not make a second training free, or visible.
     file = client.round_dir / RELEASES_DIR / "origin"
     if not file.is_file():

@@ -13,7 +13,6 @@ from typing import Literal
 
 RequestKind = Literal[
     "describe",
-    "send_public_data",
     "train",
     "codistill",
     "predict_transfer",
@@ -66,10 +65,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         ("query.describe",),
         reply_description="client name, number of private samples and teacher type",
         fault_stages=("describe",),
-    ),
-    "send_public_data": RequestSpec(
-        ("query.send_public_data", "query.labeled"),
-        reply_description="number of public samples received",
     ),
     "train": RequestSpec(
         ("train.teacher", "train.topics"),

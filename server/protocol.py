@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
@@ -25,7 +24,7 @@ from fedkd.protocol.release import check_field
 from fedkd.run_directory import RunDirectory
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
-from .store import PublicSet, ReleaseStore
+from .store import ReleaseStore
 
 MAX_SAMPLES = 10**12
 _MAX_REASON_LENGTH = 300
@@ -56,6 +55,9 @@ def discover_clients(
             )
             raise ReleaseError(message, key="client", value=name)
         sizes[name] = int(fields["num_samples"])
+        if fields.get("pretrains") == 0:
+            text = f"{name} did not pretrain on the server's labeled data."
+            dispatcher.folder.warn(Notice(text, code="pretraining_skipped", clients=[name]))
         dispatcher.nodes[name] = nodes[request.client]
         dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 
@@ -89,33 +91,6 @@ def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) ->
             )
             folder.warn(Notice(message, code="sample_count_capped", client=client))
     return capped
-
-
-def send_public_texts(
-    dispatcher: RequestDispatcher, public: PublicSet, clients: Sequence[str]
-) -> list[str]:
-    """Send the public texts in chunks; return the clients that received all of them."""
-    active = list(clients)
-    for start, stop in public.chunks:
-        fields: dict[str, Scalar] = {
-            "set": public.name,
-            "start": start,
-            "num_samples": len(public),
-            "texts": json.dumps(list(public.texts[start:stop]), ensure_ascii=False),
-            "transfer_id": public.id,
-        }
-        requests = [
-            Request(
-                client,
-                "query.send_public_data",
-                f"receive/{public.name}/{client}/{start}-{stop}",
-                fields,
-            )
-            for client in active
-        ]
-        title = f"sending {public.name} samples {start}–{stop}"
-        active = dispatcher.send(requests, accept_metrics, title)
-    return active
 
 
 def collect_chunks(

@@ -15,11 +15,11 @@ from fedkd._utils.files import write_array
 from fedkd.cache.keys import fields_except
 from fedkd.models import MODELS, parse_teacher
 from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.protocol.client_config import LABELED_FILE
 from fedkd.protocol.messages import Metrics
 
 from ..client import Client
 from .pretrained import few_shot_examples, get_pretrained_teacher
-from .pretraining import LABELED_FILE
 
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
 _UNRELATED = ("public_dir", "faults", "plugins", "student", "secure_aggregation", "top_k")
@@ -31,7 +31,7 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
     """Restore this round's teacher or call ``fit``, which may depend on further ``inputs``."""
     if get_pretrained_teacher(client) is not None:
         return fit()
-    files = [client.folder / name for name in ("private.jsonl", LABELED_FILE)]
+    files = [client.folder / "private.jsonl", client.public_folder / LABELED_FILE]
     if client.config.pretrain_teacher:
         files.append(client.folder / "test.jsonl")
     key = [_settings(client, *_AFTER_TRAINING), files, client.public_folder / "transfer.jsonl"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json
+from fedkd._utils.files import write_json, write_rows
 from fedkd._utils.seeds import teacher_seed
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
@@ -30,9 +30,8 @@ from fedkd.data.transfer import (
 from fedkd.errors import DataError, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
-from fedkd.protocol.client_config import ClientConfig
+from fedkd.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.protocol.job import PublicData
-from fedkd.protocol.release import fingerprint
 from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
@@ -49,7 +48,11 @@ class ClassifierClientSetup:
     scenario: Scenario
     settings: ClientSettings
     public: PublicData
-    teacher_inputs = None
+
+    @property
+    def teacher_inputs(self) -> object:
+        """The labeled data for pretraining."""
+        return self.public.labeled
 
     @property
     def num_queries(self) -> int:
@@ -122,6 +125,9 @@ class ClassifierClientSetup:
                 seed=teacher_seed(config.seed, config.name),
                 timeout=self.scenario.run.timeout,
             )
+        if self.public.labeled:
+            text, label = zip(*self.public.labeled, strict=True)
+            write_rows(folder / config.public_dir / LABELED_FILE, {"text": text, "label": label})
         write_json(folder / ALLOWED_QUERIES_FILE, self._follow_ups)
         return notes
 
@@ -144,10 +150,8 @@ class ClassifierServerSetup:
     def public_data(self) -> PublicData:
         """Return the class names, ground cost and unlabeled texts for the clients."""
         public, labels, server = self.public, self.scenario.labels, self.scenario.server
-        cost, labeled_id = build_label_spaces(labels, (), public)[labels.geometry].cost, ""
-        if server and server.pretrain_teachers and self.labeled is not None:
-            train = self.labeled.train
-            labeled_id = fingerprint([*train.text, *map(str, train.label)])
+        cost = build_label_spaces(labels, (), public)[labels.geometry].cost
+        train = self.labeled.train if self.labeled and server and server.pretrain_teachers else None
         named = [str(client) for table in labels.override for client in table.clients]
         return PublicData(
             class_names=public.class_names,
@@ -156,7 +160,7 @@ class ClassifierServerSetup:
             num_augmented=public.num_augmented,
             ground_cost=() if np.array_equal(cost, 1 - np.eye(len(cost))) else cost.tolist(),
             label_sets=resolve_label_sets(labels, public, named),
-            labeled_id=labeled_id,
+            labeled=tuple(zip(train.text, train.label.tolist(), strict=True)) if train else (),
         )
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:

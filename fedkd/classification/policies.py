@@ -83,7 +83,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             noise_key=NoiseKey(0, client.name),
             epsilon=policy.epsilon,
             delta=policy.delta,
-            num_trainings=rounds.num_trainings,
+            num_trainings=rounds.num_trainings * seeds,
         )
         mechanism = get_mechanism(calibrated)
         num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
@@ -208,16 +208,12 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
     if scenario.clients.evaluate_student:
         optional = (*optional, "send_student")
-    if scenario.server is not None and scenario.server.pretrain_teachers:
-        optional = (*optional, "send_public_data")
     return restrict_requests(policy, (*required, *optional))
 
 
 def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
     """Map each request kind needed for distillation to the setting that requires it."""
     kinds: dict[RequestKind, str] = {"describe": "every scenario", "train": "every scenario"}
-    if scenario.data.transfer.delivery == "server":
-        kinds["send_public_data"] = "data.transfer.delivery = 'server'"
     if scenario.privacy is not None and scenario.privacy.secure_aggregation:
         secure: tuple[RequestKind, ...] = (
             "secagg_keys",

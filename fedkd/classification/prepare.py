@@ -11,7 +11,7 @@ from heapq import nlargest
 from itertools import chain
 from pathlib import Path
 
-from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.files import hash_files, list_files, write_rows
 from fedkd._utils.seeds import teacher_seed
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
@@ -34,6 +34,7 @@ from fedkd.models.base import DenseClassifier
 from fedkd.models.bow.ngrams import WORD_PATTERN
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import write_policy
+from fedkd.protocol.client_config import LABELED_FILE
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
@@ -58,6 +59,10 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
             write_policy(folder.client(index), policies[client.name])
     if federation.server is not None:
         federation.server.write(folder.server)
+        if scenario.server and scenario.server.pretrain_teachers:
+            train = federation.server.train
+            columns = {"text": train.text, "label": train.label.tolist()}
+            write_rows(folder.public / LABELED_FILE, columns)
     return federation
 
 

@@ -102,11 +102,7 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
 
 
 def _with_deployed_defaults(scenario: Scenario) -> Scenario:
-    """Skip text delivery, which the job replaces, and evaluate on clients if nothing else can."""
-    if scenario.data.transfer.delivery != "local":
-        transfer = scenario.data.transfer.model_copy(update={"delivery": "local"})
-        data = scenario.data.model_copy(update={"transfer": transfer})
-        scenario = scenario.model_copy(update={"data": data})
+    """Use the default results directory, and evaluate on the clients if there is no test set."""
     if (
         not scenario.data.has_test_set
         and "evaluate_student" not in scenario.clients.model_fields_set

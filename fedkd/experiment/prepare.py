@@ -19,7 +19,7 @@ from fedkd.data.samples import TextDataset
 from fedkd.format_version import write_marker
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import default_device, describe_device, num_threads
-from fedkd.protocol.client_config import DELIVERED_DIR, ClientConfig
+from fedkd.protocol.client_config import ClientConfig
 from fedkd.run_directory import Manifest, RunDirectory
 from fedkd.scenario.adversaries import AttackConfig, attacks_by_client
 from fedkd.scenario.config import LabelsConfig, ModelSpec, Scenario
@@ -127,8 +127,8 @@ def build_client_config(
 ) -> ClientConfig:
     """Build a client's configuration for one seed of a scenario.
 
-    ``texts`` is the directory of the public datasets, relative to the client's directory. It is
-    ignored if the server delivers them. A ``deployed`` client draws unpredictable noise.
+    ``texts`` is the directory of the public datasets, relative to the client's directory.
+    A ``deployed`` client draws unpredictable noise.
     """
     run = scenario.run
     return ClientConfig(
@@ -141,7 +141,7 @@ def build_client_config(
         top_k=scenario.release.top_k,
         bias_estimator=scenario.release.bias_estimator,
         num_bias_inputs=scenario.release.num_bias_inputs,
-        public_dir=DELIVERED_DIR if scenario.data.transfer.delivery == "server" else texts,
+        public_dir=texts,
         # A deployed client's operator chooses its hardware.
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         faults=scenario.faults,

@@ -31,7 +31,6 @@ from fedkd.scenario.privacy import (
 POLICY_FILE = "policy.toml"
 _CONSENT_SUBJECTS: Mapping[ConsentKey, str] = {
     "allow_codistillation": "co-distillation",
-    "allow_pretraining": "pretraining on the server's labeled data",
     "allow_student_evaluation": "evaluating the student",
 }
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {

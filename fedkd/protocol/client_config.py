@@ -20,7 +20,7 @@ from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.runtime import RuntimeConfig
 
 CLIENT_CONFIG_FILE = "client.json"
-DELIVERED_DIR = "public"
+LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
 AGREEMENT_FILE = "agreement.json"
 MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
 REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending operator review
@@ -55,7 +55,6 @@ class ClientConfig:
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
-        labeled_id: Fingerprint that this data must have, or None in simulations.
         declared_samples: Training set size that is reported in place of the exact one.
         teacher_dir: Relative path of the first round's teacher, which deployed jobs can share.
     """
@@ -83,7 +82,6 @@ class ClientConfig:
     rounds: RoundsConfig | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
-    labeled_id: str | None = None
     declared_samples: int | None = None
     teacher_dir: str = "."
 

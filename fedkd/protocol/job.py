@@ -24,7 +24,7 @@ class PublicData(BaseConfig):
         num_augmented: Number of augmented samples at the end of ``transfer``.
         ground_cost: Cost matrix between classes. Empty if all errors cost the same.
         label_sets: Classes of the clients that have their own.
-        labeled_id: Fingerprint of the labeled data that teachers are pretrained on, if any.
+        labeled: Texts and class indices that teachers are pretrained on.
         pretokenized: Whether a topic model's documents are only split on whitespace.
     """
 
@@ -34,13 +34,15 @@ class PublicData(BaseConfig):
     num_augmented: NonNegativeInt = 0
     ground_cost: tuple[tuple[FiniteFloat, ...], ...] = ()
     label_sets: dict[str, LabelSet] = Field(default_factory=dict)
-    labeled_id: str = ""
+    labeled: tuple[tuple[str, int], ...] = ()
     pretokenized: bool = False
 
     @model_validator(mode="after")
-    def _check_label_sets(self) -> Self:
+    def _check_class_indices(self) -> Self:
         # An invalid index would make training fail only on clients that have that class.
         valid = range(len(self.class_names))
+        if any(label not in valid for _, label in self.labeled):
+            raise ScenarioError("$key refers to an unknown class.", key="labeled")
         for own in self.label_sets.values():
             groups = dict(enumerate(own.groups))
             if any(groups.get(index) not in valid for index in own.classes.values()):

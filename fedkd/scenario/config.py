@@ -60,10 +60,6 @@ class TransferConfig(BaseConfig):
         description="Treat the transfer set as a pool: teachers predict all of it, and students "
         "train on this many samples, those with the highest summed odds for each class.",
     )
-    delivery: Literal["local", "server"] = Field(
-        "local",
-        description="Whether clients read the transfer set locally or get it from the server.",
-    )
 
 
 class DataConfig(BaseConfig):

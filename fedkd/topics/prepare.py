@@ -207,9 +207,6 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
     rounds = 1 if scenario.rounds is None else scenario.rounds.count
     if rounds > 1:
         requests["codistill"] = "[rounds]"
-    delivered = scenario.data.transfer.delivery == "server"
-    if delivered:
-        requests["send_public_data"] = "data.transfer.delivery = 'server'"
     queries = len(distinct_queries(parse_topic_methods(scenario.method)))
     for index, client in enumerate(federation.clients):
         policies[client.name] = scenario.privacy.for_client(index, client.name)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import log
 from typing import Self
 
 from flwr.app import RecordDict
 
 from fedkd._utils.files import write_array
-from fedkd.data.samples import TextDataset
 from fedkd.errors import Notice, ReleaseError
 from fedkd.metrics.calibration import PROB_FLOOR
 from fedkd.protocol.messages import Metrics, parse_metrics, parse_release
@@ -24,12 +23,10 @@ from ..protocol import (
     collect_chunks,
     collect_replies,
     discover_clients,
-    send_public_texts,
 )
 from ..requests import Request, RequestDispatcher, require_quorum
 from ..store import FRAMING_BYTES, PublicSet
 from .consensus import Consensus, send_consensus
-from .pretraining import send_labeled_data
 from .store import MAX_ITEM_BYTES, PredictionStore
 
 _METRIC_LIMITS = {
@@ -53,12 +50,10 @@ class ProtocolSettings:
         transfer: The transfer set, restricted to the slice of this round.
         test: The public test set.
         num_bias_inputs: Number of random inputs per bias vector, or None to request no vectors.
-        send_texts: Whether the server sends the public texts to the clients.
         evaluate: Whether to request predictions on the test set and local test metrics.
         absent: Clients that were not sampled for this round.
         trained: Clients whose teachers were trained in an earlier round.
         consensus: The previous round's consensus, which teachers train on before they predict.
-        labeled: Labeled server data to pretrain the teachers on, if any.
     """
 
     clients: tuple[str, ...]
@@ -67,12 +62,10 @@ class ProtocolSettings:
     transfer: PublicSet
     test: PublicSet
     num_bias_inputs: int | None
-    send_texts: bool = False
     evaluate: bool = True
     absent: frozenset[str] = frozenset()
     trained: frozenset[str] = frozenset()
     consensus: Consensus | None = None
-    labeled: TextDataset | None = None
 
     def stores(self, folder: RunDirectory) -> tuple[PredictionStore, PredictionStore]:
         """Open a round's prediction stores for the transfer set and the test set."""
@@ -142,17 +135,12 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
 
 
 def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> dict[str, int]:
-    """Discover the clients, send any public data, train a quorum and return its dataset sizes."""
+    """Discover the clients, train a quorum and return its dataset sizes."""
     sizes = discover_clients(
         dispatcher, settings.clients, settings.quorum, fingerprint(settings.class_names)
     )
     present = [client for client in sizes if client not in settings.absent]
     clients = [client for client in present if client not in settings.trained]
-    if settings.send_texts:
-        for public in (settings.transfer, settings.test):
-            clients = send_public_texts(dispatcher, replace(public, query_range=None), clients)
-    if settings.labeled is not None:
-        send_labeled_data(dispatcher, settings.labeled, clients, settings.transfer.chunk_size)
     requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
     clients = dispatcher.send(requests, accept_metrics, "training teachers")
     if settings.consensus is not None:

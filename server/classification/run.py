@@ -11,7 +11,6 @@ from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.transfer import StudentSamples
-from fedkd.data.server_data import ServerDataset
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
@@ -189,7 +188,6 @@ class ClassificationServer:
 def protocol_settings(context: RunContext, methods: Sequence[Method]) -> ProtocolSettings:
     """Determine the data to request from clients so that every distillation method can run."""
     scenario = context.scenario
-    pretrains = scenario.server is not None and scenario.server.pretrain_teachers
     biased = needs_bias(methods, scenario.aggregation)
     return ProtocolSettings(
         clients=context.clients,
@@ -197,8 +195,6 @@ def protocol_settings(context: RunContext, methods: Sequence[Method]) -> Protoco
         class_names=tuple(context.manifest.class_names),
         transfer=context.transfer,
         test=context.test,
-        labeled=ServerDataset.read(context.folder.server).train if pretrains else None,
         num_bias_inputs=scenario.release.num_bias_inputs if biased else None,
-        send_texts=scenario.data.transfer.delivery == "server",
         evaluate=scenario.run.baselines and scenario.data.has_test_set,
     )

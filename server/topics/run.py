@@ -20,7 +20,7 @@ from fedkd.topics.model.settings import student_settings
 from fedkd.topics.protocol.encoding import encode_beta
 from fedkd.topics.protocol.vocabulary import build_shared_vocabulary
 
-from ..protocol import discover_clients, send_public_texts
+from ..protocol import discover_clients
 from ..requests import require_quorum
 from ..task import ClientSample, RunContext
 from .distill import PublicDocuments, TopicStudentTrainer
@@ -101,10 +101,10 @@ class TopicServer:
         if history:
             vocabulary = history[0].trainer.documents.vocabulary
             eligible = draw.clients - protocol.dispatcher.out_of_budget
-            present = self._send_texts([client for client in sizes if client in eligible], history)
+            present = [client for client in sizes if client in eligible]
             trained = self._codistill(protocol, present, history)
         else:
-            counts = protocol.collect_word_counts(self._send_texts(list(sizes), history))
+            counts = protocol.collect_word_counts(list(sizes))
             vocabulary, warnings = build_shared_vocabulary(
                 counts, sizes, protocol.public.texts, self.topics
             )
@@ -136,17 +136,6 @@ class TopicServer:
             "teachers": dict(sorted(teachers.items())),
             "out_of_budget": sorted(protocol.dispatcher.out_of_budget),
         }
-
-    def _send_texts(self, clients: Sequence[str], history: Sequence[TopicRound]) -> list[str]:
-        """Send the public texts to clients that need them, and return all ready clients."""
-        if self.context.scenario.data.transfer.delivery != "server":
-            return list(clients)
-        ready = set(self.protocol.clients_with_word_counts(clients))
-        ready |= {client for outcome in history for client in outcome.trainer.predictions.clients}
-        served = [client for client in clients if client not in ready]
-        for texts in (self.protocol.public, self.context.test):
-            served = send_public_texts(self.protocol.dispatcher, texts, served)
-        return [client for client in clients if client in ready or client in served]
 
     def _codistill(
         self, protocol: TopicProtocol, clients: Sequence[str], history: Sequence[TopicRound]

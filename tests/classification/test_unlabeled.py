@@ -98,7 +98,7 @@ def test_audit_and_deployment_are_refused_for_unlabeled_data(run):
 @pytest.mark.parametrize(
     "overrides",
     [
-        {"labels.keep": ["bad", "good"], "data.transfer.delivery": "server", "method": "kd"},
+        {"labels.keep": ["bad", "good"], "method": "kd"},
         {"clients.count": 3, "privacy.secure_aggregation": True, "teacher.num_train_samples": 9},
         {
             "privacy": {

@@ -10,70 +10,31 @@ import pytest
 from safetensors.numpy import load_file
 
 from clients.client import load_client
-from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd._utils.files import read_json, read_rows, write_json, write_rows
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import parse_metrics, read_refusal
+from fedkd.protocol.messages import read_refusal
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.clients.conftest import SendRequest
-from tests.clients.test_teacher_changes import remove_teacher
-from tests.errors import assert_refused
 
 DP_SGD = {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2}
 
 
 @pytest.fixture
 def samples(run_dir) -> dict[str, list[Any]]:
-    """Enable pretraining on the first client and return 60 labeled samples to send to it."""
-    file = run_dir.client(0) / "client.json"
-    write_json(file, read_json(file) | {"pretrain_teacher": True})
+    """Return 60 labeled samples to pretrain the first client on."""
     columns = read_rows(run_dir.client(1) / "private.jsonl")
     return {name: values[:60] for name, values in columns.items()}
 
 
-def send_labeled(
-    send_request: SendRequest,
-    labeled: dict[str, list[Any]],
-    start: int = 0,
-    stop: int = 60,
-    **changes: Any,
-):
-    fields = {
-        "texts": json.dumps(labeled["text"][start:stop]),
-        "labels": json.dumps(labeled["label"][start:stop]),
-        "num_samples": len(labeled["text"]),
-        "start": start,
-    }
-    return send_request("query.labeled", f"labeled/{start}", **fields | changes)
-
-
 def train_and_hash(send_request: SendRequest, run_dir, samples: dict[str, list[Any]] | None) -> str:
     """Retrain the teacher with optional pretraining samples and return its hash."""
-    for name in ("labeled.jsonl", "teacher.json"):
-        (run_dir.client(0) / name).unlink(missing_ok=True)
-    if samples is not None:
-        assert parse_metrics(send_labeled(send_request, samples, 0, 999)) == {
-            "num_samples": len(samples["text"])
-        }
+    (run_dir.client(0) / "teacher.json").unlink(missing_ok=True)
+    file = run_dir.client(0) / "client.json"
+    write_json(file, read_json(file) | {"pretrain_teacher": samples is not None})
+    write_rows(run_dir.public / "labeled.jsonl", samples or {})
     assert read_refusal(send_request("train.teacher")) is None
     return load_client(run_dir.client(0)).teacher_hash
-
-
-def test_teacher_pretrains_only_once_all_data_chunks_arrive(samples, send_request, run_dir):
-    baseline = train_and_hash(send_request, run_dir, None)
-    (run_dir.client(0) / "teacher.json").unlink()
-    assert parse_metrics(send_labeled(send_request, samples, 0, 40)) == {"num_samples": 40}
-    assert read_refusal(send_request("train.teacher")) is None
-    assert load_client(run_dir.client(0)).teacher_hash == baseline
-    assert parse_metrics(send_labeled(send_request, samples, 0, 40)) == {"num_samples": 40}, (
-        "retries are allowed"
-    )
-    assert parse_metrics(send_labeled(send_request, samples, 40)) == {"num_samples": 60}
-    (run_dir.client(0) / "teacher.json").unlink()
-    assert read_refusal(send_request("train.teacher")) is None
-    pretrained = load_client(run_dir.client(0)).teacher_hash
-    assert pretrained != baseline and pretrained == train_and_hash(send_request, run_dir, samples)
 
 
 def test_pretraining_excludes_local_test_samples(samples, send_request, run_dir):
@@ -111,37 +72,8 @@ def test_dp_sgd_takes_ten_times_smaller_steps_after_pretraining(samples, send_re
     assert update_stds[1] == pytest.approx(0.1 * update_stds[0], rel=0.1)
 
 
-@pytest.mark.parametrize(
-    ("changes", "key"),
-    [
-        ({"labels": json.dumps([7] * 60)}, "labels"),
-        ({"labels": json.dumps([True] * 60)}, "labels"),
-        ({"labels": "[1]"}, "texts"),
-        ({"texts": json.dumps([["a"]] * 60)}, "texts"),
-        ({"texts": "[" * 100_000}, "texts"),
-        ({"start": 1}, "start"),
-        ({"num_samples": 59}, "start"),
-    ],
-)
-def test_malformed_pretraining_chunk_is_refused(changes, key, samples, send_request, run_dir):
-    assert_refused(send_labeled(send_request, samples, **changes), ReleaseError, key=key)
-    assert not list(run_dir.client(0).glob("labeled*"))
-
-
-def test_pretraining_requires_permission_from_scenario_and_policy(
-    samples, send_request, run_dir, deployed
-):
+def test_policy_can_decline_pretraining(samples, send_request, run_dir):
+    baseline = train_and_hash(send_request, run_dir, None)
+    assert train_and_hash(send_request, run_dir, samples) != baseline
     write_policy(run_dir.client(0), PrivacyPolicy(allow_pretraining=False))
-    assert_refused(send_labeled(send_request, samples), PolicyError, key="allow_pretraining")
-    run = "aaaaaaaaaaaa/0"
-    remove_teacher(deployed.directory(run))
-
-    def send_deployed(*args: Any, **fields: Any):
-        return deployed.request(run, *args, **fields)
-
-    assert_refused(send_labeled(send_deployed, samples), ReleaseError, key="request")
-    file = deployed.directory(run) / "client.json"
-    write_json(file, read_json(file) | {"pretrain_teacher": True})
-    assert_refused(send_labeled(send_deployed, samples), PolicyError, key="allow_pretraining")
-    deployed.set_policy(run, allow_pretraining=True)
-    assert parse_metrics(send_labeled(send_deployed, samples)) == {"num_samples": 60}
+    assert train_and_hash(send_request, run_dir, samples) == baseline

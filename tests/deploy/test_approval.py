@@ -28,7 +28,7 @@ from tests.deploy.reviews import (
     reviews,
     write_csv,
 )
-from tests.errors import codes, raises, run_cli
+from tests.errors import codes, events, raises, run_cli
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root,
     assert not receive_job(client, job.to_bytes()) and pending_jobs(client) == [job.id]
     before, lines = hash_directory(client, "state"), review_job(client, job.id)
     assert details(lines, "change", "key") == {"method", "seed 0 transfer"}
-    assert {"bias", "predict_transfer"} <= details(lines, "release", "kind")
+    assert {"bias", "predict_transfer", "instance_weights"} <= details(lines, "release", "kind")
     run_cli("deploy", "review", client)
     check_client(client)
     assert job.id in capsys.readouterr().out and hash_directory(client, "state") == before
@@ -140,3 +140,19 @@ def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root)
     assert lead.details["accuracy"] == pytest.approx(np.mean(local)) and min(local) > 0.6
     assert lead in write_report(run.root.parent).read_text()
     assert lead in (run.root / "student/README.md").read_text()
+    assert releases(run_job(root, submit(root))) == releases(run), "including instance weights"
+
+
+def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
+    client = deploy_reviews(root, "allow_codistillation = true", ["a", "b"])
+    (client / "policy.toml").write_text("allow_pretraining = true")
+    write_csv(root / "server/labeled.csv", reviews(200, "labeled"))
+    server = "server={max_samples=40, pretrain_teachers=true}"
+    job = submit(
+        root, "data={source='labeled.csv', transfer={max_samples=60}}", server, "rounds.count=2"
+    )
+    assert events(run_job(root, job), code="pretraining_skipped", clients=["b"])
+    assert [path.parents[3] for path in root.rglob("pretrained")] == [client]
+    assert (root / "clients/b/state" / job.id / "0/personal").is_dir()
+    with raises(DeployError, code="malformed_job"):
+        receive_job(client, job.to_bytes().replace(b'"labeled": [', b'"labeled": [["x", 7],'))

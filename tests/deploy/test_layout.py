@@ -97,7 +97,7 @@ def test_deployed_client_files_match_simulation(deployment: Path, simulated: Run
         transfer = (simulated.public / "transfer.jsonl").read_bytes()
         assert (actual / "texts" / "transfer.jsonl").read_bytes() == transfer
         config, other = (vars(read_client_config(folder)) for folder in (actual, expected))
-        ignored = {"public_dir": "", "deployed": True, "teacher_dir": "", "labeled_id": ""}
+        ignored = {"public_dir": "", "deployed": True, "teacher_dir": ""}
         assert config | ignored == other | ignored
         assert config["deployed"] and not other["deployed"]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,9 @@ from fedkd._flower.serde import encode_content
 from fedkd.deploy.approval.decisions import receive_job
 from fedkd.engines.inline import InlineGrid
 from fedkd.errors import DeployError, PolicyError
+from fedkd.models import classifier
 from fedkd.privacy.ledger import read_ledger
+from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.protocol.job import Job
 from fedkd.protocol.messages import (
     ARRAYS,
@@ -60,26 +61,21 @@ def forge(job: Job, **tables: Any) -> Job:
 
 def test_planted_texts_change_neither_sample_count_nor_training_set(tmp_path):
     client = deploy_reviews(tmp_path / "d", DP_SGD)
-    runs = [offer(client, [suspect, *PUBLIC])[0] for suspect in (MEMBER, OUTSIDER)]
+    runs = (offer(client, [suspect, *PUBLIC])[0] for suspect in (MEMBER, OUTSIDER))
     first, second = (parse_description(ask(client, run, "query.describe")) for run in runs)
     assert first == second
     assert len({file.resolve() for file in client.rglob("private.jsonl")}) == 1
 
 
 def test_equality_of_replies_does_not_reveal_membership(tmp_path):
-    """The attacker has a suspect approved as public data, then asks about fixed other texts."""
-    client, texts = deploy_reviews(tmp_path / "d", FIXED_NOISE), [text for text, _ in PUBLIC]
-    fixed = {"transfer_id": fingerprint(texts), "num_samples": 99, "texts": json.dumps(texts)}
-    replies = []
-    for index, suspects in enumerate(([], [MEMBER], [OUTSIDER])):
-        changes = "data.transfer.delivery=server", f"name=probe{index}"
-        run, approved_id = offer(client, [*suspects, *PUBLIC], *changes)
-        refused = read_refusal(ask(client, run, "query.send_public_data", **fixed))
-        public_id = approved_id if refused else fingerprint(texts)
-        replies.append(
-            ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"].data
-        )
-    assert (replies[0] == replies[1]) == (replies[0] == replies[2])
+    """The attacker varies the approved data by one suspect, and looks for repeated noise."""
+    client, replies = deploy_reviews(tmp_path / "d", FIXED_NOISE), set()
+    jobs = [offer(client, [*suspects, *PUBLIC]) for suspects in ([], [MEMBER], [OUTSIDER])]
+    for run, public_id in jobs:
+        replies.add(ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"].data)
+    for run, _ in jobs[1:]:  # Only the approved texts can be queried.
+        assert read_refusal(ask(client, run, "query.predict", transfer_id=jobs[0][1]))
+    assert len(replies) == 3
     assert sum(bool(entry["event"]) for entry in read_ledger(client / "state/ledger.jsonl")) == 3
 
 
@@ -179,3 +175,22 @@ def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, mo
         run, public_id = offer(client, PUBLIC)
         replies.append(ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"])
     assert replies[0].numpy().std() > 0.01 and replies[0].data == replies[1].data
+
+
+def test_public_texts_never_hit_the_embedding_cache_of_private_texts(tmp_path, monkeypatch):
+    client, caches = deploy_reviews(tmp_path / "d", FIXED_NOISE), {}
+    build, load = TeacherSetup.build, classifier.load_classifier
+
+    def spy_build(setup, *args, **kwargs):
+        caches["training"] = setup.cache_dir
+        return build(setup, *args, **kwargs)
+
+    def spy_load(folder, cache_dir):
+        caches["prediction"] = cache_dir
+        return load(folder, cache_dir)
+
+    monkeypatch.setattr(TeacherSetup, "build", spy_build)
+    monkeypatch.setattr(classifier, "load_classifier", spy_load)
+    run, public_id = offer(client, [MEMBER, *PUBLIC])
+    ask(client, run, "query.predict", transfer_id=public_id)
+    assert caches["training"] != caches["prediction"]

@@ -39,13 +39,11 @@ def test_client_settings_include_per_client_topic_model_overrides(topic_deployme
         assert settings.topics.hidden_sizes == (12,) and settings.topics.epochs == 2
 
 
-@pytest.mark.parametrize(
-    ("delivery", "rounds"), [("local", 1), pytest.param("server", 2, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
-    tmp_path: Path, delivery: str, rounds: int
+    tmp_path: Path, rounds: int
 ) -> None:
-    data = {"source": "generated:topics", "transfer": {"max_samples": 200, "delivery": delivery}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 200}}
     methods = [
         {"name": "topics"},
         {"name": "topics", "latent_weight": 0.1},
@@ -135,7 +133,7 @@ def test_duplicates_of_public_documents_are_reported_and_kept(
         writer.writerows(enumerate([*private, public[0], f"  {public[1]} unheard-of"]))
     set_data(client, "local.csv", 'test = "local.csv"')
     notes = approve(client)
-    assert notice_counts(notes, "near_duplicates") == [2]
+    assert notice_counts(notes, "public_duplicates") == [1]
     expected = [*private, public[0], f"{public[1]} unheard-of"]
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == expected
     assert read_rows(seed_dir(client) / "test.jsonl")["text"] == expected

@@ -50,7 +50,6 @@ def test_valid_keys_at_resolves_list_indices_and_aliases():
         "from",
         "source",
         "max_samples",
-        "delivery",
     ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]
     assert valid_keys_at(Shape, ["sides"]) == []

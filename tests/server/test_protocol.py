@@ -1,8 +1,6 @@
-"""Tests for client discovery, public data delivery and validation of reported metrics."""
+"""Tests for client discovery and validation of reported metrics."""
 
 from __future__ import annotations
-
-import json
 
 import pytest
 
@@ -11,8 +9,7 @@ from fedkd.errors import QuorumError, ReleaseError
 from fedkd.protocol.messages import description_content, metrics_content
 from fedkd.run_directory import RunDirectory
 from server.classification.protocol import parse_local_metrics
-from server.protocol import cap_sample_counts, discover_clients, send_public_texts
-from server.store import PublicSet
+from server.protocol import cap_sample_counts, discover_clients
 from tests.errors import events, raises
 from tests.server.clients import CLIENTS, dispatcher, failures
 
@@ -73,21 +70,6 @@ def test_local_metrics_with_invalid_names_or_values_are_rejected(change, key):
     invalid = {name: value for name, value in (metrics | change).items() if value is not None}
     with raises(ReleaseError, key=key):
         parse_local_metrics(metrics_content(invalid))
-
-
-def test_public_text_delivery_continues_after_one_client_fails(tmp_path):
-    received: dict[str, list[str]] = {"a": [], "b": [], "c": []}
-
-    def reply(client, fields):
-        if client == "b" and fields["start"] == 2:
-            raise RuntimeError
-        received[client] += json.loads(fields["texts"])
-        return metrics_content({"num_samples": len(received[client])})
-
-    texts = ["one", "two", "drei", "vier", "fünf"]
-    server = dispatcher(tmp_path, reply, retries=0)
-    assert send_public_texts(server, PublicSet("transfer", texts, 2), ["a", "b", "c"]) == ["a", "c"]
-    assert received == {"a": texts, "b": texts[:2], "c": texts}
 
 
 def test_reported_sample_count_is_capped_by_deployment_config(tmp_path):

@@ -85,17 +85,3 @@ def test_full_disk_raises_and_run_resumes(completed_run, tmp_path, monkeypatch):
         with pytest.raises(OSError, match="No space left"):
             run(scenario)
     assert same_result(completed_run, run(scenario))
-
-
-def test_server_delivery_of_transfer_set_gives_identical_results(completed_run, tmp_path):
-    data = {
-        "source": "generated:moods",
-        "domain_column": "domain",
-        "transfer": {"from": "train", "max_samples": 150, "delivery": "server", "num_augmented": 0},
-        "max_samples": 800,
-    }
-    folder = run(small(tmp_path, data=data))
-    assert same_result(completed_run, folder)
-    assert (folder.client(2) / "public" / "transfer.jsonl").is_file()
-    sent = [r for r in folder.records("wire") if r.get("kind") == "query.send_public_data"]
-    assert sent

@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from flwr.app import Message
 
 from fedkd._utils.files import read_json
 from fedkd.errors import ScenarioError
@@ -15,7 +14,7 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.task import make_plan
 from tests.errors import events, raises
-from tests.system.small import PowerCutError, run, same_result, small, write_server_csv
+from tests.system.small import run, small, write_server_csv
 
 SERVER: dict[str, Any] = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
 
@@ -44,20 +43,6 @@ def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, co
     assert after.pop("teacher/work") == before.pop("teacher/work")
     assert all(after[name] > before[name] + 0.05 for name in before)
     assert events(pretrained_run, code="pretraining_skipped", clients=["work"])
-
-
-def test_pretraining_data_transfer_resumes_after_server_crash(pretrained_run, tmp_path):
-    def crash(direction: str, message: Message, data: bytes) -> None:
-        if message.metadata.message_type == "query.labeled":
-            sent.append(message)
-            if len(sent) == 11:  # During the second of four chunks.
-                raise PowerCutError
-
-    sent: list[Message] = []
-    scenario = pretraining_scenario(tmp_path / "runs")
-    with pytest.raises(PowerCutError):
-        run(scenario, tap=crash)
-    assert same_result(pretrained_run, run(scenario))
 
 
 def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teachers(tmp_path):

@@ -131,13 +131,6 @@ def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, 
             "topics.vocabulary.max_size",
         ),
         ({"privacy": {"allowed_requests": ["describe", "train"]}}, "privacy.allowed_requests"),
-        (
-            {
-                "privacy": {"allowed_requests": ["describe", "train", "predict_transfer"]},
-                "data": {"source": "generated:topics", "transfer": {"delivery": "server"}},
-            },
-            "privacy.allowed_requests",
-        ),
         ({"privacy": {"max_bytes": 13_999}}, "privacy.max_bytes"),
         (
             {"privacy": {"vocabulary_epsilon": 1}, "topics": {"vocabulary": {"epsilon": 2}}},

@@ -162,14 +162,14 @@ def test_late_client_joins_next_round(tmp_path: Path) -> None:
             raise RuntimeError("offline")
         return app(message, context)
 
-    data = {"source": "generated:topics", "transfer": {"max_samples": 200, "delivery": "server"}}
+    data = {"source": "generated:topics", "transfer": {"max_samples": 200}}
     clients = {"count": 3, "quorum": 2}
     scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients, data=data)
     folder = run_scenario(scenario, client_app=late_app).seeds[0]  # type: ignore[arg-type]
     first, last = read_json(folder.result)["rounds"]
     assert set(last["clients"]) - set(first["clients"]) == {"client-2"}
     kinds = [e["kind"] for e in folder.records("ledger") if e["client"] == "client-2"]
-    assert list(dict.fromkeys(kinds))[:3] == ["describe", "send_public_data", "codistill"]
+    assert list(dict.fromkeys(kinds))[:2] == ["describe", "codistill"]
     assert "train" not in kinds, "a late client is initialized from the student's topics"
 
 

@@ -186,11 +186,9 @@ class JobPlan:
         )
         config = replace(
             config,
-            public_dir=TEXTS_DIR,
             adversary=settings.adversary,
             declared_samples=settings.data.num_samples,
             label_set=public.label_sets.get(settings.name),
-            labeled_id=public.labeled_id,
             num_augmented=public.num_augmented,
         )
         if needs_ground_cost(config):
@@ -215,6 +213,7 @@ class JobPlan:
             config.instance_weights and self.policy.permits_instance_weights,
             setup.teacher_inputs,
             (mechanism.model_dump(), self.requested.epsilon),
+            config.instance_weights and self.policy.permits_instance_weights,
             config.pretrain_teacher and self.policy.allow_pretraining,
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.

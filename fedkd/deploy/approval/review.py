@@ -6,11 +6,11 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fedkd.data.samples import normalize_text
 from fedkd.deploy.approval.plan import JobPlan
 from fedkd.errors import Notice
 from fedkd.privacy.budget import describe_budget
 from fedkd.privacy.description import describe_guarantee
-from fedkd.privacy.near_duplicates import count_near_duplicates
 from fedkd.protocol.job import Job
 from fedkd.protocol.release import fingerprint
 from fedkd.requests import REQUESTS
@@ -24,9 +24,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     for kind in policy.effective_requests:
         if text := details.get(kind, REQUESTS[kind].reply_description or kind):
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
-    if config.instance_weights and policy.permits_instance_weights and len(plan.private):
-        text = "your class frequencies and how typical each public sample is of your data"
-        yield Notice(f"  instance weights: {text}", code="allow_instance_weights", allowed=True)
+    if config.instance_weights and policy.permits_instance_weights and plan.private:
+        text = "  instance weights: each text's similarity to the private data; class frequencies"
+        yield Notice(text, code="release", kind="instance_weights")
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
         "allow_pretraining": config.pretrain_teacher,
@@ -50,12 +50,11 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"  teacher of seed {seed.config.seed}: {teacher}"
         yield Notice(text, code="teacher", reused=seed.is_trained)
     # Under DP, an operator who acted on this count would reveal what the noise hides.
-    texts = {text for data in plan.job.public.values() for text in (*data.transfer, *data.test)}
-    if not plan.mechanism.unit and (count := count_near_duplicates([*texts], plan.private.text)):
-        text = (
-            f"{count} public texts nearly duplicate private ones, which eases membership attacks."
-        )
-        yield Notice(text, code="near_duplicates", count=count)
+    texts = {normalize_text(t) for p in plan.job.public.values() for t in (*p.transfer, *p.test)}
+    count = len(texts & set(map(normalize_text, plan.private.text)))
+    if count and not plan.mechanism.unit:
+        text = f"{count} public texts are also private ones, which eases membership inference."
+        yield Notice(text, code="public_duplicates", count=count)
     yield from dict.fromkeys(plan.notes)
 
 
