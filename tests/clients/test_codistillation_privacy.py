@@ -67,8 +67,8 @@ def test_dp_sgd_noise_is_independent_for_different_consensus_labels(deployed, co
     assert abs(np.corrcoef(steps)[0, 1]) < 0.5
 
 
-def test_dp_sgd_noise_is_independent_for_different_class_lists(deployed):
-    """An unused class changes every gradient although the training data is the same."""
+def test_dp_sgd_noise_is_independent_in_every_training(deployed):
+    """Repeated noise would reveal that the data is the same, or cancel if the classes differ."""
     teachers = []
     class_names = read_json(deployed.directory(RUNS[0]) / "client.json")["class_names"]
     for run, unused in ((RUNS[0], []), (RUNS[0], []), (RUNS[1], ["zeal"])):
@@ -81,7 +81,7 @@ def test_dp_sgd_noise_is_independent_for_different_class_lists(deployed):
         weights = load_file(next((client_dir / "teacher").glob("*.safetensors")))["weight"]
         teachers.append(weights[:, :NUM_CLASSES].ravel())
     first, again, other = teachers
-    assert np.array_equal(first, again) and abs(np.corrcoef(first, other)[0, 1]) < 0.5
+    assert (abs(np.corrcoef([first, again, other])[0, 1:]) < 0.5).all()
 
 
 def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(deployed, codistill):

@@ -194,3 +194,12 @@ def test_public_texts_never_hit_the_embedding_cache_of_private_texts(tmp_path, m
     run, public_id = offer(client, [MEMBER, *PUBLIC])
     ask(client, run, "query.predict", transfer_id=public_id)
     assert caches["training"] != caches["prediction"]
+
+
+def test_record_without_words_does_not_crash_its_own_pate_teacher(tmp_path):
+    client = deploy_reviews(
+        tmp_path / "d", "epsilon = 1\nmechanism = {name='pate', num_teachers=2}"
+    )
+    write_csv(client / "private.csv", [("_", "bad")])
+    run, public_id = offer(client, PUBLIC)
+    assert read_refusal(ask(client, run, "query.predict", transfer_id=public_id)) is None

@@ -133,7 +133,8 @@ def test_noise_is_not_reused_on_neighboring_datasets(tmp_path):
         rows = [json.dumps({"text": text, "label": 0}) + "\n" for text in dataset]
         (folder / "private.jsonl").write_text("".join(rows), encoding="utf-8")
         exact = document_frequencies(dataset, 20)
-        errors.append({w: count - exact[w] for w, count in released_counts(folder).items()})
+        counts = released_counts(folder, deployed=True, teacher_dir=f"version-{len(errors)}")
+        errors.append({w: count - exact[w] for w, count in counts.items()})
     both = set(errors[0]) & set(errors[1])
     assert len(both) > 50
     # Independent rounded noise of scale 0.5 often coincides, but reused noise always would.
