@@ -30,6 +30,7 @@ nav:
       - Running scenarios from Python: python.md
       - Distilling in memory: distill.md
       - Choosing models and settings: choosing.md
+      - Non-IID clients: non-iid.md
       - Hyperparameter sweeps: sweep.md
       - Pretrained teachers: teachers.md
       - Multi-round co-distillation: rounds.md
@@ -58,7 +59,7 @@ nav:
       - Topic models: evidence/topics.md
       - Pretrained models: evidence/pretrained.md
       - Aggregation: evidence/targets.md
-      - Abstention: evidence/abstention.md
+      - Non-IID clients: evidence/non-iid.md
       - Co-distillation: evidence/rounds.md
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md

@@ -16,6 +16,7 @@ import pandas as pd
 
 import fedkd
 from benchmarks.evidence import command_line, read_results, write_results
+from fedkd.audit.run import audit_seed
 
 DATASETS = ("banking77", "ag_news", "sst2", "snips", "clinc150", "sst5")
 MODELS = {
@@ -33,6 +34,7 @@ ROBUST = [KNOT, KNOT | {"display_name": "median", "aggregation": {"robust": "med
 EXPERIMENTS: dict[str, dict[str, Any]] = {
     "default": {},
     "before": {},
+    "audit": {"data.transfer.num_augmented": 0},
     "ablation": {
         "method": [
             KNOT | {"display_name": "weights", "ce_weight": 0},
@@ -71,7 +73,9 @@ def measure(experiment: str, model: str, dataset: str, partition: str, seed: int
         result = fedkd.run(scenario(dataset, model, partition), EXPERIMENTS[experiment] | run)
         metrics = result.metrics
         scores = {k: v for k, v in metrics["accuracy"].items() if not k.startswith("teacher")}
-        if partition == "iid":
+        if experiment == "audit":
+            scores = {name: a.auc for name, a in audit_seed(result.seeds[0]).pooled.items()}
+        elif partition == "iid":
             scores["macro_f1"] = metrics["macro_f1"].iloc[0]
     return {name: round(value, 4) for name, value in scores.items()}
 

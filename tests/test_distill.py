@@ -55,7 +55,8 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
     fedkd.run("quickstart", {**small, "aggregation": aggregation, "run.output_dir": str(tmp_path)})
     stored, targets = next(pair for pair in seen if pair[0].num_samples == 100)
     probs = [stored.read(index, slice(0, 100)) for index in range(stored.num_teachers)]
-    result = fedkd.distill(probs, X[:100], sizes=stored.client_sizes, epochs=1, **aggregation)
+    options = aggregation | {"odds": stored.odds.T, "class_counts": stored.class_counts}
+    result = fedkd.distill(probs, X[:100], sizes=stored.client_sizes, epochs=1, **options)
     assert result.soft_labels == pytest.approx(targets.probs.numpy(), abs=1e-5)
 
 

@@ -174,6 +174,9 @@ def audit_seed(
     notes = [Notice(_AGGREGATE_NOTE, code="aggregate_only")] if aggregated else []
     if not predictions:
         notes.append(Notice("The run has no client predictions to attack.", code="no_predictions"))
+    if any("class_prior" in entry["arrays"] for entry in entries):
+        message = "Clients with instance weights also sent their exact class distribution."
+        notes.append(Notice(message, code="class_prior_released"))
     inputs: dict[str, AttackInputs] = {}
     embeddings = {}
     client_dirs = {client: folder.client(index) for index, client in enumerate(clients)}

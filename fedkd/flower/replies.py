@@ -21,6 +21,7 @@ from fedkd.errors import ArgumentError, ReleaseError, StructuredError
 # Flower displays only the records of its own logger.
 logger = logging.getLogger("flwr.fedkd")
 MAX_COUNT = 10**12
+Reply = tuple[Float32Array, int, AnyArray, AnyArray]
 _CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's error code, which is not in its public API
 
 
@@ -33,6 +34,7 @@ def reply_with_predictions(
     num_examples: int,
     input_column: str | Sequence[str] = "text",
     odds: Any = None,
+    class_counts: Any = None,
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with a model's class probabilities.
 
@@ -46,6 +48,7 @@ def reply_with_predictions(
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
         input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
         odds: The result of ``fedkd.open_set_odds``, to send as instance weights.
+        class_counts: Training samples per class, to send for calibrating ``odds``.
 
     Returns:
         A reply with float32 probabilities of shape (num_samples, num_classes). If an argument is
@@ -68,8 +71,9 @@ def reply_with_predictions(
         size = check_count("num_examples", num_examples)
         probs = align_classes(predict_teacher(model, inputs, transfer, "model"), classes, "model")
         arrays = ArrayRecord({"probs": Array(probs)})
-        if odds is not None:
-            arrays["odds"] = Array(as_non_negative("odds", odds, (len(probs),)))
+        for key, value, axis in (("odds", odds, 0), ("class_counts", class_counts, 1)):
+            if value is not None:
+                arrays[key] = Array(as_non_negative(key, value, (probs.shape[axis],)))
     except Exception as error:  # Flower would forward its text, which can quote private data.
         logger.exception("Could not predict on the transfer set.")
         where = f" in `{error.key}`" if isinstance(error, StructuredError) and error.key else ""
@@ -92,10 +96,8 @@ def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> C
     return ConfigRecord({"class-names": list(class_names), "transfer-hash": hasher.hexdigest()})
 
 
-def read_reply(
-    reply: Message, task: ConfigRecord, shape: tuple[int, int]
-) -> tuple[Float32Array, int, AnyArray]:
-    """Validate an untrusted reply and return its probabilities, sample count and odds."""
+def read_reply(reply: Message, task: ConfigRecord, shape: tuple[int, int]) -> Reply:
+    """Validate an untrusted reply and return its probabilities, size, odds and class counts."""
     if reply.has_error():
         raise ReleaseError("The node failed: $value", value=reply.error.reason, code="client_error")
     _check_task(reply, task)
@@ -103,13 +105,15 @@ def read_reply(
         arrays = reply.content.array_records["arrays"]
         array = arrays["probs"].numpy()
         odds = arrays["odds"].numpy() if "odds" in arrays else np.ones(shape[0])
+        counts = arrays["class_counts"].numpy() if "class_counts" in arrays else np.zeros(shape[1])
     except Exception as error:  # NumPy raises many exception types on malformed bytes.
         raise ReleaseError("$key is missing or not a NumPy array.", key="probs") from error
     probs = as_non_negative("probs", array, shape).astype(np.float32)
     check_distributions("probs", probs)
     metrics = reply.content.metric_records.get("metrics", MetricRecord())
     size = check_count("num-examples", metrics.get("num-examples"))
-    return probs, size, as_non_negative("odds", odds, shape[:1])
+    odds = as_non_negative("odds", odds, shape[:1])
+    return probs, size, odds, as_non_negative("class_counts", counts, shape[1:])
 
 
 def check_count(key: str, value: object) -> int:

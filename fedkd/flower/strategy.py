@@ -17,13 +17,12 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import nn
 
 from fedkd._utils.array_checks import as_array
-from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.distillation.api import DistillResult, distill
 from fedkd.distillation.inputs import read_inputs
 from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
-from fedkd.flower.replies import check_count, describe_task, logger, read_reply
+from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
 
 TRIAL_SAMPLES = 16
 
@@ -68,9 +67,10 @@ class DistillationStrategy(Strategy):
         input_column: str | Sequence[str] = "text",
         **options: Any,
     ) -> None:
+        per_teacher = ("sizes", "bias", "embeddings", "odds", "class_counts")
         for key, value in options.items():
-            if key in ("sizes", "bias", "embeddings", "odds") or str(value) in ("lelp", "bias"):
-                message = "Unsupported $key: clients send only probabilities and dataset sizes."
+            if key in per_teacher or str(value) in ("lelp", "bias"):
+                message = "Unsupported $key: per-teacher values only come from the replies."
                 raise ArgumentError(message, key=key)
         self.min_replies = check_count("min_replies", min_replies)
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
@@ -152,8 +152,9 @@ class DistillationStrategy(Strategy):
         self._check_quorum(len(valid))
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
         valid.sort(key=lambda reply: (reply[1], reply[0].tobytes(), reply[2].tobytes()))
-        probs, sizes, odds = zip(*valid, strict=True)
-        weights = {"odds": np.stack(odds, axis=1)} if np.ptp(odds) else {}
+        probs, sizes, odds, counts = zip(*valid, strict=True)
+        weights = {"odds": np.stack(odds, axis=1), "class_counts": np.stack(counts)}
+        weights = weights if np.ptp(odds) or np.any(counts) else {}
         self.distilled = self._distill(teachers=probs, sizes=sizes, **weights)
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
         return _weights(self.distilled._classifier.model.module), metrics
@@ -171,7 +172,7 @@ class DistillationStrategy(Strategy):
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
 
-    def _read_replies(self, replies: Iterable[Message]) -> list[tuple[Float32Array, int, AnyArray]]:
+    def _read_replies(self, replies: Iterable[Message]) -> list[Reply]:
         by_node, valid = defaultdict(list), []
         for reply in replies:
             by_node[reply.metadata.src_node_id].append(reply)

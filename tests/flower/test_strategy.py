@@ -78,8 +78,12 @@ def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp
     task = {"transfer": trainer.transfer, "class_names": trainer.class_names}
 
     strategy = DistillationStrategy(**task, **options, epochs=1)
-    strategy.start(make_grid(list(map(partial(client, **task), probs, sizes))))
-    direct = fedkd.distill(probs, **task, **options, sizes=sizes, epochs=1)
+    replies = zip(probs, sizes, stored.odds, stored.class_counts, strict=True)
+    strategy.start(
+        make_grid([client(p, n, odds=o, class_counts=c, **task) for p, n, o, c in replies])
+    )
+    weights = {"odds": stored.odds.T, "class_counts": stored.class_counts}
+    direct = fedkd.distill(probs, **task, **options, **weights, sizes=sizes, epochs=1)
     for expected in (targets.probs.numpy(), direct.soft_labels):
         np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5, rtol=0)
 

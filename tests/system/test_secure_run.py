@@ -65,7 +65,7 @@ def ten_clients(out: Path, **changes):
         "student": {"model": "bow", "epochs": 1},
         "method": METHODS,
         # Tuning the correction on the aggregate would differ from tuning it without masking.
-        "aggregation": {"prior_correction": "none"},
+        "aggregation": {"prior_correction": "none", "instance_weights": "none"},
         "run": {"output_dir": str(out), "chunk_size": 64, "max_retries": 0},
     }
     return small(out, **values | changes)
@@ -125,7 +125,7 @@ def test_secure_aggregate_matches_unmasked_run(plain, secure):
 
 
 def test_class_prior_correction_is_applied_before_secure_aggregation(plain, tmp_path):
-    aggregation = {"prior_correction": "mean-prediction", "prior_strength": 0.5}
+    aggregation = {"instance_weights": "none", "prior_strength": 0.5}
     folder = run(ten_clients(tmp_path, privacy=SECURE, aggregation=aggregation))
     names = tuple(sorted(read_json(plain.result)["clients"]))
     store = {"folder": plain.transfer_predictions, "clients": names, "client_sizes": np.ones(10)}
