@@ -105,7 +105,7 @@ class Client:
     def public_cache_dir(self) -> Path:
         """Feature cache for public texts. A deployed client keeps it apart from the private one.
 
-        Otherwise a cache hit would reveal membership, by its speed or its batch's rounding errors.
+        Otherwise the speed of a cache hit would reveal that a text is in the private data.
         """
         return self.cache_dir / "public" if self.config.deployed else self.cache_dir
 

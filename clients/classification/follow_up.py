@@ -62,7 +62,7 @@ def store_consensus(client: Client, fields: Fields) -> int:
             raise PolicyError(
                 f"This client accepts at most {limit} sets of ensemble soft labels per query.",
                 key="consensus",
-                hint="Use a new seed or configuration.",
+                hint="Submit a new job.",
             )
     chunk = decode_membership(str(fields["membership"]), len(client.config.class_names))
     row_range = 0, len(client.public_texts("transfer"))

@@ -184,7 +184,7 @@ class TopicClient:
             raise PolicyError(
                 f"This client trains on at most {MAX_VOCABULARIES} different vocabularies per run.",
                 key="vocabulary",
-                hint="Use a new seed or configuration.",
+                hint="Submit a new job.",
             )
         folder.mkdir(parents=True, exist_ok=True)
 

@@ -12,7 +12,8 @@ from pydantic import Field
 from fedkd.errors import DataError
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.base import BaseConfig, PositiveInt
-from fedkd.scenario.config import LabelName, ModelSpec
+from fedkd.scenario.config import ModelSpec
+from fedkd.scenario.label_sets import LabelName
 from fedkd.scenario.topics import TopicModelConfig
 
 CLIENT_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,99}"

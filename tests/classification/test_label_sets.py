@@ -128,7 +128,7 @@ def test_rounds_are_refused(tmp_path: Path) -> None:
 
 
 def test_deployed_client_reads_its_own_class_names(tmp_path: Path) -> None:
-    config = scenario(tmp_path, [SIGN | {"clients": ["client-0"]}])
+    config = scenario(tmp_path, [SIGN])
     public = server_setup(config, 0).public_data()
     own, other = (
         get_task(config).client_setup(config, ClientSettings(name=name, server="host:1"), public)

@@ -88,10 +88,10 @@ def test_cli_commands_accept_a_run_on_unlabeled_data(run, command):
     assert cli(command.format(run.folder))
 
 
-def test_audit_and_deployment_are_refused_for_unlabeled_data(run):
+def test_unlabeled_data_cannot_be_audited_or_deployed_without_class_names(run):
     with raises(DataError, code="no_test_set"):
         audit_run(run.folder)
-    with raises(FedkdError, key="data.labeled"):
+    with raises(FedkdError, key="labels.keep"):
         init_deployment(Path("site"), ["a"], "localhost", 8443, Path("texts.toml"))
 
 

@@ -213,7 +213,6 @@ class JobPlan:
             config.instance_weights and self.policy.permits_instance_weights,
             setup.teacher_inputs,
             (mechanism.model_dump(), self.requested.epsilon),
-            config.instance_weights and self.policy.permits_instance_weights,
             config.pretrain_teacher and self.policy.allow_pretraining,
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
