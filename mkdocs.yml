@@ -32,6 +32,7 @@ nav:
       - Choosing models and settings: choosing.md
       - Non-IID clients: non-iid.md
       - Hyperparameter sweeps: sweep.md
+      - Running on a Ray cluster: cluster.md
       - Pretrained teachers: teachers.md
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md

@@ -112,25 +112,15 @@ def echo_plain(out: str, clients: int) -> Metrics:
 def echo_ours(out: str, clients: int) -> Metrics:
     """Time the echo app on fedkd's Ray engine."""
     from benchmarks.echo import app
-
-    return on_ray(out, clients, app, "query.echo")
-
-
-def light_ours(out: str, clients: int) -> Metrics:
-    """Time ``describe`` requests to fedkd's ClientApp on the Ray engine."""
-    return on_ray(out, clients, None, "query.describe")
-
-
-def on_ray(out: str, clients: int, app: Any, kind: str) -> Metrics:
-    from fedkd.engines.ray import open_ray
     from fedkd.experiment.prepare import prepare_run
+    from fedkd.experiment.runner import open_engine
 
     ours = scenario(out, clients, "ray")
     folder = prepare_run(ours, 0)
     start = time.perf_counter()
-    with open_ray(ours.clients.count, ours.run.resources, app) as grid_for:
+    with open_engine(ours, client_app=app) as grid_for:
         grid = grid_for(folder, {"seed": 0, "run-folder": str(folder.root.resolve())})
-        metrics = rounds(grid, clients, kind, start)
+        metrics = rounds(grid, clients, "query.echo", start)
     return metrics | {"seconds": time.perf_counter() - start}
 
 
@@ -190,7 +180,7 @@ def corpus(out: str, clients: int) -> dict[str, str]:
 
 BENCHMARKS: dict[str, Callable[[str, int], Metrics]] = {
     function.__name__: function
-    for function in (start_inline, echo_plain, echo_ours, light_ours, light_inline, many_inline)
+    for function in (start_inline, echo_plain, echo_ours, light_inline, many_inline)
 }
 
 

@@ -67,7 +67,7 @@ def part_start() -> tuple[Metrics, str]:
 
 
 def part_messages() -> tuple[Metrics, str]:
-    metrics = {name: measure(name) for name in ("echo_plain", "echo_ours", "light_ours")}
+    metrics = {name: measure(name) for name in ("echo_plain", "echo_ours")}
     metrics["inline"] = measure("light_inline")
     plain = metrics["echo_plain"]["round"]
 
@@ -78,7 +78,6 @@ def part_messages() -> tuple[Metrics, str]:
     rows = [
         row("plain Flower on Ray, echo", plain, True),
         row("fedkd on Ray, echo", metrics["echo_ours"]["round"], True),
-        row("fedkd on Ray, describe", metrics["light_ours"]["round"], True),
         row("inline, echo", metrics["inline"]["echo"], False),
         row("inline, describe", metrics["inline"]["round"], False),
     ]

@@ -7,6 +7,7 @@ message type of a new handler in :mod:`fedkd.requests`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import lru_cache, wraps
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.heartbeat import ACTIVITY
 from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
 from fedkd.models.runtime import use_runtime
 from fedkd.protocol.client_config import check_agreement
@@ -108,7 +110,8 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     kind = request_kind(message_type, fields.get("set"))
     index = int(fields.get(ROUND, 0))
     client = replace(client, round=index) if kind == "codistill" else client.at_round(index)
-    with open_gate(client, fields) as gate:
+    activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
+    with activity, open_gate(client, fields) as gate:
         gate.authorize(kind, fields)
         content = gate.release_reply(kind, _handle(handler, client, fields), fields)
     return content if fault is None else inject_fault(client, fault, content)

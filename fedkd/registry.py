@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.session import current_session
 from fedkd.errors import ScenarioError
 from fedkd.validation import suggest, translate_errors
@@ -202,6 +203,7 @@ def patching_plugins() -> list[ModuleType]:
 def _import_file(path: Path) -> Plugin:
     """Import a file under a unique module name, so that it cannot shadow another module."""
     name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
+    path = fetch_input(str(path))
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
         hint = "Paths in a scenario file are relative to that file."

@@ -48,13 +48,6 @@ def test_documented_callable_teacher_returns_predictions(tmp_path: Path, monkeyp
     assert [sorted(row) for row in probs.tolist()] == [[0.1, 0.9], [0.3, 0.7]]
 
 
-@pytest.mark.slow
-def test_ray_clients_load_plugins(tmp_path: Path) -> None:
-    overrides = ['teacher={model="quick"}', 'privacy.mechanism={name="blend"}', "run.backend=ray"]
-    results = run_scenario(load_scenario(scenario_with(tmp_path, "\n".join(EXAMPLES)), overrides))
-    assert results.seeds[0].done
-
-
 def test_config_hash_depends_on_plugin_content_but_not_path(tmp_path: Path) -> None:
     hashes = []
     for name, code in (("a", "size = 1"), ("b", "size = 1"), ("c", "size = 2")):

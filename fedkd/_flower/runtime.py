@@ -1,11 +1,10 @@
 """Process and message state that Flower's own runtime normally sets."""
 
 from flwr.app import Message
-from flwr.supercore import telemetry
 from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
 
-__all__ = ["Run", "disable_telemetry", "set_identity", "set_message_id"]
+__all__ = ["Run", "set_identity", "set_message_id"]
 
 
 def set_identity(node_id: int, run_id: int = 1, task_id: int = 1) -> None:
@@ -16,8 +15,3 @@ def set_identity(node_id: int, run_id: int = 1, task_id: int = 1) -> None:
 def set_message_id(message: Message, message_id: str) -> None:
     """Assign a message ID, which is read-only in the public API."""
     message.metadata.__dict__["_message_id"] = message_id
-
-
-def disable_telemetry() -> None:
-    """Disable telemetry even if Flower has already read its environment variable."""
-    telemetry.FLWR_TELEMETRY_ENABLED = "0"

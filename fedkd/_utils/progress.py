@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Self, TypeVar
 
+from fedkd._utils.heartbeat import ACTIVITY
+
 if TYPE_CHECKING:
     from rich.progress import Progress as RichProgress
     from rich.progress import TaskID
@@ -115,6 +117,12 @@ def log_stage(name: str, seconds: float) -> None:
         _DISPLAY.write_persistent(f"{seconds:8.1f} s  {name}")
 
 
+def log_status(name: str, status: str) -> None:
+    """Print the progress of work in another process, unless a line was printed recently."""
+    if status and not _DISPLAY.muted:
+        _DISPLAY.write_throttled(f"[{name}] {status}")
+
+
 class Progress:
     """Context manager that counts steps and shows progress after ``BAR_DELAY_SECONDS``.
 
@@ -148,14 +156,15 @@ class Progress:
         """Advance the counter by ``steps`` and show ``postfix`` next to it."""
         self._done += steps
         seconds = monotonic() - self._start
+        count = str(self._done) if self._total is None else f"{self._done}/{self._total}"
+        text = ", ".join(part for part in (count, f"{seconds:.0f} s", postfix) if part)
+        ACTIVITY.report(f"{self._label}: {text}" if self._label else "")
         if self._label is None or _DISPLAY.muted or seconds < BAR_DELAY_SECONDS:
             return
         if _DISPLAY.is_terminal():
             text = f"{self._label} {postfix}".rstrip()
             self._bar = _DISPLAY.draw_bar(self._bar, text, self._done, self._total)
         else:
-            count = str(self._done) if self._total is None else f"{self._done}/{self._total}"
-            text = ", ".join(part for part in (count, f"{seconds:.0f} s", postfix) if part)
             _DISPLAY.write_throttled(f"{self._label}: {text}")
 
 

@@ -1,6 +1,6 @@
 """Access to the driver's files from a Ray worker that does not share its disk.
 
-Such a worker keeps copies in a scratch directory. Everywhere else, both functions do nothing.
+Such a worker keeps copies in a scratch directory. Everywhere else, files are used in place.
 """
 
 from __future__ import annotations
@@ -33,3 +33,9 @@ def publish(path: Path) -> None:
     """Apply the writes and deletions below a fetched path to the driver's disk."""
     if (mirror := MIRROR.get()) is not None:
         mirror.publish(path)
+
+
+def fetch_input(name: str) -> Path:
+    """Locate a configured file or model directory, preferring the driver's to this machine's."""
+    path = fetch(name)
+    return path if path.exists() else Path(name).expanduser()

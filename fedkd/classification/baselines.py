@@ -13,7 +13,7 @@ from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays, 
 from fedkd._utils.seeds import derive_seed
 from fedkd.classification.fedavg import FedAvgTrainer
 from fedkd.data.samples import TextDataset, normalize_text
-from fedkd.engines.workers import parallel_starmap
+from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import get_baseline_method, per_class_scores, score_by_client
@@ -58,9 +58,18 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if (labels >= 0).all():
         labeled = TextDataset(tuple(transfer[: len(labels)]), labels, ("",) * len(labels))
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
-    tasks = ((scenario.student, seed, folder, k, datasets[k], averaging.get(k)) for k in datasets)
-    for _ in parallel_starmap(train_baseline, tasks):
-        pass
+    tasks = (
+        Task(
+            train_baseline,
+            (scenario.student, seed, folder, key, data, averaging.get(key)),
+            name=f"seed {seed}, {key}",
+            model=scenario.student.settings,
+            reads=[folder.manifest, folder.public, folder.test_labels],
+            key=(seed, key, repr(scenario.student)),
+        )
+        for key, data in datasets.items()
+    )
+    list(run_tasks(tasks))
     baselines = {
         key: read_arrays(folder.baselines / f"{key}.npz")["test"].astype(np.float64)
         for key in datasets
@@ -106,7 +115,7 @@ def pool_private_data(folder: RunDirectory, num_clients: int) -> TextDataset:
     return TextDataset(texts, np.array(labels, np.int64), owners)
 
 
-def train_baseline(  # noqa: PLR0917 (called by starmap)
+def train_baseline(  # noqa: PLR0917 (called as a task)
     model_spec: ModelSpec,
     seed: int,
     folder: RunDirectory,

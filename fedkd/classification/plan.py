@@ -102,7 +102,7 @@ def plan(scenario: Scenario) -> Plan:
     if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
         byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
-    placement = plan_placement(run.backend, len(clients), run.resources, workers=run.num_workers)
+    placement = plan_placement(scenario)
     evaluation = f"{num_test} test samples"
     if not num_test:
         del byte_counts["for the public test set"]
@@ -115,7 +115,7 @@ def plan(scenario: Scenario) -> Plan:
         num_test=num_test,
         clients=clients,
         data=(
-            ("engine", f"{run.backend}: {placement.description}"),
+            ("engine", f"{run.backend}: {placement}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
             ("transfer", f"{num_original} public unlabeled samples; {evaluation}"),
             *_describe_queries(scenario, federation, byte_counts["for the transfer set"]),

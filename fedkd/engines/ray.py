@@ -1,212 +1,257 @@
-"""The Ray engine: one Flower simulation whose grid is shared by all seeds.
+"""The Ray engine: client requests, students and baselines run as stateless Ray tasks.
 
-Flower runs the ServerApp in an uninterruptible thread and restarts Ray for every run. The
-simulation therefore runs in a background thread with a stub ServerApp that only exposes its grid.
-The real ServerApp runs in the main thread, so Ctrl-C and exceptions work as usual.
+Seeds and sweep trials only coordinate, so they are threads of the driver. These threads take turns
+whenever one waits for Ray, because PyTorch's random state and thread limits are process-wide.
 """
 
 from __future__ import annotations
 
+import logging
+import os
+import pickle
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+import uuid
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import copy_context
+from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
-from queue import Empty, Queue
+from typing import Any
 
-from flwr.app import Context, Message
-from flwr.clientapp import ClientApp
-from flwr.serverapp import Grid, ServerApp
-from flwr.simulation import run_simulation
+import ray
+from ray import exceptions
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedkd._flower.runtime import disable_telemetry
-from fedkd._utils.files import read_json
+from fedkd._utils.heartbeat import INTERVAL_SECONDS
+from fedkd._utils.progress import log_status
 from fedkd.cache.keys import code_hash
-from fedkd.engines.inline import GridFactory, SimulationGrid, UserConfig
-from fedkd.engines.placement import plan_placement
-from fedkd.engines.ray_cluster import (
-    Cluster,
-    check_cluster,
-    client_resources,
-    ignore_interrupts,
-    open_cluster,
-)
-from fedkd.engines.ray_worker import (
-    CODE_MISMATCH_PREFIX,
-    ROOT,
-    DriverInfo,
-    RayClientApp,
-    code_location,
-)
+from fedkd.cache.stages import CACHE_VARIABLE
+from fedkd.engines import ray_worker
+from fedkd.engines.mirror import DriverService
+from fedkd.engines.placement import find_shortage, ray_request, relative_cost
+from fedkd.engines.ray_cluster import connect
+from fedkd.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
 from fedkd.errors import EngineError
-from fedkd.models import MODELS
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import ResourcesConfig
+from fedkd.scenario.config import ExecutionConfig
 
-MAX_IN_FLIGHT = 256
-STARTUP_TIMEOUT = 60.0
-IDLE_SECONDS = 4.0
-SHUTDOWN_TIMEOUT = 20.0
-_POLL_SECONDS = 0.05
-_RAY_FAILED = 0
-_APP_NOT_FOUND = 1
-_CRASH_ERRORS = ("ActorDied", "ActorUnavailable", "OutOfMemory", "WorkerCrashed")
-_RETRY_HINT = "Run the command again, or use --backend inline."
+logger = logging.getLogger(__name__)
+
+MAX_IN_FLIGHT = 512  # tasks per seed
+MAX_CONCURRENT_RUNS = 16
+MAX_RETRIES = 3  # after the death of a worker or node
+_JOB_DIR = "working_dir_files"  # where Ray unpacks the working directory of a job
+_CRASHES = (exceptions.WorkerCrashedError, exceptions.OutOfMemoryError, exceptions.NodeDiedError)
 
 
-class RayGrid(SimulationGrid):
-    """A wrapper for Flower's grid that raises instead of hanging if a Ray process dies."""
-
-    def __init__(self, grid: Grid, check_running: Callable[[], None]) -> None:
-        self._grid = grid
-        self._check_running = check_running
-
-    def get_node_ids(self) -> Iterable[int]:
-        """Return the IDs of the client nodes that the simulation has created so far."""
-        self._check_running()
-        return self._grid.get_node_ids()
-
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Send messages to the simulated clients."""
-        return self._grid.push_messages(messages)
-
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the available replies. Raise :class:`EngineError` if Ray has failed."""
-        self._check_running()
-        replies = list(self._grid.pull_messages(message_ids))
-        for reply in replies:
-            if reply.has_error():
-                _raise_if_fatal(reply.error.code, str(reply.error.reason))
-        return replies
-
-    def send_and_receive(
-        self, messages: Iterable[Message], *, timeout: float | None = None
-    ) -> Iterable[Message]:
-        """Send messages and return the replies.
-
-        The timeout restarts with each reply, so waiting for a free actor does not count. At most
-        256 messages are in flight, because Flower scans all of them for every node.
-        """
-        waiting = deque(messages)
-        in_flight: set[str] = set()
-        replies: list[Message] = []
-        last_reply = time.monotonic()
-        while waiting or in_flight:
-            count = min(MAX_IN_FLIGHT - len(in_flight), len(waiting))
-            in_flight.update(self.push_messages([waiting.popleft() for _ in range(count)]))
-            arrived = list(self.pull_messages(in_flight))
-            in_flight.difference_update(r.metadata.reply_to_message_id for r in arrived)
-            replies += arrived
-            now = time.monotonic()
-            if arrived:
-                last_reply = now
-            elif timeout is not None and now - last_reply > timeout:
-                break
-            else:
-                time.sleep(_POLL_SECONDS)
-        return replies
+@dataclass
+class _Submitted:
+    index: int
+    task: Task[Any]
+    id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    last_feasible: float = field(default_factory=time.monotonic)
 
 
-@contextmanager
-def open_ray(
-    num_clients: int, resources: ResourcesConfig, client_app: ClientApp | None = None
-) -> Iterator[GridFactory]:
-    """Start the simulation and yield a factory for each seed's grid. Clean up Ray on exit."""
-    slots = plan_placement("ray", num_clients, resources).concurrency
-    disable_telemetry()
-    origin = DriverInfo(code_location(), code_hash(), str(Path.cwd()))
-    app = RayClientApp(origin, client_app, num_clients)
-    with open_cluster(resources, slots) as cluster:
-        if resources.address is not None:
-            check_cluster(resources)
-        with _simulation(cluster, app, num_clients, client_resources(resources)) as grid:
+@dataclass(frozen=True)
+class RayEngine:
+    """Submit tasks to Ray and monitor their heartbeats. Create it with :func:`open_ray`."""
 
-            def grid_for(folder: RunDirectory, config: UserConfig) -> Grid:
-                app.config = dict(config)
-                app.order = sort_clients_by_cost(folder)
-                return grid
+    config: ExecutionConfig
+    plugins: tuple[str, ...]
+    driver: ray_worker.DriverInfo
+    has_gpus: bool
+    turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
+    stopped: threading.Event = field(default_factory=threading.Event)
+    running_keys: set[Hashable] = field(default_factory=set)
+    used_nodes: set[str] = field(default_factory=set)
 
-            yield grid_for
-
-
-def sort_clients_by_cost(folder: RunDirectory) -> tuple[int, ...]:
-    """Return client indices by descending training cost, so that slow clients start first."""
-    clients = list(read_json(folder.manifest)["clients"].values())
-
-    def cost(index: int) -> tuple[int, int]:
-        kind = MODELS.find(clients[index]["teacher"])
-        return 0 if kind is None else kind.relative_cost, int(clients[index]["num_samples"])
-
-    return tuple(sorted(range(len(clients)), key=cost, reverse=True))
-
-
-@contextmanager
-def _simulation(
-    cluster: Cluster, app: RayClientApp, num_clients: int, resources: dict[str, float]
-) -> Iterator[RayGrid]:
-    grids: Queue[Grid] = Queue()
-    done = threading.Event()
-    failures: list[BaseException] = []
-    stub = ServerApp()
-
-    @stub.main()
-    def expose_grid(grid: Grid, context: Context) -> None:
-        grids.put(grid)
-        done.wait()
-
-    def simulate() -> None:
+    def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
+        """Run tasks, the most expensive models first, and yield their results in order."""
+        queue = sorted(enumerate(tasks), key=lambda item: (relative_cost(item[1].model), -item[0]))
+        running: dict[Any, _Submitted] = {}
+        results: dict[int, Any] = {}
+        next_index, last_check = 0, time.monotonic()
         try:
-            run_simulation(
-                stub, app, num_clients, backend_config={"client_resources": dict(resources)}
+            while queue or running:
+                self._submit(queue, running)
+                for ref in self._wait(list(running)):
+                    item = running.pop(ref)
+                    self.running_keys.discard(item.task.key)
+                    results[item.index] = self._result(ref, item.task)
+                if time.monotonic() - last_check > INTERVAL_SECONDS:
+                    for ref in list(self._find_stalled(running)):
+                        item = running.pop(ref)
+                        self._cancel(ref, item)
+                        results[item.index] = None
+                    last_check = time.monotonic()
+                while next_index in results:
+                    yield results.pop(next_index)
+                    next_index += 1
+        finally:
+            for ref, item in running.items():
+                self._cancel(ref, item)
+
+    def coordinate(
+        self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
+    ) -> Iterator[Result]:
+        """Run functions that submit tasks in cooperative threads; yield the results in order."""
+
+        def call(*arguments: Any) -> Result:
+            with self.turn:
+                return function(*arguments)
+
+        threads = ThreadPoolExecutor(MAX_CONCURRENT_RUNS)
+        try:
+            for future in [threads.submit(copy_context().run, call, *args) for args in calls]:
+                with self._yield_turn():
+                    result = future.result()
+                yield result
+        except (KeyboardInterrupt, SystemExit):
+            self.stopped.set()
+            raise
+        finally:
+            with self._yield_turn():
+                threads.shutdown(cancel_futures=True)
+
+    @contextmanager
+    def _yield_turn(self) -> Iterator[None]:
+        self.turn.release()
+        try:
+            yield
+        finally:
+            self.turn.acquire()
+
+    def _wait(self, refs: list[Any]) -> list[Any]:
+        with self._yield_turn():
+            if refs:
+                ray.wait(refs, timeout=INTERVAL_SECONDS)
+            else:  # Other threads are running tasks with the same keys.
+                time.sleep(0.05)
+        if self.stopped.is_set():
+            raise CancelledError
+        return ray.wait(refs, num_returns=len(refs), timeout=0)[0]
+
+    def _submit(self, queue: list[tuple[int, Task[Any]]], running: dict[Any, _Submitted]) -> None:
+        blocked = []
+        while queue and len(running) < MAX_IN_FLIGHT:
+            index, task = queue.pop()
+            if task.key is not None and task.key in self.running_keys:
+                blocked.append((index, task))
+                continue
+            item = _Submitted(index, task)
+            request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+            uses_cuda = bool(request["GPU"].amount) and self.config.device != "cpu"
+            remote = _remote_function(uses_cuda, *(demand.amount for demand in request.values()))
+            cache_setting = os.environ.get(CACHE_VARIABLE, "")
+            payload = ray_worker.serialize((replace(task, runtime=self.config), cache_setting))
+            running[remote.remote(self.driver, self.plugins, item.id, payload)] = item
+            self.running_keys.add(task.key)
+        queue.extend(reversed(blocked))
+
+    def _cancel(self, ref: Any, item: _Submitted) -> None:
+        if ray.is_initialized():  # An abandoned iterator may outlive the connection.
+            ray.cancel(ref, force=True)
+        self.running_keys.discard(item.task.key)
+
+    def _result(self, ref: Any, task: Task[Any]) -> Any:
+        try:
+            node, result = ray.get(ref)
+        except _CRASHES as error:
+            request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+            raise EngineError(
+                f"The worker for {task.name} died repeatedly, probably from a lack of memory.",
+                key=request["memory"].key,
+                code="worker_died",
+                hint=f"Raise `{request['memory'].key}` or lower `{task.role}.batch_size`, then "
+                "run the command again to resume.",
+            ) from error
+        except exceptions.RayError as error:
+            missing_module = "ModuleNotFoundError" in str(error)
+            if isinstance(error, exceptions.RayTaskError) and not missing_module:
+                raise error.cause from error
+            raise EngineError(
+                f"Ray could not run {task.name}: {str(error).strip()[-300:]}",
+                code="ray_failed",
+                hint="Check `ray status`, and that every node has fedkd and your packages.",
+            ) from error
+        self.used_nodes.add(node)
+        if isinstance(result, Exception):
+            raise result
+        return pickle.loads(result)
+
+    def _find_stalled(self, running: dict[Any, _Submitted]) -> Iterator[Any]:
+        """Show the progress of running tasks, and yield those that have exceeded their timeout."""
+        nodes = _live_nodes()
+        beats = ray.get(self.driver.service.heartbeats.remote([s.id for s in running.values()]))
+        for ref, item in running.items():
+            node, progress, idle, arrival = beats.get(item.id, ("", "", 0.0, 0.0))
+            if node not in nodes:  # Queued, or being rescheduled after its node died.
+                self._check_feasible(item, nodes.values())
+                continue
+            item.last_feasible = time.monotonic()
+            log_status(item.task.name, progress)
+            if max(idle, time.monotonic() - arrival - GRACE_SECONDS) > item.task.timeout:
+                yield ref
+
+    def _check_feasible(self, item: _Submitted, nodes: Iterable[dict[str, float]]) -> None:
+        """Give the autoscaler ``run.timeout`` seconds to add a node that fits a pending task."""
+        request = ray_request(self.config, item.task.role, item.task.model, has_gpus=self.has_gpus)
+        shortage = find_shortage(request, nodes)
+        if shortage is None:
+            item.last_feasible = time.monotonic()
+            return
+        log_status("Ray", f"waiting for a node with {shortage.key} = {shortage.value:g}")
+        if time.monotonic() - item.last_feasible > self.config.timeout:
+            raise EngineError(
+                f"$key is $value, but no such Ray node joined within {self.config.timeout:g} s.",
+                key=shortage.key,
+                value=shortage.value,
+                hint="Lower it, add a node, or raise `run.timeout` to wait longer for autoscaling.",
             )
-        except BaseException as error:
-            failures.append(error)
-
-    thread = threading.Thread(target=simulate, name="flower-simulation", daemon=True)
-
-    def check_running() -> None:
-        if not thread.is_alive():
-            reason = str(failures[0].__cause__ or failures[0]) if failures else "no error reported"
-            message = f"The Ray simulation stopped unexpectedly ({reason})."
-            raise EngineError(message, code="ray_stopped", hint=_RETRY_HINT)
-
-    thread.start()
-    try:
-        yield RayGrid(_wait_for_grid(grids, check_running), check_running)
-    finally:
-        with ignore_interrupts():
-            cluster.track_processes()
-            done.set()
-            thread.join(IDLE_SECONDS)
-            if thread.is_alive():
-                cluster.stop_clients()
-                thread.join(SHUTDOWN_TIMEOUT)
 
 
-def _wait_for_grid(grids: Queue[Grid], check_running: Callable[[], None]) -> Grid:
-    deadline = time.monotonic() + STARTUP_TIMEOUT
-    while time.monotonic() < deadline:
-        try:
-            return grids.get(timeout=0.2)
-        except Empty:
-            check_running()
-    raise EngineError("Ray did not start in time.", code="ray_timeout", hint=_RETRY_HINT)
-
-
-def _raise_if_fatal(code: int, reason: str) -> None:
-    if CODE_MISMATCH_PREFIX in reason:
-        other = reason.rpartition(CODE_MISMATCH_PREFIX)[2].split()[0].strip("'>")
-        message = f"A Ray actor loaded fedkd from {other}, which differs from the code in {ROOT}."
-        raise EngineError(message, code="version_mismatch", hint="Install the same fedkd on both.")
-    if code not in (_RAY_FAILED, _APP_NOT_FOUND):
+@contextmanager
+def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator[None]:
+    """Run the tasks of the enclosed block on Ray. Nested blocks share one connection."""
+    if isinstance(outer := ENGINE.get(), RayEngine):
+        with use_engine(replace(outer, config=config, plugins=plugins)):
+            yield
         return
-    if any(name in reason for name in _CRASH_ERRORS):
-        raise EngineError(
-            "A client process died, possibly because it ran out of memory.",
-            code="worker_died",
-            hint="Raise `run.resources.memory_gb` or `num_cpus` to run fewer clients at once, "
-            "then run the command again to resume.",
+    if "://" not in config.output_dir and _JOB_DIR in Path(config.output_dir).resolve().parts:
+        logger.warning(
+            "The results are in the Ray job's working directory, which Ray deletes. Set "
+            "`run.output_dir` to an absolute path or a URL to keep them."
         )
-    message = "Ray could not run the ClientApp: $value."
-    raise EngineError(message, value=reason.strip()[-300:], code="ray_failed", hint=_RETRY_HINT)
+    with connect(config.resources.address):
+        node, session = ray.get_runtime_context().get_node_id(), uuid.uuid4().hex
+        service = _on_node(DriverService, node, max_concurrency=64).remote()
+        driver = ray_worker.DriverInfo(session, node, service, code_hash(), Path.cwd(), Path.home())
+        engine = RayEngine(config, plugins, driver, any("GPU" in n for n in _live_nodes().values()))
+        try:
+            with use_engine(engine):
+                yield
+        finally:
+            engine.stopped.set()
+            ray.kill(service)
+            others = engine.used_nodes.intersection(_live_nodes()) - {node}
+            refs = [_on_node(ray_worker.remove_scratch_dir, n).remote(session) for n in others]
+            ray.wait(refs, num_returns=len(refs), timeout=GRACE_SECONDS)
+
+
+@cache
+def _remote_function(uses_cuda: bool, num_cpus: float, num_gpus: float, memory: float) -> Any:
+    # A process cannot switch GPUs once it has initialized CUDA, so it runs only one such task.
+    options: dict[str, Any] = {"max_calls": int(uses_cuda), "max_retries": MAX_RETRIES}
+    remote = ray.remote(num_cpus=num_cpus, num_gpus=num_gpus, memory=int(memory), **options)
+    return remote(ray_worker.execute)
+
+
+def _on_node(target: Any, node: str, **options: Any) -> Any:
+    strategy = NodeAffinitySchedulingStrategy(node, soft=False)
+    return ray.remote(target).options(num_cpus=0, scheduling_strategy=strategy, **options)
+
+
+def _live_nodes() -> dict[str, dict[str, float]]:
+    return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]

@@ -1,74 +1,125 @@
-"""Run the ClientApp inside Ray actors and verify that they use the driver's code."""
+"""Execute a task in a Ray worker, on a copy of the driver's files if it is on another node."""
 
 from __future__ import annotations
 
+import io
+import itertools
 import os
+import pickle
 import platform
-import sys
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import partial
 from pathlib import Path
+from typing import Any
 
-from flwr.app import Context, Message
-from flwr.clientapp import ClientApp
+import ray
+from ray import cloudpickle
 
-from fedkd._utils.files import BUNDLED_DIR
+from fedkd._utils.files import file_lock
+from fedkd._utils.garbage_collection import tune_gc
+from fedkd._utils.heartbeat import ACTIVITY, heartbeats
+from fedkd._utils.progress import disable_progress
+from fedkd._utils.remote_files import MIRROR, fetch, publish
 from fedkd.cache.keys import code_hash
-from fedkd.engines.apps import client_app
-
-ROOT = BUNDLED_DIR.parents[1]
-CODE_MISMATCH_PREFIX = "another fedkd:"
-_PARTITION = "partition-id"
+from fedkd.cache.stages import CACHE_VARIABLE
+from fedkd.engines.mirror import RayMirror
+from fedkd.errors import EngineError, FedkdError
+from fedkd.registry import load_plugins
 
 
 @dataclass(frozen=True)
 class DriverInfo:
-    """The code location, source hash and working directory of the Ray driver."""
+    """The driver's unique session name, node ID, service actor, source hash and directories."""
 
-    location: str
+    session: str
+    node: str
+    service: Any
     code_hash: str
-    working_dir: str
+    working_dir: Path
+    home: Path
 
 
-class RayClientApp(ClientApp):
-    """A ClientApp wrapper that injects the run configuration and the client index.
-
-    Flower's simulation gives clients no run configuration. Ray pickles this object for every
-    message, so actors always receive the current ``config`` and ``order``.
-    """
-
-    def __init__(self, origin: DriverInfo, app: ClientApp | None, num_clients: int) -> None:
-        super().__init__()
-        self.origin = origin
-        self.app = app
-        self.config: dict[str, bool | float | int | str] = {}
-        self.order = tuple(range(num_clients))  # the client on each of Flower's nodes
-
-    def __call__(self, message: Message, context: Context) -> Message:
-        """Handle one message, then release cached GPU memory."""
-        check_same_code(self.origin)
-        app = self.app or client_app()
-        node = int(str(context.node_config[_PARTITION]))
-        config = {**context.node_config, _PARTITION: self.order[node]}
-        run_config = dict(self.config)
-        context = Context(context.run_id, context.node_id, config, context.state, run_config)
-        try:
-            return app(message, context)
-        finally:
-            torch = sys.modules.get("torch")
-            if torch is not None and torch.cuda.is_initialized():
-                torch.cuda.empty_cache()
+class _PathPickler(cloudpickle.Pickler):
+    def reducer_override(self, value: object) -> Any:
+        if not isinstance(value, Path):
+            return super().reducer_override(value)  # type: ignore[no-untyped-call]
+        mirror = MIRROR.get()
+        path = mirror.to_driver(value) if isinstance(mirror, RayMirror) else value
+        return _load_path, (str(path),)
 
 
-@cache
-def check_same_code(origin: DriverInfo) -> None:
-    """Verify that this actor runs the driver's code, and adopt the driver's working directory."""
-    if code_location() != origin.location and code_hash() != origin.code_hash:
-        raise RuntimeError(f"{CODE_MISMATCH_PREFIX} {code_location()}")
-    if Path(origin.working_dir).is_dir():
-        os.chdir(origin.working_dir)
+def _load_path(path: str) -> Path:
+    mirror = MIRROR.get()
+    return mirror.to_local(Path(path)) if isinstance(mirror, RayMirror) else Path(path)
 
 
-def code_location() -> str:
-    """Return the location of the imported fedkd package as ``HOST:DIRECTORY``."""
-    return f"{platform.node()}:{ROOT}"
+def serialize(value: object) -> bytes:
+    """Pickle a value so that each ``Path`` in it points to the receiver's copy of the file."""
+    buffer = io.BytesIO()
+    _PathPickler(buffer).dump(value)  # type: ignore[no-untyped-call]
+    return buffer.getvalue()
+
+
+def execute(
+    driver: DriverInfo, plugins: tuple[str, ...], task_id: str, payload: bytes
+) -> tuple[str, bytes | FedkdError]:
+    """Run a serialized task. Return this node's ID and the serialized result or a user error."""
+    tune_gc()
+    node = ray.get_runtime_context().get_node_id()
+    try:
+        _check_code(driver.code_hash)
+        with _driver_files(driver, node), disable_progress():
+            load_plugins(plugins)
+            task, cache = pickle.loads(payload)
+            os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
+            for path in (*task.reads, *task.writes):
+                fetch(path)
+            with heartbeats(partial(driver.service.beat.remote, task_id, node)):
+                result = task.run()
+                with ACTIVITY.busy():
+                    for path in task.writes:
+                        publish(path)
+            return node, serialize(result)
+    except FedkdError as error:  # If raised, Ray would add a traceback to its message.
+        return node, error
+
+
+def _check_code(expected: str) -> None:
+    if code_hash() != expected:
+        raise EngineError(
+            "The Ray node $value runs a different version of fedkd than the driver.",
+            value=platform.node(),
+            code="version_mismatch",
+            hint="Install the same fedkd on every node.",
+        )
+
+
+@contextmanager
+def _driver_files(driver: DriverInfo, node: str) -> Iterator[None]:
+    with ExitStack() as stack:
+        if node == driver.node:
+            os.chdir(driver.working_dir)
+        else:
+            for slot in itertools.count():  # Concurrent tasks never share a copy.
+                root = _scratch_dir(driver.session) / str(slot)
+                with suppress(BlockingIOError):
+                    stack.enter_context(file_lock(root.with_suffix(".lock"), wait=False))
+                    break
+            mirror = RayMirror(root, driver.service, driver.working_dir, driver.home)
+            stack.callback(MIRROR.reset, MIRROR.set(mirror))
+        yield
+
+
+def _scratch_dir(session: str) -> Path:
+    folder = Path(tempfile.gettempdir()).resolve() / f"fedkd-{session}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    return folder
+
+
+def remove_scratch_dir(session: str) -> None:
+    """Delete this node's copies of the driver's files."""
+    shutil.rmtree(_scratch_dir(session), ignore_errors=True)

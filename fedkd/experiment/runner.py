@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from itertools import starmap
 
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
@@ -13,14 +15,16 @@ from fedkd._utils.progress import LogFunction
 from fedkd._utils.uploads import upload_results
 from fedkd.engines import apps
 from fedkd.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
-from fedkd.engines.placement import plan_placement
+from fedkd.engines.placement import client_task_options, plan_placement
+from fedkd.engines.tasks import coordinate
 from fedkd.engines.workers import worker_pool
 from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.results import RunResults
 from fedkd.experiment.settings import read_scenario_values
 from fedkd.models.runtime import use_runtime
+from fedkd.registry import load_plugins
 from fedkd.run_directory import RunDirectory, lock_run_directory
-from fedkd.scenario.config import Scenario
+from fedkd.scenario.config import ExecutionConfig, Scenario
 from fedkd.task import check_execution, check_resumable, get_task
 
 
@@ -38,7 +42,7 @@ def run_scenario(
         scenario: Scenario to run.
         fresh: Whether to delete existing results of this configuration instead of resuming.
         log: Called with a progress line for each seed.
-        on_message: Test hook that observes all messages (inline backend only).
+        on_message: Test hook that observes all messages.
         client_app: Replacement for the ClientApp, for tests.
 
     Raises:
@@ -47,36 +51,46 @@ def run_scenario(
     task = get_task(scenario)
     task.check(scenario)
     check_execution(scenario.run)
-    plan_placement(scenario.run.backend, scenario.clients.count, scenario.run.resources)
+    plan_placement(scenario)
     base = scenario.folder()
-    with use_runtime(scenario.run), lock_run_directory(base), ExitStack() as engines:
+    with use_runtime(_driver_runtime(scenario.run)), lock_run_directory(base):
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
         folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
         reused = tuple(int(folder.root.name) for folder in folders if folder.done)
-        grid_for: GridFactory | None = None
+        pending = []
         for seed, folder in zip(scenario.seeds, folders, strict=True):
             if folder.done and (not scenario.run.baselines or task.has_baselines(scenario, folder)):
                 log(f"seed {seed}: already complete")
-                continue
-            log(f"seed {seed}: {folder.root}")
-            previous = read_scenario_values(folder.scenario).get("run", {})
-            if folder.done and previous.get("baselines") is False:
-                log("         ran without run.baselines; use --fresh to evaluate the teachers too")
-            prepare_run(scenario, seed)
-            if not folder.done:
-                grid_for = grid_for or engines.enter_context(
-                    open_engine(scenario, on_message, client_app)
-                )
-                run_seed(scenario, seed, grid_for)
-            if scenario.run.baselines:
-                with folder.stage("baselines"):
-                    task.add_baselines(scenario, seed, folder)
-        engines.close()
+            else:
+                pending.append(seed)
+        if pending:
+            # A worker pool is better spent on the tasks of one seed at a time.
+            map_seeds = coordinate if scenario.run.backend == "ray" else starmap
+            with open_engine(scenario, on_message, client_app) as grid_for:
+                list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
         report = task.write_report(base)
         upload_results(base, scenario.run.output_dir, fresh=fresh)
         return RunResults(base, tuple(folders), report, reused)
+
+
+def _driver_runtime(run: ExecutionConfig) -> ExecutionConfig:
+    """Let the driver load models on a head node that lacks the workers' GPUs."""
+    on_workers = run.backend == "ray" and run.device == "cuda"
+    return run.model_copy(update={"device": "auto"}) if on_workers else run
+
+
+def _finish_seed(scenario: Scenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
+    folder = RunDirectory(scenario.folder(seed))
+    log(f"seed {seed}: {folder.root}")
+    if not folder.done:
+        run_seed(scenario, seed, grid_for)
+    elif read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False:
+        log("         ran without run.baselines; use --fresh to evaluate the teachers too")
+    if scenario.run.baselines:
+        with folder.stage("baselines"):
+            get_task(scenario).add_baselines(scenario, seed, folder)
 
 
 def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
@@ -92,13 +106,27 @@ def open_engine(
     scenario: Scenario, on_message: MessageHook | None = None, client_app: ClientApp | None = None
 ) -> Iterator[GridFactory]:
     """Start the simulation backend and yield a factory for each seed's Flower ``Grid``."""
-    if scenario.run.backend == "ray":
-        from fedkd.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
+    run = scenario.run
 
-        with open_ray(scenario.clients.count, scenario.run.resources, client_app) as grid_for:
-            yield grid_for
-        return
-    with worker_pool(scenario.run.num_workers, scenario.plugins):
-        yield lambda folder, config: InlineGrid(
-            client_app, scenario.clients.count, config, on_message
-        )
+    def grid_for(folder: RunDirectory, config: UserConfig) -> InlineGrid:
+        options = None
+        if run.backend == "ray" or (run.num_workers > 1 and client_app is None):
+            names, folder = (
+                tuple(folder.read_manifest().clients),
+                RunDirectory(folder.root.resolve()),
+            )
+            options = partial(client_task_options, scenario, folder, names)
+        return InlineGrid(client_app, scenario.clients.count, config, on_message, options)
+
+    with start_workers(scenario, run.num_workers):
+        yield grid_for
+
+
+def start_workers(scenario: Scenario, num_workers: int) -> AbstractContextManager[None]:
+    """Return a context in which tasks run on Ray or, inline, on ``num_workers`` processes."""
+    if scenario.run.backend != "ray":
+        return worker_pool(num_workers, scenario.plugins)
+    from fedkd.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
+
+    plan_placement(scenario)
+    return open_ray(scenario.run, load_plugins(scenario.plugins))

@@ -11,16 +11,14 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar
 
 import joblib  # type: ignore[import-untyped]
 import torch
 
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.scenario.runtime import RuntimeConfig
+from fedkd.scenario.runtime import RUNTIME, RuntimeConfig
 
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
-RUNTIME: ContextVar[RuntimeConfig | None] = ContextVar("runtime", default=None)
 
 
 def current_runtime() -> RuntimeConfig:

@@ -290,16 +290,42 @@ class ReleaseConfig(BaseConfig):
     )
 
 
-class ResourcesConfig(BaseConfig):
-    """Compute resources per client for the Ray backend."""
+class ModelResources(BaseConfig):
+    """Resources that Ray reserves to train or query one model."""
 
-    num_cpus: PositiveFloat = Field(1.0, description="CPU cores per client; may be fractional.")
-    num_gpus: Annotated[float, Field(ge=0)] = Field(
-        0.0, description="GPUs per client. For example, 0.25 puts four clients on one GPU."
+    num_cpus: PositiveFloat | None = Field(
+        None, description="CPU cores per model; may be below 1. Defaults to `run.threads` or 1."
     )
-    memory_gb: PositiveFloat | None = Field(None, description="Memory per client, in GB.")
+    num_gpus: Annotated[float, Field(ge=0)] | None = Field(
+        None,
+        description="GPUs per model: 0.25 puts four on one GPU. If the cluster has GPUs, the "
+        "default is 1, except for bow, mlp, static, endpoint and predictions models.",
+    )
+    memory_gb: PositiveFloat | None = Field(None, description="Memory per model, in GB.")
+
+    @model_validator(mode="after")
+    def _check_fractions(self) -> Self:
+        for key, value in (("num_cpus", self.num_cpus), ("num_gpus", self.num_gpus)):
+            if value and (value < 1e-4 or (value > 1 and value % 1)):
+                message = "$key is $value, but Ray requires a whole number or 0.0001 to 1."
+                raise ScenarioError(message, key=key, value=value)
+        return self
+
+
+class ResourcesConfig(ModelResources):
+    """The Ray cluster, and the resources that it reserves for each model."""
+
     address: str | None = Field(
-        None, description="HOST:PORT of a running Ray cluster. By default, Ray starts locally."
+        None,
+        description="Ray cluster: HOST:PORT, 'auto' for the one that this machine has joined, or "
+        "'local' to start Ray for this run. Defaults to $RAY_ADDRESS, or else 'local'.",
+    )
+    teacher: ModelResources = Field(ModelResources(), description="Overrides for teachers.")
+    student: ModelResources = Field(
+        ModelResources(), description="Overrides for students and baselines."
+    )
+    models: dict[str, ModelResources] = Field(
+        {}, description="Overrides by model type, such as 'transformer'. These take precedence."
     )
 
 
@@ -308,7 +334,7 @@ class ExecutionConfig(RuntimeConfig):
 
     backend: Backend = Field(
         "inline",
-        description="Run the clients in this process (inline), in Flower's Ray simulation (ray) or "
+        description="Run the clients in this process (inline), as Ray tasks (ray) or "
         "in a deployment (remote).",
     )
     input_dir: str | None = Field(
@@ -324,7 +350,11 @@ class ExecutionConfig(RuntimeConfig):
     backoff: Annotated[float, Field(ge=0)] = Field(
         0.2, description="Delay before the first retry, in seconds. It doubles with each retry."
     )
-    timeout: PositiveFloat = Field(600.0, description="Timeout of a client request, in seconds.")
+    timeout: PositiveFloat = Field(
+        600.0,
+        description="Seconds that a client may stay silent or idle before its request fails. It "
+        "does not limit the duration of training.",
+    )
     baselines: bool = Field(
         True,
         description="Evaluate baselines: each teacher on the test set, and students trained on "

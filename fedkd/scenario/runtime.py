@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Literal
 
 from pydantic import Field
@@ -31,3 +32,6 @@ class RuntimeConfig(BaseConfig):
         """The settings that identify a result. Threads only count if it must be reproducible."""
         threads = (self.threads or 1) if self.deterministic else None
         return RuntimeConfig(device=self.device, threads=threads, deterministic=self.deterministic)
+
+
+RUNTIME: ContextVar[RuntimeConfig | None] = ContextVar("runtime", default=None)

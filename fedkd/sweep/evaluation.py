@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from math import isfinite
 
@@ -76,7 +77,8 @@ def _run_if_incomplete(trial: Trial) -> None:
     if not is_complete(trial):
         # The workers already run trials in parallel, so each trial runs its clients serially.
         run = scenario.run.model_copy(update={"num_workers": 1})
-        with disable_progress():
+        # On Ray, trials are threads, so muting them would mute the sweep too.
+        with nullcontext() if run.backend == "ray" else disable_progress():
             run_scenario(scenario.model_copy(update={"run": run}))
 
 

@@ -9,8 +9,9 @@ from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
 from fedkd._utils.uploads import upload_results
 from fedkd.data.samples import format_truncated
-from fedkd.engines.workers import parallel_starmap, worker_pool
+from fedkd.engines.tasks import coordinate
 from fedkd.errors import DataError
+from fedkd.experiment.runner import start_workers
 from fedkd.run_directory import lock_run_directory
 from fedkd.sweep.evaluation import TrialResult, run_trial
 from fedkd.sweep.page import write_sweep_page
@@ -22,7 +23,7 @@ from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
 @dataclass
 class SweepRunner:
-    """Run and evaluate the trials of a plan, in parallel if a worker pool is active."""
+    """Run and evaluate the trials of a plan, in parallel on Ray or in a worker pool."""
 
     plan: SweepPlan
     progress: Progress
@@ -33,7 +34,7 @@ class SweepRunner:
         names = tuple(self.plan.metrics)
         jobs = [(trial, names) for trial in unique.values()]
         results = {}
-        for folder, result in zip(unique, parallel_starmap(run_trial, jobs), strict=True):
+        for folder, result in zip(unique, coordinate(run_trial, jobs), strict=True):
             self.progress.advance(postfix=unique[folder].name)
             results[folder] = result
         return [results[trial.scenario.folder()] for trial in trials]
@@ -77,13 +78,8 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         if done and not settings.space:
             log(f"         {done} of {len(plan.trials)} trials already completed")
         total = None if settings.space else len(plan.trials)
-        with (
-            worker_pool(
-                min(plan.scenario.run.num_workers, total or settings.parallel_trials),
-                plan.scenario.plugins,
-            ),
-            Progress("Sweep", total) as progress,
-        ):
+        num_workers = min(plan.scenario.run.num_workers, total or settings.parallel_trials)
+        with start_workers(plan.scenario, num_workers), Progress("Sweep", total) as progress:
             runner = SweepRunner(plan, progress)
             evaluated = (
                 runner.search()

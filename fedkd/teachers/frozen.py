@@ -13,6 +13,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, softmax
 from fedkd._utils.imports import import_optional
+from fedkd._utils.remote_files import fetch, fetch_input
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
 from fedkd.models.base import (
@@ -24,6 +25,7 @@ from fedkd.models.base import (
     MaxLength,
 )
 from fedkd.models.hf import tokenization, transformer_network
+from fedkd.models.hf.hub import TOKENIZER_FILES
 from fedkd.models.hf.loading import (
     InferenceConfig,
     load_config,
@@ -40,6 +42,13 @@ from fedkd.training import trainer
 
 NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
 PredictFunction = Callable[[Sequence[str]], NamedProbs]
+_ONNX_FILES = (
+    *TOKENIZER_FILES,
+    "config.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "merges.txt",
+)
 
 
 class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
@@ -74,7 +83,10 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
 
 
 def _locate(name: str) -> Path:
-    path = Path(name).expanduser()
+    path = fetch_input(name)
+    if path.suffix == ".onnx":  # Its tokenizer and external weights are in separate files.
+        for file in (*_ONNX_FILES, f"{path.name}.data", f"{path.name}_data"):
+            fetch(Path(name).with_name(file))
     if path.suffix in (".onnx", ".skops"):
         if path.is_file():
             return path

@@ -16,6 +16,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays
+from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError, Notice
 from fedkd.protocol.release import fingerprint
 from fedkd.teachers.base import TOLERANCE, LabelMappedTeacher, TeacherContext, require_predictions
@@ -46,7 +47,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
 
     def files(self) -> Iterable[Path]:
         """Return the path of the predictions file."""
-        return (Path(self.path).expanduser(),)
+        return (fetch_input(self.path),)
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
         """Validate the file against the transfer set and warn about texts without a prediction."""

@@ -15,6 +15,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.imports import import_optional
+from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 from fedkd.models.base import MaxLength
 from fedkd.models.hf import tokenization
@@ -166,7 +167,7 @@ class CausalLM:
 
 
 def _locate(name: str) -> Path:
-    path = Path(name).expanduser()
+    path = fetch_input(name)
     if path.suffix != GGUF_SUFFIX:
         return resolve_model_dir(name)
     if not path.is_file():

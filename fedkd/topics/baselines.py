@@ -16,6 +16,7 @@ import torch
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.cache.keys import fields_except
+from fedkd.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.models.determinism import single_thread
 from fedkd.report.results import read_result
 from fedkd.run_directory import RunDirectory
@@ -55,9 +56,10 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         return
     topics, methods = scenario.topics or TopicsConfig(), parse_topic_methods(scenario.method)
     method = next((method for method in methods if method.alpha), TopicMethod())
-    with single_thread():
-        trainer = _build_trainer(topics, seed, folder)
-        baselines = {str(name): trainer.evaluate_cached(name, method) for name in topics.baselines}
+    trainer = _build_trainer(topics, seed, folder)
+    task = partial(Task, trainer.evaluate_cached, model=TOPIC_MODEL, reads=[folder.clients])
+    results = run_tasks(task((name, method), f"seed {seed}, {name}") for name in topics.baselines)
+    baselines: dict[str, Any] = dict(zip(topics.baselines, results, strict=True))
     topic_details = read_json(folder.root / "topics.json")
     for key, model in baselines.items():
         topic_details["topics"][key] = model["topics"]
@@ -87,6 +89,7 @@ class BaselineTrainer:
     evaluator: TopicEvaluator
     texts: Mapping[str, Sequence[str]]
 
+    @single_thread()
     def evaluate_cached(self, name: TopicBaseline, method: TopicMethod) -> dict[str, Any]:
         """Return a baseline's metrics from the cache, or else :meth:`train_and_evaluate` it."""
         root = self.folder.root

@@ -63,7 +63,7 @@ def plan(scenario: Scenario) -> Plan:
     methods = parse_topic_methods(scenario.method)
     queries, rounds = len(distinct_queries(methods)), scenario.rounds or RoundsConfig(count=1)
     run = scenario.run
-    engine = plan_placement(run.backend, count, run.resources, workers=run.num_workers).description
+    engine = plan_placement(scenario)
     corpus, documents = _load_corpus(scenario, seed)
     clients: tuple[PlannedClient, ...] = ()
     if run.backend == "remote":

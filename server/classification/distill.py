@@ -19,7 +19,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.cache.keys import digest, fields_except
 from fedkd.classification.transfer import StudentSamples
 from fedkd.data.samples import TextDataset
-from fedkd.engines.workers import parallel_starmap
+from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
@@ -119,8 +119,16 @@ class StudentTrainer:
         Training is parallel if the run has workers. Cached students are reused.
         """
         files = {m.key: self.folder.student(m.key) / "predictions.npz" for m in methods}
-        tasks = ((self, m, predictions[m.key], spaces[m.key]) for m in methods)
-        results = parallel_starmap(distill_student, tasks)
+        results = run_tasks(
+            Task(
+                distill_student,
+                (self, method, predictions[method.key], spaces[method.key]),
+                name=f"seed {self.seed}, {method.key}",
+                model=dict(self.model),
+                reads=[predictions[method.key].folder],
+            )
+            for method in methods
+        )
         for method, (records, seconds) in zip(methods, results, strict=True):
             if any(record not in self.folder.records(name) for name, record in records):
                 for name, record in records:  # unless an interrupted run has logged them

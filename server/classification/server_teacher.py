@@ -15,6 +15,7 @@ from fedkd.aggregation.weights import bias_vector
 from fedkd.data.samples import TextDataset, concat_datasets
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import random_inputs
+from fedkd.engines.tasks import Task, run_tasks
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
@@ -39,13 +40,8 @@ class ServerTeacher:
         self.dataset = data.train if path is None else data.validation
         self.model_dir = folder / "model" if path is None else Path(path)
         file = folder / "predictions.npz"
-        trainer.folder.cache.run(
-            "baselines",
-            [trainer.cache_inputs, data, path and self.model_dir],
-            folder,
-            ["model", file.name],
-            lambda: write_arrays(file, self._train_and_predict(data)),
-        )
+        name = f"seed {trainer.seed}, {SERVER_MODEL}"
+        list(run_tasks([Task(self._prepare, (data, file), name, model=dict(trainer.model))]))
         self.probs = {name: array.astype(np.float64) for name, array in read_arrays(file).items()}
 
     def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
@@ -94,6 +90,15 @@ class ServerTeacher:
             model = classifier.load_classifier(student, self.trainer.folder.cache.root)
             probs = predict_proba(model, self.validation.text)
         return -negative_log_likelihood(probs, self.validation.label)
+
+    def _prepare(self, data: ServerDataset, file: Path) -> None:
+        self.trainer.folder.cache.run(
+            "baselines",
+            [self.trainer.cache_inputs, data, self.settings.model_path and self.model_dir],
+            file.parent,
+            ["model", file.name],
+            lambda: write_arrays(file, self._train_and_predict(data)),
+        )
 
     @single_thread()
     def _train_and_predict(self, data: ServerDataset) -> dict[str, Float64Array]:

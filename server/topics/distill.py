@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +16,7 @@ from fedkd._utils.files import write_json
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.cache.keys import digest
+from fedkd.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.errors import rescope_error_key
 from fedkd.models.determinism import single_thread
 from fedkd.models.runtime import default_device, describe_device
@@ -105,8 +107,21 @@ class TopicStudentTrainer:
     documents: PublicDocuments
     max_client_weight: float = 1.0
 
-    def distill(self, method: TopicMethod) -> TopicStudent:
-        """Train and save a method's student with its loss history, unless it is cached."""
+    def distill_all(self, methods: Sequence[TopicMethod]) -> dict[str, TopicStudent]:
+        """Train one student per method, in parallel if the run has workers."""
+        reads, students = [self.predictions.folder, self.documents.folder], {}
+        task = partial(Task, self._distill, model=TOPIC_MODEL, reads=reads)
+        results = run_tasks(task((m,), f"seed {self.seed}, {m.key}") for m in methods)
+        for method, (device, seconds) in zip(methods, results, strict=True):
+            self.folder.log("events", {"event": "trained", "student": method.key, "device": device})
+            self.folder.end_stage(f"distill {method.key}", seconds)
+            folder = self.folder.student(method.key)
+            students[method.key] = TopicStudent(folder, load_topic_model(folder)[0])
+        return students
+
+    def _distill(self, method: TopicMethod) -> tuple[str, float]:
+        """Train and save a student unless it is cached; return its device and the seconds taken."""
+        start = time.perf_counter()
         settings = self.settings(method)
         folder = self.folder.student(method.key)
 
@@ -137,8 +152,7 @@ class TopicStudentTrainer:
         key += [self.documents.transfer, self.documents.texts, store.files(method)]
         output = str(folder.relative_to(self.folder.root))
         device = self.folder.cache.run("students", key, self.folder.root, [output], train)
-        self.folder.log("events", {"event": "trained", "student": method.key, "device": device})
-        return TopicStudent(folder, load_topic_model(folder)[0])
+        return device, time.perf_counter() - start
 
     def settings(self, method: TopicMethod) -> TopicModelSettings:
         """Return the student settings with the method's overrides applied."""

@@ -54,10 +54,7 @@ class TopicServer:
             checkpoint = read_json(file)
         self.protocol.dispatcher.out_of_budget.update(checkpoint.get("out_of_budget", ()))
         trainer = self._trainer(draw.round_index, history, checkpoint)
-        students = {}
-        for method in self.methods:
-            with folder.stage(f"distill {method.key}"):
-                students[method.key] = trainer.distill(method)
+        students = trainer.distill_all(self.methods)
         return TopicRound(folder, self.methods, trainer, checkpoint["teachers"], students)
 
     def score(self, outcome: TopicRound) -> float:

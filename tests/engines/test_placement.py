@@ -1,49 +1,66 @@
-"""Client concurrency and device placement."""
+"""The resources that Ray reserves for each model."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from fedkd.engines.placement import MachineResources, Placement, plan_placement
-from fedkd.errors import ScenarioError
-from fedkd.scenario.config import Backend, ResourcesConfig
+from fedkd.engines.placement import MachineResources, find_shortage, plan_placement, ray_request
+from fedkd.errors import EngineError, ScenarioError
+from fedkd.scenario.config import ExecutionConfig
 from tests.errors import raises
-
-
-def plan(
-    machine: MachineResources, backend: Backend = "ray", clients: int = 4, **resources: float
-) -> Placement:
-    return plan_placement(backend, clients, ResourcesConfig(**resources), machine)
-
+from tests.system.small import small
 
 MACHINE = MachineResources(cores=16, gpus=("A100", "H100"), memory=64e9)
+TRANSFORMER = {"model": "transformer"}
+TABLES = {"num_cpus": 2, "teacher": {"num_gpus": 0.5}, "models": {"bow": {"num_gpus": 0}}}
 
 
 @pytest.mark.parametrize(
-    ("resources", "concurrency"),
+    ("run", "model", "has_gpus", "expected"),
     [
-        ({"num_cpus": 4}, 4),
-        ({"num_cpus": 1, "num_gpus": 0.5}, 4),
-        ({"num_cpus": 0.1, "num_gpus": 1}, 2),
-        ({"num_cpus": 1, "memory_gb": 20}, 3),
-        ({"num_cpus": 8}, 2),
+        ({}, TRANSFORMER, True, [1, 1, 0]),
+        ({}, TRANSFORMER, False, [1, 0, 0]),
+        ({}, {"model": "bow"}, True, [1, 0, 0]),
+        ({}, TRANSFORMER | {"num_devices": 2}, True, [2, 2, 0]),
+        ({"device": "cuda"}, TRANSFORMER, False, [1, 1, 0]),
+        ({"device": "cpu", "threads": 4}, TRANSFORMER, True, [4, 0, 0]),
+        ({"resources": TABLES}, TRANSFORMER, True, [2, 0.5, 0]),
+        ({"resources": TABLES | {"memory_gb": 2}}, {"model": "bow"}, True, [2, 0, 2e9]),
     ],
 )
-def test_concurrency_is_limited_by_the_scarcest_resource(resources, concurrency):
-    placement = plan(MACHINE, clients=9, **resources)
-    assert placement.concurrency == concurrency
+def test_most_specific_resources_apply(run, model, has_gpus, expected):
+    request = ray_request(ExecutionConfig(**run), "teacher", model, has_gpus=has_gpus)
+    assert [demand.amount for demand in request.values()] == expected
+
+
+def test_a_single_node_must_meet_all_demands():
+    request = ray_request(ExecutionConfig(threads=4), "student", TRANSFORMER, has_gpus=True)
+    assert find_shortage(request, [{"CPU": 8}, {"CPU": 1, "GPU": 1}]) == request["GPU"]
+    assert find_shortage(request, [{"CPU": 4, "GPU": 1}]) is None
 
 
 @pytest.mark.parametrize(
-    ("name", "value"),
-    [("num_gpus", 3), ("num_cpus", 17), ("memory_gb", 65), ("num_cpus", 1.5), ("num_gpus", 1.5)],
+    ("resources", "key"),
+    [
+        ({"student": {"num_gpus": 3}}, "student.num_gpus"),
+        ({"num_cpus": 17}, "num_cpus"),
+        ({"models": {"bow": {"memory_gb": 65}}}, "models.bow.memory_gb"),
+        ({"num_cpus": 1.5}, "num_cpus"),
+        ({"teacher": {"num_gpus": 1.5}}, "teacher.num_gpus"),
+        ({"models": {"transfomer": {}}}, "models"),
+        ({"models": {"bow": {"gpus": 1}}}, "models.bow.gpus"),
+    ],
 )
-def test_excessive_or_fractional_resource_request_is_rejected(name, value):
-    with raises(ScenarioError, key=f"run.resources.{name}", value=value):
-        plan(MACHINE, **{name: value})
+def test_impossible_resource_request_is_rejected(resources, key):
+    with raises(ScenarioError, key=f"run.resources.{key}"):
+        plan_placement(small(Path(), run={"backend": "ray", "resources": resources}), MACHINE)
 
 
-def test_inline_backend_runs_sequentially_on_first_gpu_or_cpu():
-    assert plan(MACHINE, "inline").concurrency == 1
-    assert "A100" in plan(MACHINE, "inline").description
-    assert "CPU" in plan(MachineResources(1, (), 1e9), "inline").description
+def test_malformed_address_is_blamed_on_its_source(monkeypatch):
+    monkeypatch.setenv("RAY_ADDRESS", "ray://head:10001")
+    with raises(EngineError, key="RAY_ADDRESS", code="invalid_address"):
+        plan_placement(small(Path(), run={"backend": "ray"}))
+    with raises(EngineError, key="run.resources.address", code="invalid_address"):
+        plan_placement(small(Path(), run={"backend": "ray", "resources": {"address": "head"}}))

@@ -11,31 +11,33 @@ from operator import floordiv
 
 import pytest
 
-from fedkd.engines.workers import parallel_starmap, worker_pool
+from fedkd.engines import workers
+from fedkd.engines.tasks import Task, coordinate, run_tasks
+from fedkd.engines.workers import worker_pool
 from fedkd.errors import EngineError
+from fedkd.training import trainer
 from tests.errors import raises
+from tests.system.small import run, small
 
 
-def test_parallel_starmap_preserves_order_across_worker_processes():
+def test_pool_preserves_order_across_worker_processes():
     tasks = [(number, 3) for number in range(20)]
     with worker_pool(2):
         results, processes = (
-            list(parallel_starmap(floordiv, tasks)),
-            set(parallel_starmap(os.getpid, [()] * 20)),
+            list(coordinate(floordiv, tasks)),
+            set(coordinate(os.getpid, [()] * 20)),
         )
-    assert (
-        results == list(parallel_starmap(floordiv, tasks)) == [number // 3 for number in range(20)]
-    )
+    assert results == list(coordinate(floordiv, tasks)) == [number // 3 for number in range(20)]
     assert len(processes) == 2
     assert os.getpid() not in processes
-    assert set(parallel_starmap(os.getpid, [()])) == {os.getpid()}
+    assert set(coordinate(os.getpid, [()])) == {os.getpid()}
 
 
 def test_task_exception_propagates_and_pool_remains_usable():
     with worker_pool(2):
         with pytest.raises(ZeroDivisionError):
-            list(parallel_starmap(floordiv, [(1, 1), (1, 0)]))
-        assert list(parallel_starmap(floordiv, [(7, 2)])) == [3]
+            list(coordinate(floordiv, [(1, 1), (1, 0)]))
+        assert list(coordinate(floordiv, [(7, 2)])) == [3]
 
 
 def test_interrupt_does_not_wait_for_running_tasks():
@@ -45,7 +47,7 @@ def test_interrupt_does_not_wait_for_running_tasks():
     threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
     try:
         with worker_pool(2), pytest.raises(KeyboardInterrupt):
-            list(parallel_starmap(time.sleep, [(60,), (60,)]))
+            list(coordinate(time.sleep, [(60,), (60,)]))
     finally:
         signal.signal(signal.SIGINT, previous)
     assert time.monotonic() - start < 50
@@ -53,7 +55,7 @@ def test_interrupt_does_not_wait_for_running_tasks():
 
 def test_worker_crash_raises_engine_error():
     with worker_pool(2), raises(EngineError, code="worker_died"):
-        list(parallel_starmap(os._exit, [(1,)]))
+        list(coordinate(os._exit, [(1,)]))
 
 
 def test_workers_inherit_sys_path_and_ignore_modules_in_working_directory(tmp_path, monkeypatch):
@@ -65,5 +67,43 @@ def test_workers_inherit_sys_path_and_ignore_modules_in_working_directory(tmp_pa
     import user_module  # type: ignore[import-not-found]
 
     with worker_pool(2):
-        assert list(parallel_starmap(user_module.double, [(1,), (2,)])) == [2, 4]
-        assert list(parallel_starmap(rgb_to_hsv, [(0, 0, 0)])) == [(0, 0, 0)]
+        assert list(coordinate(user_module.double, [(1,), (2,)])) == [2, 4]
+        assert list(coordinate(rgb_to_hsv, [(0, 0, 0)])) == [(0, 0, 0)]
+
+
+BUSY = """
+import time
+from fedkd._utils.heartbeat import ACTIVITY
+from fedkd._utils.progress import Progress
+with ACTIVITY.busy():
+    Progress("teacher", 7).advance()
+    time.sleep(2.5)
+1 / 0
+"""
+
+
+def test_idle_and_frozen_workers_are_replaced_while_a_busy_one_reports_progress(monkeypatch):
+    statuses = []
+    monkeypatch.setattr(workers, "log_status", lambda _, status: statuses.append(status))
+    with worker_pool(2):
+        results = run_tasks(
+            [Task(time.sleep, (600,), timeout=0.5), Task(exec, (BUSY, {}), timeout=0.5)]
+        )
+        assert next(results) is None
+        with pytest.raises(ZeroDivisionError):  # It ran to its last line.
+            next(results)
+        monkeypatch.setattr(workers, "GRACE_SECONDS", 0)
+        assert list(run_tasks([Task(signal.raise_signal, (signal.SIGSTOP,), timeout=0.5)])) == [
+            None
+        ]
+        assert list(coordinate(floordiv, [(7, 2)] * 4)) == [3] * 4
+    assert any("1/7" in status for status in statuses)
+
+
+def test_teacher_that_trains_for_five_times_the_timeout_finishes(tmp_path, monkeypatch):
+    timeout, fit, clock, calls = 60, trainer.fit, time.monotonic, []
+    monkeypatch.setattr(time, "monotonic", lambda: clock() + 5 * timeout * len(calls))
+    monkeypatch.setattr(trainer, "fit", lambda *args, **kw: calls.append(1) or fit(*args, **kw))
+    options = {"output_dir": str(tmp_path), "timeout": timeout, "max_retries": 0}
+    assert run(small(tmp_path, method=[{"name": "cross-entropy"}], run=options)).done
+    assert len(calls) >= 4

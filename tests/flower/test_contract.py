@@ -14,14 +14,13 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.proto.fleet_pb2 import PushMessagesRequest
 from flwr.serverapp import Grid
-from flwr.supercore import telemetry
 
 from fedkd import _flower
 from fedkd._flower.chunking import MAX_INLINE_BYTES, OutgoingMessage
 from fedkd._flower.control import SuperLinkControl, connect_control
 from fedkd._flower.executor import RunQueue, execute_run
 from fedkd._flower.node import connect_client
-from fedkd._flower.runtime import disable_telemetry, set_identity, set_message_id
+from fedkd._flower.runtime import set_identity, set_message_id
 from fedkd._flower.serde import content_bytes, decode_content, encode_content
 from fedkd._flower.shamir import combine_shares, create_shares
 from fedkd._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
@@ -60,14 +59,6 @@ def test_node_run_and_message_ids_are_set_in_flower_metadata() -> None:
     set_message_id(request, "first")
     assert (request.metadata.src_node_id, request.metadata.run_id) == (1, 42)
     assert Message(RecordDict(), reply_to=request).metadata.reply_to_message_id == "first"
-
-
-def test_telemetry_can_be_disabled_after_import(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(telemetry, "FLWR_TELEMETRY_ENABLED", "1")
-    monkeypatch.setattr(telemetry, "_get_source_id", lambda: "test")
-    monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: pytest.fail("event was sent"))
-    disable_telemetry()
-    assert telemetry.create_event(telemetry.EventType.PING, None) == "disabled"
 
 
 def test_threshold_many_shares_recover_the_secret() -> None:

@@ -98,9 +98,8 @@ def test_sweep_paths_are_relative_to_scenario_file_or_to_cwd_on_command_line():
     assert Path(plan.source.make_trial(values).scenario.data.source).samefile("data.csv")
 
 
-@pytest.mark.parametrize("backend", ["inline", pytest.param("ray", marks=pytest.mark.slow)])
-def test_moved_project_reuses_its_results_until_the_data_change(backend):
-    folder = fedkd.run(write(), {"run.output_dir": "project/runs", "run.backend": backend}).folder
+def test_moved_project_reuses_its_results_until_the_data_change():
+    folder = fedkd.run(write(), {"run.output_dir": "project/runs"}).folder
     with chdir(Path("project").rename("moved")):
         saved = load_scenario(f"runs/s/{folder.name}/0/scenario.toml")
         assert saved.config_hash == folder.name and Path(saved.data.source).samefile("data.csv")

@@ -73,9 +73,6 @@ def test_pretrained_teachers_give_identical_results_on_all_backends(
     assert report["membership"]["client-3"]["confidence"]["members"] == 8
     assert any("client-3" in note for note in report["notes"])
 
-    (ray,) = run_scenario(clients.scenario("ray")).seeds
-    assert read_json(ray.result)["hashes"] == result["hashes"]
-    check_ledger(ray)
     remote, ledgers = clients.run_deployed(inline)
     assert read_json(remote.result)["hashes"] == result["hashes"]
     assert len(ledgers.sides) == 2 and not ledgers.differences

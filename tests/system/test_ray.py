@@ -1,4 +1,4 @@
-"""The Ray backend: equivalence with the inline backend, failure handling and cleanup."""
+"""A private Ray instance: equivalence with the inline backend, failures and cleanup."""
 
 from __future__ import annotations
 
@@ -9,39 +9,29 @@ import subprocess
 import sys
 import tempfile
 import time
-from importlib import import_module
 from pathlib import Path
 
+import psutil
 import pytest
-from flwr.app import Context, Message
-from flwr.clientapp import ClientApp
-from ray.thirdparty_files import psutil
 
-from clients.app import app
 from fedkd._utils.files import read_json
 from fedkd.engines import ray_cluster
 from fedkd.engines.placement import detect_resources
+from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import EngineError
-from fedkd.experiment.runner import run_scenario
+from fedkd.experiment.runner import open_engine, run_scenario
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from tests.errors import raises
-from tests.system.small import COMMAND, MIXED_TEACHERS, small, write_scenario
+from tests.system.small import COMMAND, small, write_scenario
 
-SERVER = {"max_samples": 100, "select_on_validation": True}
 RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
 
 
-def ray_scenario(out: Path, *, actors: int = 2, **changes: object) -> Scenario:
-    cores = detect_resources().cores
-    cpus = cores / actors if cores < actors else cores // actors
-    run = {
-        "output_dir": str(out),
-        "chunk_size": 64,
-        "backend": "ray",
-        "resources": {"num_cpus": cpus},
-    }
-    return small(out, teacher=MIXED_TEACHERS, server=SERVER, run=run, **changes)
+def ray_scenario(out: Path, **changes: object) -> Scenario:
+    resources = {"address": "local", "num_cpus": detect_resources().cores}  # one worker
+    run = {"output_dir": str(out), "chunk_size": 64, "backend": "ray", "resources": resources}
+    return small(out, run=run, **changes)
 
 
 def ray_processes(processes: list[psutil.Process]) -> list[str]:
@@ -70,7 +60,6 @@ def environment_snapshot() -> dict[str, str]:
 @pytest.fixture
 def no_leaks(monkeypatch):
     """Assert that a test leaks no Ray process, temporary directory or environment variable."""
-    import_module("flwr.simulation")  # Flower sets an environment variable on first import.
     with tempfile.TemporaryDirectory(prefix="r") as temp_dir:  # Other tests may start Ray too.
         monkeypatch.setattr(tempfile, "tempdir", temp_dir)
         environment = environment_snapshot()
@@ -83,7 +72,7 @@ def no_leaks(monkeypatch):
 @pytest.fixture(scope="module")
 def inline(tmp_path_factory) -> RunDirectory:
     out = tmp_path_factory.mktemp("inline")
-    return run_scenario(small(out, teacher=MIXED_TEACHERS, server=SERVER)).seeds[0]
+    return run_scenario(small(out)).seeds[0]
 
 
 def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
@@ -109,7 +98,7 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
 def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(
     inline, tmp_path, monkeypatch, no_leaks
 ):
-    """Shadowing packages, a stale cluster file and a stale RAY_ADDRESS are all ignored."""
+    """The same instance then times out an idle task and gives up on one that keeps crashing."""
     for package in ("clients", "fedkd"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("raise RuntimeError('the wrong one')\n")
@@ -120,32 +109,12 @@ def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_add
         patch.chdir(tmp_path)
         patch.setenv("RAY_TMPDIR", str(stale.parent))
         patch.setenv("RAY_ADDRESS", "127.0.0.1:9")
-        folder = run_scenario(ray_scenario(tmp_path / "runs")).seeds[0]
-    assert_same_run(inline, folder)
-
-
-@pytest.mark.slow
-def test_single_ray_actor_matches_inline(inline, tmp_path, no_leaks):
-    assert_same_run(inline, run_scenario(ray_scenario(tmp_path, actors=1)).seeds[0])
-
-
-class CrashingClientApp(ClientApp):
-    """A ClientApp that exits abruptly for one client, simulating an out-of-memory kill."""
-
-    def __call__(self, message: Message, context: Context) -> Message:
-        if context.node_config["partition-id"] == 2 and message.metadata.message_type != "query":
-            os._exit(1)
-        return app(message, context)
-
-
-@pytest.mark.slow
-def test_actor_crash_aborts_run_before_timeout(tmp_path, no_leaks):
-    scenario = ray_scenario(tmp_path)
-    start = time.monotonic()
-    with raises(EngineError, code="worker_died"):
-        run_scenario(scenario, client_app=CrashingClientApp())
-    assert time.monotonic() - start < scenario.run.timeout
-    assert not RunDirectory(scenario.folder(0)).done
+        scenario = ray_scenario(Path("runs"))
+        with open_engine(scenario):
+            assert_same_run(inline, run_scenario(scenario).seeds[0])
+            assert list(run_tasks([Task(time.sleep, (600,), timeout=0.5)])) == [None]
+            with raises(EngineError, code="worker_died", key="run.resources.student.memory_gb"):
+                list(run_tasks([Task(os._exit, (1,))]))
 
 
 @pytest.mark.slow
@@ -162,7 +131,7 @@ def test_interrupt_terminates_all_ray_processes(tmp_path):
     with subprocess.Popen(
         command, cwd=tmp_path, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as run:
-        processes = wait_for_actors(run)
+        processes = wait_for_task(run)
         os.killpg(run.pid, signal.SIGINT)
         _, errors = run.communicate(timeout=60)
     _, alive = psutil.wait_procs(processes, timeout=10)
@@ -171,20 +140,20 @@ def test_interrupt_terminates_all_ray_processes(tmp_path):
     assert "Traceback" not in errors
 
 
-def wait_for_actors(run: subprocess.Popen[str]) -> list[psutil.Process]:
+def wait_for_task(run: subprocess.Popen[str]) -> list[psutil.Process]:
     parent = psutil.Process(run.pid)
     deadline = time.monotonic() + 240  # Ray starts slowly on a loaded machine.
     while time.monotonic() < deadline and run.poll() is None:
         processes = parent.children(recursive=True)
-        if any("ClientAppActor" in name for name in ray_processes(processes)):
+        if any("ray::execute" in name for name in ray_processes(processes)):
             return processes
         time.sleep(0.1)
-    raise AssertionError(f"no actor started: {run.stderr.read() if run.stderr else ''}")
+    raise AssertionError(f"no task started: {run.stderr.read() if run.stderr else ''}")
 
 
 @pytest.mark.slow
 def test_unusable_cluster_address_raises_engine_error(tmp_path, monkeypatch, no_leaks):
-    monkeypatch.setattr(ray_cluster, "CLUSTER_TIMEOUT", 1.0)
+    monkeypatch.setattr(ray_cluster, "CONNECT_TIMEOUT", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         with raises(EngineError, code="not_ray"):

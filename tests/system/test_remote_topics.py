@@ -1,4 +1,4 @@
-"""Equivalence of topic modeling runs across the inline, Ray and remote backends."""
+"""Equivalence of topic modeling runs across the inline and remote backends."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.deploy.submit import run_remote
-from fedkd.engines.placement import detect_resources
 from fedkd.experiment.runner import run_scenario
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
@@ -29,11 +28,9 @@ HETEROGENEOUS_TEACHERS = {
 }
 
 
-def make_scenario(out: Path, actors: int | None = None) -> Scenario:
-    """Return a two-round scenario with heterogeneous teachers, on Ray if ``actors`` is set."""
+def make_scenario(out: Path) -> Scenario:
+    """Return a two-round scenario with heterogeneous teachers."""
     run = {"output_dir": str(out), "chunk_size": 4096, "backoff": 0.0}
-    if actors is not None:
-        run |= {"backend": "ray", "resources": {"num_cpus": detect_resources().cores / actors}}
     return small_topics(
         out, topics={"teacher": HETEROGENEOUS_TEACHERS}, rounds={"count": 2}, run=run
     )
@@ -58,7 +55,6 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
 
 def test_topic_run_is_identical_across_backends(tmp_path: Path) -> None:
     inline = run_scenario(make_scenario(tmp_path / "inline")).seeds[0]
-    assert_same_run(inline, run_scenario(make_scenario(tmp_path / "ray", 2)).seeds[0])
     with deployed(tmp_path, make_scenario(tmp_path / "remote"), inline, NAMES) as deployment:
         (submitted,) = run_remote(
             deployment.scenario, deployment.address, deployment.ca, deployment.token

@@ -1,4 +1,4 @@
-"""Equivalence of multi-round runs across the inline, Ray and remote backends."""
+"""Equivalence of multi-round runs across the inline and remote backends."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import pytest
 
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.deploy.submit import run_remote
-from fedkd.engines.placement import detect_resources
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
@@ -66,17 +65,6 @@ def test_client_declining_codistillation_keeps_teacher_while_others_train(
     refused = [e["client"] for e in inline.records("ledger") if "refused" in e["metric_names"]]
     assert refused == ["work", "work"]
     assert events(inline, code="consensus_refused", key="allow_codistillation")
-
-
-@pytest.mark.parametrize("actors", [1, 2])
-def test_multi_round_ray_run_matches_inline(
-    actors: int, inline: RunDirectory, tmp_path: Path
-) -> None:
-    cpus = max(detect_resources().cores / actors, 0.5)
-    cpus = cpus if cpus < 1 else int(cpus)
-    assert_same_run(
-        inline, run(three_rounds(tmp_path, backend="ray", resources={"num_cpus": cpus}))
-    )
 
 
 def test_multi_round_deployment_matches_inline(tmp_path: Path) -> None:

@@ -94,14 +94,3 @@ def test_topic_client_predicts_idempotently_and_rejects_invalid_requests(recorde
     words = "\n".join(checkpoint["vocabulary"])
     with raises(ReleaseError, key="vocabulary_id"):
         client.train({"vocabulary": words, "vocabulary_id": "0" * 64, "round": 0})
-
-
-@pytest.mark.slow
-def test_ray_backend_matches_inline_backend(tmp_path):
-    pytest.importorskip("ray")
-    hashes = []
-    for backend in ("inline", "ray"):
-        run = {"output_dir": str(tmp_path / backend), "chunk_size": 150, "backend": backend}
-        folder = run_scenario(small_topics(tmp_path, run=run)).seeds[0]
-        hashes.append(read_json(folder.result)["hashes"])
-    assert hashes[0] == hashes[1]

@@ -16,6 +16,7 @@ from safetensors import safe_open
 
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.imports import import_optional
+from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 from fedkd.models.base import Precision
 from fedkd.models.hf.hub import (
@@ -44,7 +45,7 @@ def resolve_model_dir(name: str) -> Path:
     Raises:
         ModelError: If the model or one of its files is missing.
     """
-    path = Path(name).expanduser()
+    path = fetch_input(name)
     if path.is_dir():
         folder = path
     elif path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:

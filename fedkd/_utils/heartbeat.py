@@ -1,0 +1,74 @@
+"""Liveness and progress of the running task, which tell slow work from stalled work."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+INTERVAL_SECONDS = 1.0
+
+
+class Activity:
+    """Measure how long a task neither trains, computes nor reports progress.
+
+    Attributes:
+        progress: The latest progress message. It can reveal dataset sizes, so it must never be
+            sent by a deployed client.
+    """
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Start measuring a new task."""
+        self.progress, self._busy = "", False
+        self._last, self._longest = _idle_clock(), 0.0
+
+    @property
+    def max_idle(self) -> float:
+        """The longest idle period of the task so far, in seconds."""
+        return max(self._longest, 0.0 if self._busy else _idle_clock() - self._last)
+
+    def report(self, progress: str = "") -> None:
+        """Record that the task has advanced."""
+        self._longest, self._last = self.max_idle, _idle_clock()
+        self.progress = progress or self.progress
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Count the whole block as active, however long it waits for a device, lock or download."""
+        self.report()
+        self._busy = True
+        try:
+            yield
+        finally:
+            self.report()
+            self._busy = False
+
+
+def _idle_clock() -> float:
+    return time.monotonic() - time.process_time()
+
+
+ACTIVITY = Activity()  # A process executes one task at a time.
+
+
+@contextmanager
+def heartbeats(send: Callable[[str, float], object]) -> Iterator[None]:
+    """Call ``send`` with the task's progress and idle time once per second, from a thread."""
+    done = threading.Event()
+
+    def loop() -> None:
+        while not done.wait(INTERVAL_SECONDS):
+            send(ACTIVITY.progress, ACTIVITY.max_idle)
+
+    thread = threading.Thread(target=loop, daemon=True)
+    ACTIVITY.reset()
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()

@@ -1,0 +1,238 @@
+"""Three Ray nodes without a shared disk: a head without resources, and two workers with a GPU."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import ray
+
+from fedkd._utils.files import read_json
+from fedkd.engines import ray as ray_engine
+from fedkd.engines.ray_cluster import connect
+from fedkd.engines.tasks import Task, run_tasks
+from fedkd.errors import EngineError
+from fedkd.experiment.runner import open_engine, run_scenario
+from fedkd.run_directory import completed_seeds
+from fedkd.scenario.config import ExecutionConfig
+from fedkd.scenario.load import load_scenario
+from fedkd.sweep.plan import plan_sweep
+from fedkd.sweep.runner import run_sweep
+from fedkd.training.checkpoints import Checkpoint
+from tests.errors import raises
+from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
+from tests.system.small import run, same_result, small, write_scenario
+from tests.topics.small_run import small_topics
+
+pytestmark = pytest.mark.slow
+METHOD = [{"name": "cross-entropy"}]
+PLUGIN = """
+import os, time, torch
+from pathlib import Path
+from typing import Literal
+from fedkd.methods.baselines import CrossEntropy
+from fedkd.models.bow.config import BagOfWords
+from fedkd.training.checkpoints import MIN_INTERVAL
+
+class Observed(CrossEntropy):
+    name: Literal["observed"] = "observed"
+
+    def loss(self, *arguments):
+        if torch.is_grad_enabled():
+            with (SIGNALS / f"steps-{os.getpid()}").open("a") as file:
+                step = file.tell() + file.write(".")
+            if step == 1 and (SIGNALS / "hold").exists():
+                time.sleep(MIN_INTERVAL)
+            while step == 5 and (SIGNALS / "hold").exists():
+                time.sleep(0.1)
+        return super().loss(*arguments)
+
+class Slow(BagOfWords):
+    model: Literal["slow"] = "slow"
+
+    def build(self, *arguments, **options):
+        if (SIGNALS / "delay").exists():
+            time.sleep(float((SIGNALS / "delay").read_text()))
+            (SIGNALS / "delay").unlink()
+        return super().build(*arguments, **options)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Start the head only. The tests share one connection, so that workers import fedkd once."""
+    cluster = Cluster(tmp_path_factory.mktemp("driver"))
+    with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(dir="/tmp") as scratch:
+        for name in ("RAY_TMPDIR", "TMPDIR"):
+            patch.setenv(name, scratch)
+        patch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
+        patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+        patch.setenv("RAY_health_check_period_ms", "500")
+        patch.setenv("RAY_kill_idle_workers_interval_ms", "0")
+        patch.delenv("RAY_ADDRESS", raising=False)
+        try:
+            cluster.start_head()
+            wait_until(Path(scratch, "ray", "ray_current_cluster").exists)
+            with connect("auto"):
+                yield cluster
+        finally:
+            cluster.kill()
+
+
+@pytest.fixture
+def out(cluster) -> Path:
+    """Add workers without waiting for them, as an autoscaler would; return a driver directory."""
+    while len(cluster.nodes) < 3:
+        cluster.add_worker()
+    return Path(tempfile.mkdtemp(dir=cluster.driver_dir))
+
+
+def options(out: Path, backend: str = "ray", **changes: object) -> dict[str, object]:
+    hardware = {"device": "cpu", "deterministic": True, "resources": {"num_gpus": 1}}
+    return {"output_dir": str(out / backend), "backend": backend, **hardware, **changes}
+
+
+@contextmanager
+def no_training_in_driver():
+    with pytest.MonkeyPatch.context() as patch:  # Every training loop creates a checkpoint.
+        patch.setattr(Checkpoint, "__init__", lambda *_: pytest.fail("The driver trained."))
+        yield
+
+
+def with_plugin(out: Path, signals: Path, overrides: list[str], **tables):
+    (out / "plugin.py").write_text(f"{PLUGIN}\nSIGNALS = Path({str(signals)!r})")
+    scenario = small(out, plugins=[str(out / "plugin.py")], method=METHOD, **tables)
+    return load_scenario(write_scenario(out / "s.toml", scenario), overrides)
+
+
+def test_task_that_no_node_fits_fails_after_the_timeout(cluster):
+    config = ExecutionConfig(timeout=1, resources={"student": {"num_cpus": 2}})
+    with ray_engine.open_ray(config), raises(EngineError, key="run.resources.student.num_cpus"):
+        list(run_tasks([Task(os.getpid, ())]))
+
+
+def test_workers_get_a_gpu_and_exchange_files_with_the_driver(cluster, out):
+    (out / "old").write_bytes(data := os.urandom(300_000))
+
+    def move(folder: Path, name: str):
+        return (folder / "old").rename(folder / "new"), Path(name).exists(), ray.get_gpu_ids()
+
+    with open_engine(small(out, run=options(out))):
+        [(file, visible, gpus)] = run_tasks([Task(move, (out, str(out)), writes=[out])])
+    assert list(out.iterdir()) == [file] and file.read_bytes() == data
+    assert len(gpus) == 1 and visible == (not cluster.isolation)
+    assert not list(Path(os.environ["TMPDIR"]).glob("fedkd-*/0"))
+
+
+def test_file_transfers_do_not_oversubscribe_the_nodes(out):
+    with ray_engine.open_ray(ExecutionConfig()):
+        tasks = [Task(os.getpid, (), reads=[out / str(i) for i in range(20)])] * 20
+        assert len(set(run_tasks(tasks))) <= 2
+
+
+def test_worker_with_other_source_code_is_rejected(out, monkeypatch):
+    monkeypatch.setattr(ray_engine, "code_hash", lambda: "other")
+    with raises(EngineError, code="version_mismatch"):
+        run(small(out, run=options(out)))
+
+
+def rounds(out: Path, run):
+    server = {"max_samples": 100, "use_as_teacher": False, "pretrain_teachers": True}
+    clients = {"count": 2, "evaluate_student": True}
+    return small(out, method=METHOD, rounds={"count": 2}, server=server, clients=clients, run=run)
+
+
+def topics(out: Path, run):
+    return small_topics(out, topics={"baselines": ["centralized"]}, rounds={"count": 2}, run=run)
+
+
+def secure_aggregation(out: Path, run):
+    return small(out, method=METHOD, privacy={"secure_aggregation": True}, run=run)
+
+
+def local_model(out: Path, settings):
+    saved = run(small(out, method=METHOD)).student("cross-entropy")
+    teacher = {"model": "frozen", "name": str(saved)}
+    return small(out, method=METHOD, teacher=teacher, run=settings)
+
+
+@pytest.mark.parametrize("make", [rounds, topics, secure_aggregation, local_model])
+def test_cluster_matches_inline_backend(make, out):
+    inline, remote = (make(out, options(out, backend)) for backend in ("inline", "ray"))
+    expected = run_scenario(inline).seeds[0]
+    with no_training_in_driver():
+        assert same_result(expected, run_scenario(remote).seeds[0])
+
+
+def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):
+    monkeypatch.setenv("FEDKD_CACHE", str(out / "cache"))
+    scenario = small(out, method=METHOD, run=options(out, baselines=False))
+    plan = plan_sweep(write_scenario(out / "s.toml", scenario), grid=["student.epochs=[1,2,3]"])
+    with no_training_in_driver():
+        run_sweep(plan)
+    stages = [read_json(file) for file in out.glob("ray/**/.stages/*.json")]
+    reused = ["reused" in stage for stage in stages if stage["stage"] == "teachers"]
+    assert sorted(reused) == [False] * 4 + [True] * 8
+
+
+def test_teacher_that_trains_for_five_times_the_timeout_finishes(out, tmp_path):
+    slow = ['teacher.override=[{clients=[0], model="slow"}]']
+    scenario = with_plugin(out, tmp_path, slow, run=options(out, timeout=1))
+
+    def delay_training(direction, message, data):
+        if direction == "down" and message.metadata.message_type == "train.teacher":
+            (tmp_path / "delay").write_text("5")
+
+    folder = run(scenario, tap=delay_training)
+    assert folder.done and not (tmp_path / "delay").exists()
+    assert not [e for e in folder.records("events") if e.get("request", "").startswith("train")]
+
+
+def test_seeds_overlap_and_resume_after_a_node_dies_mid_epoch(cluster, out, tmp_path):
+    overrides = ['method=[{name="observed"}]', "data.transfer.num_augmented=0"]
+    student = {"epochs": 3, "batch_size": 50}  # three steps per epoch
+    inline, remote = (
+        with_plugin(out, tmp_path, overrides, seeds=[0, 1], student=student, run=options(out, name))
+        for name in ("inline", "ray")
+    )
+    expected = run_scenario(inline).seeds
+    (tmp_path / f"steps-{os.getpid()}").rename(uninterrupted := tmp_path / "inline")
+    (tmp_path / "hold").touch()
+
+    def steps() -> dict[int, int]:
+        return {int(file.name[6:]): file.stat().st_size for file in tmp_path.glob("steps-*")}
+
+    def kill_when_both_students_are_in_their_second_epoch():
+        try:
+            wait_until(lambda: list(steps().values()) == [5, 5])
+            cluster.kill(min(steps()))
+        finally:
+            (tmp_path / "hold").unlink()
+
+    with ThreadPoolExecutor() as threads, no_training_in_driver():
+        killer = threads.submit(kill_when_both_students_are_in_their_second_epoch)
+        actual = run_scenario(remote).seeds
+    killer.result()
+    assert len(cluster.nodes) == 2 and all(map(same_result, expected, actual))
+    assert sum(steps().values()) == uninterrupted.stat().st_size + 2  # only steps 4 and 5 repeat
+
+
+@pytest.mark.parametrize("line", [RUN, SUBMIT], ids=["run", "submit"])
+def test_guide_command_runs_on_the_cluster(line, cluster, tmp_path, monkeypatch):
+    if len(cluster.nodes) == 1:
+        cluster.add_worker()
+    # The GPU only exists on the cluster, so a local Ray instance would refuse this scenario.
+    settings = options(tmp_path, "inline", baselines=False)
+    write_scenario(tmp_path / "scenario.toml", small(tmp_path, method=METHOD, run=settings))
+    results = tmp_path / "inline" if line == RUN else cluster.driver_dir / "runs"
+    if line == SUBMIT and not HAS_JOB_SERVER:  # Run the entry point as the job server would.
+        monkeypatch.setenv("RAY_ADDRESS", f"127.0.0.1:{cluster.port}")
+        line = line.partition(" -- ")[2]
+    subprocess.run(cluster.command(line), cwd=tmp_path, check=True, timeout=600)
+    assert completed_seeds(results / "small")
