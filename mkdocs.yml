@@ -33,6 +33,7 @@ nav:
       - Non-IID clients: non-iid.md
       - Hyperparameter sweeps: sweep.md
       - Running on a Ray cluster: cluster.md
+      - Caching and distilling again: cache.md
       - Pretrained teachers: teachers.md
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import lazy_loader
 
 if TYPE_CHECKING:
-    from fedkd.api import load_student, plan, run
+    from fedkd.api import load_student, plan, redistill, run
     from fedkd.distillation.api import DistillResult, distill, open_set_odds
     from fedkd.experiment.results import RunResults
     from fedkd.methods.base import Method, Requirements
@@ -39,13 +39,14 @@ __all__ = [
     "load_student",
     "open_set_odds",
     "plan",
+    "redistill",
     "run",
 ]
 # `attach_stub` would avoid repeating the names, but Flower's app bundle omits .pyi files.
 __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
-        "api": ["load_student", "plan", "run"],
+        "api": ["load_student", "plan", "redistill", "run"],
         "distillation.api": ["DistillResult", "distill", "open_set_odds"],
         "experiment.results": ["RunResults"],
         "methods.base": ["Method", "Requirements"],

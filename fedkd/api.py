@@ -10,9 +10,12 @@ from typing import Any
 from fedkd.errors import ScenarioError
 from fedkd.experiment import runner
 from fedkd.experiment.python_inputs import ScenarioLike, open_scenario
+from fedkd.experiment.redistill import redistill_run
 from fedkd.experiment.results import RunResults, find_student_dir
+from fedkd.experiment.reuse import add_cache_forecast, describe_reuse
 from fedkd.registry import load_plugins
 from fedkd.report.terminal.plan import Plan
+from fedkd.run_directory import completed_seeds
 from fedkd.student import Student
 from fedkd.task import make_plan, task_from_student
 
@@ -28,7 +31,7 @@ def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> 
         3
     """
     with open_scenario(scenario, overrides) as resolved:
-        return make_plan(resolved)
+        return add_cache_forecast(make_plan(resolved))
 
 
 def run(
@@ -45,7 +48,8 @@ def run(
             of ``Method`` classes or instances, and ``clients.partition`` a flwr-datasets
             ``Partitioner``.
         overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
-        fresh: Whether to first delete earlier results of the same configuration.
+        fresh: Whether to first delete earlier results of the same configuration. Stages
+            with unchanged inputs still come from the cache, unless ``FEDKD_CACHE`` is ``off``.
 
     Returns:
         The metrics as a DataFrame, the student, and the paths of the results and the HTML report.
@@ -73,9 +77,36 @@ def run(
             )
         results = runner.run_scenario(resolved, fresh=fresh)
     if seeds := list(results.reused_seeds):
-        message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to recompute them."
+        message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to rerun them."
         print(message, file=sys.stderr)
+    elif reused := describe_reuse(results.seeds):
+        print(f"Reused {reused} from the cache.", file=sys.stderr)
     return results
+
+
+def redistill(
+    folder: str | Path, overrides: Mapping[str, Any] | None = None, *, exclude: Iterable[str] = ()
+) -> RunResults:
+    """Distill new students from a finished run's stored releases, at no further privacy cost.
+
+    For example, ``redistill("runs/quickstart", {"method": "kd"}, exclude=["food"])``.
+
+    Args:
+        folder: Directory of a simulated or deployed run. The new run is written next to it.
+        overrides: Changes to the student, methods or aggregation, as in :func:`run`.
+        exclude: Names of clients whose releases are left out.
+
+    Raises:
+        ValueError: If the changes need other releases, the run had several rounds, or clients are
+            excluded or reweighted after secure aggregation.
+        FedkdError: If there is no finished run, or its releases are corrupt.
+    """
+    sources, names = (
+        completed_seeds(Path(folder)),
+        [exclude] if isinstance(exclude, str) else exclude,
+    )
+    with open_scenario(sources[0].scenario, overrides) as scenario:
+        return redistill_run(sources, scenario, list(names))
 
 
 def load_student(

@@ -188,6 +188,11 @@ def plugin_hash(file: str | Path) -> str | None:
     return None if plugin is None else plugin.sha256
 
 
+def plugin_modules(files: Iterable[str]) -> list[ModuleType]:
+    """Return the modules of those plugin files that have been imported."""
+    return [_plugins[path].module for path in map(Path, files) if path in _plugins]
+
+
 def patching_plugins() -> list[ModuleType]:
     """Return the imported plugins that define no configuration class, so act by side effects."""
     return [

@@ -114,7 +114,7 @@ class RunDirectory:
     @property
     def cache(self) -> StageCache:
         """The cache shared by all runs in the output directory, or else one for this run alone."""
-        layout = re.fullmatch(r"(.*/)[^/]+/[0-9a-f]{12}/\d+", str(self.root.absolute()))
+        layout = re.fullmatch(r"(.*/)[^/]+/[0-9a-f]{12,16}/\d+", str(self.root.absolute()))
         shared = shared_cache_dir(layout[1]) if layout else None
         return StageCache(shared or self.root / "cache", shares_stages=shared is not None)
 
@@ -152,6 +152,11 @@ class RunDirectory:
     def deployment(self) -> Path:
         """File that lists the clients of a deployment. It does not exist in a simulation."""
         return self.root / "deployment.json"
+
+    @property
+    def origin(self) -> Path:
+        """File with the source run and the excluded clients, written by ``fedkd distill``."""
+        return self.root / "origin.json"
 
     @property
     def transfer_predictions(self) -> Path:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from fedkd._utils.files import append_jsonl, read_jsonl
-from fedkd.errors import ReleaseError
+from fedkd._utils.files import append_jsonl, read_json, read_jsonl
+from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.privacy.ledger import hash_release
 from fedkd.protocol.release import Release, RowRange, fingerprint
+from fedkd.run_directory import RunDirectory
 
 RECEIVED_FILE = "received.jsonl"
 FRAMING_BYTES = 4096  # maximum size of a message excluding its arrays
@@ -58,6 +60,24 @@ class PublicSet:
         first, last = self.row_range
         starts = range(first, last, self.chunk_size)
         return tuple((start, min(start + self.chunk_size, last)) for start in starts)
+
+
+def drop_excluded_clients(folder: RunDirectory, clients: Iterable[str]) -> list[str]:
+    """Delete the copied releases of the clients that ``fedkd distill`` excludes; list the rest."""
+    excluded = read_json(folder.origin)["excluded"]
+    for client in excluded:
+        for directory in (folder.transfer_predictions, folder.test_predictions):
+            shutil.rmtree(directory / client, ignore_errors=True)
+    if kept := [client for client in clients if client not in excluded]:
+        return kept
+    raise ScenarioError("$key leaves no client with releases.", key="exclude", value=excluded)
+
+
+def not_stored_error(what: str) -> ScenarioError:
+    """Build the error for a release that ``fedkd distill`` needs but cannot request."""
+    message = f"These settings need {what}, which the stored releases do not include."
+    hint = "Use `fedkd run`, which queries the clients again."
+    return ScenarioError(message, code="release_not_stored", hint=hint)
 
 
 @dataclass(frozen=True)

@@ -29,8 +29,6 @@ _AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs", "adversary")
 
 def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) -> Metrics:
     """Restore this round's teacher or call ``fit``, which may depend on further ``inputs``."""
-    if get_pretrained_teacher(client) is not None:
-        return fit()
     files = [client.folder / "private.jsonl", client.public_folder / LABELED_FILE]
     if client.config.pretrain_teacher:
         files.append(client.folder / "test.jsonl")

@@ -78,6 +78,11 @@ def hash_file(path: Path) -> str:
     return _cached_hash(path.absolute(), stat.st_mtime_ns, stat.st_size)
 
 
+def modification_stamp(path: Path) -> int:
+    """Return a number that changes when a file, or any file in a directory, is modified."""
+    return hash(tuple(file.stat().st_mtime_ns for file in list_files([path]).values()))
+
+
 def hash_directory(folder: Path, *names: str) -> str:
     """Return one SHA-256 hash over the named files and subdirectories of a directory."""
     files = list_files(folder / name for name in names).values()

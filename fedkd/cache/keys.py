@@ -78,7 +78,7 @@ def _describe(value: Any) -> object:
         return hash_directory(fetch(value), "")
     if isinstance(value, ModuleType):
         # After an edit, this process may be running either version.
-        return [(_first_hash(file), hash_file(file)) for file in _source_files(value)]
+        return [(_first_hash(file), hash_file(file)) for file in source_files(value)]
     if isinstance(value, BaseModel):
         kind, files = type(value), list(getattr(value, "files", tuple)())
         if not kind.__module__.startswith("fedkd."):
@@ -90,8 +90,6 @@ def _describe(value: Any) -> object:
         return fields_except(value)
     if hasattr(value, "indptr"):  # a sparse matrix
         return value.shape, value.indptr, value.indices, value.data
-    if isinstance(value, set | frozenset):
-        return sorted(value)
     if (array := np.asarray(value, order="C")).dtype.hasobject:
         raise TypeError(f"Cannot derive a cache key from {type(value).__name__}.")
     return array.dtype.str, array.shape, hashlib.sha256(array.data).hexdigest()
@@ -100,7 +98,7 @@ def _describe(value: Any) -> object:
 _first_hash = cache(hash_file)
 
 
-def _source_files(root: ModuleType) -> list[Path]:
+def source_files(root: ModuleType) -> list[Path]:
     """List a module's file and those it imports, except from fedkd and other installed packages."""
     modules, files = [root], []
     for module in modules:

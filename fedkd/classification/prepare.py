@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fedkd._utils.files import hash_files, list_files, write_rows
 from fedkd._utils.seeds import teacher_seed
+from fedkd.cache.keys import source_files
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
@@ -35,6 +36,7 @@ from fedkd.models.bow.ngrams import WORD_PATTERN
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.client_config import LABELED_FILE
+from fedkd.registry import plugin_modules
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
@@ -90,6 +92,8 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
+    for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
+        files |= list_files(source_files(module)[1:])
     files |= list_files(name for name in names if name)
     return hash_files(files, scenario.run.input_dir) | commits
 
@@ -158,7 +162,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             client.train,
             label_set=label_sets.get(client.name),
             seed=teacher_seed(seed, client.name),
-            cache_dir=shared_cache_dir(scenario.run.output_dir),
+            cache_dir=shared_cache_dir(scenario.folder().parents[1]),
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]

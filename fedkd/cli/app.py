@@ -21,6 +21,7 @@ import typer.main
 from fedkd import __version__
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
+from fedkd.cli.cache import cache
 from fedkd.cli.calibrate import calibrate
 from fedkd.cli.compare import compare
 from fedkd.cli.deploy import app as deploy_app
@@ -81,7 +82,7 @@ def run(
     *,
     overrides: Overrides = None,
     fresh: Annotated[
-        bool, typer.Option(help="Delete existing results instead of resuming.")
+        bool, typer.Option(help="Delete existing results instead of resuming. Keeps the cache.")
     ] = False,
     quiet: Quiet = False,
     backend: Annotated[
@@ -120,18 +121,47 @@ def run(
     from fedkd._utils.progress import disable_progress
     from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.results import run_warnings
+    from fedkd.experiment.reuse import describe_reuse
     from fedkd.experiment.runner import run_scenario
     from fedkd.task import get_task
 
     progress = disable_progress() if quiet else nullcontext()
     with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
         results = run_scenario(scenario, fresh=fresh, log=log)
+        if reused := describe_reuse(results.seeds):
+            log(f"reused   {reused}")
         get_task(scenario).print_table(results.folder)
         for text in run_warnings(results.seeds):
             typer.echo(f"warning  {text}", err=True)
     typer.echo(f"report   {results.report}")
     for folder in results.seeds:
         typer.echo(f"result   {folder.result}")
+
+
+@app.command()
+def distill(
+    run_folder: RunPath,
+    overrides: Overrides = None,
+    exclude: Annotated[
+        list[str] | None, typer.Option(metavar="CLIENT", help="Leave out this client's releases.")
+    ] = None,
+) -> None:
+    """Distill new students from a finished run's stored releases, contacting no client."""
+    typer.echo(f"distilling from {run_folder}")
+    from fedkd.experiment.integrity import report_corruption
+    from fedkd.experiment.redistill import redistill_run
+    from fedkd.run_directory import completed_seeds
+    from fedkd.scenario.load import load_scenario
+    from fedkd.task import get_task
+
+    sources = completed_seeds(run_folder)
+    scenario = load_scenario(sources[0].scenario, overrides or [])
+    with report_corruption(run_folder):
+        results = redistill_run(sources, scenario, exclude or [])
+    get_task(scenario).print_table(results.folder)
+    for text in results.warnings:
+        typer.echo(f"warning  {text}", err=True)
+    typer.echo(f"report   {results.report}")
 
 
 @app.command()
@@ -143,10 +173,11 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
     scenario = load_scenario(file, overrides or [])
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     with spinner("reading the data"), add_error_locations(file, overrides or []):
+        from fedkd.experiment.reuse import add_cache_forecast
         from fedkd.report.terminal.plan import format_plan
         from fedkd.task import make_plan
 
-        plan = make_plan(scenario)
+        plan = add_cache_forecast(make_plan(scenario))
     typer.echo(format_plan(plan, width))
     if scenario.sweep is not None and scenario.sweep.axes:
         from fedkd.sweep.plan import check_sweep
@@ -294,6 +325,7 @@ app.command()(calibrate)
 app.command()(export)
 app.command()(push)
 app.command()(sweep)
+app.command()(cache)
 
 
 def _discard(line: str) -> None:

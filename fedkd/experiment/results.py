@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedkd._utils.files import read_json, read_json_or_none
-from fedkd.errors import ModelError, closest
+from fedkd.cache.keys import code_hash
+from fedkd.cache.stages import read_stamps
+from fedkd.errors import ModelError, Notice, closest
 from fedkd.models.serialization import check_model_format
 from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.student import Student
@@ -117,6 +119,9 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
     texts = [text for manifest in manifests for text in manifest.get("warnings", ())]
     texts += [text for seed in seeds for text in seed.warnings()]
+    if any(stamp["code"] != code_hash() for seed in seeds for stamp in read_stamps(seed.root)):
+        text = "Another version of fedkd computed these results. Update them with --fresh."
+        texts.insert(0, Notice(text, code="code_changed"))
     distinct = tuple(dict.fromkeys(texts))
     more = len(distinct) - MAX_WARNINGS
     return (*distinct[:MAX_WARNINGS], *([f"and {more} more in the report"] if more > 0 else []))

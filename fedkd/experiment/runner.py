@@ -53,7 +53,7 @@ def run_scenario(
     check_execution(scenario.run)
     plan_placement(scenario)
     base = scenario.folder()
-    with use_runtime(_driver_runtime(scenario.run)), lock_run_directory(base):
+    with use_runtime(driver_runtime(scenario.run)), lock_run_directory(base):
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
@@ -75,7 +75,7 @@ def run_scenario(
         return RunResults(base, tuple(folders), report, reused)
 
 
-def _driver_runtime(run: ExecutionConfig) -> ExecutionConfig:
+def driver_runtime(run: ExecutionConfig) -> ExecutionConfig:
     """Let the driver load models on a head node that lacks the workers' GPUs."""
     on_workers = run.backend == "ray" and run.device == "cuda"
     return run.model_copy(update={"device": "auto"}) if on_workers else run

@@ -12,6 +12,7 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, softmax
+from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch, fetch_input
 from fedkd.errors import ModelError, rescope_error_key
@@ -77,7 +78,7 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
     def predict_raw(self, texts: Sequence[str]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""
         path = _locate(self.name)
-        version = path.stat().st_mtime_ns, default_device(), num_threads()
+        version = modification_stamp(path), default_device(), num_threads()
         with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
             return _open(path, version, self.model_dump_json())(texts)
 

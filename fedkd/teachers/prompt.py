@@ -14,6 +14,7 @@ import torch
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
@@ -76,7 +77,7 @@ class CausalLMTeacher(InferenceConfig, PromptedTeacher):
         """
         path = _locate(self.name)
         lm = load_causal_lm(
-            path, (path.stat().st_mtime_ns, default_device()), self.name, self.inference
+            path, (modification_stamp(path), default_device()), self.name, self.inference
         )
         examples = self._truncate(lm, [text for text, _ in context.examples])
         shots = [

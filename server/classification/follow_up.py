@@ -9,6 +9,7 @@ from fedkd.subclass.query import FollowUpQuery, encode_membership
 
 from ..protocol import accept_metrics, collect_chunks
 from ..requests import Request, RequestDispatcher
+from ..store import not_stored_error
 from .store import FollowUpStore, PredictionStore
 
 
@@ -33,6 +34,10 @@ def request_follow_ups(
             query,
         )
         unfinished = [client for client in clients if store.missing_chunks(client)]
+        if dispatcher.folder.origin.is_file():
+            if len(unfinished) == len(clients):
+                raise not_stored_error(f"{query.kind} for this method and set of clients")
+            continue
         failed = set(unfinished) - set(_send_consensus(dispatcher, store, unfinished))
         name, kind = query.name, query.kind
         fields: dict[str, Scalar] = {**query.split.to_fields(), "kind": kind, "name": name}

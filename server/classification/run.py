@@ -175,7 +175,7 @@ class ClassificationServer:
         views = method_views(
             predictions, all_teachers, methods, aggregation, agreement_scores=agreement
         )
-        if checkpoint is None:
+        if checkpoint is None or folder.origin.is_file():
             spaces = self.method_spaces
             queries = [
                 q for m in methods for q in follow_up_queries(m, views[m.key], spaces[m.key])

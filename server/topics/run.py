@@ -22,6 +22,7 @@ from fedkd.topics.protocol.vocabulary import build_shared_vocabulary
 
 from ..protocol import discover_clients
 from ..requests import require_quorum
+from ..store import drop_excluded_clients, not_stored_error
 from ..task import ClientSample, RunContext
 from .distill import PublicDocuments, TopicStudentTrainer
 from .protocol import TopicProtocol
@@ -54,6 +55,9 @@ class TopicServer:
             checkpoint = read_json(file)
         self.protocol.dispatcher.out_of_budget.update(checkpoint.get("out_of_budget", ()))
         trainer = self._trainer(draw.round_index, history, checkpoint)
+        if folder.origin.is_file():
+            write_json(file, checkpoint := self._select_stored(trainer.predictions, checkpoint))
+            trainer = self._trainer(draw.round_index, history, checkpoint)
         students = trainer.distill_all(self.methods)
         return TopicRound(folder, self.methods, trainer, checkpoint["teachers"], students)
 
@@ -66,6 +70,20 @@ class TopicServer:
     def evaluate(self, history: Sequence[TopicRound]) -> SeedResult:
         """Evaluate the topics of students and teachers."""
         return evaluate_topic_models(self.context, history)
+
+    def _select_stored(
+        self, store: TopicTeacherPredictions, checkpoint: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Check the releases copied by ``fedkd distill``, and drop those of excluded clients."""
+        if not all(store.files(method) for method in self.methods):
+            raise not_stored_error("word distributions of another type or temperature")
+        kept = drop_excluded_clients(self.context.folder, store.clients)
+        if len(kept) < len(store.clients) and self.topics.vocabulary.strategy != "public":
+            message = "The vocabulary still reflects the word counts of the excluded clients."
+            self.context.folder.warn(Notice(message, code="excluded_vocabulary"))
+        for name in ("clients", "teachers"):
+            checkpoint[name] = {c: m for c, m in checkpoint[name].items() if c in kept}
+        return checkpoint
 
     def _trainer(
         self, round_index: int, history: Sequence[TopicRound], checkpoint: Mapping[str, Any]

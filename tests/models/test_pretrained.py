@@ -136,7 +136,6 @@ def test_encoder_fingerprint_depends_on_weights_and_max_length_but_not_path(
     with torch.no_grad():
         next(backbone.parameters())[0, 0] += 1
     backbone.save_pretrained(tmp_path / "copy")
-    load_sentence_encoder.cache_clear()
     assert (
         load_sentence_encoder(copy, 32).fingerprint
         != load_sentence_encoder(tiny_bert, 32).fingerprint
@@ -149,7 +148,6 @@ def test_load_classifier_rejects_missing_or_modified_encoder(tiny_bert: str, tmp
     assert isinstance(built.encoder, SentenceEncoder)
     built.save(tmp_path / "head", LABELS)
     shutil.rmtree(tmp_path / "body")
-    load_sentence_encoder.cache_clear()
     with raises(ModelError, key="model.name", code="missing_directory"):
         classifier.load_classifier(tmp_path / "head")
     bundled_dir = tmp_path / "head" / "encoder"
@@ -160,7 +158,6 @@ def test_load_classifier_rejects_missing_or_modified_encoder(tiny_bert: str, tmp
     )
     tokenizer = train_tokenizer(["other words entirely"], 290, 64)
     tokenizer.save_pretrained(bundled_dir)
-    load_sentence_encoder.cache_clear()
     with raises(ModelError, key="encoder"):
         classifier.load_classifier(tmp_path / "head")
 

@@ -18,7 +18,6 @@ from fedkd.cli.app import app
 from fedkd.errors import ModelError
 from fedkd.experiment.results import predict_texts
 from fedkd.models.determinism import single_thread
-from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.scenario.topics import PreprocessingConfig, TopicModelConfig
 from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -170,6 +169,5 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     )
     shutil.rmtree(student / "encoder")
     write_tiny_bert(student / "encoder", ["other texts", "than before"])
-    load_sentence_encoder.cache_clear()
     with raises(ModelError, key="encoder"):
         load_predictor(student).predict(text)

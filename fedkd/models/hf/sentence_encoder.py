@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.files import modification_stamp
 from fedkd._utils.progress import track
 from fedkd.cache.texts import cached_embeddings
 from fedkd.models.base import Precision
@@ -140,9 +141,13 @@ def fixed_shape_batches(lengths: Int64Array, tokens: int) -> Iterator[Int64Array
             yield np.resize(indices[start : start + size], size)
 
 
-@lru_cache(maxsize=2)
 def load_sentence_encoder(name: str, max_tokens: int) -> SentenceEncoder:
     """Load a sentence encoder by Hub ID or local path, or raise :class:`ModelError`."""
+    return _load_encoder(name, max_tokens, modification_stamp(Path(name).expanduser()))
+
+
+@lru_cache(maxsize=2)
+def _load_encoder(name: str, max_tokens: int, mtime: int) -> SentenceEncoder:
     tokenizer, backbone, network, dim = _load(name)
     limit = token_limit(tokenizer, backbone.config, max_tokens)
     fingerprint = _fingerprint(tokenizer, backbone, limit, network)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from textwrap import fill
 
 from rich.cells import cell_len
@@ -51,6 +51,7 @@ class Plan:
         releases: (heading, description) pairs on the clients' releases and privacy guarantees.
         students: The name of each student and a description of its training targets.
         warnings: Likely problems with the scenario or its data.
+        cached: Lower bound on the stages of each kind that the first unfinished seed reuses.
     """
 
     scenario: Scenario
@@ -62,6 +63,7 @@ class Plan:
     releases: tuple[PlanItem, ...]
     students: tuple[PlanItem, ...]
     warnings: tuple[str, ...]
+    cached: dict[str, int] = field(default_factory=dict)
 
     def __repr__(self) -> str:
         return format_plan(self)

@@ -1,0 +1,128 @@
+"""Distill new students from the releases stored in a finished run, without contacting clients."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, suppress
+from itertools import takewhile
+from pathlib import Path
+
+from fedkd._utils.files import truncate_name, write_json
+from fedkd._utils.uploads import upload_results
+from fedkd.cache.keys import digest
+from fedkd.engines.apps import import_app_module
+from fedkd.engines.inline import InlineGrid
+from fedkd.errors import Notice, ScenarioError
+from fedkd.experiment.prepare import write_scenario
+from fedkd.experiment.results import RunResults
+from fedkd.experiment.runner import driver_runtime, start_workers
+from fedkd.experiment.settings import flatten_keys
+from fedkd.methods import parse_methods
+from fedkd.methods.secure_aggregation import plan_secure_aggregation
+from fedkd.models.runtime import use_runtime
+from fedkd.run_directory import RunDirectory, completed_seeds, lock_run_directory
+from fedkd.scenario.base import unknown_client_error
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.load import load_scenario
+from fedkd.task import check_execution, get_task
+
+_SERVER_SIDE = re.compile(
+    r"(name|seeds|plugins|student|method|aggregation|topics\.student|data\.transfer\.num_selected"
+    r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
+)
+# What the server had before it trained students, and the simulated clients' ledgers.
+_COPIED = (
+    "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
+    "public/*.* nodes/* server/*.jsonl *_predictions/[!.]*/* clients/*/ledger.jsonl"
+)
+
+
+def redistill_run(
+    sources: Sequence[RunDirectory], scenario: Scenario, exclude: Collection[str]
+) -> RunResults:
+    """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
+    original, excluded = load_scenario(sources[0].scenario), sorted(set(exclude))
+    _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
+    origin, output_dir = sources[0].root.resolve().parent, scenario.run.output_dir
+    if output_dir == original.run.output_dir:  # which was relative to another working directory
+        output_dir = str(origin.parents[1])
+    if scenario.seeds != original.seeds:
+        sources = [completed_seeds(origin / str(seed))[0] for seed in scenario.seeds]
+    name = f"{scenario.name}-distill-{digest([origin.parts[-2:], excluded])[:6]}"
+    backend = scenario.run.backend.replace("remote", "inline")
+    local = {"output_dir": output_dir, "backend": backend, "baselines": False}
+    changes = {
+        "name": truncate_name(name, name),
+        "seeds": tuple(int(source.root.resolve().name) for source in sources),
+        "run": scenario.run.model_copy(update=local),
+        "clients": scenario.clients.model_copy(update={"evaluate_student": False}),
+        "baseline": (),
+    }
+    scenario, task = scenario.model_copy(update=changes), get_task(scenario)
+    task.check(scenario)
+    check_execution(scenario.run)
+    base, folders = scenario.folder(), [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
+    with ExitStack() as stack, lock_run_directory(base), use_runtime(driver_runtime(scenario.run)):
+        stack.callback(_remove_if_empty, base)
+        stack.enter_context(start_workers(scenario, scenario.run.num_workers))
+        for seed, source, folder in zip(scenario.seeds, sources, folders, strict=True):
+            shutil.rmtree(folder.root, ignore_errors=True)  # finished students are in the cache
+            try:
+                _copy_releases(source, folder, excluded)
+                write_scenario(folder, scenario)
+                no_clients = InlineGrid(None, 0, {})
+                import_app_module("server.run").run_seed(no_clients, scenario, seed, folder)
+            except BaseException:
+                shutil.rmtree(folder.root)
+                raise
+        report = task.write_report(base)
+        upload_results(base, output_dir, fresh=False)
+        return RunResults(base, tuple(folders), report)
+
+
+def _remove_if_empty(base: Path) -> None:
+    with suppress(OSError):
+        base.rmdir()
+        base.parent.rmdir()
+
+
+def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: list[str]) -> None:
+    hint = "Use `fedkd run`, which queries the clients again."
+    before, after = (dict(flatten_keys(s.model_dump(by_alias=True))) for s in (old, new))
+    for key in before | after:
+        values = before.get(key), after.get(key)
+        if values[0] != values[1] and not (_SERVER_SIDE.match(key) or isinstance(values[0], dict)):
+            message = "$key cannot be changed, because the stored releases were made with $value."
+            raise ScenarioError(message, key=key, value=values[0], hint=hint)
+    for name in excluded:
+        if name not in names:
+            raise unknown_client_error("exclude", name, names)
+    if old.rounds is not None and old.rounds.count > 1:
+        message = "$key is $value, so each release depends on the method and on all other clients."
+        raise ScenarioError(message, key="rounds.count", value=old.rounds.count, hint=hint)
+    if new.needs_instance_weights and not old.needs_instance_weights:
+        message = "$key must be 'none', because the clients released no instance weights."
+        raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
+    if old.privacy is not None and old.privacy.secure_aggregation:
+        plans = {
+            plan_secure_aggregation(parse_methods(s.method), s.aggregation, s.privacy, len(names))
+            for s in (old, new)
+        }
+        if excluded or len(plans) > 1 or old.needs_instance_weights != new.needs_instance_weights:
+            message = "With $key, only a sum is stored: no client can be removed or reweighted."
+            raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+
+
+def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:
+    write_json(folder.origin, {"run": str(source.root), "excluded": excluded})
+    for file in (file for pattern in _COPIED.split() for file in source.root.glob(pattern)):
+        copy = folder.root / file.relative_to(source.root)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+    for event in takewhile(lambda e: e.get("stage") != "clients", source.records("events")):
+        folder.log("events", event)
+    if excluded:
+        text = f"The students were distilled without the releases of {', '.join(excluded)}."
+        folder.warn(Notice(text, code="clients_excluded", clients=excluded))

@@ -1,0 +1,257 @@
+"""Change each key of the schema and each input file: cached and uncached results must be equal.
+
+Cache keys cover all settings except a few listed ones. Those, and a sample of the rest, are always
+tested. Run all keys with ``pytest tests/cache/test_every_key.py -m ""``.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+import numpy as np
+import pytest
+from pydantic import BaseModel
+
+from clients.classification import stages
+from fedkd.errors import FedkdError
+from fedkd.methods import METHODS
+from fedkd.models import MODELS
+from fedkd.privacy.mechanisms import MECHANISMS
+from fedkd.requests import REQUESTS
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.schema import is_list
+from fedkd.task import get_task
+from fedkd.topics.method import TopicMethod
+from fedkd.validation import nested_config_type
+from tests.cache.tiny import GAUSSIAN, TOPICS, complete, outcome, tiny, write_data
+from tests.tiny_bert import write_tiny_bert
+
+DP_SGD = {"privacy": {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}}
+KNOT = {"method": [{"name": "knot"}], "labels": {"geometry": "ordinal", "keep": list("abc")}}
+KNOT["labels.values"] = [0, 1, 3]
+# The settings under which keys take effect. All matching patterns apply, in order.
+CONTEXTS: dict[str, dict[str, Any]] = {
+    "labels.*": KNOT,
+    "labels.rename": {"labels": None},
+    "method.*": KNOT,
+    "labels.override.*": {"labels.override": [{"clients": [0], "label_map": {"ab": ["a", "b"]}}]},
+    "data.context_turns": {
+        "data.transfer.source": "public.csv",
+        "data.source": {"train": "data.csv", "test": "test.csv"},
+    },
+    "data.transfer.from": {"data.source": {"train": "data.csv", "validation": "public.csv"}},
+    "clients.names": {"data.domain_column": "site", "clients.partition.by": "domain"},
+    "clients.partition.alpha": {"clients.partition": {"by": "dirichlet", "alpha": 9}},
+    "clients.partition.shards*": {"clients.partition.by": "shards"},
+    "teacher.override.*": {"teacher.override": [{"clients": [0], "epochs": 1}]},
+    "server.*": {"server.max_samples": 24},
+    "server.from": {"data.source": {"train": "data.csv", "validation": "public.csv"}},
+    "server.domain": {"data.domain_column": "site"},
+    "rounds.*": {"rounds": {"count": 2, "digest_epochs": 1, "revisit_epochs": 1}},
+    "topics*": TOPICS,
+    "topics.[ts]*": {"topics.baselines": ["centralized"]},
+    "topics.teacher.override.*": {"topics.teacher.override": [{"clients": [0], "epochs": 4}]},
+    "baseline.*": {"baseline": [{"name": "fedprox", "num_rounds": 1, "learning_rate": 0.1}]},
+    "release.top_k": {"release.encoding": "top-k"},
+    "release.*bias*": {"method.0.weights": "bias", "release.num_bias_inputs": 20},
+    "privacy.*": {"privacy": {}},
+    "privacy.*epsilon": DP_SGD,
+    "privacy.*delta": DP_SGD,
+    "privacy.unit": GAUSSIAN,
+    "privacy.mechanism.*": DP_SGD,
+    "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
+    "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
+    "*.positions": {"labels.override": [{"clients": [0], "positions": {"low": 0, "high": 3}}]},
+    "*.early_stopping.metric": {"server": {"max_samples": 24, "use_as_teacher": False}},
+    "topics.centralized": {"clients.count": 1},
+    "privacy.mechanism.name": {"privacy.mechanism": None, "privacy.epsilon": None},
+    "*.normalize_weights": {"method.0.objective": "sum"},
+    "*.word_loss": {"method.0.latent_weight": 0.1},
+    "adversary.*": {"adversary": [{"kind": "farthest", "clients": [0]}]},
+}
+# Values for the keys whose type does not suggest a valid one. The first matching pattern applies.
+VALUES: dict[str, Any] = {
+    "name": "other",
+    "*.display_name": "other",
+    "labels.geometry": "hybrid",
+    "rounds.count": 3,
+    "faults.clients": ["client-0"],
+    "*.max_df": 0.3,
+    "*.public_fraction": 0.3,
+    "*.source": "public.csv",
+    "*.from": "validation",
+    "*.text_column": "other",
+    "*_column": "site",
+    "*.delimiter": ",",
+    "data.max_samples": 120,
+    "*max_samples": 28,
+    "*.num_selected": 20,
+    "*.samples_per_round": 15,
+    "labels.values": [0, 5, 6],
+    "labels.coordinates": [[0], [5], [6]],
+    "labels.keep": list("cba"),
+    "labels.rename": {"a": "d"},
+    "*.label_map": {"c": "c"},
+    "*.positions": {"high": 1.5},
+    "clients.names": list("zyx"),
+    "clients.partition.by": "quantity",
+    "*.domain": "x",
+    "topics*.encoder": "lsa:5",
+    "topics.baselines": ["prodlda"],
+    "topics.*.max_[fs]*": 30,
+    "topics.vocabulary.epsilon": 1000.0,
+    "*.code_version": "2",
+    "*.chunk_size": 50,
+    "*.noise_multiplier": 9.0,
+    "*delta": 1e-4,
+    "*.max_queries": 10**6,
+    "*.max_bytes": 10**9,
+    "*.allowed_mechanisms": ["none"],
+    "*.allowed_requests": list(REQUESTS),
+}
+VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES
+EXEMPT = {
+    "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend run.num_workers",
+    "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
+    "tested with an endpoint": "data.labeled",
+    "they have no other valid value": "topics:method.0.name student.loss student.*classes",
+}
+
+
+def schema_keys(table: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, field in table.model_fields.items():
+        key, nested = prefix + (field.alias or name), nested_config_type(field.annotation)
+        if nested:
+            yield from schema_keys(nested, f"{key}.0." if is_list(field.annotation) else f"{key}.")
+        else:
+            yield key, field
+
+
+TABLES = {
+    "": Scenario,
+    "teacher.": MODELS.find("bow"),
+    "student.": MODELS.find("bow"),
+    "method.0.": METHODS.find("knot"),
+    "topics:method.0.": TopicMethod,
+    "privacy.mechanism.": MECHANISMS.find("dp-sgd"),
+}
+FIELDS = {
+    key: field
+    for prefix, table in TABLES.items()
+    for key, field in schema_keys(table, prefix)
+    if not any(fnmatch(key, pattern) for pattern in " ".join(EXEMPT.values()).split())
+}
+IGNORED = {*stages._UNRELATED, *stages._AFTER_TRAINING}
+ALWAYS = {key for key in FIELDS if key.rpartition(".")[2] in IGNORED} | {
+    *("seeds", "teacher.epochs", "student.epochs", "labels.power", "adversary.0.kind"),
+    *("aggregation.robust", "rounds.consensus", "server.max_samples", "privacy.epsilon"),
+    *("topics.teacher.epochs", "topics:method.0.alpha"),
+}
+
+
+def candidates(annotation: Any) -> list[Any]:
+    if get_origin(annotation) is Literal:
+        return list(get_args(annotation))
+    inner = [value for argument in get_args(annotation) for value in candidates(argument)]
+    if get_origin(annotation) is tuple:
+        return [[value] for value in inner]
+    by_type = ((bool, [True, False]), (int, [2, 3]), (float, [0.4, 2.0]))
+    return next((values for kind, values in by_type if annotation is kind), inner)
+
+
+def vary(key: str, folder: Path) -> tuple[Scenario, Scenario]:
+    """Return two valid scenarios that differ in ``key``."""
+    context = [changes for pattern, changes in CONTEXTS.items() if fnmatch(key, pattern)]
+    listed = [value for pattern, value in VALUES.items() if fnmatch(key, pattern)][:1]
+    before, field = tiny(folder, *context), FIELDS[key]
+    for value in listed or [v for v in candidates(field.annotation) if v != field.default]:
+        with suppress(FedkdError):
+            after = tiny(folder, *context, {key.rpartition(":")[2]: value})
+            get_task(after).check(after)
+            if after.model_dump() != before.model_dump():
+                return before, after
+    pytest.fail(f"Add a valid value for {key} to VALUES, or the settings it needs to CONTEXTS.")
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory whose cache accumulates, so that each variant can collide with all others."""
+    folder = tmp_path_factory.mktemp("every_key")
+    write_data(folder / "public.csv", seed=1)
+    write_data(folder / "test.csv", seed=2)
+    return folder
+
+
+def cached_and_uncached(scenario: Scenario) -> list[dict[str, Any]]:
+    outcomes = []
+    for setting in ("", "off"):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("FEDKD_CACHE", setting)
+            shutil.rmtree(scenario.folder(), ignore_errors=True)
+            outcomes.append(outcome(complete(scenario)))
+    shutil.rmtree(scenario.folder())
+    return outcomes
+
+
+def test_every_key_of_the_schema_can_be_varied(shared):
+    assert FIELDS.keys() >= ALWAYS
+    for key in FIELDS:
+        vary(key, shared)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "key", [pytest.param(key, marks=() if key in ALWAYS else pytest.mark.soak) for key in FIELDS]
+)
+def test_cached_result_equals_uncached_after_changing_a_key(key, shared, monkeypatch):
+    monkeypatch.chdir(shared)
+    before, after = vary(key, shared)
+    if not before.folder().exists():
+        complete(before)
+    cached, uncached = cached_and_uncached(after)
+    assert cached == uncached
+
+
+def write_matrix(file: Path, seed: int) -> None:
+    np.save(file, np.array([[0, 1, 2 + seed], [1, 0, 1], [2 + seed, 1, 0]], float))
+
+
+def write_student(folder: Path, seed: int) -> None:
+    trained = complete(tiny(folder.parent, {"seeds": [seed], "run.baselines": False}))
+    shutil.copytree(trained.root / "student", folder, dirs_exist_ok=True)
+
+
+def write_encoder(folder: Path, seed: int) -> None:
+    folder.mkdir(exist_ok=True)
+    write_tiny_bert(folder, ["a b c zagq zbhq " + "extra words " * (seed - 1)] * 3)
+
+
+FILES = {
+    "data.source": ("data.csv", write_data, {}),
+    "topics:data.source": ("data.csv", write_data, TOPICS),
+    "data.transfer.source": ("public.csv", write_data, {}),
+    "server.source": ("server.csv", write_data, {}),
+    "labels.matrix": ("cost.npy", write_matrix, KNOT | {"labels.geometry": "matrix"}),
+    "server.model_path": ("model", write_student, {"server.max_samples": 24}),
+    "teacher.name": ("model", write_student, {"teacher": {"model": "frozen"}}),
+    "student.name": ("bert", write_encoder, {"student": {"model": "transformer", "epochs": 1}}),
+    "labels.encoder": ("bert", write_encoder, KNOT | {"labels.geometry": "embedding"}),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", FILES)
+def test_cached_result_equals_uncached_after_changing_a_file(key, tmp_path):
+    name, write, context = FILES[key]
+    write(tmp_path / name, 1)
+    scenario = tiny(tmp_path, context, {key.rpartition(":")[2]: str(tmp_path / name)})
+    before = outcome(complete(scenario))
+    write(tmp_path / name, 2)
+    cached, uncached = cached_and_uncached(scenario)
+    assert cached == uncached
+    assert cached["hashes"] != before["hashes"]

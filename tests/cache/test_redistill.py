@@ -1,0 +1,115 @@
+"""Tests of distilling again from the releases stored in a run."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+import fedkd
+from fedkd._utils.files import hash_directory
+from fedkd.errors import DataError, ScenarioError
+from fedkd.run_directory import RunDirectory, completed_seeds
+from tests.cache.tiny import GAUSSIAN, TOPICS, complete, outcome, tiny
+from tests.deploy.jobs import run_job, submit
+from tests.deploy.reviews import deploy_reviews
+from tests.errors import codes, raises, run_cli
+
+SECURE = {"privacy.secure_aggregation": True}
+LELP = {"teacher.hidden_size": 16, "method": [{"name": "lelp", "num_subclasses": 2}]}
+
+
+@pytest.fixture(autouse=True)
+def default_cache() -> None:
+    """Leave the cache off, so that compared students are trained separately."""
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    return complete(tiny(tmp_path_factory.mktemp("source"), {"teacher.hidden_size": 16}))
+
+
+@pytest.mark.parametrize(
+    ("task", "changes"),
+    [
+        (GAUSSIAN | {"server.max_samples": 24}, {"student.hidden_size": 4, "method.0.name": "kd"}),
+        (SECURE, {"student.hidden_size": 4}),
+        (LELP, {"student.epochs": 1}),
+        (TOPICS, {"topics.student.num_topics": 4, "method.0.alpha": 0.5}),
+    ],
+)
+def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes, tmp_path):
+    first, expected = complete(tiny(tmp_path, task)), complete(tiny(tmp_path, task, changes))
+    ledger = outcome(first)["ledger"]
+    shutil.rmtree(first.clients)
+    (tmp_path / "data.csv").unlink()
+    before = hash_directory(first.root, "")
+    result = outcome(fedkd.redistill(first.root, changes).seeds[0])
+    assert result["hashes"] == outcome(expected)["hashes"] != outcome(first)["hashes"]
+    assert result["ledger"] == ledger and hash_directory(first.root, "") == before
+
+
+@pytest.mark.parametrize("task", [{}, TOPICS])
+def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
+    override = {f"{'topics.' * bool(task)}teacher.override": [{"clients": [1], "batch_size": 5}]}
+    runs = [complete(tiny(tmp_path, task, changes)) for changes in ({}, override)]
+    name = list(runs[0].read_manifest().clients)[1]
+    results = [fedkd.redistill(run.root, exclude=[name]) for run in runs]
+    students = [
+        outcome(run)["hashes"]["student"] for run in (*runs, *(r.seeds[0] for r in results))
+    ]
+    assert students[0] != students[1] != students[2] == students[3]
+    assert not list(results[0].folder.rglob(name))
+    assert ("excluded_vocabulary" in codes(results[0].warnings)) == bool(task)
+
+
+def test_client_is_removed_from_a_deployed_run(tmp_path):
+    deploy_reviews(root := tmp_path / "deployment", names=["a", "b"])
+    first = run_job(root, submit(root))
+    shutil.rmtree(root / "clients")
+    same, without = (outcome(fedkd.redistill(first.root, exclude=e).seeds[0]) for e in ((), "b"))
+    assert outcome(first)["hashes"]["student"] == same["hashes"]["student"]
+    assert without["hashes"]["student"] != same["hashes"]["student"]
+    assert without["ledger"] == outcome(first)["ledger"]
+
+
+def test_command_line_exclusions_accumulate(source, tmp_path):
+    *departed, kept = source.read_manifest().clients
+    for name in departed:
+        output = tmp_path / name
+        run_cli("distill", source.root, "--exclude", name, "--set", f"run.output_dir={output}")
+        (source,) = completed_seeds(next(output.iterdir()))
+    assert [folder.name for folder in source.transfer_predictions.iterdir()] == [kept]
+
+
+@pytest.mark.parametrize(
+    ("changes", "exclude", "fields"),
+    [
+        ({"teacher.epochs": 9}, [], {"key": "teacher.epochs"}),
+        (GAUSSIAN, [], {"key": "privacy.epsilon"}),
+        ({"method": "lelp"}, [], {"code": "release_not_stored"}),
+        ({"method.0.weights": "bias"}, [], {"code": "release_not_stored"}),
+        ({}, ["nobody"], {"key": "exclude", "value": "nobody"}),
+        ({}, None, {"key": "exclude"}),
+    ],
+)
+def test_request_needing_other_releases_is_refused(changes, exclude, fields, source):
+    names = source.read_manifest().clients if exclude is None else exclude
+    with raises(ScenarioError, **fields):
+        fedkd.redistill(source.root, changes, exclude=names)
+    assert not list(source.root.parents[2].glob("*distill*"))
+
+
+@pytest.mark.parametrize("task", [SECURE, {"rounds.count": 2}])
+def test_client_cannot_be_removed_after_secure_aggregation_or_several_rounds(task, tmp_path):
+    folder = complete(tiny(tmp_path, task))
+    with raises(ScenarioError, key=next(iter(task))):
+        fedkd.redistill(folder.root, exclude=next(iter(folder.read_manifest().clients)))
+
+
+def test_corrupt_release_is_refused(source, tmp_path):
+    copy = shutil.copytree(source.root, tmp_path / "name" / "hash" / "0")
+    file = next(copy.glob("teacher_predictions/*/probs.npy"))
+    file.write_bytes(file.read_bytes()[:-2] + b"\0\0")
+    with raises(DataError, code="corrupt_releases"):
+        fedkd.redistill(copy)

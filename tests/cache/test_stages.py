@@ -1,0 +1,170 @@
+"""Tests of the stage cache: reuse, corruption, concurrency, changed code and pruning."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import fedkd
+from fedkd import registry
+from fedkd.cache import keys
+from fedkd.cache.stages import StageCache
+from fedkd.cache.texts import cached_results
+from fedkd.errors import DataError, FedkdError
+from fedkd.task import check_resumable
+from fedkd.training import trainer
+from tests.cache.tiny import GAUSSIAN, TOPICS, complete, computed, outcome, tiny, write_data
+from tests.errors import raises, run_cli
+from tests.fake_endpoint import listing, serve
+from tests.system.small import write_scenario
+
+PLUGIN = """
+from typing import Literal
+from cache_test_helper import SCALE
+from fedkd.methods import METHODS
+
+class Scaled(METHODS.find("cross-entropy")):
+    name: Literal["scaled"] = "scaled"
+
+    def loss(self, logits, targets, indices):
+        return super().loss(logits * SCALE, targets, indices)
+"""
+
+
+def run_stage(folder: Path, calls: list[Path], delay: float = 0) -> tuple[int, str]:
+    def compute() -> int:
+        calls.append(folder)
+        time.sleep(delay)
+        folder.mkdir(exist_ok=True)
+        return (folder / "out").write_text("weights")
+
+    value = StageCache(folder.parent / ".cache").run("teachers", 1, folder, ["out"], compute)
+    return value, (folder / "out").read_text()
+
+
+def test_concurrent_runs_compute_a_stage_once(tmp_path):
+    calls = []
+    with ThreadPoolExecutor(4) as pool:
+        results = set(pool.map(lambda name: run_stage(tmp_path / name, calls, 0.1), "abcd"))
+    assert results == {(7, "weights")} and len(calls) == 1
+
+
+@pytest.mark.parametrize("damage", [lambda b: b[:-9], lambda b: b.replace(b"weights", b"weighty")])
+def test_corrupt_entry_is_recomputed_and_replaced(damage, tmp_path):
+    run_stage(tmp_path / "a", calls := [])
+    (entry,) = tmp_path.glob(".cache/*/*")
+    entry.write_bytes(damage(entry.read_bytes()))
+    assert {run_stage(tmp_path / name, calls) for name in "bc"} == {(7, "weights")}
+    assert [folder.name for folder in calls] == ["a", "b"]
+
+
+def test_corrupt_row_is_recomputed_alone(tmp_path):
+    file = tmp_path / "rows.sqlite"
+    cached_results(file, ["first", "second"], lambda texts: map(str.encode, texts), 2)
+    file.write_bytes(file.read_bytes().replace(b"first", b"worst"))
+    found = cached_results(file, ["first", "second"], lambda texts: [b"new"], 2)
+    assert found == {"first": b"new", "second": b"second"}
+
+
+@pytest.mark.parametrize("changed", ["code_hash", "_library_versions"])
+def test_new_code_invalidates_entries_and_interrupted_runs(changed, tmp_path, monkeypatch):
+    run_stage(tmp_path / "a", calls := [])
+    monkeypatch.setattr(keys, changed, lambda: "upgraded")
+    run_stage(tmp_path / "a", calls)
+    assert len(calls) == 2
+
+
+def test_prune_deletes_only_selected_entries(tmp_path):
+    run_stage(tmp_path / "a", [])
+    (entry,) = tmp_path.glob(".cache/*/*")
+    (own := entry.with_name("mine.zip")).touch()
+    os.utime(entry, (0, 0))
+    run_stage(tmp_path / "b", [])  # a hit counts as a use
+    for options in ("", "--prune --older-than 1", "--prune --stage students"):
+        run_cli("cache", tmp_path, *options.split())
+        assert entry.exists()
+    with raises(FedkdError, key="--stage", suggestion="teachers"):
+        run_cli("cache", tmp_path, "--prune", "--stage", "teacher")
+    run_cli("cache", tmp_path, "--prune")
+    assert list(entry.parent.iterdir()) == [own]
+
+
+def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(tmp_path, monkeypatch):
+    titles, fit = Counter(), trainer.fit
+    monkeypatch.setattr(
+        trainer, "fit", lambda *a, **k: titles.update([str(k.get("progress"))]) or fit(*a, **k)
+    )
+    with serve(lambda prompt, number: listing(a=0.5, b=0.3, c=0.1)) as server:
+        endpoint = {"clients": [4], "model": "endpoint", "url": server.url, "name": "any"}
+        scenario = tiny(tmp_path, {"clients.count": 5, "teacher.override": [endpoint]})
+        file = write_scenario(tmp_path / "tiny.toml", scenario)
+        run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
+    assert [count for title, count in titles.items() if title.startswith("teacher")] == [1] * 4
+    assert computed(tmp_path)["students"] == 3
+    assert len(server.prompts) == len(set(server.prompts)) >= 60
+
+
+def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
+    public, *files = (write_data(tmp_path / f"{i}.csv", i, 45) for i in range(4))
+    common = {"clients": None, "data.transfer.source": public, "run.baselines": False}
+    complete(tiny(tmp_path, common, {"data.source": files[:2]}))
+    joined = tiny(tmp_path, common, {"data.source": files})
+    assert fedkd.plan(joined).cached == {"teachers": 2}
+    assert computed(complete(joined).root)["teachers"] == 1
+    write_data(Path(files[0]), 9, 45)
+    assert computed(fedkd.run(joined, fresh=True).folder)["teachers"] == 1
+
+
+@pytest.mark.parametrize(
+    ("task", "added"), [({}, {"name": "kd"}), (TOPICS, {"name": "topics", "alpha": 0.0})]
+)
+def test_added_method_trains_only_its_student_as_forecast(task, added, tmp_path):
+    first = tiny(tmp_path, task)
+    stages = computed(complete(first).root)
+    second = tiny(tmp_path, task, {"method": [first.method[0].model_dump(), added]})
+    files = set(tmp_path.rglob("*"))
+    del stages["baselines"]
+    assert fedkd.plan(second).cached == stages and set(tmp_path.rglob("*")) == files
+    assert computed(complete(second).root) == {"students": 1}
+
+
+def test_private_releases_are_identical_after_cache_corruption(tmp_path):
+    first = outcome(complete(tiny(tmp_path, GAUSSIAN)))["ledger"]
+    assert any(epsilon and checksum for _, _, checksum, _, epsilon in first)
+    assert outcome(complete(tiny(tmp_path, GAUSSIAN, {"name": "hit"})))["ledger"] == first
+    for entry in tmp_path.glob("runs/.cache/*/*"):
+        entry.write_bytes(b"corrupt")
+    assert outcome(complete(tiny(tmp_path, GAUSSIAN, {"name": "miss"})))["ledger"] == first
+
+
+@pytest.mark.parametrize("version", [None, "1"])
+def test_function_teachers_are_shared_only_with_a_code_version(version, tmp_path):
+    teacher = {"model": "callable", "function": f"{__name__}:guess"}
+    for name in ("first", "second"):
+        changes = {"name": name, "teacher": teacher, "run.code_version": version}
+        folder = complete(tiny(tmp_path, changes))
+    assert ("predictions" in computed(folder.root)) == (version is None)
+
+
+def guess(texts: list[str]) -> list[dict[str, float]]:
+    return [{"a": 0.5, "b": 0.3, "c": 0.2}] * len(texts)
+
+
+def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (plugin := tmp_path / "plugin.py").write_text(PLUGIN)
+    changes, folders = {"plugins": [str(plugin)], "method.0.name": "scaled"}, []
+    for scale in ("1", "10"):
+        (tmp_path / "cache_test_helper.py").write_text(f"SCALE = {scale}")
+        sys.modules.pop("cache_test_helper", None)
+        monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
+        folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
+    assert computed(folders[1].root) == {"students": 1}
+    with raises(DataError, code="inputs_changed"):
+        check_resumable(tiny(tmp_path, changes, {"name": "1"}))
