@@ -51,7 +51,9 @@ def reported_priors(predictions: Ensemble) -> Float64Array:
     return np.asarray(counts / np.where(totals > 0, totals, 1), np.float64)
 
 
-def apply_class_scales(predictions: EnsembleT, scales: Float64Array) -> EnsembleT:
+def apply_class_scales(
+    predictions: EnsembleT, scales: Float64Array, max_weight: float = MAX_WEIGHT
+) -> EnsembleT:
     """Compute instance weights from class ``scales`` of shape (num_teachers, num_classes)."""
     raw = replace(predictions, prior_factors=None)
     weights = np.empty((raw.num_teachers, raw.num_samples), np.float32)
@@ -59,7 +61,7 @@ def apply_class_scales(predictions: EnsembleT, scales: Float64Array) -> Ensemble
         for index, probs in enumerate(read_teachers(raw, rows)):
             odds = 1.0 if raw.odds is None else raw.odds[index, rows]
             weight = odds * (probs * scales[index]).sum(axis=1)
-            weights[index, rows] = weight.clip(MIN_WEIGHT, MAX_WEIGHT)
+            weights[index, rows] = weight.clip(MIN_WEIGHT, max_weight)
     if raw.num_augmented:  # The scales do not limit the total weight of these samples.
         means = weights.mean(axis=1, keepdims=True)
         weights *= np.minimum(1, MAX_MEAN_WEIGHT * np.median(means) / means)

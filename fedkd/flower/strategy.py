@@ -153,7 +153,7 @@ class DistillationStrategy(Strategy):
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
         valid.sort(key=lambda reply: (reply[1], reply[0].tobytes(), reply[2].tobytes()))
         probs, sizes, odds, counts = zip(*valid, strict=True)
-        weights = {"odds": np.stack(odds, axis=1), "class_counts": np.stack(counts)}
+        weights: dict[str, Any] = {"odds": np.stack(odds, axis=1), "class_counts": np.stack(counts)}
         weights = weights if np.ptp(odds) or np.any(counts) else {}
         self.distilled = self._distill(teachers=probs, sizes=sizes, **weights)
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})

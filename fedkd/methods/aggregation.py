@@ -53,7 +53,8 @@ def apply_same_aggregation(
         robust=reference.robust,
     )
     if reference.class_scales is not None:
-        view = apply_class_scales(view, reference.class_scales)
+        # With an off-domain transfer set, all weights of a test sample would reach the cap.
+        view = apply_class_scales(view, reference.class_scales, np.inf)
     return replace(view, prior_factors=reference.prior_factors)
 
 

@@ -94,7 +94,7 @@ def warn_about_untaught_classes(
 ) -> None:
     """Warn about classes that no participating client has, if all sent their class frequencies."""
     present = reported_priors(predictions) > 1e-9
-    names = [class_names[index] for index in np.flatnonzero(~present.any(axis=0))]
+    names = [class_names[index] for index in np.flatnonzero(~present.any(axis=0)).tolist()]
     if names and present.any(axis=1).all():
         text = f"No participating client has samples of these classes: {format_truncated(names)}."
         folder.warn(Notice(text, code="untaught_classes", classes=names))
