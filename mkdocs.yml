@@ -26,6 +26,7 @@ nav:
       - Training with differential privacy: private-run.md
       - Deployment: deploy.md
       - Approving jobs: approval.md
+      - Operating a deployment: operations.md
   - Guides:
       - Running scenarios from Python: python.md
       - Distilling in memory: distill.md

@@ -50,7 +50,7 @@ def main() -> None:
     ray = run_scenario(clients.scenario("ray")).seeds[0]
     for engine, (run, ledgers) in {
         "ray": (ray, compare_ledgers(ray.root)),
-        "loopback": clients.run_deployed(inline),
+        "deployed": clients.run_deployed(inline),
     }.items():
         metrics[engine] = {
             "bitwise_identical": read_json(run.result)["hashes"] == result["hashes"],

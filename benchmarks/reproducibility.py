@@ -16,7 +16,6 @@ import argparse
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -26,7 +25,6 @@ from typing import Any
 import tomli_w
 
 ROOT = Path(__file__).resolve().parents[1]
-CLIENTS = ("food", "music+sport", "travel", "work")
 BOW = {"model": "bow", "epochs": 4}
 MOODS = {
     "seeds": [0],
@@ -166,43 +164,6 @@ def command(checkout: Path, folder: Path, *arguments: object) -> None:
         )
 
 
-def run_deployed(checkout: Path, folder: Path, file: Path) -> Path:
-    """Run the scenario on a loopback deployment, using the client data of its inline run."""
-    private = next((folder / "runs" / "machines").glob("*/0/clients"))
-    port = _free_port()
-    root = folder / "deployment"
-    names = ",".join(CLIENTS)
-    command(
-        *(checkout, folder, "deploy", "init", root, "--clients", names),
-        *("--server", "localhost", "--scenario", file, "--port", port),
-    )
-    for index, name in enumerate(CLIENTS):
-        settings, data_dir = root / "clients" / name / "client.toml", private / f"{index:04d}"
-        text = settings.read_text("utf-8").replace(
-            'path = ""', f'path = "{data_dir}/private.jsonl"'
-        )
-        text = text.replace('# test = "test.csv"', f'test = "{data_dir}/test.jsonl"')
-        settings.write_text(text, encoding="utf-8")
-    folders = [root / "server", *(root / "clients" / name for name in CLIENTS)]
-    try:
-        for path in folders:
-            command(checkout, folder, "deploy", "up", path)
-        command(
-            *(checkout, folder, "run", file, "--backend", "remote"),
-            *("--server", f"localhost:{port}", "--ca", root / "server" / "ca.crt"),
-            *("--token", root / "server" / "control.token"),
-        )
-    finally:
-        for path in reversed(folders):
-            command(checkout, folder, "deploy", "down", path)
-    return root / "server"
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
-
-
 def collect_fingerprints(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield a run identifier with its hashes, metrics and upload sizes for each result file."""
     # Configuration hashes change with every new key, so identify runs by sweep trial index.
@@ -231,7 +192,7 @@ def record(folder: Path, checkout: Path, only: list[str]) -> None:
         shutil.rmtree(folder / "runs" / name, ignore_errors=True)
         command(checkout, folder, "sweep" if "sweep" in SCENARIOS[name] else "run", file, "--quiet")
         if name == "machines":
-            run_deployed(checkout, folder, file)
+            command(checkout, folder, "deploy", "demo", "deployment", "--scenario", file)
     fingerprints = dict(collect_fingerprints(folder))
     (folder / "bits.json").write_text(
         json.dumps(fingerprints, indent=1, sort_keys=True), encoding="utf-8"

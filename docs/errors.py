@@ -203,7 +203,7 @@ EXAMPLES = (
         errors.DeployError,
         lambda: read_client_settings(Path("made/clients/food")),
         "A missing deployment file, an expired certificate or a port that is in use.",
-        "See [deployment troubleshooting](deploy.md#troubleshooting).",
+        "See [deployment troubleshooting](operations.md#troubleshooting).",
     ),
     ErrorExample(
         errors.AuditError,

@@ -10,8 +10,6 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from pydantic import BaseModel
-
 from fedkd._utils.files import read_json
 from fedkd._utils.uploads import check_output_dir
 from fedkd.data.federation import Federation, PublicSets
@@ -118,9 +116,6 @@ class Task(Protocol):
     @property
     def client_config_key(self) -> str:
         """The table of ``client.toml`` that describes a client's model."""
-
-    def client_model(self, scenario: Scenario, index: int, name: str) -> BaseModel:
-        """Return the model configuration that the scenario assigns to a client."""
 
     def server_setup(self, scenario: Scenario, seed: int) -> ServerSetup:
         """Load a seed's public datasets on a deployed server."""

@@ -24,6 +24,7 @@ from fedkd.errors import (
     QuorumError,
     ReleaseError,
 )
+from fedkd.logs import printable
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.ledger import (
     LEDGER_FILE,
@@ -335,12 +336,7 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
 
 def _sanitize(failure: Failure) -> Failure:
     """Make every field safe to log, since an untrusted client may have chosen it."""
-    return Failure(**{name: text and _printable(text) for name, text in asdict(failure).items()})
-
-
-def _printable(reason: str) -> str:
-    """Truncate untrusted text and replace its non-printable characters with spaces."""
-    return "".join(c if c.isprintable() else " " for c in reason[:_MAX_REASON_LENGTH])
+    return Failure(**{name: text and printable(text) for name, text in asdict(failure).items()})
 
 
 def wait_for_nodes(grid: Grid, count: int, quorum: int) -> list[int]:

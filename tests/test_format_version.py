@@ -9,7 +9,6 @@ from typer.testing import CliRunner
 
 from fedkd._utils.files import append_jsonl, write_json, write_text
 from fedkd.cli.app import app
-from fedkd.deploy import layout, lifecycle
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError
 from fedkd.experiment.listing import list_runs
 from fedkd.experiment.runner import run_scenario
@@ -17,7 +16,7 @@ from fedkd.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
 from fedkd.models.classifier import load_classifier
 from fedkd.privacy.budget import open_budget, start_new_budget
 from fedkd.topics.model.files import load_topic_model
-from tests.errors import raises
+from tests.errors import raises, run_cli
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
 
@@ -88,12 +87,10 @@ def test_saved_models_with_incompatible_format_version_are_refused(version, tmp_
 def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path):
     write_incompatible_run(tmp_path, version)
     (tmp_path / "state").mkdir()
-    for command in (lifecycle.check, lifecycle.up, lifecycle.status):
+    for command in ("check", "up", "serve", "status", "new-budget --reason=new"):
         with raises(DeployError, key=VERSION_KEY):
-            command(tmp_path, print)
-    with raises(DeployError, key=VERSION_KEY):
-        layout.start_new_budget(tmp_path, "new data")
-    lifecycle.down(tmp_path, print)
+            run_cli("deploy", *command.split(), tmp_path)
+    run_cli("deploy", "down", tmp_path)
 
 
 @pytest.mark.parametrize("name", ["ledger.jsonl", "spent.json", "hash/0/ledger.jsonl"])

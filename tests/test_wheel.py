@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shutil
 import subprocess
 import sys
+import sysconfig
+import venv
 import zipfile
 from pathlib import Path
 
 import pytest
+
+from fedkd._utils.files import read_jsonl
+from fedkd.deploy.enrollment import init_server
+from fedkd.deploy.status import read_status
+from tests.system.deployment import free_ports, wait_for
 
 ROOT = Path(__file__).resolve().parents[1]
 OVERRIDES = (
@@ -18,7 +27,20 @@ OVERRIDES = (
     "teacher.epochs=2",
     "student.epochs=2",
 )
-CLEANUP = "for folder in made/clients/* made/server; do fedkd deploy down $folder; done"
+MACHINES = "north south east west server"
+# One network namespace per machine. Commands that connect run in that of their directory.
+NAMESPACES = f"""
+mount -t tmpfs none /run; ip link add hub up type bridge; number=0
+for name in {MACHINES}; do
+  number=$((number + 1)); ip netns add $name
+  ip link add $name up master hub type veth peer eth0 netns $name
+  ip -n $name addr add 10.9.0.$number/24 dev eth0
+  ip -n $name link set eth0 up; ip -n $name link set lo up
+done
+fedkd() {{
+  if test -f "/run/netns/${{3:-}}"; then ip netns exec $3 fedkd "$@"; else command fedkd "$@"; fi
+}}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -58,27 +80,69 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
     assert list(tmp_path.glob("mine/runs/quickstart/*/0/DONE"))
 
 
+def docker_command(instruction: str) -> str:
+    text = (ROOT / "fedkd/deploy/templates/Dockerfile").read_text()
+    return re.search(f"^{instruction} (.*)", text, re.M)[1]
+
+
+@pytest.fixture(scope="module")
+def installed(site) -> dict[str, str]:
+    """Run the Dockerfile's install command next to our dependencies; return the environment."""
+    venv.create(folder := site.with_name("venv"), symlinks=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    for path in Path(sysconfig.get_path("purelib")).iterdir():
+        if "fedkd" not in path.name:
+            (packages / path.name).symlink_to(path)
+    shutil.copy(ROOT / "constraints.txt", site.parent)
+    path = f"{folder / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    env = os.environ | {"PATH": path, "PYTHONPATH": "", "PIP_NO_INDEX": "1"}
+    command = ["sh", "-c", f"python -m {docker_command('RUN')}"]
+    subprocess.run(command, cwd=site.parent, env=env, check=True, stdout=subprocess.DEVNULL)
+    assert (folder / "bin" / "fedkd").is_file()
+    return env
+
+
+@pytest.mark.slow
+def test_container_commands_start_a_healthy_server(installed, tmp_path):
+    init_server(folder := tmp_path / "server", "localhost", *free_ports(1))
+    start, health = (json.loads(docker_command(name)) for name in ("CMD", "HEALTHCHECK .* CMD"))
+    with subprocess.Popen(start, cwd=folder, env=installed) as service:
+        try:
+            wait_for(lambda: read_status(folder).ready or service.poll())
+            assert subprocess.call(health, cwd=folder, env=installed) == 0
+        finally:
+            service.terminate()
+    assert service.returncode == 0
+    assert subprocess.call(health, cwd=folder, env=installed) == 3
+
+
 @pytest.mark.slow
 @pytest.mark.soak
-def test_deployment_guide_commands_succeed(site, tmp_path):
-    """Run every command in docs/deploy.md except the installation steps."""
+def test_demo_writes_a_report(installed, tmp_path):
+    subprocess.run(["fedkd", "deploy", "demo", "demo"], cwd=tmp_path, env=installed, check=True)
+    assert list(tmp_path.glob("demo/server/work/runs/*/*/report.html"))
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+def test_deployment_guide_redoes_only_what_changed(installed, tmp_path):
+    """Run every command in docs/deploy.md, in network namespaces if they are available."""
     page = (ROOT / "docs" / "deploy.md").read_text(encoding="utf-8")
-    blocks = re.findall(r"^```\n(.*?)^```", page, re.S | re.M)
-    lines = "".join(block for block in blocks if "pip" not in block)
-    programs = tmp_path / "bin"
-    programs.mkdir()
-    (programs / "fedkd").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m fedkd "$@"\n')
-    (programs / "fedkd").chmod(0o755)
-    result = subprocess.run(
-        ["bash", "-euc", f"trap '{CLEANUP}' EXIT\n{lines}"],
-        cwd=tmp_path,
-        env=os.environ
-        | {"PYTHONPATH": str(site), "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}"},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout
-    assert "\nsame\n" in result.stdout
-    assert len(set(re.findall(r'"teacher_predictions": "(\w+)"', result.stdout))) == 1
+    script, shell = "".join(re.findall(r"^```\n(.*?)^```", page, re.S | re.M)), ["bash", "-euxc"]
+    isolated = ["unshare", "--map-root-user", "--net", "--mount", *shell]
+    if shutil.which("unshare") and subprocess.call([*isolated, NAMESPACES]) == 0:
+        script, shell = NAMESPACES + script.replace("localhost", "10.9.0.5"), isolated
+    cleanup = f"trap 'for name in {MACHINES}; do fedkd deploy down $name; done' EXIT\n"
+    subprocess.run([*shell, cleanup + script], cwd=tmp_path, env=installed, check=True)
+    root = tmp_path / "rehearsal"
+    jobs = read_status(root / "server").jobs
+    assert [len(job.clients) for job in jobs] == [3, 3, 4, 3]
+    on_server = b"".join(f.read_bytes() for f in (root / "server").rglob("*") if f.is_file())
+    for name, num_teachers in {"north": 1, "south": 2, "east": 1, "west": 1}.items():
+        ledger = list(read_jsonl(root / name / "state" / "ledger.jsonl"))
+        assert len({entry["sha256"] for entry in ledger if entry["row_range"]}) == num_teachers
+        charged = {entry["run"] for entry in ledger if entry["event"]}
+        assert charged == ({f"{jobs[0].id}/0"} if name == "north" else set())
+        secrets = re.findall(rb"visit \d+", (root / f"{name}.csv").read_bytes())
+        secrets += (root / name / "node.key").read_bytes().splitlines()[5:-2]
+        assert not [secret for secret in secrets if secret in on_server]

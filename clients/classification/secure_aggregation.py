@@ -30,9 +30,8 @@ from fedkd.privacy.secure_aggregation import masking
 from fedkd.privacy.secure_aggregation.shamir import split_secret
 from fedkd.protocol.encoding import decode
 from fedkd.protocol.messages import Fields, Scalar
-from fedkd.protocol.receipts import NODE_KEY_FILE
 from fedkd.protocol.release import Release, fingerprint
-from fedkd.protocol.signatures import PEERS_DIR, sign, verify_signature
+from fedkd.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
 from fedkd.run_directory import run_name
 
 from ..client import Client

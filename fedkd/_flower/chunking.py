@@ -15,9 +15,8 @@ from functools import cache
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.app.message import remove_content_from_message
 from flwr.common.serde import message_from_proto, message_to_proto
-from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
 from flwr.proto.message_pb2 import Message as ProtoMessage
-from flwr.proto.node_pb2 import Node
+from flwr.proto.message_pb2 import ObjectTree
 from flwr.supercore.inflatable.inflatable_object import (
     InflatableObject,
     get_all_nested_objects,
@@ -35,7 +34,7 @@ from flwr.supercore.inflatable.inflatable_utils import (
 
 from fedkd._flower.runtime import set_message_id
 from fedkd._flower.serde import content_bytes
-from fedkd.errors import ArgumentError
+from fedkd.errors import DeployError
 
 MAX_INLINE_BYTES = 1_000_000
 FRAMING_BYTES = 65_536  # Upper bound on Flower's overhead per message.
@@ -79,33 +78,31 @@ class IncomingMessage:
         """Whether the header contains the complete message."""
         return self.header.HasField("error") or self.header.content.ByteSize() > 0
 
-    def acknowledgment(self, node: Node) -> ConfirmMessageReceivedRequest:
-        """Build the confirmation that lets the SuperLink delete a received message's chunks."""
-        return ConfirmMessageReceivedRequest(
-            node=node, run_id=self.header.metadata.run_id, message_object_id=self.tree.object_id
-        )
-
     def read(self, pull: Callable[[str], bytes]) -> Message | None:
         """Fetch the available chunks and return the message, or None if it is incomplete."""
         if self.is_inline:
-            self._check_size(self.header.ByteSize())
+            check_size(self.header.ByteSize(), self.max_bytes)
             return message_from_proto(self.header)
         try:
             for chunk in iterate_object_tree(self.tree):
                 if chunk.object_id not in self.chunks:
                     self.chunks[chunk.object_id] = pull(chunk.object_id)
-                    self._check_size(sum(map(len, self.chunks.values())))
+                    check_size(sum(map(len, self.chunks.values())), self.max_bytes)
         except ObjectUnavailableError:
             return None
-        self._check_size(inflated_size(self.tree.object_id, self.chunks))
+        check_size(inflated_size(self.tree.object_id, self.chunks), self.max_bytes)
         message = inflate_object_from_contents(self.tree.object_id, self.chunks)
         assert isinstance(message, Message)
         set_message_id(message, self.tree.object_id)
         return message
 
-    def _check_size(self, size: int) -> None:
-        if size > self.max_bytes:
-            raise ArgumentError("The message exceeds the size limit.", code="message_too_large")
+
+def check_size(size: float, max_bytes: float) -> None:
+    """Raise :class:`DeployError` if a message is larger than ``max_bytes``."""
+    if size > max_bytes:
+        message = f"The message exceeds the size limit of {max_bytes:,.0f} bytes."
+        hint = "Lower `run.chunk_size`, or raise `max_message_mb` on the receiving machine."
+        raise DeployError(message, code="message_too_large", hint=hint)
 
 
 def inflated_size(name: str, objects: Mapping[str, bytes]) -> int:

@@ -5,19 +5,25 @@ This replaces Flower's SuperExec, which would execute arbitrary code from a run'
 
 from __future__ import annotations
 
-import logging
+import hashlib
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
-from queue import Queue
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import compress
+from pathlib import Path
 
 import httpx
-from flwr.app import Context, Error, Message, RecordDict
-from flwr.common.constant import SubStatus
-from flwr.common.serde import context_from_proto, run_from_proto
+import tomli_w
+from flwr.app import Error, Message, RecordDict
+from flwr.cli.build import build_fab_from_files
+from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode, SubStatus
+from flwr.common.serde import run_from_proto, user_config_to_proto
+from flwr.proto.control_pb2 import StartRunRequest
+from flwr.proto.fab_pb2 import Fab
+from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
 from flwr.proto.message_pb2 import Message as ProtoMessage
-from flwr.proto.message_pb2 import ObjectTree
 from flwr.proto.runtime_pb2 import (
     AcquireTaskRequest,
     PullAppMessagesRequest,
@@ -25,8 +31,8 @@ from flwr.proto.runtime_pb2 import (
     PushAppMessagesRequest,
     PushTaskOutputRequest,
 )
-from flwr.serverapp import Grid
 from flwr.supercore.constant import TaskType
+from flwr.supercore.control import ControlHttpClient
 from flwr.supercore.heartbeat import HeartbeatSender, make_task_heartbeat_fn_http
 from flwr.supercore.inflatable.inflatable_protobuf_utils import (
     make_pull_object_fn_protobuf,
@@ -37,22 +43,15 @@ from flwr.supercore.interceptors import (
     RuntimeVersionHttpInterceptor,
     SuperExecAuthHttpInterceptor,
 )
-from flwr.supercore.logger import (
-    mirror_output_to_queue,
-    start_log_uploader,
-    stop_log_uploader,
-)
 from flwr.supercore.protobuf.client import ProtobufClientInterceptor
 from flwr.supercore.retry import make_simple_http_retry_invoker
-from flwr.supercore.run import RunNotRunningException
 from flwr.supercore.runtime import RuntimeHttpClient
 from flwr.superlink.grid import HttpGrid
 
-from fedkd._flower.chunking import FRAMING_BYTES, IncomingMessage, OutgoingMessage
-from fedkd._flower.node import MAX_BACKOFF, LongPollInterceptor, backoff
+from fedkd._flower.chunking import FRAMING_BYTES, MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
+from fedkd._flower.node import MAX_BACKOFF, LongPollInterceptor, RunConfig, backoff
 from fedkd._flower.runtime import set_identity
-
-logger = logging.getLogger(__name__)
+from fedkd._flower.serde import content_bytes
 
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
@@ -60,23 +59,22 @@ UNREADABLE = 3  # Flower's error code for an unavailable message.
 SERVER_POLL_SECONDS = 5.0
 
 
-class RunQueue:
-    """The SuperLink's queue of pending ServerApp runs. Other task types are ignored."""
+@dataclass
+class _Pending:
+    request: Message
+    since: float  # Start of the timeout.
+    reply: IncomingMessage | None = None
+    is_dropped: bool = False  # Flower discards the requests of a node that goes offline.
 
-    def __init__(self, server: str, ca: bytes, secret: bytes) -> None:
-        signature = SuperExecAuthHttpInterceptor(
-            master_secret=secret, protected_methods={ACQUIRE_TASK}
-        )
-        self._client = _runtime_client(server, ca, signature)
-
-    def acquire(self) -> str | None:
-        """Claim the next pending run and return its token, or None if the queue is empty."""
-        request = AcquireTaskRequest(supported_task_types=[TaskType.SERVER_APP])
-        return self._client.AcquireTask(request).token or None
+    @property
+    def is_training(self) -> bool:
+        return self.request.metadata.message_type.startswith("train")
 
 
 class LongPollingGrid(HttpGrid):
     """A Flower grid that saves HTTP requests by batching messages and long-polling for replies."""
+
+    max_training_seconds = 12 * 3600.0
 
     def __init__(self, server: str, ca: bytes, token: str, max_reply_bytes: ReplyLimit) -> None:
         super().__init__(server, root_certificates=ca, token=token)
@@ -93,33 +91,49 @@ class LongPollingGrid(HttpGrid):
     ) -> Iterable[Message]:
         """Send messages and return the replies that arrive within ``timeout`` seconds.
 
-        A malformed or incomplete reply does not affect the other replies.
+        For a training request, ``timeout`` only limits the time that the client is offline. A
+        client that reconnects in time receives its request again. A malformed or incomplete reply
+        does not affect the other replies.
         """
-        sent = list(messages)
-        limits = [self._reply_limit(message.content) for message in sent]
+        sent, start = list(messages), time.monotonic()
+        for message in sent:
+            message.metadata.ttl = max(self.max_training_seconds, timeout or 0)
         self._send(sent)
-        waiting = {message.metadata.message_id: message for message in sent}
-        max_bytes = dict(zip(waiting, limits, strict=True))
-        in_transit: dict[str, IncomingMessage] = {}
+        waiting = {message.metadata.message_id: _Pending(message, start) for message in sent}
         replies: list[Message] = []
-        start = time.monotonic()
-        while waiting and (timeout is None or time.monotonic() - start < timeout):
-            remaining = math.inf if timeout is None else timeout - (time.monotonic() - start)
-            # Do not block while chunks are in transit.
-            self._long_poll.seconds = 0 if in_transit else min(remaining, SERVER_POLL_SECONDS)
-            for header, tree in self._pull(waiting.keys() - in_transit.keys()):
-                message_id = header.metadata.reply_to_message_id
-                in_transit[message_id] = IncomingMessage(
-                    header, tree, max_bytes[message_id] + FRAMING_BYTES
-                )
-            for message_id in list(in_transit):
-                reply = self._read(in_transit[message_id], waiting[message_id])
+        while waiting:
+            self._poll(waiting, timeout or math.inf)
+            for key, pending in list(waiting.items()):
+                reply = pending.reply and self._read(pending.reply, pending.request)
                 if reply is not None:
                     replies.append(reply)
-                    del waiting[message_id], in_transit[message_id]
-            if in_transit:
+                if reply is not None or time.monotonic() - pending.since > (timeout or math.inf):
+                    del waiting[key]
+            if any(pending.reply or pending.is_dropped for pending in waiting.values()):
                 backoff(start)
         return replies
+
+    def _poll(self, waiting: dict[str, _Pending], timeout: float) -> None:
+        """Look for replies, then follow up on the requests of clients that are online."""
+        expected = {key for key, p in waiting.items() if not (p.reply or p.is_dropped)}
+        can_block = len(expected) == len(waiting)
+        self._long_poll.seconds = max(1, min(timeout, SERVER_POLL_SECONDS)) if can_block else 0
+        for header, tree in self._pull(expected):
+            pending = waiting[header.metadata.reply_to_message_id]
+            is_from_superlink = header.metadata.src_node_id == SUPERLINK_NODE_ID
+            if is_from_superlink and header.error.code == ErrorCode.NODE_UNAVAILABLE:
+                pending.is_dropped = True
+            else:
+                limit = self._reply_limit(pending.request.content) + FRAMING_BYTES
+                pending.reply = IncomingMessage(header, tree, limit)
+        watched = [p for p in waiting.values() if p.is_dropped or (p.is_training and not p.reply)]
+        online = set(self.get_node_ids()) if watched else set()
+        for pending in (p for p in watched if p.request.metadata.dst_node_id in online):
+            if pending.is_dropped:
+                self._send([pending.request])
+                pending.is_dropped = False
+            if pending.is_training:
+                pending.since = time.monotonic()
 
     def _send(self, messages: Sequence[Message]) -> None:
         client = self._runtime_client
@@ -153,8 +167,13 @@ class LongPollingGrid(HttpGrid):
                 return None
             if reply.metadata.reply_to_message_id != request.metadata.message_id:
                 raise ValueError("The reply belongs to a different request.")
-            if not incoming.is_inline:
-                client.ConfirmMessageReceived(incoming.acknowledgment(self.node))
+            # The request's chunks were kept until now, in case it had to be delivered again.
+            is_chunked = content_bytes(request.content) > MAX_INLINE_BYTES
+            for message in compress((request, reply), (is_chunked, not incoming.is_inline)):
+                key = message.metadata.message_id
+                client.ConfirmMessageReceived(
+                    ConfirmMessageReceivedRequest(node=self.node, run_id=run, message_object_id=key)
+                )
         except Exception as error:
             return Message(Error(UNREADABLE, type(error).__name__), reply_to=request)
         return reply
@@ -172,47 +191,48 @@ def _runtime_client(
     )
 
 
-def execute_run(
-    server: str,
-    ca: bytes,
-    token: str,
-    main: Callable[[Grid, Context], None],
-    max_reply_bytes: ReplyLimit,
-) -> None:
-    """Execute one run in a dedicated process and mirror its output to the run's log.
+def empty_bundle(config: RunConfig) -> bytes:
+    """Build a Flower app bundle without code, since each machine runs its installed fedkd."""
+    components = {"serverapp": "server.app:app", "clientapp": "clients.app:app"}
+    app = {"publisher": "fedkd", "components": components, "config": config}
+    values = {"project": {"name": "fedkd", "version": "0"}, "tool": {"flwr": {"app": app}}}
+    return build_fab_from_files({"pyproject.toml": tomli_w.dumps(values).encode()})[0]
+
+
+@contextmanager
+def open_run(
+    server: str, folder: Path, config: RunConfig, max_reply_bytes: ReplyLimit, bundle: bytes = b""
+) -> Iterator[LongPollingGrid]:
+    """Start a Flower run and yield its grid.
 
     Args:
-        server: Address of the SuperLink.
-        ca: CA certificate used to verify the SuperLink.
-        token: Run token from :meth:`RunQueue.acquire`.
-        main: ServerApp entry point.
+        server: Address of the local SuperLink.
+        folder: Server directory, with the CA certificate and the secrets.
+        config: Run configuration, which the clients can read.
         max_reply_bytes: Maps the content of a request to the maximum size of its reply in bytes.
+        bundle: App bundle. Only stock SuperNodes use it, in benchmarks.
     """
-    output: Queue[str | None] = Queue()
-    mirror_output_to_queue(output)
-    grid = LongPollingGrid(server, ca, token, max_reply_bytes)
+    ca, secret = (folder / "ca.crt").read_bytes(), (folder / "executor.secret").read_bytes()
+    bundle = bundle or empty_bundle(config)
+    fab = Fab(hash_str=hashlib.sha256(bundle).hexdigest(), content=bundle)
+    with ControlHttpClient.from_server_address(server, False, ca, []) as control:
+        token = (folder / "control.token").read_text("ascii").strip()
+        control._client.headers["authorization"] = f"Bearer {token}"
+        control.StartRun(StartRunRequest(fab=fab, override_config=user_config_to_proto(config)))
+    signer = SuperExecAuthHttpInterceptor(master_secret=secret, protected_methods={ACQUIRE_TASK})
+    with _runtime_client(server, ca, signer) as queue:
+        claim = queue.AcquireTask(AcquireTaskRequest(supported_task_types=[TaskType.SERVER_APP]))
+    grid = LongPollingGrid(server, ca, claim.token, max_reply_bytes)
     client = grid._runtime_client
     heartbeat = HeartbeatSender(make_task_heartbeat_fn_http(client))
     heartbeat.start()
     task = client.PullTaskInput(PullTaskInputRequest())
     set_identity(task.context.node_id, task.run.run_id, task.task_id)
-    run, context = run_from_proto(task.run), context_from_proto(task.context)
-    context.run_config = dict(run.override_config)
-    grid.set_run(run)
-    log = start_log_uploader(output, 0, run.run_id, client)
-    outcome, details = SubStatus.FAILED, "stopped"
+    grid.set_run(run_from_proto(task.run))
     try:
-        main(grid, context)
-        outcome, details = SubStatus.COMPLETED, ""
-    except (KeyboardInterrupt, RunNotRunningException):
-        pass  # The submitter stopped the run.
-    except Exception as error:
-        logger.exception("The run failed.")
-        details = f"{type(error).__name__}: {error}"
+        yield grid
     finally:
-        stop_log_uploader(output, log)
-        with suppress(RunNotRunningException):
-            client.PushTaskOutput(PushTaskOutputRequest(sub_status=outcome, details=details))
         if heartbeat.is_running:
             heartbeat.stop()
+        client.PushTaskOutput(PushTaskOutputRequest(sub_status=SubStatus.COMPLETED))
         grid.close()

@@ -5,48 +5,34 @@ This replaces Flower's SuperNode, which would execute arbitrary code from a run'
 
 from __future__ import annotations
 
-import sys
+import ssl
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache, partial
 from pathlib import Path
+from typing import TypeVar
 
 import httpx
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import load_ssh_private_key
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from flwr.app import Message
-from flwr.common.constant import HEARTBEAT_DEFAULT_INTERVAL
-from flwr.common.serde import run_from_proto
-from flwr.proto.fleet_pb2 import (
-    ActivateNodeRequest,
-    DeactivateNodeRequest,
-    PullMessagesRequest,
-    PushMessagesRequest,
-)
-from flwr.proto.heartbeat_pb2 import SendNodeHeartbeatRequest
+from flwr.common.serde import message_from_proto, run_from_proto
+from flwr.proto.fleet_pb2 import DeactivateNodeRequest, PullMessagesRequest, PushMessagesRequest
 from flwr.proto.node_pb2 import Node
 from flwr.proto.run_pb2 import GetRunRequest
-from flwr.supercore.heartbeat import HeartbeatSender
 from flwr.supercore.inflatable.inflatable_protobuf_utils import (
     make_pull_object_fn_protobuf,
     make_push_object_fn_protobuf,
 )
-from flwr.supercore.interceptors import RuntimeVersionHttpInterceptor
-from flwr.supercore.primitives.asymmetric import public_key_to_bytes
-from flwr.supercore.protobuf.client import (
-    ProtobufCall,
-    ProtobufClientInterceptor,
-    ProtobufRequestContext,
-)
-from flwr.supercore.retry import RetryInvoker, make_simple_http_retry_invoker
-from flwr.supercore.run import RunNotRunningException
+from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-from fedkd._flower.chunking import IncomingMessage, OutgoingMessage
+from fedkd._flower.chunking import IncomingMessage, OutgoingMessage, check_size
+from fedkd.errors import DeployError
 
+T = TypeVar("T")
 RunConfig = dict[str, bool | float | int | str]
 CLIENT_POLL_SECONDS = 20.0
 MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
@@ -71,106 +57,92 @@ class LongPollInterceptor:
         return call_next(context)
 
 
-@dataclass(frozen=True)
 class ClientConnection:
-    """A client's authenticated connection to the SuperLink."""
+    """A client's authenticated connection to the SuperLink.
 
-    node: Node
-    _client: FleetHttpClient
-    _retry: RetryInvoker = field(default_factory=make_simple_http_retry_invoker)
-    _configs: dict[int, RunConfig] = field(default_factory=dict)
+    Args:
+        server: Address as ``HOST:PORT``.
+        ca: The only CA certificate to trust.
+        key: Returns the client's private key, which may be rotated at any time.
+        headers: Headers of every request.
+        max_bytes: Size limit of each response and each reassembled message.
+    """
 
-    def receive(self) -> tuple[Message, RunConfig] | None:
-        """Return the next request and its run configuration, or None if there is none."""
-        response = self._retry.invoke(
-            self._client.PullMessages, PullMessagesRequest(node=self.node)
+    def __init__(
+        self,
+        server: str,
+        ca: Path,
+        key: Callable[[], EllipticCurvePrivateKey],
+        headers: Mapping[str, str],
+        max_bytes: int,
+    ) -> None:
+        self.node = Node()  # The server assigns a new ID whenever it restarts.
+        self._key, self._max_bytes = key, max_bytes
+        url, tls = f"https://{server}", ssl.create_default_context(cafile=ca)
+        self._client = FleetHttpClient(url, verify=tls, interceptors=[LongPollInterceptor()])
+        self._client.close()
+        # Flower's HTTP client would follow redirects and read responses of any size.
+        self.http = self._client._client = httpx.Client(
+            base_url=url,
+            verify=tls,
+            headers=dict(headers),
+            timeout=CLIENT_POLL_SECONDS + 10,
+            event_hooks={"request": [self._sign], "response": [self._check_response]},
         )
+        self.run_config = lru_cache(maxsize=4)(self._run_config)
+
+    def receive(self) -> tuple[Message, DeployError | None] | None:
+        """Return the next request, if any. One that is too large comes empty, with an error."""
+        response = self._client.PullMessages(PullMessagesRequest(node=self.node))
         if not response.messages_list:
             return None
-        incoming = IncomingMessage(response.messages_list[0], response.message_object_trees[0])
+        header, start = response.messages_list[0], time.monotonic()
+        incoming = IncomingMessage(header, response.message_object_trees[0], self._max_bytes)
+        run = header.metadata.run_id
+        pull = make_pull_object_fn_protobuf(self._client.PullObject, self.node, run)
         try:
-            return self._read(incoming), self._config(incoming.header.metadata.run_id)
-        except RunNotRunningException:
-            return None
+            while (message := incoming.read(pull)) is None:
+                backoff(start)
+        except DeployError as error:
+            return message_from_proto(header), error
+        return message, None
 
-    def send(self, reply: Message, seconds: float) -> None:
-        """Send a reply with its processing time. The reply is dropped if the run has ended."""
+    def send(self, reply: Message) -> None:
+        """Send a reply, retrying for as long as the network is down."""
         outgoing = OutgoingMessage.from_message(reply)
         request = PushMessagesRequest(
-            node=self.node,
-            messages_list=[outgoing.header],
-            message_object_trees=[outgoing.tree],
-            clientapp_runtime_list=[seconds],
+            node=self.node, messages_list=[outgoing.header], message_object_trees=[outgoing.tree]
         )
-        with suppress(RunNotRunningException):
-            response = self._retry.invoke(self._client.PushMessages, request)
-            push = partial(self._retry.invoke, self._client.PushObject)
-            session = (self.node, reply.metadata.run_id, response.session_id)
-            outgoing.send_chunks(
-                make_push_object_fn_protobuf(push, *session), response.objects_to_push
-            )
+        response = _retry(self._client.PushMessages, request)
+        session = (self.node, reply.metadata.run_id, response.session_id)
+        push = make_push_object_fn_protobuf(partial(_retry, self._client.PushObject), *session)
+        outgoing.send_chunks(push, response.objects_to_push)
 
-    def _config(self, run: int) -> RunConfig:
-        if run not in self._configs:
-            request = GetRunRequest(node=self.node, run_id=run)
-            reply = self._retry.invoke(self._client.GetRun, request)
-            self._configs[run] = dict(run_from_proto(reply.run).override_config)
-        return self._configs[run]
+    def close(self) -> None:
+        """Tell the server that this client is going offline."""
+        self.http.timeout = httpx.Timeout(MAX_BACKOFF)
+        with suppress(httpx.HTTPError, DeployError):
+            self._client.DeactivateNode(DeactivateNodeRequest(node_id=self.node.node_id))
 
-    def _read(self, incoming: IncomingMessage) -> Message:
-        run, start = incoming.header.metadata.run_id, time.monotonic()
-        pull = partial(self._retry.invoke, self._client.PullObject)
-        pull_chunk = make_pull_object_fn_protobuf(pull, self.node, run)
-        while (message := incoming.read(pull_chunk)) is None:
-            backoff(start)
-        if not incoming.is_inline:
-            receipt = incoming.acknowledgment(self.node)
-            self._retry.invoke(self._client.ConfirmMessageReceived, receipt)
-        return message
+    def _run_config(self, run: int) -> RunConfig:
+        reply = self._client.GetRun(GetRunRequest(node=self.node, run_id=run))
+        return dict(run_from_proto(reply.run).override_config)
 
+    def _sign(self, request: httpx.Request) -> None:
+        key = self._key()
+        context = ProtobufRequestContext(rpc_method="", message=self.node, request=request)
+        signer = NodeAuthHttpInterceptor(key, key.public_key())
+        signer.intercept(context, lambda _: httpx.Response(200))
 
-@contextmanager
-def connect_client(server: str, ca: Path, key: Path) -> Iterator[ClientConnection]:
-    """Connect to ``server`` with a node's private key. Exit the process if the key is rejected."""
-    private = load_ssh_private_key(key.read_bytes(), None)
-    assert isinstance(private, ec.EllipticCurvePrivateKey)
-    public = private.public_key()
-    interceptors: list[ProtobufClientInterceptor] = [
-        RuntimeVersionHttpInterceptor(component_name="SuperNode"),
-        NodeAuthHttpInterceptor(private, public),
-        LongPollInterceptor(),
-    ]
-    with FleetHttpClient.from_server_address(server, False, str(ca), interceptors) as client:
-        try:
-            with _activated(client, public_key_to_bytes(public)) as node:
-                yield ClientConnection(node, client)
-        except RunNotRunningException:  # Flower raises this for every refused request.
-            sys.exit("The server rejected this node's key.")
+    def _check_response(self, response: httpx.Response) -> None:
+        """Refuse a response, before reading it, unless its size is known and within the limit."""
+        is_encoded = {"content-encoding", "transfer-encoding"} & response.headers.keys()
+        size = "inf" if is_encoded else response.headers.get("content-length", "inf")
+        check_size(float(size), self._max_bytes)
 
 
-@contextmanager
-def _activated(client: FleetHttpClient, key: bytes) -> Iterator[Node]:
-    """Activate the node and send heartbeats until the context exits."""
-
-    def send_heartbeat() -> bool:
-        request = SendNodeHeartbeatRequest(node=node, heartbeat_interval=HEARTBEAT_DEFAULT_INTERVAL)
-        try:
-            return bool(client.SendNodeHeartbeat(request).success)
-        except httpx.HTTPError:
-            return False
-
-    request = ActivateNodeRequest(public_key=key, heartbeat_interval=HEARTBEAT_DEFAULT_INTERVAL)
-    try:
-        activated = make_simple_http_retry_invoker().invoke(client.ActivateNode, request)
-    except httpx.HTTPStatusError as error:
-        sys.exit(f"The server refused to activate this node: {error.response.text}")
-    node = Node(node_id=activated.node_id)
-    heartbeat = HeartbeatSender(send_heartbeat)
-    heartbeat.start()
-    try:
-        yield node
-    finally:
-        if heartbeat.is_running:
-            heartbeat.stop()
-        with suppress(httpx.HTTPError):
-            client.DeactivateNode(DeactivateNodeRequest(node_id=node.node_id))
+def _retry(call: Callable[..., T], request: object) -> T:
+    while True:
+        with suppress(httpx.TransportError):
+            return call(request)
+        time.sleep(MAX_BACKOFF)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 LogFunction = Callable[[str], None]  # receives progress messages for the user
 
+STAGE_LISTENERS: list[LogFunction] = []  # called with the label of each task that starts
 BAR_DELAY_SECONDS = 2.0
 LOG_INTERVAL_SECONDS = 10.0
 
@@ -142,6 +143,8 @@ class Progress:
 
     def __enter__(self) -> Self:
         self._start = monotonic()
+        for listener in STAGE_LISTENERS if self._label else ():
+            listener(str(self._label))
         return self
 
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:

@@ -20,7 +20,7 @@ from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.compatibility import check_compatibility
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
-from fedkd.models import check_model_specs, classifier, filter_settings, is_pretrained, parse_model
+from fedkd.models import check_model_specs, classifier, parse_model
 from fedkd.models.safe_load import check_portable
 from fedkd.models.serialization import read_metadata
 from fedkd.report.formatting import sanitize
@@ -28,9 +28,8 @@ from fedkd.report.results import load_results, read_result
 from fedkd.report.summary import Summary, summarize
 from fedkd.report.summary_text import headline, print_results
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import ModelSpec, Scenario
+from fedkd.scenario.config import Scenario
 from fedkd.student import find_text_column
-from fedkd.teachers.base import LOCATION_KEYS
 
 
 class ClassificationTask:
@@ -93,16 +92,6 @@ class ClassificationTask:
         if not scenario.data.has_test_set:
             return True  # there is nothing to evaluate them on
         return folder.result.is_file() and CENTRALIZED_BASELINE in read_result(folder).baselines
-
-    def client_model(self, scenario: Scenario, index: int, name: str) -> ModelSpec:
-        """Return a client's teacher settings with its overrides applied.
-
-        Paths, URLs and code of pretrained teachers are omitted: only the client may choose them.
-        """
-        settings = filter_settings(scenario.teacher.for_client(index, name).settings)
-        if is_pretrained(settings["model"]):
-            settings = {key: value for key, value in settings.items() if key not in LOCATION_KEYS}
-        return ModelSpec(**settings)
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""

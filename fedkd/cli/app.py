@@ -106,7 +106,7 @@ def run(
     log = _discard if quiet else typer.echo
     log(f"running {scenario.name}")  # Give feedback before the slow imports.
     if scenario.run.backend == "remote":
-        from fedkd.deploy.submit import result_locations, run_remote
+        from fedkd.deploy.submit import run_remote
 
         if server is None or ca is None or token is None:
             raise FedkdError(
@@ -116,7 +116,7 @@ def run(
             )
         with add_error_locations(file, changes):
             submitted = run_remote(scenario, server, ca, token, log=log)
-        typer.echo("\n".join(result_locations(submitted, server)))
+        typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
         return
     from fedkd._utils.progress import disable_progress
     from fedkd.experiment.integrity import report_corruption
@@ -271,7 +271,8 @@ def ledger(
     entries: Annotated[bool, typer.Option(help="Print every entry, not only the totals.")] = False,
     client: Annotated[list[Path] | None, typer.Option(help="Ledger copied from a client.")] = None,
     verify: Annotated[
-        Path | None, typer.Option(metavar="KEYS", help="Verify signatures with KEYS/NAME.pub.")
+        Path | None,
+        typer.Option(metavar="KEYS", help="Verify signatures with roster.json or KEYS/NAME.pub."),
     ] = None,
 ) -> None:
     """Print each client's releases and privacy cost. Fail if client and server ledgers differ."""

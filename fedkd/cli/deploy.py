@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 from typing import Annotated
@@ -9,10 +10,17 @@ from typing import Annotated
 import typer
 
 from fedkd.cli import approval
+from fedkd.cli.arguments import Overrides, ScenarioFile
 
 app = typer.Typer(help="Create, start and stop a multi-machine deployment.")
 app.add_typer(approval.app)
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Server or client directory.")]
+NewFolder = Annotated[Path, typer.Argument(metavar="DIR", help="Directory to create.")]
+Server = Annotated[Path, typer.Argument(metavar="DIR", help="Server directory.")]
+Client = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
+Name = Annotated[str, typer.Argument(help="Name of the client.")]
+Fingerprint = Annotated[str, typer.Option(help="Its fingerprint, from a second channel.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 _NOT_RUNNING = 3
 _OWNER_ONLY = 0o077
 
@@ -24,52 +32,206 @@ def set_private_umask() -> None:
 
 
 @app.command()
+def demo(
+    folder: NewFolder,
+    scenario: Annotated[Path, typer.Option(help="Scenario file or example.")] = Path("quickstart"),
+) -> None:
+    """Enroll a server and its clients on this machine, run one job and stop them."""
+    from fedkd.deploy.demo import run_demo
+
+    typer.echo(f"report   {run_demo(folder, scenario, typer.echo)}")
+
+
+@app.command()
 def init(
-    folder: Annotated[Path, typer.Argument(metavar="DIR", help="Directory to create.")],
-    clients: Annotated[str, typer.Option(help="Comma-separated client names, such as a,b,c.")],
+    folder: NewFolder,
     server: Annotated[str, typer.Option(help="Host name or IP address of the server.")],
-    scenario: Annotated[Path, typer.Option(help="Scenario file shared by all participants.")],
     port: Annotated[int, typer.Option(help="Server port.")] = 8443,
 ) -> None:
-    """Create keys, certificates and a directory for the server and each client."""
-    from fedkd.deploy.init import init_deployment
+    """Create a server directory with its certificate and an empty roster."""
+    from fedkd.deploy.enrollment import init_server
 
-    names = [name.strip() for name in clients.split(",") if name.strip()]
-    init_deployment(folder, names, server, port, scenario)
-    typer.echo(f"Created {folder}. See {folder / 'README.md'} for the next steps.")
+    init_server(folder, server, port)
+    typer.echo(f"Created {folder}. Move {folder / 'authority'} to offline storage.")
+    typer.echo(f"Next: fedkd deploy invite {folder} NAME")
+
+
+@app.command()
+def invite(
+    folder: Server,
+    name: Name,
+    days: Annotated[float, typer.Option(min=0, max=365, help="Days until it expires.")] = 7,
+) -> None:
+    """Write a client's invitation and print its fingerprint."""
+    from fedkd.deploy import enrollment
+
+    file = enrollment.invite(folder, name, days)
+    typer.echo(f"Send {file} to {name}. Over a second channel, send this fingerprint:", err=True)
+    typer.echo(enrollment.Invitation.read(file).fingerprint)
+
+
+@app.command()
+def join(
+    folder: NewFolder,
+    invitation: Annotated[Path, typer.Argument(help="Invitation from the coordinator.")],
+    fingerprint: Fingerprint,
+    *,
+    data: Annotated[Path | None, typer.Option(help="Private data file.")] = None,
+    topics: Annotated[bool, typer.Option(help="Write settings for a topic model.")] = False,
+) -> None:
+    """Create a client directory with a new private key, settings and service files."""
+    from fedkd.deploy import enrollment
+
+    file = enrollment.join(folder, invitation, fingerprint, data, topics=topics)
+    typer.echo(f"Send {file} to the coordinator. Then edit client.toml and policy.toml.")
+
+
+@app.command()
+def admit(
+    folder: Server,
+    application: Annotated[Path, typer.Argument(help="The client's application.json.")],
+    num_samples: Annotated[int, typer.Option(min=1, help="Agreed size, which caps its weight.")],
+) -> None:
+    """Add a client or its new key to the roster, or change its agreed size."""
+    from fedkd.deploy import enrollment
+
+    typer.echo(enrollment.admit(folder, application, num_samples))
+    typer.echo(f"Send {folder / 'roster.json'} to all clients for `fedkd deploy trust`.")
+
+
+@app.command()
+def remove(folder: Server, name: Name) -> None:
+    """Retire a client's key and cancel the open jobs that include the client."""
+    from fedkd.deploy import enrollment
+
+    typer.echo(enrollment.remove(folder, name))
+    typer.echo(f"Send {folder / 'roster.json'} to all clients for `fedkd deploy trust`.")
+
+
+@app.command()
+def roster(path: Annotated[Path, typer.Argument(help="Roster file or its directory.")]) -> None:
+    """List the clients of a roster. The last line is its fingerprint."""
+    from fedkd.protocol.roster import read_roster
+
+    typer.echo(read_roster(path))
+
+
+@app.command()
+def trust(
+    folder: Client,
+    roster: Annotated[Path, typer.Argument(help="The coordinator's roster.json.")],
+    fingerprint: Fingerprint,
+) -> None:
+    """Install a roster after comparing its fingerprint with the other clients."""
+    from fedkd.deploy import enrollment
+
+    typer.echo(enrollment.trust(folder, roster, fingerprint))
+
+
+@app.command("rotate-key")
+def rotate_key(
+    folder: Client,
+    invitation: Annotated[
+        str, typer.Option(help="Fingerprint of a new invitation, if the key is lost or retired.")
+    ] = "",
+) -> None:
+    """Create a client's next key. It takes effect once the client trusts a roster with it."""
+    from fedkd.deploy import enrollment
+
+    typer.echo(f"Send {enrollment.rotate_key(folder, invitation)} to the coordinator.")
 
 
 @app.command()
 def check(folder: Folder) -> None:
-    """Validate and prepare the settings and data without starting or sending anything."""
-    from fedkd.deploy import lifecycle
+    """Validate the settings and data without starting, approving or sending anything."""
+    from fedkd.deploy.certificates import check_expiry
+    from fedkd.deploy.settings import is_server, read_server_settings
 
-    lifecycle.check(folder, typer.echo)
+    for warning in check_expiry(folder):
+        typer.echo(warning)
+    if is_server(folder):
+        read_server_settings(folder)
+        roster(folder)
+    else:
+        from fedkd.deploy.approval.decisions import check_client
 
-
-@app.command()
-def up(folder: Folder) -> None:
-    """Start the server or client in the background."""
-    from fedkd.deploy import lifecycle
-
-    lifecycle.up(folder, typer.echo)
+        typer.echo("\n".join(check_client(folder)))
 
 
 @app.command()
 def serve(folder: Folder) -> None:
-    """Run the client or the server's executor in the foreground (used by the start scripts)."""
-    from fedkd.deploy.serve import serve
+    """Run the server or client in the foreground: in a shell, under systemd or in a container."""
+    from fedkd.deploy.daemon import service_process
+    from fedkd.deploy.settings import is_server
 
-    serve(folder)
+    server = is_server(folder := folder.resolve())
+    with service_process(folder):
+        if server:
+            from fedkd.deploy.server import ServerService
+
+            ServerService(folder).run()
+        else:
+            from fedkd.deploy.node import ClientService
+
+            ClientService(folder).run()
 
 
 @app.command()
-def status(folder: Folder) -> None:
-    """Show the status. Exit with code 3 if the process is down or the server is unreachable."""
-    from fedkd.deploy import lifecycle
+def up(folder: Folder) -> None:
+    """Run `serve` in the background and wait until it is ready."""
+    from fedkd.deploy import daemon
+    from fedkd.deploy.settings import is_server
 
-    if not lifecycle.status(folder, typer.echo):
-        raise typer.Exit(_NOT_RUNNING)
+    is_server(folder)
+    state = "Started" if daemon.up(folder) else "Already running"
+    typer.echo(f"{state}. The log is {folder / daemon.LOG_FILE}.")
+
+
+@app.command()
+def status(folder: Folder, *, as_json: AsJson = False) -> None:
+    """Show the status. Exit with code 3 if the service is down or not connected."""
+    from fedkd.deploy.status import describe_status, read_status
+
+    state = read_status(folder)
+    typer.echo(state.model_dump_json(indent=1) if as_json else "\n".join(describe_status(state)))
+    raise typer.Exit(0 if state.ready else _NOT_RUNNING)
+
+
+@app.command()
+def submit(folder: Server, file: ScenarioFile, *, overrides: Overrides = None) -> None:
+    """Queue a job and print its ID, without waiting for it."""
+    from fedkd.deploy.submit import JobClient
+    from fedkd.scenario.load import read_scenario
+
+    typer.echo(JobClient.from_directory(folder).submit(read_scenario(file, overrides or ())).id)
+
+
+@app.command()
+def jobs(folder: Server, *, as_json: AsJson = False) -> None:
+    """List the jobs with their stage, results or reason for failure."""
+    from fedkd.deploy.submit import JobClient
+
+    found = JobClient.from_directory(folder).jobs()
+    values = [job.model_dump(mode="json") for job in found]
+    typer.echo(
+        json.dumps(values, indent=1) if as_json else "\n".join(map(str, found)) or "No jobs."
+    )
+
+
+@app.command()
+def wait(folder: Server, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
+    """Show a job's progress until it ends. Interrupting this command leaves it running."""
+    from fedkd.deploy.submit import JobClient
+
+    typer.echo(JobClient.from_directory(folder).wait(job, typer.echo))
+
+
+@app.command()
+def cancel(folder: Server, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
+    """Cancel a waiting or running job."""
+    from fedkd.deploy.submit import JobClient
+
+    typer.echo(JobClient.from_directory(folder).cancel(job))
 
 
 @app.command("new-budget")
@@ -94,6 +256,6 @@ def renew(folder: Annotated[Path, typer.Argument(metavar="DIR", help="CA directo
 @app.command()
 def down(folder: Folder) -> None:
     """Stop the server or client and all its child processes."""
-    from fedkd.deploy import lifecycle
+    from fedkd.deploy import daemon
 
-    lifecycle.down(folder, typer.echo)
+    typer.echo("Stopped." if daemon.down(folder) else f"No service is running in {folder}.")

@@ -7,7 +7,6 @@ never transfers a private key.
 from __future__ import annotations
 
 import ipaddress
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -19,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from fedkd._utils.files import write_text
+from fedkd._utils.files import write_secret, write_text
 from fedkd.errors import DeployError, Notice
 
 CA_VALIDITY_DAYS, SERVER_VALIDITY_DAYS, EXPIRY_WARNING_DAYS = 1825, 397, 30
@@ -91,7 +90,7 @@ def renew_certificates(folder: Path) -> list[str]:
     server = _certify_server(folder, authority, public, names, SERVER_VALIDITY_DAYS)
     instructions.append(
         f"Renewed {folder / 'server.crt'} until {_expiry(server)}. Copy it to the server "
-        "and run `fedkd deploy down .` and `fedkd deploy up .` there. Clients do not need it."
+        "and restart the service there. Clients do not need it."
     )
     return instructions
 
@@ -138,26 +137,12 @@ def make_node_key(path: Path, comment: str) -> bytes:
     return public + f" {comment}\n".encode()
 
 
-def read_public_key(file: Path) -> bytes:
-    """Read a node's OpenSSH public key and return it as PEM, the format that Flower uses."""
-    try:
-        key = serialization.load_ssh_public_key(file.read_bytes())
-    except (OSError, ValueError, UnsupportedAlgorithm):
-        key = None
-    if not isinstance(key, ec.EllipticCurvePublicKey):
-        message = "Cannot read a node's public key from $value."
-        hint = "Copy node.pub from the client's directory."
-        raise DeployError(message, key="key", value=str(file), hint=hint)
+def to_pem(public_key: str) -> bytes:
+    """Convert a node's OpenSSH public key to PEM, the format that Flower uses."""
+    key = serialization.load_ssh_public_key(public_key.encode())
     return key.public_bytes(
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     )
-
-
-def write_new_secret(path: Path, data: bytes) -> None:
-    """Create a file that is readable only by its owner from the start. Fail if it exists."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(data)
 
 
 def _certify_authority(
@@ -256,5 +241,7 @@ def _generate_key(
 ) -> ec.EllipticCurvePrivateKey:
     key = ec.generate_private_key(ec.SECP384R1())
     pem = key.private_bytes(serialization.Encoding.PEM, key_format, serialization.NoEncryption())
-    write_new_secret(path, pem)
+    if path.exists():
+        raise FileExistsError(path)
+    write_secret(path, pem)
     return key

@@ -17,11 +17,8 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd.deploy.settings import (
-    SCENARIO_FILE,
     STATE_DIR,
     WORK_DIR,
-    ServerSettings,
-    read_server_settings,
     with_default_output,
 )
 from fedkd.errors import DataError, DeployError, FedkdError
@@ -33,17 +30,11 @@ from fedkd.protocol.client_config import (
     check_transfer_size,
 )
 from fedkd.protocol.job import JOB_FILE, MAX_SEEDS, Job
+from fedkd.protocol.roster import Roster, read_roster
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import dump_scenario, read_scenario
+from fedkd.scenario.load import dump_scenario
 from fedkd.task import get_task
-
-
-def load_deployed_scenario(folder: Path) -> Scenario:
-    """Load and check a deployment directory's scenario, whose paths are relative to ``folder``."""
-    scenario = read_scenario(folder / SCENARIO_FILE)
-    get_task(scenario).check(scenario, deployed=True)
-    return with_default_output(scenario)
 
 
 def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
@@ -71,8 +62,9 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     Raises:
         FedkdError: If the scenario cannot be deployed, or its data or student is invalid.
     """
-    folder, settings = folder.resolve(), read_server_settings(folder)
-    check_deployable(scenario, settings.clients)
+    folder, roster = folder.resolve(), read_roster(folder)
+    clients = tuple(roster.active)
+    check_deployable(scenario, clients)
     scenario = _with_deployed_defaults(scenario)
     with contextlib.chdir(folder):
         setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
@@ -82,7 +74,7 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     values = tomllib.loads(dump_scenario(scenario))
     values["run"].pop("input_dir", None)
     submitted = datetime.now(UTC).isoformat()
-    job = Job(submitted=submitted, scenario=values, clients=settings.clients, public=public)
+    job = Job(submitted=submitted, scenario=values, clients=clients, public=public)
     job_dir = (folder / WORK_DIR / job.runs[scenario.seeds[0]]).parent
     for seed, setup in setups.items():
         run_dir, sets = RunDirectory(job_dir / str(seed)), setup.public
@@ -94,9 +86,9 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
             replace(sets, warnings=(*sets.warnings, *warnings)),
             [sets.test],
             truth={"client": np.full(len(sets.test), -1, np.int64)},
-            clients={name: {"teacher": "chosen by the client"} for name in settings.clients},
+            clients={name: {"teacher": "chosen by the client"} for name in clients},
         )
-        _write_client_list(folder, run_dir, settings)
+        _write_client_list(folder, run_dir, roster)
     write_text(job_dir / JOB_FILE, job.to_bytes().decode())
     return job
 
@@ -115,18 +107,10 @@ def _with_deployed_defaults(scenario: Scenario) -> Scenario:
     return with_default_output(scenario)
 
 
-def _write_client_list(folder: Path, run_dir: RunDirectory, settings: ServerSettings) -> None:
+def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:
     """Record the clients, their public keys and sample limits, marking the run as deployed."""
-    for name in settings.clients:
-        key = folder / "nodes" / f"{name}.pub"
-        if key.is_file():
-            write_text(run_dir.client_key(name), key.read_text(encoding="utf-8"))
-        else:  # The key was revoked.
-            run_dir.client_key(name).unlink(missing_ok=True)
-    limits = settings.max_client_samples
-    clients = {
-        name: {"num_samples": limits[name]} if name in limits else {} for name in settings.clients
-    }
+    roster.write_keys(run_dir.root / "nodes")
+    clients = {name: {"num_samples": member.num_samples} for name, member in roster.active.items()}
     receipts = os.path.relpath(folder / STATE_DIR / "receipts", run_dir.root.resolve())
     write_json(run_dir.deployment, {"clients": clients, "memory": receipts})
 

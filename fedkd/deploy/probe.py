@@ -1,4 +1,4 @@
-"""Diagnose connection and certificate problems before Flower connects."""
+"""Diagnose connection and certificate problems."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ import socket
 import ssl
 from pathlib import Path
 
-from fedkd._flower.control import unreachable_error
+import httpx
+
 from fedkd.deploy.settings import join_address, split_address
 from fedkd.errors import DeployError
+from fedkd.logs import printable
 
 TIMEOUT = 10.0
 _OUTSIDE_VALIDITY, _WRONG_HOST = {9, 10}, {62, 64}  # OpenSSL verification codes.
@@ -21,7 +23,7 @@ def check_server(address: str, ca: Path) -> None:
         DeployError: If the connection fails. Its ``code`` identifies the cause.
     """
     host, port = split_address(address)
-    context = _tls_context(ca)
+    context = tls_context(ca)
     try:
         with (
             socket.create_connection((host, port), TIMEOUT) as plain,
@@ -38,7 +40,34 @@ def check_server(address: str, ca: Path) -> None:
         message = "Cannot resolve the host name of the server $value."
         raise DeployError(message, key="server", value=address, code="unknown_host") from error
     except OSError as error:
-        raise unreachable_error(address, error) from error
+        raise DeployError(
+            f"Cannot reach the server $value ({error}).",
+            key="server",
+            value=address,
+            code="unreachable",
+            hint="Run `fedkd deploy status` on the server and check that its port is open.",
+        ) from error
+
+
+def diagnose(address: str, ca: Path, cause: Exception) -> DeployError:
+    """Explain a failed request. The code is ``unreachable`` if a retry may succeed."""
+    try:
+        check_server(address, ca)
+    except DeployError as error:
+        if error.code != "no_tls" or "WRONG_VERSION" in str(cause):  # An outage also resets TLS.
+            return error
+    message = f"Lost the connection to the server $value ({cause!r})."
+    return DeployError(message, key="server", value=address, code="unreachable")
+
+
+def raise_for_refusal(response: httpx.Response) -> httpx.Response:
+    """Return a successful response, or raise the server's reason as a :class:`DeployError`."""
+    if response.is_success:
+        return response
+    fields = response.json() if response.text.startswith("{") else {}
+    reason = printable(str(fields.get("detail", response.status_code)))
+    key, code = (fields.get(name) and str(fields[name])[:100] for name in ("key", "reason"))
+    raise DeployError(f"The server refused the request: {reason}", key=key, code=code)
 
 
 def check_port_free(host: str, port: int) -> None:
@@ -54,7 +83,8 @@ def check_port_free(host: str, port: int) -> None:
             raise DeployError(message, key="port", value=address, hint=hint) from error
 
 
-def _tls_context(ca: Path) -> ssl.SSLContext:
+def tls_context(ca: Path) -> ssl.SSLContext:
+    """Return a TLS client context that trusts only the CA certificate ``ca``."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(ca)

@@ -4,65 +4,48 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Mapping
-from functools import cache
-from importlib import metadata
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import TypeVar
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
-from fedkd.cache.keys import code_hash
-from fedkd.errors import DeployError, ScenarioError, closest
+from fedkd.errors import DeployError
 from fedkd.format_version import check_version, read_marker
-from fedkd.scenario.base import BaseConfig, PositiveInt
-from fedkd.scenario.client import ClientName, ClientSettings, Port
+from fedkd.scenario.base import BaseConfig, PositiveFloat
+from fedkd.scenario.client import ClientSettings, Port, ServiceSettings
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import validate_file
 
+# Increase it when machines with the old and the new code can no longer work together.
+PROTOCOL_VERSION, PROTOCOL_HEADER = 1, "fedkd-protocol"
+JOBS_PATH, MEMBER_PATH = "/fedkd/jobs", "/fedkd/member"  # For submitters and for clients.
 SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"
-SCENARIO_FILE = "scenario.toml"
-STATE_DIR = "state"  # Prepared data, ledgers and PID files.
+STATE_DIR = "state"  # Jobs, teachers and ledgers.
 WORK_DIR = "work"  # The server's results.
-TOKEN_FILE = "control.token"  # Authorizes starting and stopping runs.
+TOKEN_FILE = "control.token"  # Authorizes submitting and canceling jobs.
 SettingsT = TypeVar("SettingsT", bound=BaseConfig)
 
 
-class ServerSettings(BaseConfig):
+class ServerSettings(ServiceSettings):
     """Settings of a deployed server, read from ``server.toml``."""
 
     host: str = Field(description="Host name or IP address at which clients reach the server.")
     port: Port = Field(8443, description="TCP port that the server listens on.")
-    clients: tuple[ClientName, ...] = Field(min_length=1, description="Names of all clients.")
-    flower: str | None = Field(None, description="Flower version required on every machine.")
-    max_client_samples: dict[ClientName, PositiveInt] = Field(
-        default_factory=dict,
-        description="Cap on each client's self-reported training set size, which sets its weight.",
+    max_training_hours: PositiveFloat = Field(
+        72, description="Time limit for training a teacher on a client that stays online."
     )
 
-    @model_validator(mode="after")
-    def _check_client_names(self) -> Self:
-        for name in self.max_client_samples.keys() - set(self.clients):
-            raise ScenarioError(
-                "$key contains $value, which is not listed in `clients`.",
-                key="max_client_samples",
-                value=name,
-                suggestion=closest(name, self.clients),
-            )
-        return self
+    @property
+    def bind(self) -> str:
+        """The address to listen on. A localhost server binds only to loopback."""
+        loopback, wildcard = ("::1", "::") if ":" in self.host else ("127.0.0.1", "0.0.0.0")
+        return loopback if self.host in ("localhost", loopback) else wildcard
 
     @property
-    def shell_variables(self) -> dict[str, str]:
-        """Variables for ``superlink.sh``. A localhost server binds only to loopback."""
-        loopback = "::1" if ":" in self.host else "127.0.0.1"
-        wildcard = "::" if ":" in self.host else "0.0.0.0"
-        local = self.host in ("localhost", loopback)
-        return {
-            "bind": loopback if local else wildcard,
-            "port": str(self.port),
-            "executor": join_address(loopback, self.port),
-        }
+    def local_address(self) -> str:
+        """The server's loopback address as ``HOST:PORT``."""
+        return join_address("::1" if ":" in self.host else "127.0.0.1", self.port)
 
 
 def read_server_settings(folder: Path) -> ServerSettings:
@@ -81,36 +64,14 @@ def with_default_output(scenario: Scenario) -> Scenario:
     return scenario.model_copy(update={"run": run})
 
 
-def flower_version() -> str:
-    """Return the major and minor version of the installed Flower, such as ``1.41``."""
-    return ".".join(metadata.version("flwr").split(".")[:2])
-
-
-def check_flower_version(settings: ServerSettings | ClientSettings) -> None:
-    """Raise :class:`DeployError` if the deployment requires a different Flower version."""
-    if settings.flower not in (None, flower_version()):
+def check_protocol(version: object) -> None:
+    """Raise :class:`DeployError` unless another machine uses the same protocol version."""
+    if str(version) != str(PROTOCOL_VERSION):
         raise DeployError(
-            f"The deployment requires Flower $value, but {flower_version()} is installed.",
-            key="flower",
-            value=settings.flower,
-            hint=f"Run `pip install 'flwr=={settings.flower}.*'` or change `flower` everywhere.",
-        )
-
-
-@cache  # Clients check the version of every message.
-def installed_code_version() -> str:
-    """Return the version and source hash of the installed fedkd, such as ``0.1.0+2f9c…``."""
-    return f"{metadata.version('fedkd')}+{code_hash()[:12]}"
-
-
-def check_code_version(config: Mapping[str, object], code: str) -> None:
-    """Raise :class:`DeployError` unless the run was submitted with fedkd version ``code``."""
-    if config.get("code") != code:
-        raise DeployError(
-            f"The run was submitted with fedkd $value, but this machine runs {code}.",
-            value=config.get("code"),
+            f"Version $value of the fedkd protocol is incompatible with {PROTOCOL_VERSION}.",
+            value=version,
             code="version_mismatch",
-            hint="Install the same fedkd on every machine, then run `fedkd deploy down` and `up`.",
+            hint="Upgrade fedkd on the machine with the lower version and restart its service.",
         )
 
 
@@ -133,7 +94,7 @@ def is_server(folder: Path) -> bool:
     if (folder / CLIENT_FILE).is_file():
         return False
     message = f"The directory $value contains neither {SERVER_FILE} nor {CLIENT_FILE}."
-    hint = "Pass the server/ or clients/NAME/ directory created by `fedkd deploy init`."
+    hint = "Pass a directory created by `fedkd deploy init` or `fedkd deploy join`."
     raise DeployError(message, key="folder", value=str(folder), hint=hint)
 
 
@@ -167,7 +128,7 @@ def _read(file: Path, kind: type[SettingsT]) -> SettingsT:
         text = file.read_text(encoding="utf-8")
         values = tomllib.loads(text)
     except FileNotFoundError as error:
-        hint = "Create a deployment with `fedkd deploy init`."
+        hint = "Pass a directory created by `fedkd deploy init` (server) or `join` (client)."
         raise DeployError(f"Cannot find {file}.", code="missing_settings", hint=hint) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise DeployError(f"{file} is not valid TOML: {error}.", code="invalid_toml") from error

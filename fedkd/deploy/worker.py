@@ -8,27 +8,26 @@ import multiprocessing.util
 import os
 import threading
 import time
-from functools import partial
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from multiprocessing.forkserver import ensure_running
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from typing import Generic, TypeVar
 
 import psutil
 from flwr.app import Context, Error, Message, RecordDict
-from flwr.serverapp import Grid
 
-from fedkd._flower import executor
 from fedkd._flower.node import RunConfig
-from fedkd.deploy.settings import WORK_DIR, check_code_version
-from fedkd.engines.apps import app_module_name, client_app, server_app
-from fedkd.errors import DeployError
+from fedkd._utils.progress import STAGE_LISTENERS
+from fedkd.deploy.daemon import LOG_TIME_FORMAT
+from fedkd.engines.apps import app_module_name, client_app
+from fedkd.errors import DeployError, FedkdError
 from fedkd.logs import configure_logging
-from fedkd.protocol.messages import max_reply_bytes
-from fedkd.run_directory import RunDirectory
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
 MAX_LIFETIME_SECONDS = 3600.0
 MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
 _RAISED, _CRASHED = 2, 8  # Flower's error codes.
@@ -40,7 +39,14 @@ def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
     # Abstract sockets are accessible to every user on the machine.
     multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # typed as Final
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([app_module_name(f"{app}.app")])
+    context.set_forkserver_preload(
+        [
+            "fedkd._utils.preload",
+            __name__,
+            app_module_name(f"{app}.app"),
+            "fedkd.deploy.approval.decisions",
+        ]
+    )
     ensure_running()
     return context
 
@@ -107,7 +113,7 @@ class Worker:
 def handle_requests(pipe: Connection, data: str) -> None:
     """Run the ClientApp on each request from ``pipe`` until the pipe is closed."""
     _exit_with_parent()
-    configure_logging()
+    configure_logging(time_format=LOG_TIME_FORMAT)
     app = client_app()
     while True:
         try:
@@ -124,37 +130,66 @@ def handle_requests(pipe: Connection, data: str) -> None:
         pipe.send(reply)
 
 
-def serve_run(server: str, ca: bytes, token: str, code: str) -> None:
-    """Execute one run with the installed ServerApp, whose fedkd version is ``code``."""
+class Task(Generic[T]):
+    """A function call in a forked process. ``stage`` is its latest progress label."""
+
+    def __init__(self, app: str, function: Callable[..., T], *arguments: object) -> None:
+        context = forkserver_context(app)
+        self._pipe, pipe = context.Pipe(duplex=False)
+        self._process = context.Process(target=_call, args=(pipe, function, arguments), daemon=True)
+        self._process.start()
+        pipe.close()
+        self.stage, self._outcome = "starting", list[T | FedkdError]()
+
+    def done(self, timeout: float | None = 0) -> bool:
+        """Return whether the call has ended, waiting ``timeout`` seconds for each sign of life."""
+        try:
+            while not self._outcome and self._pipe.poll(timeout):
+                self.stage, *self._outcome = self._pipe.recv()
+        except (EOFError, OSError):
+            message = "The worker process died. See logs/fedkd.log or the service's output."
+            self._outcome = [DeployError(message, code="process_died")]
+        return bool(self._outcome)
+
+    def result(self) -> T:
+        """Wait for the return value. Raise the call's :class:`FedkdError`, or one for a crash."""
+        self.done(None)
+        self.kill()
+        if isinstance(outcome := self._outcome[0], FedkdError):
+            raise outcome
+        return outcome
+
+    def kill(self) -> None:
+        """End the process."""
+        self._process.kill()
+        self._process.join()
+
+
+def _call(pipe: Connection, function: Callable[..., object], arguments: tuple[object, ...]) -> None:
     _exit_with_parent()
-    configure_logging()
-    executor.execute_run(server, ca, token, partial(run_server_app, code), max_reply_bytes)
+    configure_logging(time_format=LOG_TIME_FORMAT)
+    STAGE_LISTENERS.append(lambda label: pipe.send([label]))
+    try:
+        pipe.send(["done", function(*arguments)])
+    except FedkdError as error:
+        pipe.send(["failed", error])
 
 
-def run_server_app(code: str, grid: Grid, context: Context) -> None:
-    """Run the installed ServerApp after validating the submitted version and run directory."""
-    check_code_version(context.run_config, code)
-    config = context.run_config
-    requested = str(config.get("run-folder", ""))
-    folder, runs = Path(WORK_DIR, requested).resolve(), Path(WORK_DIR, "runs").resolve()
-    if not folder.is_relative_to(runs) or folder.name != str(config.get("seed")):
-        raise DeployError(
-            "The run directory $value must be inside runs/ and end with the seed.",
-            key="run-folder",
-            value=requested,
-            hint="Submit runs with `fedkd run --backend remote`.",
-        )
-    if not RunDirectory(folder).scenario.is_file():
-        raise DeployError(
-            "The server has not prepared the run $value.",
-            key="run-folder",
-            value=requested,
-            code="not_prepared",
-            hint="Submit the same scenario file as in the server's directory, or run "
-            "`fedkd deploy check` there with yours.",
-        )
-    context.run_config = dict(config) | {"run-folder": str(folder)}
-    server_app()(grid, context)
+def repeat(step: Callable[[], None], seconds: float) -> threading.Thread:
+    """Call ``step`` forever in a thread. A bad message or an outage must not stop a service."""
+
+    def loop() -> None:
+        while True:
+            try:
+                step()
+            except Exception as error:
+                logger.warning("Retrying after %.1000r", error)
+                time.sleep(1)
+            time.sleep(seconds)
+
+    thread = threading.Thread(target=loop, daemon=True)
+    thread.start()
+    return thread
 
 
 def _exit_with_parent() -> None:

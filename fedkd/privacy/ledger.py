@@ -12,6 +12,7 @@ import json
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, NotRequired, cast
@@ -31,7 +32,7 @@ from fedkd.protocol.receipts import RECEIPT, EntrySigner
 from fedkd.protocol.release import PrivacyCost, Release, RowRange
 
 LEDGER_FILE = "ledger.jsonl"
-CHAIN_KEYS = ("number", VERSION_KEY, "previous", "hash", RECEIPT)
+CHAIN_KEYS = ("number", VERSION_KEY, "time", "previous", "hash", RECEIPT)
 _GENESIS_HASH = "0" * 64
 INCOMPATIBLE_HINT = (
     "Read it with `fedkd ledger` from the version that wrote it. Its privacy budget is still "
@@ -73,6 +74,7 @@ class LedgerEntry(TypedDict):
         run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
         origin: Identifier of the noise in the release or in the teacher that produced it.
         opening_totals: Usage carried over. Present only in an entry that starts a new budget.
+        time: UTC time in ISO 8601. Omitted in simulations, whose ledgers are reproducible.
         receipt: A deployed client's signature. It covers ``hash`` and is not itself hashed.
     """
 
@@ -100,6 +102,7 @@ class LedgerEntry(TypedDict):
     origin: NotRequired[str]
     opening_totals: NotRequired[Totals]
     number: NotRequired[int]
+    time: NotRequired[str]
     format_version: NotRequired[int]
     previous: NotRequired[str]
     hash: NotRequired[str]
@@ -264,6 +267,8 @@ class Ledger:
                 **entry,
                 "previous": previous,
             }
+            if sign is not None or "run" in entry:
+                chained["time"] = datetime.now(UTC).isoformat(timespec="seconds")
             line = chained | {"hash": _hash(chained)}
         else:
             line = dict(existing)

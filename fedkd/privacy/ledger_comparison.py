@@ -22,6 +22,7 @@ from fedkd.privacy.ledger import (
     read_ledger,
 )
 from fedkd.protocol.receipts import RECEIPT, Receipt, verify_receipt
+from fedkd.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.run_directory import run_name
 
 _MAX_SHOWN = 12
@@ -147,7 +148,9 @@ def check_ledgers_match(comparison: LedgerComparison) -> None:
 
 
 def check_signatures(ledger: Path, keys: Path) -> tuple[int, int]:
-    """Verify a ledger against ``keys/<client>.pub`` and count its signed and unsigned entries.
+    """Verify a ledger and count its signed and unsigned entries.
+
+    ``keys`` is a roster, whose retired keys count too, or a directory of ``<client>.pub`` files.
 
     Raises:
         LedgerError: If a signature is invalid.
@@ -155,8 +158,12 @@ def check_signatures(ledger: Path, keys: Path) -> tuple[int, int]:
     """
     lines = read_ledger(ledger)
     signed = [line for line in lines if RECEIPT in line]
+    roster = None if keys.is_dir() and not (keys / ROSTER_FILE).exists() else read_roster(keys)
     for line in signed:
-        if not _has_valid_signature(line, keys / f"{line['client']}.pub"):
+        candidates: list[Path | str] = [keys / f"{line['client']}.pub"]
+        if roster is not None:
+            candidates = [member.key for member in roster.members if member.name == line["client"]]
+        if not any(_has_valid_signature(line, key) for key in candidates):
             raise LedgerError(
                 f"Entry $value of {ledger.name} ({_name(line)}) has an invalid client signature.",
                 code="invalid_signature",
@@ -166,7 +173,7 @@ def check_signatures(ledger: Path, keys: Path) -> tuple[int, int]:
     return len(signed), len(lines) - len(signed)
 
 
-def _has_valid_signature(line: LedgerEntry, key: Path) -> bool:
+def _has_valid_signature(line: LedgerEntry, key: Path | str) -> bool:
     try:
         receipt = Receipt.model_validate(line["receipt"])
     except ValidationError:

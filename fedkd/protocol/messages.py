@@ -22,6 +22,7 @@ from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, check_fiel
 Scalar = int | float | str
 Fields = Mapping[str, Scalar]
 Metrics = dict[str, float]
+MAX_ID_LENGTH = 512
 REQUEST = "request"
 REFUSAL = "refusal"
 METRICS = "metrics"
@@ -48,8 +49,11 @@ def request_content(fields: Fields) -> RecordDict:
 
 
 def parse_request(content: RecordDict) -> dict[str, Scalar]:
-    """Return the scalar fields of a request."""
-    return _scalars(content.config_records[REQUEST])
+    """Return the scalar fields of a request; raise ``ReleaseError`` if its ID is too long."""
+    fields = _scalars(content.config_records[REQUEST])
+    if len(str(fields.get("request_id"))) > MAX_ID_LENGTH:  # It is copied into the ledger.
+        raise ReleaseError(f"$key is longer than {MAX_ID_LENGTH} characters.", key="request_id")
+    return fields
 
 
 def max_reply_bytes(content: RecordDict) -> float:

@@ -19,11 +19,10 @@ from pydantic import Field, ValidationError
 from fedkd._utils.files import file_lock, read_json, read_json_or_none, write_json
 from fedkd.errors import ReleaseError
 from fedkd.protocol.release import check_field, malformed
-from fedkd.protocol.signatures import sign, verify_signature
+from fedkd.protocol.signatures import NODE_KEY_FILE, sign, verify_signature
 from fedkd.run_directory import RunDirectory, run_name
 from fedkd.scenario.base import BaseConfig
 
-NODE_KEY_FILE = "node.key"
 RECEIPT = "receipt"
 EntryFields = Mapping[str, Any]
 EntrySigner = Callable[[EntryFields, int, str], dict[str, Any]]
@@ -75,7 +74,7 @@ def detach_receipt(content: RecordDict) -> Receipt:
         raise malformed("receipt", error) from error
 
 
-def verify_receipt(key: Path, fields: EntryFields, receipt: Receipt) -> bool:
+def verify_receipt(key: Path | str, fields: EntryFields, receipt: Receipt) -> bool:
     """Return whether a receipt is valid for these ledger entry fields and this public key."""
     payload = _signed_payload(fields, receipt.run, receipt.number, receipt.hash)
     return verify_signature(key, payload, receipt.signature)

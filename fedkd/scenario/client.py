@@ -43,12 +43,23 @@ class ClientDataConfig(BaseConfig):
     turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
 
-class ClientSettings(BaseConfig):
+class ServiceSettings(BaseConfig):
+    """Settings that the server and the clients of a deployment have in common."""
+
+    monitor: str | None = Field(
+        None, description="HOST:PORT at which to serve /health and Prometheus /metrics over HTTP."
+    )
+    max_message_mb: int = Field(256, ge=6, description="Size limit of an incoming message, in MB.")
+    max_disk_mb: int = Field(
+        50_000, gt=0, description="Refuse new work while the state and results exceed this size."
+    )
+
+
+class ClientSettings(ServiceSettings):
     """Configuration of one client in a deployment."""
 
     name: ClientName
     server: str = Field(description="Address of the server, as HOST:PORT.")
-    flower: str | None = Field(None, description="Flower version required on all machines.")
     data: ClientDataConfig = ClientDataConfig()
     teacher: ModelSpec = ModelSpec()
     topics: TopicModelConfig | None = Field(None, description="Topic model to use as the teacher.")

@@ -25,7 +25,7 @@ from fedkd.scenario.base import PositiveInt
 from fedkd.scenario.label_sets import LabelSet
 
 # Settings that locate or give access to a teacher.
-LOCATION_KEYS = ("name", "path", "url", "function", "api_key_env", "trusted_types")
+
 MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts as missing
 TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
 

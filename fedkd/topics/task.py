@@ -14,7 +14,7 @@ from fedkd.report.results import load_results
 from fedkd.report.summary import Summary
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyConfig
-from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
+from fedkd.scenario.topics import TopicsConfig
 from fedkd.student import Prediction, check_texts, find_text_column
 from fedkd.topics import baselines, deployment, selection
 from fedkd.topics.method import parse_topic_methods
@@ -67,10 +67,6 @@ class TopicTask:
                 value=True,
                 hint="Set it to false or use `fedkd run` on one machine.",
             )
-
-    def client_model(self, scenario: Scenario, index: int, name: str) -> TopicModelConfig:
-        """Return a client's ``[topics.teacher]`` settings with overrides applied."""
-        return (scenario.topics or TopicsConfig()).teacher.for_client(index, name)
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json``, ``summary.md`` and ``report.html``."""

@@ -14,10 +14,10 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd.audit.run import audit_run
 from fedkd.cli.app import app
-from fedkd.deploy.init import init_deployment
 from fedkd.errors import DataError, FedkdError
 from fedkd.experiment.comparison import load_runs
 from fedkd.report.results import read_result
+from tests.deploy.federation import init_deployment
 from tests.errors import raises
 
 TEXTS = [f"{('warm', 'cold', 'fresh')[i % 3]} soup number{i}" for i in range(100)]

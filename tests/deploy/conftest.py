@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.deploy.init import init_deployment
 from fedkd.errors import Notice
 from fedkd.experiment.prepare import prepare_run
 from fedkd.run_directory import RunDirectory
+from tests.deploy.federation import init_deployment
 from tests.deploy.topic_deployment import make_topic_deployment, topic_scenario
 from tests.system.small import small, write_scenario
 

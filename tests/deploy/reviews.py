@@ -11,7 +11,7 @@ from typing import Any
 
 import tomli_w
 
-from fedkd.deploy.init import init_deployment
+from tests.deploy.federation import init_deployment
 
 WORDS = {"bad": "awful poor broken dull", "good": "great fine lovely solid"}
 THINGS = [

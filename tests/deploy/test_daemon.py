@@ -1,104 +1,66 @@
-"""Starting, finding and stopping a background process and its descendants."""
+"""Starting, finding and stopping a background service, and rotating its log."""
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Callable
-from pathlib import Path
+import os
+import sys
 
 import psutil
 import pytest
 
+from fedkd._utils.files import write_json
 from fedkd._utils.processes import is_alive
-from fedkd.deploy.daemon import Daemon
+from fedkd.deploy import daemon
 from fedkd.errors import DeployError
 from tests.errors import raises
 
-PROCESS_TREE_SCRIPT = """\
-setsid sleep 300 &
-echo $! > detached
-sleep 300 &
-echo $! > child
-echo ready
-wait
+SERVICE = """
+import json, os, subprocess, sys
+os.chdir(sys.argv[1])
+child = subprocess.Popen(["sleep", "300"], start_new_session=True)
+print(child.pid, flush=True)
+with open("status.json", "w") as file:
+    json.dump({"pid": os.getpid(), "command": sys.orig_argv, "ready": READY}, file)
+child.wait()
 """
 
 
 @pytest.fixture
-def script(tmp_path: Path) -> Callable[[str], Path]:
-    def write(text: str) -> Path:
-        file = tmp_path / "run.sh"
-        file.write_text(f'cd "{tmp_path}"\n{text}')
-        return file
-
-    return write
+def use_service(monkeypatch):
+    return lambda code: monkeypatch.setattr(daemon, "SERVE_COMMAND", (sys.executable, "-Sc", code))
 
 
-def test_stop_terminates_descendants_outside_the_process_group(
-    tmp_path: Path, script: Callable[[str], Path]
-) -> None:
-    daemon = Daemon(tmp_path, "tree")
-    daemon.start(script(PROCESS_TREE_SCRIPT), lambda: daemon.log_contains("ready"), 30)
-    process = daemon.process()
-    assert process is not None
-    pids = [process.pid, *(int((tmp_path / name).read_text()) for name in ("detached", "child"))]
-    assert all(psutil.pid_exists(pid) for pid in pids)
-    assert daemon.stop()
-    assert daemon.process() is None
-    for pid in pids:
-        assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    assert not daemon.stop()
+def test_down_stops_descendants_and_a_restart_keeps_the_log(tmp_path, use_service):
+    use_service(SERVICE.replace("READY", "True"))
+    for index in range(2):
+        assert daemon.up(tmp_path) and not daemon.up(tmp_path)
+        child = psutil.Process(int((tmp_path / daemon.LOG_FILE).read_text().split()[index]))
+        assert daemon.down(tmp_path) and not daemon.down(tmp_path)
+        assert not is_alive(child)
 
 
-def test_daemon_is_found_after_state_directory_is_deleted(
-    tmp_path: Path, script: Callable[[str], Path]
-) -> None:
-    daemon = Daemon(tmp_path, "tree")
-    daemon.start(script(PROCESS_TREE_SCRIPT), lambda: daemon.log_contains("ready"), 30)
-    process = daemon.process()
-    shutil.rmtree(daemon.pid_file.parent)
-    assert process is not None and daemon.process() == process
-    assert Daemon(tmp_path / "other", "tree").process() is None
-    assert daemon.stop() and not is_alive(process)
-    assert daemon.process() is None
+def test_failed_start_shows_the_log_and_leaves_no_process(tmp_path, use_service):
+    use_service("raise SystemExit('final log line')")
+    with raises(DeployError, code="start_failed", mentions="final log line"):
+        daemon.up(tmp_path)
+    use_service(SERVICE.replace("READY", "False"))
+    with raises(DeployError, code="start_failed"):
+        daemon.up(tmp_path, timeout=1)
+    assert daemon.find_process(tmp_path) is None
 
 
-def test_daemon_exit_error_has_log_tail(tmp_path: Path, script: Callable[[str], Path]) -> None:
-    daemon = Daemon(tmp_path, "short")
-    with raises(DeployError, code="daemon_exited", mentions="final log line"):
-        daemon.start(script("echo final log line; exit 7\n"), lambda: False, 30)
-    assert daemon.process() is None and not daemon.pid_file.exists()
+@pytest.mark.parametrize("pid", [1, 999999999, None])
+def test_stale_status_file_is_ignored(tmp_path, monkeypatch, pid):
+    monkeypatch.chdir(tmp_path)
+    write_json(tmp_path / daemon.STATUS_FILE, {"pid": pid or os.getpid(), "command": ["fedkd"]})
+    assert daemon.find_process(tmp_path) is None
 
 
-def test_stop_terminates_orphans_of_a_dead_daemon(
-    tmp_path: Path, script: Callable[[str], Path]
-) -> None:
-    daemon = Daemon(tmp_path, "gone")
-    text = f"tail -f '{tmp_path}/run.sh' > /dev/null & echo $! > child; echo ready; sleep 1\n"
-    daemon.start(script(text), lambda: daemon.log_contains("ready"), 30)
-    process = daemon.process()
-    assert process is not None
-    process.kill()
-    process.wait(30)
-    child = psutil.Process(int((tmp_path / "child").read_text()))
-    assert child.is_running()
-    assert not daemon.stop()
-    assert not is_alive(child)
-
-
-def test_start_timeout_terminates_the_process(
-    tmp_path: Path, script: Callable[[str], Path]
-) -> None:
-    daemon = Daemon(tmp_path, "slow")
-    with raises(DeployError, code="daemon_timeout"):
-        daemon.start(script("echo $$ > pid; sleep 300\n"), lambda: False, 2)
-    assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
-
-
-def test_stale_pid_file_is_ignored(tmp_path: Path) -> None:
-    daemon = Daemon(tmp_path, "old")
-    daemon.pid_file.parent.mkdir()
-    for text in ("", "{}", '{"pid": 1, "created": 1.0}', '{"pid": 999999999, "created": 1.0}'):
-        daemon.pid_file.write_text(text)
-        assert daemon.process() is None
-    assert not daemon.stop()
+def test_rotation_keeps_the_latest_logs_while_the_file_is_open(tmp_path, monkeypatch):
+    monkeypatch.setattr(daemon, "MAX_LOG_BYTES", 1)
+    with (tmp_path / "log").open("ab", buffering=0) as log:
+        for letter in b"abcdefghijklmno":
+            log.write(bytes([letter]))
+            daemon.rotate_log(tmp_path / "log")
+    contents = [file.read_text() for file in sorted(tmp_path.iterdir())]
+    assert contents == ["o", "mn", "kl", "ij", "gh", "ef"]

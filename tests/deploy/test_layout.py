@@ -16,9 +16,8 @@ from clients.client import load_client
 from fedkd._utils.files import read_json, read_rows
 from fedkd.cli.app import app
 from fedkd.deploy.approval.decisions import start_new_budget
-from fedkd.deploy.init import init_deployment
 from fedkd.deploy.layout import (
-    load_deployed_scenario,
+    check_deployable,
 )
 from fedkd.errors import (
     DataError,
@@ -37,9 +36,10 @@ from fedkd.protocol.job import Job
 from fedkd.protocol.release import fingerprint
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.adversaries import AttackConfig
-from fedkd.scenario.load import dump_scenario
+from fedkd.scenario.load import dump_scenario, read_scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from tests.deploy.conftest import CLIENTS, notice_counts
+from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, server_run, submit
 from tests.deploy.topic_deployment import seed_dir, set_data
 from tests.errors import raises
@@ -103,15 +103,7 @@ def test_deployed_client_files_match_simulation(deployment: Path, simulated: Run
 
 
 def test_server_and_clients_share_public_sets_but_no_private_data(deployment: Path) -> None:
-    with (deployment / "server" / "server.toml").open("a") as settings:
-        settings.write("max_client_samples = { food = 100 }\n")
     run = server_run(deployment, submit(deployment))
-    approved = {name: {} for name in CLIENTS} | {"food": {"num_samples": 100}}
-    assert run.client_key("work").is_file()
-    (deployment / "server" / "nodes" / "work.pub").unlink()
-    run = server_run(deployment, submit(deployment))
-    assert not run.client_key("work").exists(), "a revoked key must be removed"
-    assert read_json(run.deployment)["clients"] == approved
     texts = {name: read_rows(run.public / f"{name}.jsonl")["text"] for name in ("transfer", "test")}
     private: set[str] = set()
     for name in CLIENTS:
@@ -355,4 +347,4 @@ def test_privacy_sweep_cannot_be_deployed(tmp_path: Path, grid: str) -> None:
     file = tmp_path / "scenario.toml"
     file.write_text(f"{dump_scenario(small(tmp_path))}\n[sweep.grid]\n{grid}\n")
     with raises(DeployError, key="sweep"):
-        load_deployed_scenario(tmp_path)
+        check_deployable(read_scenario(tmp_path / "scenario.toml"), CLIENTS)

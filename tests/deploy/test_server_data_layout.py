@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.deploy.init import init_deployment
 from tests.deploy.conftest import CLIENTS
+from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.system.small import run, small, write_scenario, write_server_csv

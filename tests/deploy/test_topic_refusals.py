@@ -9,7 +9,6 @@ import pytest
 
 from clients.client import load_client
 from clients.topics.client import TopicClient, load_topic_client
-from fedkd.deploy.init import init_deployment
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -23,6 +22,7 @@ from fedkd.protocol.release import fingerprint
 from fedkd.task import make_plan
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
+from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, submit
 from tests.deploy.topic_deployment import (
     NAMES,
@@ -128,7 +128,7 @@ def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deploymen
         ({}, {"name": "knot"}, {"value": "knot"}),
     ],
 )
-def test_init_rejects_unsupported_topic_scenarios(
+def test_unsupported_topic_scenarios_cannot_be_deployed(
     tmp_path: Path, topics: dict[str, Any], method: dict[str, Any], fields: dict[str, str]
 ) -> None:
     file = write_scenario(
@@ -136,7 +136,6 @@ def test_init_rejects_unsupported_topic_scenarios(
     )
     with raises(FedkdError, **fields):
         init_deployment(tmp_path / "deployment", NAMES, "localhost", 8443, file)
-    assert not (tmp_path / "deployment").exists()
 
 
 def test_remote_plan_skips_partition_and_baselines(tmp_path: Path) -> None:

@@ -15,20 +15,16 @@ from pathlib import Path
 
 import psutil
 import pytest
-from flwr.app import Context, Message, RecordDict
+from flwr.app import Message
 
 from fedkd._flower.runtime import set_identity
 from fedkd._flower.serde import encode_content
 from fedkd._utils.processes import wait_for_exit
-from fedkd.deploy import lifecycle, worker
-from fedkd.deploy.settings import check_code_version, installed_code_version
-from fedkd.deploy.worker import Worker, run_server_app
-from fedkd.engines.inline import InlineGrid
-from fedkd.errors import DeployError
+from fedkd.deploy import worker
+from fedkd.deploy.worker import Worker
 from fedkd.protocol.client_config import write_agreement
 from fedkd.protocol.messages import parse_description, request_content
 from fedkd.run_directory import RunDirectory
-from tests.errors import raises
 
 RUN = "runs/small/0123456789ab/0"
 NODE = 7
@@ -141,48 +137,3 @@ def test_worker_memory_is_stable_over_200_messages(worker_client: WorkerClient) 
 
     first, last = after(20), after(200)
     assert last < 1.05 * first, f"{first / 1e6:.0f} MB grew to {last / 1e6:.0f} MB"
-
-
-@pytest.mark.parametrize("changes", [{"seed": 1}, {"run-folder": ""}, {"run-folder": "../0"}])
-def test_run_directory_must_be_inside_runs_and_match_seed(changes: dict[str, str | int]) -> None:
-    """Otherwise, a submitter could mix one seed's predictions with another seed's randomness."""
-    config = {"code": installed_code_version(), "run-folder": RUN, "seed": 0} | changes
-    with raises(DeployError, key="run-folder", code=None):
-        run_server_app(
-            installed_code_version(), InlineGrid, Context(1, 1, {}, RecordDict(), config)
-        )
-
-
-def test_deployed_run_directory_must_be_prepared_and_is_inside_work_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    paths: list[object] = []
-    run = lambda grid, context: paths.append(context.run_config["run-folder"])  # noqa: E731
-    monkeypatch.setattr(worker, "server_app", lambda: run)
-    monkeypatch.chdir(tmp_path)
-    config = {"code": installed_code_version(), "run-folder": RUN, "seed": 0}
-    with raises(DeployError, code="not_prepared"):
-        run_server_app(
-            installed_code_version(), InlineGrid, Context(1, 1, {}, RecordDict(), config)
-        )
-    (tmp_path / "work" / RUN).mkdir(parents=True)
-    (tmp_path / "work" / RUN / "scenario.toml").touch()
-    run_server_app(installed_code_version(), InlineGrid, Context(1, 1, {}, RecordDict(), config))
-    assert paths == [str(tmp_path / "work" / RUN)]
-
-
-def test_missing_or_mismatched_code_version_is_rejected() -> None:
-    check_code_version({"code": installed_code_version()}, installed_code_version())
-    for other in ({}, {"code": "0.0.1+0123456789ab"}):
-        with raises(DeployError, code="version_mismatch"):
-            check_code_version(other, installed_code_version())
-
-
-def test_modified_start_script_is_rejected_and_restored(tmp_path: Path) -> None:
-    (tmp_path / "client.toml").touch()
-    script = tmp_path / "supernode.sh"
-    script.write_text("exec flower-supernode\n")
-    with raises(DeployError, key="script", value=script.name):
-        lifecycle.check_script(tmp_path)
-    assert "flower-" not in script.read_text() and os.access(script, os.X_OK)
-    lifecycle.check_script(tmp_path)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd.deploy.init import init_deployment
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
+from tests.deploy.federation import init_deployment
 from tests.system.small import write_scenario
 from tests.topics.small_run import small_topics
 

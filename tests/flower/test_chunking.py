@@ -12,6 +12,7 @@ from flwr.server.superlink.linkstate.utils import dict_to_message, message_to_di
 from fedkd._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
 from fedkd._flower.runtime import set_identity
 from fedkd._flower.serde import encode_content
+from fedkd.errors import DeployError
 from tests.errors import raises
 
 
@@ -50,7 +51,7 @@ def test_error_reply_round_trip_preserves_reason() -> None:
 @pytest.mark.parametrize("size", [5000, MAX_INLINE_BYTES // 8])
 def test_message_over_size_limit_is_rejected(size: int) -> None:
     outgoing = OutgoingMessage.from_message(make_message(size))
-    with raises(ValueError, code="message_too_large"):
+    with raises(DeployError, code="message_too_large"):
         IncomingMessage(outgoing.header, outgoing.tree, max_bytes=8 * size).read(
             chunk_reader(outgoing)
         )
@@ -66,5 +67,5 @@ def test_repeated_array_chunk_references_count_toward_flower_message_size_limit(
     once, repeated = b'"arraychunk_ids": [0]', b'"arraychunk_ids": [0%s]' % (b", 0" * 1000)
     bomb = {name: chunk.replace(once, repeated) for name, chunk in chunks.items()}
     assert sum(map(len, bomb.values())) < limit and bomb != chunks
-    with raises(ValueError, code="message_too_large"):
+    with raises(DeployError, code="message_too_large"):
         IncomingMessage(outgoing.header, outgoing.tree, limit).read(bomb.__getitem__)

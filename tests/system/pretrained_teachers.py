@@ -23,7 +23,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 
 from fedkd._utils.files import read_json
-from fedkd.deploy.submit import run_remote
+from fedkd.deploy.layout import create_job
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.privacy.ledger_comparison import LedgerComparison, compare_ledgers
@@ -31,7 +31,9 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario
 from fedkd.training import trainer
-from tests.system.deployment import deployed
+from tests.deploy.federation import enroll
+from tests.deploy.jobs import run_job
+from tests.system.deployment import Deployment
 
 LABELS = ("neg", "pos")
 
@@ -125,13 +127,10 @@ class FiveClients:
         )
 
     def run_deployed(self, inline: RunDirectory) -> tuple[RunDirectory, LedgerComparison]:
-        """Deploy an inline run's data on loopback; return the run and its ledger comparison."""
+        """Deploy an inline run's data in-process; return the run and its ledger comparison."""
         names = tuple(read_json(inline.root / "federation.json")["clients"])
-        with deployed(self.folder, self.scenario("inline"), inline, names) as deployment:
-            (done,) = run_remote(
-                deployment.scenario, deployment.address, deployment.ca, deployment.token
-            )
-            run = RunDirectory(deployment.server / done)
-            return run, compare_ledgers(
-                run.root, [deployment.client(name) / "state" for name in names]
-            )
+        root, scenario = self.folder / "deployment", self.scenario("inline")
+        server, *clients = enroll(root, names)
+        Deployment(server, clients).imitate(scenario, inline)
+        run = run_job(root, create_job(server, scenario))
+        return run, compare_ledgers(run.root, [folder / "state" for folder in clients])

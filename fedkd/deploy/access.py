@@ -1,40 +1,39 @@
-"""Flower's SuperLink with access control: ``python3 -P -m fedkd.deploy.superlink TOKEN NODES …``.
+"""Access control and long polling in front of Flower's SuperLink.
 
 Flower does not authenticate requests to start runs or register nodes. Here, a request must carry
 a client's key or the control token, or come from the local executor, so endpoints added by future
-Flower versions are closed by default. Remaining arguments are ``flower-superlink`` options.
+Flower versions are closed by default.
 """
 
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
 import hmac
 import ipaddress
+import logging
 import re
-import sys
-import time
-from contextlib import suppress
-from functools import lru_cache
+from collections.abc import Callable
+from dataclasses import dataclass
 from http import HTTPStatus
-from pathlib import Path
 
 from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from fedkd._flower.chunking import check_size
 from fedkd._flower.superlink import (
     FLEET_PREFIX,
     NODE_KEY,
     RUN_TOKEN,
     RUNTIME_PREFIX,
-    serve_superlink,
+    signing_key,
 )
-from fedkd.deploy.certificates import read_public_key
-from fedkd.errors import DeployError
+from fedkd.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, check_protocol
+from fedkd.errors import DeployError, FedkdError
+from fedkd.logs import printable
 
-_KEY_CACHE_SECONDS = 1.0
+logger = logging.getLogger(__name__)
+
 _MAX_BODY_CHUNKS = 8  # A legitimate pull is only a few bytes long.
 _MAX_WAIT_SECONDS = 60
 # _PULLS maps a path to the header that identifies the caller, _PUSHES to the pull path it wakes.
@@ -45,47 +44,70 @@ _PUSHES = {
 }
 
 
+@dataclass
 class AccessControl:
-    """ASGI middleware that rejects unauthorized requests with HTTP 403.
+    """ASGI middleware that rejects unauthorized, incompatible and oversized requests.
 
-    ``token`` grants access to every path outside the Fleet API. ``nodes`` is the directory of the
-    clients' public keys; deleting a key revokes it within a second.
+    Attributes:
+        token: Grants access to the jobs and metrics and, from this machine, to Flower's own API.
+        members: Returns the names of the current clients by PEM-encoded public key.
+        max_bytes: Size limit of a client's or submitter's request body.
+        counts: Number of requests ``served`` and ``refused``.
     """
 
-    def __init__(self, app: ASGIApp, token: str, nodes: Path) -> None:
-        self.app = app
-        self.nodes = nodes
-        self._bearer = f"Bearer {token}".encode()
-        self._keys: set[bytes] = set()
-        self._read_at = -_KEY_CACHE_SECONDS
+    app: ASGIApp
+    token: str
+    members: Callable[[], dict[bytes, str]]
+    max_bytes: int
+    counts: dict[str, int]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward a request, or reject it before reading its body."""
-        reason = None if scope["type"] == "lifespan" else self._rejection_reason(scope)
-        handler = self.app if reason is None else JSONResponse({"detail": reason}, 403)
-        await handler(scope, receive, send)
-
-    def _rejection_reason(self, scope: Scope) -> str | None:
-        headers = Headers(scope=scope)
-        if scope["path"].startswith(FLEET_PREFIX):
-            valid = self._is_client(headers.getlist(NODE_KEY))
-            return None if valid else "This node's key is not in the server's nodes/ directory."
-        if scope["path"].startswith(RUNTIME_PREFIX) and _is_local(scope):
-            return None  # Flower authenticates the executor with a separate secret.
-        bearers = [value.encode() for value in headers.getlist("authorization")]
-        valid = len(bearers) == 1 and hmac.compare_digest(bearers[0], self._bearer)
-        return None if valid else "This request requires the deployment's control token."
-
-    def _is_client(self, keys: list[str]) -> bool:
-        """Check that a request names exactly one authorized public key (Flower verifies it)."""
-        if time.monotonic() - self._read_at > _KEY_CACHE_SECONDS:
-            files = sorted(self.nodes.glob("*.pub"))
-            self._keys = _readable_keys(tuple((file, file.stat().st_mtime_ns) for file in files))
-            self._read_at = time.monotonic()
         try:
-            return len(keys) == 1 and base64.b64decode(keys[0], validate=True) in self._keys
-        except binascii.Error:
-            return False
+            if scope["type"] != "lifespan":
+                self._authorize(scope, Headers(scope=scope))
+            await self.app(scope, receive, send)
+            self.counts["served"] += 1
+        except FedkdError as error:
+            self.counts["refused"] += 1
+            logger.warning(printable(f"Refused {scope['client'][0]} {scope['path']}: {error}"))
+            # A stock SuperNode shows `detail` if `code` is a number and the status is not 403.
+            status = 403 if error.code in ("unknown_key", "invalid_token") else 400
+            body = {"code": status, "detail": str(error), "key": error.key, "reason": error.code}
+            await JSONResponse(body, status)(scope, receive, send)
+
+    def _authorize(self, scope: Scope, headers: Headers) -> None:
+        path = scope["path"]
+        if path == "/health" or (path.startswith(RUNTIME_PREFIX) and _is_local(scope)):
+            return  # Flower authenticates the executor with a separate secret.
+        if path.startswith((FLEET_PREFIX, MEMBER_PATH)):
+            scope["user"] = self._identify(headers)
+        else:
+            bearers = [value.encode() for value in headers.getlist("authorization")]
+            is_valid = hmac.compare_digest(b",".join(bearers), f"Bearer {self.token}".encode())
+            if not is_valid or not (path.startswith((JOBS_PATH, "/metrics")) or _is_local(scope)):
+                message = "This request requires the deployment's control token."
+                raise DeployError(message, key="--token", code="invalid_token")
+            if path.startswith(JOBS_PATH):
+                check_protocol(headers.get(PROTOCOL_HEADER))
+        size = "inf" if "transfer-encoding" in headers else headers.get("content-length", "0")
+        check_size(float(size), self.max_bytes)
+
+    def _identify(self, headers: Headers) -> str:
+        if PROTOCOL_HEADER not in headers:
+            raise DeployError(
+                "A stock Flower SuperNode cannot join a fedkd server.",
+                code="stock_supernode",
+                hint="Run `fedkd deploy serve` on the client. To keep your SuperNodes, use the "
+                "strategy in `fedkd.flower` with a stock SuperLink (see docs/flower.md).",
+            )
+        check_protocol(headers[PROTOCOL_HEADER])
+        key = signing_key(headers) if len(headers.getlist(NODE_KEY)) == 1 else None
+        if (name := self.members().get(key or b"")) is None:
+            message = "This client's key is not in the roster, or its clock is wrong."
+            hint = "The coordinator admits keys with `fedkd deploy admit`."
+            raise DeployError(message, code="unknown_key", hint=hint)
+        return name
 
 
 class LongPolling:
@@ -149,13 +171,6 @@ class LongPolling:
         return not closed.cancel()
 
 
-def main() -> None:
-    """Run the SuperLink until the process is terminated."""
-    token_file, nodes = Path(sys.argv.pop(1)), Path(sys.argv.pop(1))
-    token = token_file.read_text(encoding="ascii").strip()
-    serve_superlink(lambda app: AccessControl(LongPolling(app), token, nodes))
-
-
 def _requested_wait(scope: Scope) -> int:
     wait = re.fullmatch(r"wait=(\d{1,2})", Headers(scope=scope).get("prefer", ""))
     return 0 if wait is None else int(wait[1])
@@ -164,17 +179,3 @@ def _requested_wait(scope: Scope) -> int:
 def _is_local(scope: Scope) -> bool:
     client = scope.get("client")
     return client is not None and ipaddress.ip_address(client[0]).is_loopback
-
-
-@lru_cache(maxsize=1)
-def _readable_keys(files: tuple[tuple[Path, int], ...]) -> set[bytes]:
-    """Read the valid public keys. The modification times serve to invalidate the cache."""
-    keys = set()
-    for file, _ in files:
-        with suppress(DeployError):  # `fedkd deploy up` reports invalid keys.
-            keys.add(read_public_key(file))
-    return keys
-
-
-if __name__ == "__main__":
-    main()

@@ -1,0 +1,38 @@
+"""Enrolled deployment directories without running processes."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+import tomli_w
+
+from fedkd.deploy.demo import enroll_clients
+from fedkd.deploy.enrollment import init_server
+from fedkd.deploy.layout import check_deployable
+from fedkd.scenario.load import read_scenario
+from fedkd.task import get_task
+
+AGREED_SIZE = 5000
+
+
+def enroll(root: Path, names: Sequence[str], port: int = 8443) -> list[Path]:
+    """Create a federation and return the directories of its server and clients."""
+    init_server(root / "server", "localhost", port)
+    return [root / "server", *enroll_clients(root, dict.fromkeys(names, AGREED_SIZE))]
+
+
+def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file: Path) -> None:
+    """Create a federation whose clients use the teachers of a scenario file."""
+    scenario = read_scenario(file)
+    check_deployable(scenario, names)
+    init_server(root / "server", host, port)
+    (root / "server" / "authority").rename(root / "authority")
+    shutil.copy(file, root / "server" / "scenario.toml")
+    key, sizes = get_task(scenario).client_config_key, dict.fromkeys(names, AGREED_SIZE)
+    for index, folder in enumerate(enroll_clients(root, sizes, topics=key == "topics")):
+        model = (scenario.topics or scenario).teacher.for_client(index, folder.name)
+        text = (folder / "client.toml").read_text().partition(f"\n[{key}]")[0]
+        table = tomli_w.dumps({key: model.model_dump(exclude_none=True, exclude={"path"})})
+        (folder / "client.toml").write_text(f"{text}\n{table}")

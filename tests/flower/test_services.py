@@ -1,0 +1,242 @@
+"""The server and client services over TLS, in one process and with a client that only echoes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import Mock
+
+import httpx
+import pytest
+from fastapi.routing import iter_route_contexts
+from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.proto.fleet_pb2 import PushMessagesRequest
+from flwr.proto.message_pb2 import Message as ProtoMessage
+from flwr.proto.message_pb2 import Metadata
+from flwr.server.superlink.linkstate import InMemoryLinkState
+
+from fedkd._flower import superlink
+from fedkd._flower.executor import open_run
+from fedkd._flower.serde import encode_content
+from fedkd.deploy import enrollment, node
+from fedkd.deploy.server import ServerService
+from fedkd.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
+from fedkd.deploy.submit import JobClient
+from fedkd.errors import DeployError
+from tests.deploy.federation import enroll
+from tests.errors import assert_refused, raises
+from tests.flower.test_contract import random_content
+from tests.system.deployment import free_ports, wait_for
+
+VERSION = {PROTOCOL_HEADER: str(PROTOCOL_VERSION)}
+SMALL, CHUNKED = random_content(5), random_content(250_000)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    (port,) = free_ports(1)
+    folder, *_ = folders = enroll(tmp_path_factory.mktemp("services"), "ab", port)
+    for file in (folder / "server.toml", folders[1] / "client.toml"):
+        file.write_text(f"max_message_mb = 6\nmax_disk_mb = 3\n{file.read_text()}")
+    service = ServerService(folder)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(service.http.run)
+        try:
+            wait_for(lambda: service.http.started)
+            service.step()
+            yield service
+        finally:
+            service.http.should_exit = True
+
+
+@pytest.fixture
+def client(server, monkeypatch):
+    echo = Mock(side_effect=lambda message, *_: Message(message.content, reply_to=message))
+    monkeypatch.setattr(node, "Worker", lambda _: Mock(handle=echo))
+    service = node.ClientService(server.folder.parent / "clients" / "a")
+    service.send_heartbeat()
+    assert service.monitor.status.ready
+    return service
+
+
+@contextmanager
+def requesting(server, client, content, kind="query", *, timeout=30, protocol=PROTOCOL_VERSION):
+    """Send a request in the background, and yield the future list of replies."""
+    address, config = server.settings.local_address, {"protocol": protocol}
+    with (
+        open_run(address, server.folder, config, lambda _: 10**7) as grid,
+        ThreadPoolExecutor() as threads,
+    ):
+        message = Message(content, client.connection.node.node_id, kind)
+        yield threads.submit(grid.send_and_receive, [message], timeout=timeout)
+
+
+def answer(client):
+    counts = dict(client.monitor.status.requests)
+    wait_for(lambda: client.answer_request() or client.monitor.status.requests != counts, 30)
+
+
+def exchange(server, client, content, **options):
+    with requesting(server, client, content, **options) as replies:
+        answer(client)
+    return replies.result()[0].content
+
+
+@pytest.mark.parametrize("content", [SMALL, CHUNKED])
+@pytest.mark.parametrize("goes_offline", [False, True])
+def test_request_is_delivered_again_after_a_crash_or_outage(
+    server, client, content, goes_offline, monkeypatch
+):
+    monkeypatch.setattr("fedkd._flower.executor.SERVER_POLL_SECONDS", 1)
+    with requesting(server, client, content) as replies:
+        wait_for(client.connection.receive)
+        if goes_offline:
+            client.connection.close()
+            wait_for(lambda: not server.link.state.message_ins_store)
+            client.send_heartbeat()
+        answer(client)
+    assert encode_content(replies.result()[0].content) == encode_content(content)
+
+
+@pytest.mark.parametrize(
+    ("kind", "online", "waits"),
+    [("train", True, True), ("train", False, False), ("query", 1, False)],
+)
+def test_only_online_training_may_exceed_the_timeout(server, client, kind, online, waits):
+    with requesting(server, client, SMALL, kind, timeout=0.5) as replies:
+        if not online:
+            client.connection.close()
+        if waits:
+            time.sleep(2.5)
+            answer(client)
+    assert len(replies.result()) == waits
+    server.link.stop_runs()
+    assert not server.link.state.message_ins_store
+
+
+def test_client_refuses_bad_requests_logs_them_and_keeps_serving(server, client, monkeypatch):
+    monkeypatch.setattr(node, "logger", logger := Mock())
+    for large in (random_content(800_000), RecordDict({"a": ConfigRecord({"a": "a" * 7_000_000})})):
+        assert_refused(exchange(server, client, large), DeployError, code="message_too_large")
+    reply = exchange(server, client, SMALL, protocol=0)
+    assert_refused(reply, DeployError, code="version_mismatch")
+    assert logger.info.call_count == 3 and not client.worker.handle.called
+    for _ in range(2):
+        assert "arrays" in exchange(server, client, CHUNKED)
+    assert_refused(exchange(server, client, SMALL), DeployError, key="max_disk_mb")
+
+
+def test_server_refuses_oversized_and_incompatible_requests(client):
+    post = client.connection.http.post
+    for body in (bytes(6_000_001), iter([b"unknown length"])):
+        assert post(MEMBER_PATH, content=body).json()["reason"] == "message_too_large"
+    client.connection.http.headers[PROTOCOL_HEADER] = "0"
+    client.send_heartbeat()
+    assert client.monitor.status.error_code == "version_mismatch"
+
+
+def test_client_can_only_push_replies_under_its_node_id(server, client):
+    sender = client.connection.node
+    with requesting(server, client, SMALL):
+        request = wait_for(client.connection.receive)[0].metadata
+        for source, reply_to in ((1, ""), (sender.node_id, ""), (8, request.message_id)):
+            forged = Metadata(
+                run_id=request.run_id, src_node_id=source, reply_to_message_id=reply_to
+            )
+            push = PushMessagesRequest(node=sender, messages_list=[ProtoMessage(metadata=forged)])
+            with pytest.raises(httpx.HTTPStatusError) as refusal:
+                client.connection._client.PushMessages(push)
+            assert refusal.value.response.status_code == 403
+        answer(client)
+
+
+@pytest.mark.parametrize(
+    "undo",
+    [
+        (superlink.fleet_handlers, "push_messages", superlink._push_messages),
+        (superlink.RecoveringState, "get_message_ins", InMemoryLinkState.get_message_ins),
+    ],
+)
+def test_self_test_fails_if_a_patch_is_inactive(server, monkeypatch, undo):
+    link = superlink.SuperLink(server.folder)
+    monkeypatch.setattr(*undo)
+    with raises(DeployError, code="self_test_failed"):
+        link.self_test()
+
+
+def test_every_route_requires_its_own_credentials(server, client):
+    async def reachable(peer, headers):
+        transport = httpx.ASGITransport(server.app, False, client=(peer, 1))
+        headers = httpx.Headers(headers)
+        headers.update(VERSION | {"content-type": "application/protobuf"})
+        async with httpx.AsyncClient(transport=transport, base_url="https://x") as http:
+            replies = {path: await http.request(m, path, headers=headers) for m, path in routes}
+        return {path for path, reply in replies.items() if reply.status_code not in (401, 403)}
+
+    contexts = iter_route_contexts(server.link.app.routes)
+    routes = [(method, c.route.path) for c in contexts for method in c.route.methods]
+    routes += [("GET", JOBS_PATH), ("GET", "/metrics"), ("POST", MEMBER_PATH)]
+    signed = client.connection.http.get("/health").request.headers
+    token = {"authorization": f"Bearer {(server.folder / 'control.token').read_text()}"}
+    for peer, headers, paths in (
+        ("127.0.0.1", {}, ()),
+        ("203.0.113.7", {"x-forwarded-for": "127.0.0.1", "authorization": "Bearer "}, ()),
+        ("203.0.113.7", {**signed, "flwr-signature": ""}, ()),
+        ("203.0.113.7", [*signed.items(), (superlink.NODE_KEY, "")], ()),
+        ("203.0.113.7", signed, [MEMBER_PATH]),  # Flower's routes also need the node ID.
+        ("203.0.113.7", token, [JOBS_PATH, "/metrics"]),
+    ):
+        assert asyncio.run(reachable(peer, headers)) == {"/health", *paths}
+
+
+def test_submitter_gets_the_reason_for_a_failed_connection(server, tmp_path):
+    other, *_ = enroll(tmp_path, "")
+    valid = vars(JobClient.from_directory(server.folder))
+    assert JobClient(**valid).jobs() == []
+    for change, fields in (
+        ({"token": other / "control.token"}, {"key": "--token"}),
+        ({"token": other / "missing"}, {"key": "--token"}),
+        ({"ca": other / "ca.crt"}, {"code": "wrong_ca"}),
+        ({"ca": other / "missing"}, {"key": "--ca"}),
+        ({"server": "localhost"}, {"key": "server", "code": None}),
+        ({"server": "localhost:1"}, {"code": "unreachable"}),
+    ):
+        with raises(DeployError, **fields):
+            JobClient(**valid | change).jobs()
+
+
+def test_roster_changes_take_effect_without_a_restart(server, client):
+    other = node.ClientService(client.folder.with_name("b"))
+
+    def refusal():
+        server.step()
+        other.send_heartbeat()
+        return other.monitor.status.error_code
+
+    roster = enrollment.admit(server.folder, enrollment.rotate_key(other.folder), 1)
+    assert refusal() == "unknown_key"
+    enrollment.trust(other.folder, server.folder / "roster.json", roster.fingerprint)
+    assert refusal() is None
+    enrollment.remove(server.folder, "b")
+    assert refusal() == "unknown_key" and server.monitor.status.clients == {"a": True}
+
+
+@pytest.mark.slow
+def test_stock_supernode_exits_with_a_pointer_to_the_strategy(server, client, tmp_path):
+    command = [
+        *(Path(sys.executable).with_name("flower-supernode"), "--isolation=process"),
+        *(f"--superlink={server.settings.local_address}", f"--port={free_ports(1)[0]}"),
+        f"--root-certificates={client.folder / 'ca.crt'}",
+        f"--auth-supernode-private-key={client.folder / 'node.key'}",
+    ]
+    quiet = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1", "FLWR_HOME": tmp_path}
+    result = subprocess.run(
+        command, env=os.environ | quiet, capture_output=True, timeout=120, check=False
+    )
+    assert result.returncode and b"fedkd.flower" in result.stdout + result.stderr

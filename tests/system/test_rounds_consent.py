@@ -1,0 +1,51 @@
+"""A multi-round run in which one client declines co-distillation."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fedkd._utils.files import read_json
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.config import Scenario
+from tests.errors import events
+from tests.system.small import run, small
+
+pytestmark = pytest.mark.slow
+
+
+def three_rounds(out: Path, **run_options: object) -> Scenario:
+    """Return a three-round scenario in which the last client opts out of co-distillation.
+
+    All clients pretrain on the server's data and evaluate the final student.
+    """
+    return small(
+        out,
+        method=[{"name": "cross-entropy"}],
+        rounds={"count": 3, "consensus": "personalized"},
+        clients={"count": 4, "partition": {"by": "domain"}, "evaluate_student": True},
+        server={
+            "max_samples": 100,
+            "use_as_teacher": False,
+            "warm_start": False,
+            "pretrain_teachers": True,
+        },
+        privacy={"override": [{"clients": ["work"], "allow_codistillation": False}]},
+        run={"output_dir": str(out), "chunk_size": 100} | run_options,
+    )
+
+
+@pytest.fixture(scope="module")
+def inline(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    return run(three_rounds(tmp_path_factory.mktemp("inline")))
+
+
+def test_client_declining_codistillation_keeps_teacher_while_others_train(
+    inline: RunDirectory,
+) -> None:
+    metrics = [round_["clients"] for round_ in read_json(inline.result)["rounds"]]
+    assert metrics[0]["work"] == metrics[2]["work"] and metrics[0]["food"] != metrics[2]["food"]
+    refused = [e["client"] for e in inline.records("ledger") if "refused" in e["metric_names"]]
+    assert refused == ["work", "work"]
+    assert events(inline, code="consensus_refused", key="allow_codistillation")
