@@ -22,7 +22,6 @@ from fedkd._utils.progress import Progress
 from fedkd.data.samples import TextDataset
 from fedkd.engines.inline import InlineGrid
 from fedkd.errors import ModelError
-from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Subset, training_batches
@@ -31,17 +30,18 @@ from fedkd.training import trainer
 from fedkd.training.optimizer import ProximalSGD
 
 LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0)
-Score = tuple[float, float]  # validation accuracy, then log-likelihood to break ties
-_DIVERGED: Score = (-1.0, 0.0)
+_DIVERGED = 2.0  # the worst possible Brier score
 
 
-def tune_learning_rate(score: Callable[[float], Score]) -> float:
-    """Search around 0.3, extending the grid until the best learning rate is not at its edge."""
-    score, best, center = cache(score), 0.3, None
-    while best != center:
-        center, index = best, LEARNING_RATES.index(best)
-        best = max(LEARNING_RATES[max(index - 1, 0) : index + 2], key=score)  # ties: the lowest
-    return best
+def tune_learning_rate(score: Callable[[float], float]) -> float:
+    """Minimize ``score`` on a grid around 0.1, extending each edge that beats its neighbor."""
+    score, rates = cache(score), LEARNING_RATES
+    low, high = rates.index(0.03), rates.index(0.3)
+    while low > 0 and score(rates[low]) <= score(rates[low + 1]):  # equal if both diverged
+        low -= 1
+    while high < len(rates) - 1 and score(rates[high]) < score(rates[high - 1]):
+        high += 1
+    return min(rates[low : high + 1], key=score)
 
 
 class FedAvgTrainer:
@@ -65,25 +65,28 @@ class FedAvgTrainer:
     ) -> tuple[Float64Array, dict[str, Any]]:
         """Select the learning rate and round on validation data; ``test`` is only reported.
 
+        The criterion is the Brier score, which is less noisy than accuracy on few samples.
+
         Returns:
             Test probabilities, shape (num_samples, num_classes), and a history: the selected
-            ``learning_rate``, the validation accuracy of all ``trials``, and for all ``rounds`` the
+            ``learning_rate``, the validation score of all ``trials``, and for all ``rounds`` the
             cumulative bytes ``up`` and ``down`` and the ``accuracy`` of the best model so far.
 
         Raises:
             ModelError: If training diverges in the first round.
         """
         inputs, y_val = self.model.featurize(test), self.labels[self.validation.indices]
-        trials: dict[float, tuple[Score, Float64Array, list[dict[str, float]]]] = {}
+        trials: dict[float, tuple[float, Float64Array, list[dict[str, float]]]] = {}
 
-        def run(rate: float) -> Score:
+        def run(rate: float) -> float:
             best, probs, rounds = _DIVERGED, np.empty(0), []
             for traffic in self.rounds(config, rate):
                 val = trainer.predict_proba(self.model, self.validation)
                 if not np.isfinite(val).all():
                     break
-                score = float(np.mean(val.argmax(1) == y_val)), -negative_log_likelihood(val, y_val)
-                if score > best:
+                val[np.arange(len(val)), y_val] -= 1
+                score = float(np.square(val).sum(axis=1).mean())
+                if score < best:
                     best, probs = score, trainer.predict_proba(self.model, inputs)
                 rounds.append(traffic | {"accuracy": float(np.mean(probs.argmax(1) == y_test))})
             trials[rate] = best, probs, rounds
@@ -94,7 +97,7 @@ class FedAvgTrainer:
             message = f"{config.name} diverged with $key = $value. Lower it."
             raise ModelError(message, key="baseline.learning_rate", value=rate)
         _, probs, rounds = trials[rate]
-        scores = {f"{tried:g}": max(trials[tried][0][0], 0) for tried in sorted(trials)}
+        scores = {f"{tried:g}": trials[tried][0] for tried in sorted(trials)}
         return probs, {"learning_rate": rate, "trials": scores, "rounds": rounds}
 
     def rounds(self, config: BaselineConfig, learning_rate: float) -> Iterator[dict[str, float]]:

@@ -73,9 +73,9 @@ def test_proximal_sgd_minimizes_fedprox_objective_and_skips_frozen_weights() -> 
 def test_grid_is_extended_past_the_best_rate_and_out_of_divergence(best: float) -> None:
     tried = []
 
-    def score(rate: float) -> tuple[float, float]:
+    def score(rate: float) -> float:
         tried.append(rate)
-        return (-1.0, 0.0) if rate > 20 * best else (0.5, -abs(math.log(rate / best)))
+        return math.inf if rate > 20 * best else abs(math.log(rate / best))
 
     assert tune_learning_rate(score) == best
     assert min(tried) < best < max(tried) and len(set(tried)) == len(tried)
