@@ -16,6 +16,8 @@ from benchmarks.non_iid import DATASETS, scenario
 from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.classification.baselines import pool_private_data, train_baseline
 from fedkd.experiment.prepare import prepare_run
+from fedkd.experiment.runner import run_scenario
+from fedkd.report.results import read_result
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config import Scenario
 
@@ -42,6 +44,11 @@ def main() -> None:
         runs = results.setdefault(case := f"{dataset}/{partition}", [])
         with TemporaryDirectory() as output_dir:
             values = scenario(dataset, "minilm", partition) | {"run": {"output_dir": output_dir}}
+            if f"{dataset}/knot_bytes" not in results:  # (up, down)
+                run = {"run": {"output_dir": output_dir, "baselines": False}}
+                (folder,) = run_scenario(Scenario(**values | run)).seeds
+                results[f"{dataset}/knot_bytes"] = read_result(folder).training_bytes
+                write_json(RESULTS, results)
             for seed in range(len(runs), 3):
                 rate = runs[0]["learning_rate"] if runs and case not in TUNED_PER_SEED else None
                 runs.append(measure(Scenario(**values), seed, rate))

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none, write_json
+from fedkd.aggregation import soft_labels
 from fedkd.aggregation.chunks import compute_weights, read_teachers, weighted_sum
 from fedkd.experiment.runner import run_scenario
 from fedkd.losses import cost_matrix
@@ -22,7 +23,7 @@ from fedkd.transport.ground_cost import LabelSpace
 
 RESULTS = Path(__file__).parent / "results" / "label_sets.json"
 SEEDS = range(5)
-CASES = ("sst5/minilm", "sst5/bow", "amazon_stars/minilm", "amazon_stars/bow")
+CASES = ("sst5/minilm", "amazon_stars/minilm", "amazon_stars/bow")
 MODELS = {
     "bow": {"model": "bow"},
     "minilm": {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"},
@@ -49,7 +50,7 @@ class EvenSplit(Method):
         rows = slice(0, predictions.num_samples)
         probs = list(read_teachers(predictions, rows))
         weights = compute_weights(predictions, rows, probs, self.weights)
-        return Targets(torch.from_numpy(weighted_sum(weights, probs)))
+        return Targets(torch.from_numpy(soft_labels(weighted_sum(weights, probs)[:, None])))
 
 
 def measure(case: str, seed: int, output_dir: str) -> dict[str, Any]:
@@ -66,7 +67,16 @@ def measure(case: str, seed: int, output_dir: str) -> dict[str, Any]:
         "clients": {"count": 5, "partition": {"by": "quantity"}},
         "teacher": MODELS[model],
         "student": MODELS[model],
-        "method": [{"name": name} for name in ("knot", "cross-entropy", "even-split")],
+        "method": [
+            {"name": "knot"},
+            {"name": "cross-entropy"},
+            # The control corrects the prior of its own mixture instead.
+            {
+                "name": "even-split",
+                "display_name": "even-split",
+                "aggregation": {"prior_strength": 0},
+            },
+        ],
         "run": {"output_dir": output_dir},
     }
     (folder,) = run_scenario(Scenario.model_validate(values)).seeds

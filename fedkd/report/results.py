@@ -81,7 +81,8 @@ class SeedResult:
     @property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
-        totals = {"up": 0, "down": 0}
+        transfer = self.folder.public / "transfer.jsonl"  # Every client needs a copy.
+        totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
         for record in self.folder.records("wire"):
             if "bytes" in record and not _EVALUATION_REQUEST.match(record["request"]):
                 totals[record["direction"]] += record["bytes"]

@@ -11,20 +11,22 @@ import torch
 from scipy.optimize import minimize
 from scipy.special import softmax
 
-from fedkd._utils.files import read_arrays
+from fedkd._utils.files import read_arrays, read_rows, write_rows
 from fedkd.aggregation import merge_label_sets
-from fedkd.classification.deployment import server_setup
 from fedkd.classification.prepare import build_federation
-from fedkd.errors import DataError, ScenarioError
+from fedkd.deploy.init import init_deployment
+from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.losses import cost_matrix, knot_loss
 from fedkd.report.results import read_result
-from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import LabelsConfig, Scenario
 from fedkd.scenario.label_sets import LabelSetConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.task import get_task
+from tests.deploy.jobs import run_job, submit
+from tests.deploy.topic_deployment import set_data
 from tests.errors import codes, raises
+from tests.system.small import run, write_scenario
 
 GROUPS = np.array([[0, 1, 2, 3, 4], [0, 0, 1, 2, 2], [0, 0, -1, 1, 1]])
 SIGN = {"bad": [1, 2], "good": [3, 4]}
@@ -127,16 +129,16 @@ def test_rounds_are_refused(tmp_path: Path) -> None:
         get_task(config).check(config)
 
 
-def test_deployed_client_reads_its_own_class_names(tmp_path: Path) -> None:
-    config = scenario(tmp_path, [SIGN])
-    public = server_setup(config, 0).public_data()
-    own, other = (
-        get_task(config).client_setup(config, ClientSettings(name=name, server="host:1"), public)
-        for name in ("client-0", "client-1")
+@pytest.mark.slow
+def test_deployment_with_own_class_names_matches_simulation(tmp_path: Path) -> None:
+    config = scenario(tmp_path, [SIGN], clients={"count": 2}, method=[{"name": "knot"}])
+    inline, root = run(config), tmp_path / "deployment"
+    names = {"client-0": ["bad", "bad", "good", "good"], "client-1": "1234"}
+    init_deployment(
+        root, list(names), "localhost", 8443, write_scenario(tmp_path / "s.toml", config)
     )
-    file = PrivateFile("data.path", "own.csv", tmp_path / "own.csv")
-    file.path.write_text("text,label\nnice,good\nnasty,bad\n")
-    data, _ = own.read_private(file)
-    assert data.label.tolist() == [2, 0]
-    with pytest.raises(DataError):
-        other.read_private(file)
+    for index, (client, classes) in enumerate(names.items()):
+        rows, file = read_rows(inline.client(index) / "private.jsonl"), tmp_path / f"{client}.jsonl"
+        write_rows(file, rows | {"label": [classes[label] for label in rows["label"]]})
+        set_data(root / "clients" / client, str(file))
+    assert read_result(run_job(root, submit(root))).hashes == read_result(inline).hashes

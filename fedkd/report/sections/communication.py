@@ -45,6 +45,8 @@ def communication_section(
             ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], f".{style}", color=ORANGE, label=name)
         if local:
             ax.axhline(fmean(local), color=GREY, ls=":", label="local-only (0 bytes)")
+        low, high = np.log10(ax.get_xlim())
+        ax.set_xlim(10 ** np.floor(low), 10 ** np.ceil(high))  # at least two labeled ticks
         figure.legend(loc="outside lower center", ncols=2)
 
     rows = [("local-only", 0, fmean(local), 0.0, 0.0)] if local else []
