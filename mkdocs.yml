@@ -32,6 +32,8 @@ nav:
       - Distilling in memory: distill.md
       - Choosing models and settings: choosing.md
       - Non-IID clients: non-iid.md
+      - Comparing with FedAvg: fedavg.md
+      - Different label sets: label-sets.md
       - Hyperparameter sweeps: sweep.md
       - Running on a Ray cluster: cluster.md
       - Caching and distilling again: cache.md

@@ -22,7 +22,7 @@ from fedkd.scenario.config import Scenario
 from fedkd.transport.ground_cost import LabelSpace
 
 RESULTS = Path(__file__).parent / "results" / "label_sets.json"
-SEEDS = range(5)
+SEEDS = range(3)
 CASES = ("sst5/minilm", "amazon_stars/minilm", "amazon_stars/bow")
 MODELS = {
     "bow": {"model": "bow"},

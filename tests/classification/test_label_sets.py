@@ -10,11 +10,11 @@ import pytest
 import torch
 from scipy.optimize import minimize
 from scipy.special import softmax
+from tests.deploy.federation import init_deployment
 
 from fedkd._utils.files import read_arrays, read_rows, write_rows
 from fedkd.aggregation import merge_label_sets
 from fedkd.classification.prepare import build_federation
-from fedkd.deploy.init import init_deployment
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.losses import cost_matrix, knot_loss
