@@ -37,6 +37,7 @@ nav:
       - Hyperparameter sweeps: sweep.md
       - Running on a Ray cluster: cluster.md
       - Caching and distilling again: cache.md
+      - Hardware, memory and checkpoints: hardware.md
       - Pretrained teachers: teachers.md
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md

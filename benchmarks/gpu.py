@@ -1,9 +1,10 @@
-"""Benchmark GPU throughput, each distillation method, and 1 to 8 clients sharing a GPU.
+"""Verify a GPU against the CPU, then time it: throughput, each method, and clients sharing it.
 
 python -m benchmarks.gpu [--json FILE] [--small]
 
 The models are small, randomly initialized transformers, so nothing is downloaded. Without a GPU the
-script exits with status 0. ``--small`` runs a smoke test with tiny models, also on a CPU.
+script exits with status 0, and if a check fails with status 1. ``--small`` runs a smoke test with
+tiny models, also on a CPU.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ from fedkd.experiment.runner import run_scenario
 from fedkd.methods import METHODS
 from fedkd.models.base import Classifier
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.runtime import default_device, describe_device, use_runtime
 from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import parse_scenario
+from fedkd.scenario.load import load_scenario, parse_scenario
+from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.training import trainer
 
 REPEATS = 3
@@ -55,7 +58,7 @@ def texts(num_samples: int) -> list[str]:
 
 
 def best_time(work: Callable[[], object]) -> float:
-    """Return the best wall time of several calls, synchronizing CUDA around each."""
+    """Return the best wall time of several calls, synchronizing the GPU around each."""
     times = []
     for _ in range(REPEATS):
         _synchronize()
@@ -67,8 +70,50 @@ def best_time(work: Callable[[], object]) -> float:
 
 
 def _synchronize() -> None:
-    if torch.cuda.is_available():
-        torch.cuda.synchronize()
+    getattr(torch, default_device().type).synchronize()
+
+
+def train_and_predict(device: Any, **settings: Any) -> np.ndarray:
+    """Train a small transformer without dropout, whose masks differ between devices."""
+    label = np.arange(64) % 4
+    # An easy task, because rounding errors grow in training that has not converged.
+    samples = [f"{'abcd'[y]} " * (2 + index % 3) for index, y in enumerate(label)]
+    model = Transformer(
+        **SMALL | {"hidden_size": 64}, max_steps=50, learning_rate=0.003, **settings
+    )
+    with use_runtime(RuntimeConfig(device=device, deterministic=device != "mps")):
+        built = model.build(4, seed=0, public_texts=samples, fit_texts=samples)
+        for layer in built.module.modules():
+            if isinstance(layer, torch.nn.Dropout):
+                layer.p = 0.0
+        trainer.fit(built, samples, trainer.hard_label_loss(label), model, seed=0)
+        return trainer.predict_proba(built, samples)
+
+
+def topic_perplexity(device: str) -> float:
+    """Return the first student's perplexity in the topic quickstart."""
+    with tempfile.TemporaryDirectory() as out:
+        changes = [f"run.output_dir={out}", f"run.device={device}", "run.baselines=false"]
+        finished = run_scenario(load_scenario(Path("topics-quickstart"), changes))
+        return next(iter(read_json(finished.seeds[0].result)["methods"].values()))["perplexity"]
+
+
+def verify(device: str) -> None:
+    """Compare training on a device with the CPU, and exit if a difference is too large."""
+    variants: list[Metrics] = [{"dtype": name} for name in ("float32", "bfloat16", "float16")]
+    variants.append({"gradient_checkpointing": True})
+    if device == "cpu" or torch.cuda.device_count() > 1:
+        variants.append({"num_devices": 2})
+    expected = train_and_predict("cpu")
+    checks = {str(v): (train_and_predict(device, **v) - expected, 0.05) for v in variants}
+    if device != "mps":
+        checks["determinism"] = train_and_predict(device) - train_and_predict(device), 0.0
+    checks["topic perplexity"] = np.log(topic_perplexity(device) / topic_perplexity("cpu")), 0.1
+    for name, (difference, tolerance) in checks.items():
+        error = np.abs(difference).mean()
+        print(f"{name}: mean difference {error:.2g}, tolerance {tolerance}")
+        if not error <= tolerance:
+            raise SystemExit("Verification failed.")
 
 
 def throughput(transformer: Metrics, num_samples: int) -> Metrics:
@@ -151,12 +196,13 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     parser.add_argument("--small", action="store_true")
     arguments = parser.parse_args()
-    if not torch.cuda.is_available() and not arguments.small:
+    if default_device().type == "cpu" and not arguments.small:
         print("No GPU available; skipping the benchmark.")
         return
     transformer, num_samples = (SMALL, 60) if arguments.small else (LARGE, 1000)
-    device = torch.cuda.get_device_name(0) if torch.cuda.is_available() else "CPU"
+    device = describe_device(default_device())
     print(device)
+    verify(default_device().type)
     result: Metrics = {
         "device": device,
         "throughput": throughput(transformer, 4 * num_samples),

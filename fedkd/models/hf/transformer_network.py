@@ -60,6 +60,7 @@ def prepare_module(module: Any, *, recompute: bool) -> Any:
             raise ModelError(
                 "This model does not support $key.", key="model.gradient_checkpointing"
             )
+        module.config.use_cache = False
         module.activation_checkpointing_enable({"use_reentrant": False})
     with explain_out_of_memory("model.name"):
         return module.eval().to(default_device())
