@@ -17,7 +17,7 @@ from fedkd.engines.inline import InlineGrid
 from fedkd.errors import Notice, ScenarioError
 from fedkd.experiment.prepare import write_scenario
 from fedkd.experiment.results import RunResults
-from fedkd.experiment.runner import driver_runtime, start_workers
+from fedkd.experiment.runner import start_workers
 from fedkd.experiment.settings import flatten_keys
 from fedkd.methods import parse_methods
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
@@ -64,7 +64,7 @@ def redistill_run(
     task.check(scenario)
     check_execution(scenario.run)
     base, folders = scenario.folder(), [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
-    with ExitStack() as stack, lock_run_directory(base), use_runtime(driver_runtime(scenario.run)):
+    with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
         stack.callback(_remove_if_empty, base)
         stack.enter_context(start_workers(scenario, scenario.run.num_workers))
         for seed, source, folder in zip(scenario.seeds, sources, folders, strict=True):

@@ -24,7 +24,7 @@ from fedkd.experiment.settings import read_scenario_values
 from fedkd.models.runtime import use_runtime
 from fedkd.registry import load_plugins
 from fedkd.run_directory import RunDirectory, lock_run_directory
-from fedkd.scenario.config import ExecutionConfig, Scenario
+from fedkd.scenario.config import Scenario
 from fedkd.task import check_execution, check_resumable, get_task
 
 
@@ -53,7 +53,7 @@ def run_scenario(
     check_execution(scenario.run)
     plan_placement(scenario)
     base = scenario.folder()
-    with use_runtime(driver_runtime(scenario.run)), lock_run_directory(base):
+    with use_runtime(scenario.run), lock_run_directory(base):
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
@@ -73,12 +73,6 @@ def run_scenario(
         report = task.write_report(base)
         upload_results(base, scenario.run.output_dir, fresh=fresh)
         return RunResults(base, tuple(folders), report, reused)
-
-
-def driver_runtime(run: ExecutionConfig) -> ExecutionConfig:
-    """Let the driver load models on a head node that lacks the workers' GPUs."""
-    on_workers = run.backend == "ray" and run.device == "cuda"
-    return run.model_copy(update={"device": "auto"}) if on_workers else run
 
 
 def _finish_seed(scenario: Scenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:

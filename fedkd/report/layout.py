@@ -64,6 +64,7 @@ def render_page(
     folders = [result.folder for result in results]
     texts = (read_text_or_none(folder.scenario) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
+    devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
     script = render_template("report.js")
     body, sections = _add_section_ids(render_template(template, **values))
     return render_template(
@@ -80,7 +81,7 @@ def render_page(
         content=body,
         seeds=len(results),
         scenario=next(filter(None, texts), None),
-        environment=_flatten(next(filter(None, environments), None)),
+        environment=[*_flatten(next(filter(None, environments), None)), *sorted(devices)],
         fingerprints=[(r.seed, *pair) for r in results for pair in r.fingerprints.items()],
     )
 

@@ -93,7 +93,6 @@ class SeedResult:
         """This seed's reproducibility hashes, including one per student, flattened for display."""
         hashes = dict(self.hashes)
         students = hashes.pop("student", {})
-        hashes |= {f"device {name}": device for name, device in self.devices.items()}
         return hashes | {f"student {name}": value for name, value in students.items()}
 
     @cached_property

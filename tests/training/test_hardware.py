@@ -85,6 +85,16 @@ def test_check_refuses_an_unavailable_device(tmp_path, monkeypatch):
         make_plan(small(tmp_path, run={"output_dir": str(tmp_path), "device": "cuda"}))
 
 
+def test_only_a_ray_process_without_reserved_gpus_falls_back_from_cuda(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    with runtime.use_runtime(small(tmp_path, run={"backend": "ray", "device": "cuda"}).run):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+        assert runtime.default_device().type != "cuda"
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+        with raises(ScenarioError, key="run.device"):
+            runtime.default_device()
+
+
 def test_device_is_hashed_and_recorded(tmp_path, completed_run):
     tables = {}, {"threads": 2}, {"device": "cpu"}, {"deterministic": True}
     hashes = [small(tmp_path, run=table).config_hash for table in tables]
