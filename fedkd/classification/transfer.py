@@ -23,6 +23,7 @@ from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, ScenarioError
 from fedkd.models import parse_model
 from fedkd.scenario.config import Scenario
+from fedkd.scenario.privacy import PrivacyOverride, PrivacyPolicy
 from fedkd.training.trainer import MIN_VALIDATION_SAMPLES
 
 AUGMENTATION_RATIO, MAX_AUGMENTED = 4, 8000
@@ -92,7 +93,8 @@ def _conflicts(scenario: Scenario) -> dict[str, str]:
 
 def augment_transfer_set(data: _Data, test: Sequence[str], scenario: Scenario, seed: int) -> _Data:
     """Append augmented texts to the transfer set, omitting duplicates and ``test`` texts."""
-    texts, count = data.transfer.text, scenario.data.transfer.num_augmented
+    texts: Sequence[str] = data.transfer.text
+    count = scenario.data.transfer.num_augmented
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, texts, test)))
     if count is None and _has_cheap_queries(scenario) and not _conflicts(scenario):
         count = min(AUGMENTATION_RATIO * len(texts), MAX_AUGMENTED)
@@ -114,7 +116,8 @@ def _teacher_models(scenario: Scenario) -> set[str]:
 def _has_cheap_queries(scenario: Scenario) -> bool:
     """Whether more queries cost little time and no money, privacy budget or quota."""
     if privacy := scenario.privacy:
-        for policy in (privacy, *privacy.override):
+        policies: list[PrivacyPolicy | PrivacyOverride] = [privacy, *privacy.override]
+        for policy in policies:
             if policy.max_queries or (policy.mechanism and policy.mechanism.resolve().unit):
                 return False
         if privacy.max_bytes:
@@ -132,7 +135,7 @@ def _check_domain(scenario: Scenario, texts: Sequence[str], test: Sequence[str])
             f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
             f"{auc:.2f}, so the student may trail the teacher ensemble. Use in-domain texts, a "
             "pretrained student (`student.model = 'encoder'`), or a large, varied pool as "
-            "`data.transfer.source` with `data.transfer.num_selected`.",
+            "`data.transfer.source`.",
             code="off_domain_transfer_set",
             auc=auc,
         )

@@ -91,7 +91,7 @@ def test_selection_follows_the_weighted_votes_of_each_class():
     first = np.array([0.99, 0.9, 0.9, 0.2, 0.01])
     probs = np.stack([first, 1 - first], axis=1)[:, None]
     weights = np.array([[0.01, 9, 8, 2, 0.01]])
-    teachers = ArrayEnsemble(5, 2, np.ones(1), trust_weights=weights, probs=probs)
+    teachers = ArrayEnsemble(5, 2, np.ones(1), instance_weights=weights, probs=probs)
     assert StudentSamples(num_selected=2).split(teachers)[0].tolist() == [1, 3]
 
 
