@@ -101,9 +101,9 @@ def refuse_in_dry_run() -> None:
         raise PolicyError("This stage is not in the cache.", code="cache_miss")
 
 
-def read_stamps(folder: Path) -> list[dict[str, Any]]:
+def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:
     """Return the ``stage``, ``seconds`` and optional ``reused`` flag of the stages of a run."""
-    return list(filter(None, map(read_json_or_none, folder.glob(f"**/{STAMPS_DIR}/*.json"))))
+    return list(filter(None, map(read_json_or_none, folder.glob(f"{within}/{STAMPS_DIR}/*.json"))))
 
 
 def _restore(entry: Path, folder: Path) -> dict[str, Any] | None:

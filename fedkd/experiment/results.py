@@ -119,7 +119,7 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
     texts = [text for manifest in manifests for text in manifest.get("warnings", ())]
     texts += [text for seed in seeds for text in seed.warnings()]
-    if any(stamp["code"] != code_hash() for seed in seeds for stamp in read_stamps(seed.root)):
+    if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."
         texts.insert(0, Notice(text, code="code_changed"))
     distinct = tuple(dict.fromkeys(texts))

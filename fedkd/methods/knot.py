@@ -15,9 +15,9 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
+from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
-from fedkd.methods.aggregation import cached_barycenters
 from fedkd.methods.base import Method, Requirements, Targets, check_logits, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
@@ -229,7 +229,9 @@ class KNOT(Method):
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):
-            probs, count = cached_barycenters(predictions, self.weights, cost, epsilon)
+            chunks = iter_chunks(predictions, self.weights)
+            probs, count = chunked_barycenters(chunks, cost, epsilon)
+        probs = probs.float()
         text = f"{count} of {predictions.num_samples} Wasserstein barycenters did not converge."
         notice = Notice(text, code="barycenter_not_converged", count=count)
         return Targets(probs, notes=(notice,) if count else ())

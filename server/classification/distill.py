@@ -130,7 +130,7 @@ class StudentTrainer:
             for method in methods
         )
         for method, (records, seconds) in zip(methods, results, strict=True):
-            if any(record not in self.folder.records(name) for name, record in records):
+            if any(dict(record) not in self.folder.records(name) for name, record in records):
                 for name, record in records:  # unless an interrupted run has logged them
                     self.folder.log(name, record)
                 self.folder.end_stage(f"distill {method.key}", seconds)

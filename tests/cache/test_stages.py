@@ -17,10 +17,11 @@ from fedkd.cache import keys
 from fedkd.cache.stages import StageCache
 from fedkd.cache.texts import cached_results
 from fedkd.errors import DataError, FedkdError
+from fedkd.experiment import results
 from fedkd.task import check_resumable
 from fedkd.training import trainer
 from tests.cache.tiny import GAUSSIAN, TOPICS, complete, computed, outcome, tiny, write_data
-from tests.errors import raises, run_cli
+from tests.errors import codes, raises, run_cli
 from tests.fake_endpoint import listing, serve
 from tests.system.small import write_scenario
 
@@ -51,8 +52,8 @@ def run_stage(folder: Path, calls: list[Path], delay: float = 0) -> tuple[int, s
 def test_concurrent_runs_compute_a_stage_once(tmp_path):
     calls = []
     with ThreadPoolExecutor(4) as pool:
-        results = set(pool.map(lambda name: run_stage(tmp_path / name, calls, 0.1), "abcd"))
-    assert results == {(7, "weights")} and len(calls) == 1
+        values = set(pool.map(lambda name: run_stage(tmp_path / name, calls, 0.1), "abcd"))
+    assert values == {(7, "weights")} and len(calls) == 1
 
 
 @pytest.mark.parametrize("damage", [lambda b: b[:-9], lambda b: b.replace(b"weights", b"weighty")])
@@ -78,6 +79,12 @@ def test_new_code_invalidates_entries_and_interrupted_runs(changed, tmp_path, mo
     monkeypatch.setattr(keys, changed, lambda: "upgraded")
     run_stage(tmp_path / "a", calls)
     assert len(calls) == 2
+
+
+def test_finished_run_of_another_version_is_flagged(completed_run, monkeypatch):
+    assert "code_changed" not in codes(results.run_warnings([completed_run]))
+    monkeypatch.setattr(results, "code_hash", lambda: "upgraded")
+    assert "code_changed" in codes(results.run_warnings([completed_run]))
 
 
 def test_prune_deletes_only_selected_entries(tmp_path):

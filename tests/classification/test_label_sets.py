@@ -10,7 +10,6 @@ import pytest
 import torch
 from scipy.optimize import minimize
 from scipy.special import softmax
-from tests.deploy.federation import init_deployment
 
 from fedkd._utils.files import read_arrays, read_rows, write_rows
 from fedkd.aggregation import merge_label_sets
@@ -23,6 +22,7 @@ from fedkd.scenario.config import LabelsConfig, Scenario
 from fedkd.scenario.label_sets import LabelSetConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.task import get_task
+from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.errors import codes, raises

@@ -56,7 +56,7 @@ class EncoderModel(TrainableModel):
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
-        sentence_encoder.check_encoder_files(self.name)
+        sentence_encoder.load_sentence_encoder(self.name, self.max_length)
 
     def build(
         self,

@@ -36,11 +36,9 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
     """
     metadata, bundled = read_metadata(folder), folder / "encoder"
     name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
-    load: Callable[[str, int], SentenceEncoder] = load_sentence_encoder
     if is_copy := metadata.values.get("encoder") == MODULES_DIR:
-        # Bypass the cache, because another student may have been saved here since.
-        name, load = str(folder.resolve() / MODULES_DIR), load_sentence_encoder.__wrapped__
-    encoder = load(name, metadata.get_int("max_length"))
+        name = str(folder.resolve() / MODULES_DIR)
+    encoder = load_sentence_encoder(name, metadata.get_int("max_length"))
     encoder = encoder.with_precision(metadata.values.get("dtype"))
     if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
         raise ModelError(
