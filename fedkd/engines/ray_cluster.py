@@ -46,6 +46,8 @@ def connect(configured: str | None) -> Iterator[None]:
         if address is None:
             path = os.pathsep.join([str(BUNDLED_DIR.parents[1]), *filter(None, sys.path)])
             os.environ.update(PYTHONPATH=path, RAY_TMPDIR=folder, RAY_USAGE_STATS_ENABLED="0")
+            # At Ray's default priority, other programs on this machine would starve the workers.
+            os.environ.setdefault("RAY_worker_niceness", "0")
             options |= {"include_dashboard": False, "_temp_dir": folder}
         else:
             _check_reachable(address, configured)

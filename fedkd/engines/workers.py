@@ -101,7 +101,7 @@ def _await_result(pipe: Connection, task: Task[Any]) -> list[Any]:
         if pipe.poll(INTERVAL_SECONDS):
             kind, *values = pipe.recv()
             if kind == "result":
-                return values
+                return list(values)
             (progress, idle), silence = values, 0.0
             log_status(task.name, progress)
     raise TimeoutError

@@ -75,6 +75,7 @@ def cluster(tmp_path_factory):
         patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
         patch.setenv("RAY_health_check_period_ms", "500")
         patch.setenv("RAY_kill_idle_workers_interval_ms", "0")
+        patch.setenv("RAY_worker_niceness", "0")
         patch.delenv("RAY_ADDRESS", raising=False)
         try:
             cluster.start_head()
