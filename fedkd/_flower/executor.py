@@ -104,7 +104,7 @@ class LongPollingGrid(HttpGrid):
         while waiting:
             self._poll(waiting, timeout or math.inf)
             for key, pending in list(waiting.items()):
-                reply = pending.reply and self._read(pending.reply, pending.request)
+                reply = self._read(pending.reply, pending.request) if pending.reply else None
                 if reply is not None:
                     replies.append(reply)
                 if reply is not None or time.monotonic() - pending.since > (timeout or math.inf):

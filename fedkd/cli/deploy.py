@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from fedkd import deploy
 from fedkd.cli import approval
 from fedkd.cli.arguments import Overrides, ScenarioFile
 
@@ -37,9 +38,7 @@ def demo(
     scenario: Annotated[Path, typer.Option(help="Scenario file or example.")] = Path("quickstart"),
 ) -> None:
     """Enroll a server and its clients on this machine, run one job and stop them."""
-    from fedkd.deploy.demo import run_demo
-
-    typer.echo(f"report   {run_demo(folder, scenario, typer.echo)}")
+    typer.echo(f"report   {deploy.demo.run_demo(folder, scenario, typer.echo)}")
 
 
 @app.command()
@@ -49,9 +48,7 @@ def init(
     port: Annotated[int, typer.Option(help="Server port.")] = 8443,
 ) -> None:
     """Create a server directory with its certificate and an empty roster."""
-    from fedkd.deploy.enrollment import init_server
-
-    init_server(folder, server, port)
+    deploy.enrollment.init_server(folder, server, port)
     typer.echo(f"Created {folder}. Move {folder / 'authority'} to offline storage.")
     typer.echo(f"Next: fedkd deploy invite {folder} NAME")
 
@@ -63,11 +60,9 @@ def invite(
     days: Annotated[float, typer.Option(min=0, max=365, help="Days until it expires.")] = 7,
 ) -> None:
     """Write a client's invitation and print its fingerprint."""
-    from fedkd.deploy import enrollment
-
-    file = enrollment.invite(folder, name, days)
+    file = deploy.enrollment.invite(folder, name, days)
     typer.echo(f"Send {file} to {name}. Over a second channel, send this fingerprint:", err=True)
-    typer.echo(enrollment.Invitation.read(file).fingerprint)
+    typer.echo(deploy.enrollment.Invitation.read(file).fingerprint)
 
 
 @app.command()
@@ -80,9 +75,7 @@ def join(
     topics: Annotated[bool, typer.Option(help="Write settings for a topic model.")] = False,
 ) -> None:
     """Create a client directory with a new private key, settings and service files."""
-    from fedkd.deploy import enrollment
-
-    file = enrollment.join(folder, invitation, fingerprint, data, topics=topics)
+    file = deploy.enrollment.join(folder, invitation, fingerprint, data, topics=topics)
     typer.echo(f"Send {file} to the coordinator. Then edit client.toml and policy.toml.")
 
 
@@ -93,18 +86,14 @@ def admit(
     num_samples: Annotated[int, typer.Option(min=1, help="Agreed size, which caps its weight.")],
 ) -> None:
     """Add a client or its new key to the roster, or change its agreed size."""
-    from fedkd.deploy import enrollment
-
-    typer.echo(enrollment.admit(folder, application, num_samples))
+    typer.echo(deploy.enrollment.admit(folder, application, num_samples))
     typer.echo(f"Send {folder / 'roster.json'} to all clients for `fedkd deploy trust`.")
 
 
 @app.command()
 def remove(folder: Server, name: Name) -> None:
     """Retire a client's key and cancel the open jobs that include the client."""
-    from fedkd.deploy import enrollment
-
-    typer.echo(enrollment.remove(folder, name))
+    typer.echo(deploy.enrollment.remove(folder, name))
     typer.echo(f"Send {folder / 'roster.json'} to all clients for `fedkd deploy trust`.")
 
 
@@ -123,9 +112,7 @@ def trust(
     fingerprint: Fingerprint,
 ) -> None:
     """Install a roster after comparing its fingerprint with the other clients."""
-    from fedkd.deploy import enrollment
-
-    typer.echo(enrollment.trust(folder, roster, fingerprint))
+    typer.echo(deploy.enrollment.trust(folder, roster, fingerprint))
 
 
 @app.command("rotate-key")
@@ -136,21 +123,16 @@ def rotate_key(
     ] = "",
 ) -> None:
     """Create a client's next key. It takes effect once the client trusts a roster with it."""
-    from fedkd.deploy import enrollment
-
-    typer.echo(f"Send {enrollment.rotate_key(folder, invitation)} to the coordinator.")
+    typer.echo(f"Send {deploy.enrollment.rotate_key(folder, invitation)} to the coordinator.")
 
 
 @app.command()
 def check(folder: Folder) -> None:
     """Validate the settings and data without starting, approving or sending anything."""
-    from fedkd.deploy.certificates import check_expiry
-    from fedkd.deploy.settings import is_server, read_server_settings
-
-    for warning in check_expiry(folder):
+    for warning in deploy.certificates.check_expiry(folder):
         typer.echo(warning)
-    if is_server(folder):
-        read_server_settings(folder)
+    if deploy.settings.is_server(folder):
+        deploy.settings.read_server_settings(folder)
         roster(folder)
     else:
         from fedkd.deploy.approval.decisions import check_client
@@ -161,57 +143,50 @@ def check(folder: Folder) -> None:
 @app.command()
 def serve(folder: Folder) -> None:
     """Run the server or client in the foreground: in a shell, under systemd or in a container."""
-    from fedkd.deploy.daemon import service_process
-    from fedkd.deploy.settings import is_server
-
-    server = is_server(folder := folder.resolve())
-    with service_process(folder):
+    server = deploy.settings.is_server(folder := folder.resolve())
+    with deploy.daemon.service_process(folder):
         if server:
-            from fedkd.deploy.server import ServerService
-
-            ServerService(folder).run()
+            deploy.server.ServerService(folder).run()
         else:
-            from fedkd.deploy.node import ClientService
-
-            ClientService(folder).run()
+            deploy.node.ClientService(folder).run()
 
 
 @app.command()
 def up(folder: Folder) -> None:
     """Run `serve` in the background and wait until it is ready."""
-    from fedkd.deploy import daemon
-    from fedkd.deploy.settings import is_server
-
-    is_server(folder)
-    state = "Started" if daemon.up(folder) else "Already running"
-    typer.echo(f"{state}. The log is {folder / daemon.LOG_FILE}.")
+    deploy.settings.is_server(folder)
+    state = "Started" if deploy.daemon.up(folder) else "Already running"
+    typer.echo(f"{state}. The log is {folder / deploy.daemon.LOG_FILE}.")
 
 
 @app.command()
 def status(folder: Folder, *, as_json: AsJson = False) -> None:
     """Show the status. Exit with code 3 if the service is down or not connected."""
-    from fedkd.deploy.status import describe_status, read_status
-
-    state = read_status(folder)
-    typer.echo(state.model_dump_json(indent=1) if as_json else "\n".join(describe_status(state)))
+    state = deploy.status.read_status(folder)
+    typer.echo(
+        state.model_dump_json(indent=1)
+        if as_json
+        else "\n".join(deploy.status.describe_status(state))
+    )
     raise typer.Exit(0 if state.ready else _NOT_RUNNING)
 
 
 @app.command()
 def submit(folder: Server, file: ScenarioFile, *, overrides: Overrides = None) -> None:
     """Queue a job and print its ID, without waiting for it."""
-    from fedkd.deploy.submit import JobClient
     from fedkd.scenario.load import read_scenario
 
-    typer.echo(JobClient.from_directory(folder).submit(read_scenario(file, overrides or ())).id)
+    typer.echo(
+        deploy.submit.JobClient.from_directory(folder)
+        .submit(read_scenario(file, overrides or ()))
+        .id
+    )
 
 
 @app.command()
 def jobs(folder: Server, *, as_json: AsJson = False) -> None:
     """List the jobs with their stage, results or reason for failure."""
-    from fedkd.deploy.submit import JobClient
-
-    found = JobClient.from_directory(folder).jobs()
+    found = deploy.submit.JobClient.from_directory(folder).jobs()
     values = [job.model_dump(mode="json") for job in found]
     typer.echo(
         json.dumps(values, indent=1) if as_json else "\n".join(map(str, found)) or "No jobs."
@@ -221,17 +196,13 @@ def jobs(folder: Server, *, as_json: AsJson = False) -> None:
 @app.command()
 def wait(folder: Server, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
     """Show a job's progress until it ends. Interrupting this command leaves it running."""
-    from fedkd.deploy.submit import JobClient
-
-    typer.echo(JobClient.from_directory(folder).wait(job, typer.echo))
+    typer.echo(deploy.submit.JobClient.from_directory(folder).wait(job, typer.echo))
 
 
 @app.command()
 def cancel(folder: Server, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
     """Cancel a waiting or running job."""
-    from fedkd.deploy.submit import JobClient
-
-    typer.echo(JobClient.from_directory(folder).cancel(job))
+    typer.echo(deploy.submit.JobClient.from_directory(folder).cancel(job))
 
 
 @app.command("new-budget")
@@ -248,14 +219,10 @@ def new_budget(
 @app.command()
 def renew(folder: Annotated[Path, typer.Argument(metavar="DIR", help="CA directory.")]) -> None:
     """Renew the server certificate, and the CA certificate if it would expire first."""
-    from fedkd.deploy.certificates import renew_certificates
-
-    typer.echo("\n".join(renew_certificates(folder)))
+    typer.echo("\n".join(deploy.certificates.renew_certificates(folder)))
 
 
 @app.command()
 def down(folder: Folder) -> None:
     """Stop the server or client and all its child processes."""
-    from fedkd.deploy import daemon
-
-    typer.echo("Stopped." if daemon.down(folder) else f"No service is running in {folder}.")
+    typer.echo("Stopped." if deploy.daemon.down(folder) else f"No service is running in {folder}.")

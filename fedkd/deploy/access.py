@@ -21,13 +21,7 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fedkd._flower.chunking import check_size
-from fedkd._flower.superlink import (
-    FLEET_PREFIX,
-    NODE_KEY,
-    RUN_TOKEN,
-    RUNTIME_PREFIX,
-    signing_key,
-)
+from fedkd._flower.superlink import FLEET_PREFIX, NODE_KEY, RUN_TOKEN, RUNTIME_PREFIX, signing_key
 from fedkd.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, check_protocol
 from fedkd.errors import DeployError, FedkdError
 from fedkd.logs import printable

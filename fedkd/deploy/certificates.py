@@ -20,6 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from fedkd._utils.files import write_secret, write_text
 from fedkd.errors import DeployError, Notice
+from fedkd.protocol.signatures import public_key
 
 CA_VALIDITY_DAYS, SERVER_VALIDITY_DAYS, EXPIRY_WARNING_DAYS = 1825, 397, 30
 # Processes on the server's machine connect through these names.
@@ -130,16 +131,13 @@ def check_expiry(folder: Path) -> list[Notice]:
 
 def make_node_key(path: Path, comment: str) -> bytes:
     """Write a new P-384 private key (mode 0600) and return its public key, in OpenSSH format."""
-    key = _generate_key(path, serialization.PrivateFormat.OpenSSH)
-    public = key.public_key().public_bytes(
-        serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
-    )
-    return public + f" {comment}\n".encode()
+    _generate_key(path, serialization.PrivateFormat.OpenSSH)
+    return f"{public_key(path)} {comment}\n".encode()
 
 
-def to_pem(public_key: str) -> bytes:
+def to_pem(text: str) -> bytes:
     """Convert a node's OpenSSH public key to PEM, the format that Flower uses."""
-    key = serialization.load_ssh_public_key(public_key.encode())
+    key = serialization.load_ssh_public_key(text.encode())
     return key.public_bytes(
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     )

@@ -12,23 +12,11 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import (
-    write_json,
-    write_text,
-)
-from fedkd.deploy.settings import (
-    STATE_DIR,
-    WORK_DIR,
-    with_default_output,
-)
+from fedkd._utils.files import write_json, write_text
+from fedkd.deploy.settings import STATE_DIR, WORK_DIR
 from fedkd.errors import DataError, DeployError, FedkdError
-from fedkd.experiment.prepare import (
-    write_scenario,
-    write_server_files,
-)
-from fedkd.protocol.client_config import (
-    check_transfer_size,
-)
+from fedkd.experiment.prepare import write_scenario, write_server_files
+from fedkd.protocol.client_config import check_transfer_size
 from fedkd.protocol.job import JOB_FILE, MAX_SEEDS, Job
 from fedkd.protocol.roster import Roster, read_roster
 from fedkd.run_directory import RunDirectory
@@ -45,7 +33,9 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     if len(scenario.seeds) > MAX_SEEDS:
         raise DeployError(f"A job can have at most {MAX_SEEDS} $key.", key="seeds")
     get_task(scenario).check(scenario, deployed=True)
-    check_num_clients(scenario, tuple(clients))
+    if scenario.clients.count != len(clients):
+        message, hint = f"$key is $value, but the roster has {len(clients)} clients.", "Update it."
+        raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
     scenario.check_clients(clients)
     overrides = () if scenario.privacy is None else scenario.privacy.override
     if indices := [c for override in overrides for c in override.clients if isinstance(c, int)]:
@@ -104,7 +94,8 @@ def _with_deployed_defaults(scenario: Scenario) -> Scenario:
         with contextlib.suppress(FedkdError):  # Not every student can be sent to clients.
             get_task(scenario).check(evaluated, deployed=True)
             scenario = evaluated
-    return with_default_output(scenario)
+    run = scenario.run.model_copy(update={"output_dir": "runs"})
+    return scenario.model_copy(update={"run": run})
 
 
 def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:
@@ -113,14 +104,3 @@ def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> N
     clients = {name: {"num_samples": member.num_samples} for name, member in roster.active.items()}
     receipts = os.path.relpath(folder / STATE_DIR / "receipts", run_dir.root.resolve())
     write_json(run_dir.deployment, {"clients": clients, "memory": receipts})
-
-
-def check_num_clients(scenario: Scenario, clients: tuple[str, ...]) -> None:
-    """Raise :class:`DataError` if ``clients.count`` differs from the number of client names."""
-    if scenario.clients.count != len(clients):
-        raise DataError(
-            f"$key is $value, but the deployment has {len(clients)} clients.",
-            key="clients.count",
-            value=scenario.clients.count,
-            hint=f"Set it to {len(clients)} in the scenario.",
-        )

@@ -96,7 +96,7 @@ class ClientService:
             self._server = HeartbeatReply(**raise_for_refusal(response).json())
             self.connection.node.node_id, error = self._server.node, None
         except httpx.TransportError as cause:
-            error = diagnose(self.settings.server, self.folder / "ca.crt", cause)
+            error = diagnose(self.settings.server, cause)
         except DeployError as cause:
             error = cause
         state = (False, str(error), error.code) if error else (True, None, None)

@@ -13,7 +13,6 @@ from fedkd.errors import DeployError
 from fedkd.format_version import check_version, read_marker
 from fedkd.scenario.base import BaseConfig, PositiveFloat
 from fedkd.scenario.client import ClientSettings, Port, ServiceSettings
-from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import validate_file
 
 # Increase it when machines with the old and the new code can no longer work together.
@@ -56,12 +55,6 @@ def read_server_settings(folder: Path) -> ServerSettings:
 def read_client_settings(folder: Path) -> ClientSettings:
     """Read ``client.toml``. Raise :class:`DeployError` if it is missing or invalid."""
     return _read(folder / CLIENT_FILE, ClientSettings)
-
-
-def with_default_output(scenario: Scenario) -> Scenario:
-    """Return a copy of the scenario with ``run.output_dir`` reset to ``runs``."""
-    run = scenario.run.model_copy(update={"output_dir": "runs"})
-    return scenario.model_copy(update={"run": run})
 
 
 def check_protocol(version: object) -> None:

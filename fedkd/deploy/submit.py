@@ -61,7 +61,7 @@ class JobClient:
 
     def wait(self, job: str, log: LogFunction) -> JobStatus:
         """Log a job's progress, across server restarts, until it ends; raise if it fails."""
-        shown, last_seen = "", time.monotonic()
+        shown, last_seen = "", float("-inf")
         while True:
             try:
                 status, last_seen = JobStatus(**self._call("GET", f"/{job}")), time.monotonic()
@@ -69,7 +69,7 @@ class JobClient:
                     break
                 text = f"job {job} {status.state}  {status.detail}".strip()
             except DeployError as error:
-                if error.code != "unreachable" or time.monotonic() - last_seen > OUTAGE_SECONDS:
+                if error.key != "server" or time.monotonic() - last_seen > OUTAGE_SECONDS:
                     raise
                 text = f"Waiting for the server {self.server}."
             if text != shown:
@@ -95,7 +95,7 @@ class JobClient:
                 method, url, json=body, headers=headers, verify=tls, timeout=limit
             )
         except httpx.TransportError as error:
-            raise diagnose(self.server, self.ca, error) from error
+            raise diagnose(self.server, error) from error
         return raise_for_refusal(reply).json()
 
 

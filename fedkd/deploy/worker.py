@@ -13,7 +13,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.forkserver import ensure_running
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 import psutil
 from flwr.app import Context, Error, Message, RecordDict
@@ -39,16 +39,29 @@ def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
     # Abstract sockets are accessible to every user on the machine.
     multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # typed as Final
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(
-        [
-            "fedkd._utils.preload",
-            __name__,
-            app_module_name(f"{app}.app"),
-            "fedkd.deploy.approval.decisions",
-        ]
-    )
+    modules = [__name__, app_module_name(f"{app}.app"), "fedkd.deploy.approval.decisions"]
+    context.set_forkserver_preload(["fedkd._utils.preload", *modules])
     ensure_running()
     return context
+
+
+def _fork(app: str, target: Callable[..., None], *args: object) -> tuple[BaseProcess, Connection]:
+    """Call ``target(pipe, *args)`` in a new process; return it and the other end of the pipe."""
+    ours, theirs = (context := forkserver_context(app)).Pipe()
+    process = context.Process(target=_child, args=(target, theirs, *args), daemon=True)
+    with theirs:
+        process.start()
+    return process, ours
+
+
+def _child(target: Callable[..., None], *args: object) -> None:
+    def exit_with_parent() -> None:
+        cast("BaseProcess", multiprocessing.parent_process()).join()
+        os._exit(1)
+
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+    configure_logging(time_format=LOG_TIME_FORMAT)
+    target(*args)
 
 
 class Worker:
@@ -61,7 +74,6 @@ class Worker:
     def __init__(self, data: Path) -> None:
         """Start the worker for the client's state directory ``data``."""
         self._data = str(data)
-        self._context = forkserver_context("clients")
         self._base_memory: float | None = None
         self._start()
 
@@ -88,13 +100,8 @@ class Worker:
         self._process.join()
 
     def _start(self) -> None:
-        self._pipe, child_pipe = self._context.Pipe()
-        self._process: BaseProcess = self._context.Process(
-            target=handle_requests, args=(child_pipe, self._data), daemon=True
-        )
-        self._process.start()
+        self._process, self._pipe = _fork("clients", handle_requests, self._data)
         self._started_at, self._base_memory = time.monotonic(), None
-        child_pipe.close()
 
     def _needs_restart(self) -> bool:
         memory = self._memory_fraction()
@@ -112,8 +119,6 @@ class Worker:
 
 def handle_requests(pipe: Connection, data: str) -> None:
     """Run the ClientApp on each request from ``pipe`` until the pipe is closed."""
-    _exit_with_parent()
-    configure_logging(time_format=LOG_TIME_FORMAT)
     app = client_app()
     while True:
         try:
@@ -134,11 +139,7 @@ class Task(Generic[T]):
     """A function call in a forked process. ``stage`` is its latest progress label."""
 
     def __init__(self, app: str, function: Callable[..., T], *arguments: object) -> None:
-        context = forkserver_context(app)
-        self._pipe, pipe = context.Pipe(duplex=False)
-        self._process = context.Process(target=_call, args=(pipe, function, arguments), daemon=True)
-        self._process.start()
-        pipe.close()
+        self._process, self._pipe = _fork(app, _call, function, arguments)
         self.stage, self._outcome = "starting", list[T | FedkdError]()
 
     def done(self, timeout: float | None = 0) -> bool:
@@ -166,8 +167,6 @@ class Task(Generic[T]):
 
 
 def _call(pipe: Connection, function: Callable[..., object], arguments: tuple[object, ...]) -> None:
-    _exit_with_parent()
-    configure_logging(time_format=LOG_TIME_FORMAT)
     STAGE_LISTENERS.append(lambda label: pipe.send([label]))
     try:
         pipe.send(["done", function(*arguments)])
@@ -190,15 +189,3 @@ def repeat(step: Callable[[], None], seconds: float) -> threading.Thread:
     thread = threading.Thread(target=loop, daemon=True)
     thread.start()
     return thread
-
-
-def _exit_with_parent() -> None:
-    """Exit as soon as the parent process does, even in the middle of a request."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-
-    def wait() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=wait, daemon=True).start()

@@ -24,8 +24,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.scenario.base import PositiveInt
 from fedkd.scenario.label_sets import LabelSet
 
-# Settings that locate or give access to a teacher.
-
 MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts as missing
 TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
 

@@ -28,7 +28,8 @@ from fedkd.deploy.certificates import (
     make_server_certificate,
     renew_certificates,
 )
-from fedkd.deploy.probe import check_port_free, check_server
+from fedkd.deploy.probe import check_port_free, diagnose, tls_context
+from fedkd.deploy.settings import split_address
 from fedkd.errors import DeployError
 from tests.errors import raises
 
@@ -71,6 +72,16 @@ def tls_server(folder: Path) -> Iterator[int]:
 
     with listening(handle) as port:
         yield port
+
+
+def check_server(address: str, ca: Path) -> None:
+    """Complete a TLS handshake, or raise the diagnosis of its failure."""
+    (host, port), context = split_address(address), tls_context(ca)
+    try:
+        with socket.create_connection((host, port), 10) as plain:
+            context.wrap_socket(plain, server_hostname=host).close()
+    except OSError as error:
+        raise diagnose(address, error) from error
 
 
 def test_server_certificate_is_valid_only_for_configured_host_and_loopback(
@@ -120,7 +131,7 @@ def test_make_node_key_does_not_overwrite_existing_key(tmp_path: Path) -> None:
     assert (tmp_path / "node.key").read_bytes() == before
 
 
-def test_check_server_accepts_valid_certificate(tmp_path: Path) -> None:
+def test_connection_accepts_valid_certificate(tmp_path: Path) -> None:
     make_server_certificate(tmp_path, make_authority(tmp_path), ["localhost"])
     with tls_server(tmp_path) as port:
         check_server(f"127.0.0.1:{port}", tmp_path / "ca.crt")
@@ -129,7 +140,7 @@ def test_check_server_accepts_valid_certificate(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("days", "same_ca", "code"), [(30, False, "wrong_ca"), (-1, True, "certificate_expired")]
 )
-def test_check_server_distinguishes_wrong_ca_from_expired_certificate(
+def test_connection_distinguishes_wrong_ca_from_expired_certificate(
     tmp_path: Path, days: int, same_ca: bool, code: str
 ) -> None:
     make_server_certificate(tmp_path, make_authority(tmp_path), [], days)
@@ -198,7 +209,7 @@ def test_renewal_requires_the_issuing_ca_key(tmp_path: Path) -> None:
     assert (tmp_path / "server.crt").read_bytes() == before
 
 
-def test_check_server_rejects_hostname_mismatch(
+def test_connection_rejects_hostname_mismatch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fedkd.deploy.certificates.LOOPBACK", ())
@@ -209,12 +220,12 @@ def test_check_server_rejects_hostname_mismatch(
                 check_server(f"{host}:{port}", tmp_path / "ca.crt")
 
 
-def test_check_server_distinguishes_plain_http_closed_port_and_unknown_host(tmp_path: Path) -> None:
+def test_connection_distinguishes_plain_http_closed_port_and_unknown_host(tmp_path: Path) -> None:
     make_authority(tmp_path)
     ca = tmp_path / "ca.crt"
 
     def plain(connection: socket.socket) -> None:
-        connection.recv(64)
+        connection.recv(65536)
         connection.sendall(b"HTTP/1.0 400 Bad Request\r\n\r\n")
 
     with listening(plain) as port, raises(DeployError, code="no_tls"):
@@ -226,12 +237,12 @@ def test_check_server_distinguishes_plain_http_closed_port_and_unknown_host(tmp_
 
 
 @pytest.mark.parametrize("address", ["localhost", "localhost:0", "localhost:x", "http://a:1", ""])
-def test_check_server_rejects_malformed_address(address: str, tmp_path: Path) -> None:
+def test_connection_rejects_malformed_address(address: str, tmp_path: Path) -> None:
     with raises(DeployError, key="server", value=address, code=None):
         check_server(address, tmp_path / "ca.crt")
 
 
-def test_check_server_rejects_missing_or_corrupt_ca_file(tmp_path: Path) -> None:
+def test_connection_rejects_missing_or_corrupt_ca_file(tmp_path: Path) -> None:
     with raises(DeployError, key="--ca"):
         check_server("localhost:1", tmp_path / "ca.crt")
     (tmp_path / "ca.crt").write_text("no certificate")
