@@ -73,6 +73,10 @@ class Gate:
             event = self._unaccounted_training(get_mechanism(policy))
             if event is not None:
                 self._check_budget(event)
+        # Whether a follow-up fails depends on the teacher's weights, and a refusal is not charged.
+        is_follow_up = kind == "follow_up" and self.client.config.deployed
+        if is_follow_up and self._unaccounted_training(get_mechanism(policy)):
+            raise PolicyError("Request the teacher's predictions first.", code="unpaid_teacher")
         if REQUESTS[kind].spends_budget:
             row_range = int(fields.get("start", 0)), int(fields.get("stop", 0))
             self._check_max_queries(row_range, repeated=self._was_released(fields, row_range))

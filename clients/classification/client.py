@@ -14,13 +14,14 @@ from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.transfer import random_inputs
-from fedkd.errors import ReleaseError
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.protocol.messages import Fields, Metrics
 from fedkd.protocol.release import Release, RowRange, fingerprint
@@ -68,6 +69,10 @@ class ClassifierClient:
     """
 
     client: Client
+
+    def __post_init__(self) -> None:
+        if (self.client.folder / TOPIC_CONFIG_FILE).is_file():  # The tasks share request kinds.
+            raise PolicyError("A topic job does not allow classifier requests.", key="request")
 
     def train(self) -> Metrics:
         """Train the teacher if it is not already saved, and return the training metrics."""

@@ -15,7 +15,7 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset
@@ -90,7 +90,11 @@ def train_on_consensus(
     teacher = load_with_extended_vocab(last.round_dir / "teacher", texts, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
-    trainer.fit(teacher, texts, soft_label_loss(consensus), settings, seed=seed)
+    try:
+        trainer.fit(teacher, texts, soft_label_loss(consensus), settings, seed=seed)
+    except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
+        if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
+            raise
     if client.last_trained.round != client.round:  # private_training = "first-round"
         return teacher
     data = client.load_private_data("private")

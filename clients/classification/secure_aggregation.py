@@ -20,7 +20,7 @@ from typing import Any, get_args
 
 import numpy as np
 
-from fedkd._utils.files import read_json, write_secret
+from fedkd._utils.files import read_json, read_text_or_none, write_secret
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.data.samples import normalize_text
@@ -29,6 +29,7 @@ from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.secure_aggregation import masking
 from fedkd.privacy.secure_aggregation.shamir import split_secret
 from fedkd.protocol.encoding import decode
+from fedkd.protocol.job import JOB_FILE
 from fedkd.protocol.messages import Fields, Scalar
 from fedkd.protocol.release import Release, fingerprint
 from fedkd.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
@@ -238,7 +239,9 @@ class SecureAggregationClient:
 
     def _signed_text(self, name: str, keys: Mapping[str, str]) -> bytes:
         """Return the message to sign, which binds a client's keys to this run and session."""
-        run = run_name(self.client.folder)
+        # Sign the whole job, since a coordinator can search for two jobs with the same ID.
+        job = read_text_or_none(self.client.folder.parent / JOB_FILE) or ""
+        run = run_name(self.client.folder), fingerprint([job])
         values = ["fedkd secure aggregation", run, self.session, name, dict(keys)]
         return json.dumps(values, sort_keys=True).encode()
 

@@ -210,8 +210,7 @@ class TopicClient:
         self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path, fields: Fields
     ) -> Metrics:
         """Train and save the topic model, and return the metrics to send to the server."""
-        texts, config = self.client.texts("private"), self.client.config
-        beta = None
+        config, beta = self.client.config, None
         if "beta" in fields:
             beta = decode_beta(str(fields["beta"]), len(vocabulary.words))
         network, history = train_model(
@@ -224,7 +223,7 @@ class TopicClient:
         )
         save_topic_model(network, folder / "model", vocabulary.words, self._settings.encoder)
         return {
-            "num_samples": len(texts),
+            "num_samples": self.client.config.declared_samples or len(documents),
             "num_empty_docs": int((np.diff(documents.bags.indptr) == 0).sum()),
             "num_topics": self._settings.num_topics,
             "vocab_size": int(network.support.sum()),

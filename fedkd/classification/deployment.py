@@ -24,9 +24,7 @@ from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import TextDataset
 from fedkd.data.server_data import ServerDataset, split_server_data
-from fedkd.data.transfer import (
-    split_transfer_set,
-)
+from fedkd.data.transfer import split_transfer_set
 from fedkd.errors import DataError, ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher

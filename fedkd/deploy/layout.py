@@ -30,8 +30,15 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     for key, is_set in (("faults", scenario.faults.rate), ("plugins", scenario.plugins)):
         if is_set:
             raise DeployError("$key is only available in simulation.", key=key, hint="Remove it.")
-    if len(scenario.seeds) > MAX_SEEDS:
-        raise DeployError(f"A job can have at most {MAX_SEEDS} $key.", key="seeds")
+    draws = scenario.topics.upload.num_posterior_samples if scenario.topics else 0
+    for key, value, limit in (
+        ("seeds", len(scenario.seeds), MAX_SEEDS),
+        ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
+        ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000),
+        ("topics.upload.num_posterior_samples", draws, 1000),
+    ):
+        if value > limit:
+            raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
     get_task(scenario).check(scenario, deployed=True)
     if scenario.clients.count != len(clients):
         message, hint = f"$key is $value, but the roster has {len(clients)} clients.", "Update it."
@@ -41,6 +48,9 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     if indices := [c for override in overrides for c in override.clients if isinstance(c, int)]:
         message = "$key contains the indices $value, but deployed clients are identified by name."
         raise DeployError(message, key="privacy.override.clients", value=indices)
+    if overrides and scenario.privacy and scenario.privacy.secure_aggregation:
+        message = "$key could silence all but one member of a secure sum, and expose that one."
+        raise DeployError(message, key="privacy.override", hint="Use each client's policy.toml.")
 
 
 def create_job(folder: Path, scenario: Scenario) -> Job:

@@ -61,7 +61,7 @@ def redistill_run(
         "baseline": (),
     }
     scenario, task = scenario.model_copy(update=changes), get_task(scenario)
-    task.check(scenario)
+    task.check(scenario, deployed=original.run.backend == "remote")
     check_execution(scenario.run)
     base, folders = scenario.folder(), [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):

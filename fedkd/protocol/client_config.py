@@ -20,6 +20,7 @@ from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.runtime import RuntimeConfig
 
 CLIENT_CONFIG_FILE = "client.json"
+TOPIC_CONFIG_FILE = "topics.json"
 LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
 AGREEMENT_FILE = "agreement.json"
 MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets

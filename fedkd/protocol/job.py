@@ -6,7 +6,7 @@ import hashlib
 from functools import cached_property
 from typing import Annotated, Any, Self
 
-from pydantic import Field, FiniteFloat, NonNegativeInt, ValidationError, model_validator
+from pydantic import Field, NonNegativeInt, ValidationError, model_validator
 
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.scenario.base import BaseConfig
@@ -14,7 +14,7 @@ from fedkd.scenario.client import ClientName
 from fedkd.scenario.label_sets import LabelSet
 
 JOB_FILE = "job.json"
-MAX_SEEDS = 100
+MAX_SEEDS, MAX_CLASSES = 100, 10_000
 
 
 class PublicData(BaseConfig):
@@ -28,24 +28,26 @@ class PublicData(BaseConfig):
         pretokenized: Whether a topic model's documents are only split on whitespace.
     """
 
-    class_names: tuple[str, ...]
+    class_names: Annotated[tuple[str, ...], Field(max_length=MAX_CLASSES)]
     transfer: tuple[str, ...]
     test: tuple[str, ...]
     num_augmented: NonNegativeInt = 0
-    ground_cost: tuple[tuple[FiniteFloat, ...], ...] = ()
+    ground_cost: tuple[tuple[Annotated[float, Field(ge=0, le=1e12)], ...], ...] = ()
     label_sets: dict[str, LabelSet] = Field(default_factory=dict)
     labeled: tuple[tuple[str, int], ...] = ()
     pretokenized: bool = False
 
     @model_validator(mode="after")
     def _check_class_indices(self) -> Self:
-        # An invalid index would make training fail only on clients that have that class.
+        # An invalid index or cost would make training fail only on clients that have that class.
         valid = range(len(self.class_names))
         if any(label not in valid for _, label in self.labeled):
             raise ScenarioError("$key refers to an unknown class.", key="labeled")
+        if self.ground_cost and list(map(len, self.ground_cost)) != [len(valid)] * len(valid):
+            raise ScenarioError("$key needs one row and column per class.", key="ground_cost")
         for own in self.label_sets.values():
-            groups = dict(enumerate(own.groups))
-            if any(groups.get(index) not in valid for index in own.classes.values()):
+            groups = dict(enumerate(own.groups)) if len(own.groups) == len(valid) else {}
+            if not groups or any(groups.get(i) not in valid for i in own.classes.values()):
                 raise ScenarioError("$key refers to an unknown class.", key="label_sets")
         return self
 

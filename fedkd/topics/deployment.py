@@ -119,7 +119,8 @@ class TopicClientSetup:
         if words.strategy != "public":
             noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
             text += f"; words in at least {words.min_client_df} private documents, with {noise}"
-        return {"predict_transfer": text}
+        train = "training metrics and which of the server's words occur in any private document"
+        return {"predict_transfer": text, "train": train}
 
     def write(
         self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset

@@ -61,7 +61,7 @@ def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
     return load_corpus(
         source,
         text=data.text_column,
-        label=data.label_column,
+        label=data.label_column if data.labeled else None,
         delimiter=data.delimiter,
         on_bad_rows=data.on_bad_rows,
         preprocessing=topics.preprocessing,
@@ -97,6 +97,9 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     """
     topics, count = scenario.topics or TopicsConfig(), len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
+    if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
+        public = np.sort(generator.permutation(count)[: scenario.data.transfer.max_samples])
+        return CorpusSplit(public, public[:0], public[:0])
     test = np.flatnonzero(corpus.splits == "test")
     if not len(test):
         size = max(1, round(scenario.data.test_size * count))

@@ -56,7 +56,7 @@ class TopicTask:
         if scenario.privacy is not None:
             _check_privacy(scenario.privacy)
         check_compatibility((), scenario.aggregation, None, scenario.adversary, topics=True)
-        _check_unsupported_keys(scenario)
+        _check_unsupported_keys(scenario, deployed=deployed)
         _check_rounds(scenario)
         if (by := scenario.clients.partition.by) in ("domain", "source"):
             raise _unsupported("clients.partition.by", by, "Use `by = 'dirichlet'` instead.")
@@ -118,9 +118,9 @@ def _check_rounds(scenario: Scenario) -> None:
         rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
 
 
-def _check_unsupported_keys(scenario: Scenario) -> None:
+def _check_unsupported_keys(scenario: Scenario, *, deployed: bool) -> None:
     data, labels = scenario.data, scenario.labels
-    if not data.has_test_set:
+    if not (data.has_test_set or deployed):
         key = "test_size" if data.labeled else "labeled"
         raise _unsupported(f"data.{key}", getattr(data, key))
     for key, value in (

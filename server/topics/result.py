@@ -104,12 +104,14 @@ def describe_rounds(
         return []
     rounds = []
     for outcome in history:
-        store, test = outcome.trainer.predictions, outcome.trainer.documents.test
+        store, public = outcome.trainer.predictions, outcome.trainer.documents
         students = {
             key: _round_metrics(
                 evaluator,
                 top_words(student.topics),
-                evaluate_likelihood(student.network, test).perplexity(),
+                evaluate_likelihood(student.network, public.test).perplexity()
+                if public.test_texts
+                else None,
             )
             for key, student in outcome.students.items()
         }
@@ -142,23 +144,26 @@ def _evaluate_student(
     outcome: TopicRound, method: TopicMethod, evaluator: TopicEvaluator, clients: Sequence[str]
 ) -> dict[str, Any]:
     trainer, student = outcome.trainer, outcome.students[method.key]
-    likelihood = evaluate_likelihood(student.network, trainer.documents.test)
-    labels = read_arrays(outcome.folder.test_labels)
-    client_masks = {name: labels["client"] == index for index, name in enumerate(clients)}
     history = read_json(student.folder / "history.json")
     metrics = evaluator.evaluate(top_words(student.topics)) | {
-        "perplexity": likelihood.perplexity(),
-        "clients": {
-            client: {"perplexity": likelihood.perplexity(documents)}
-            for client, documents in client_masks.items()
-            if likelihood.num_tokens[documents].sum()
-        },
-        "accuracy": _accuracy(student, trainer, labels),
         "parameters": count_parameters(
             trainer.settings(method), student.network.config, trainer.predictions.public.texts
         ),
         "loss": history[-1] if history else {},
     }
+    if trainer.documents.test_texts:
+        likelihood = evaluate_likelihood(student.network, trainer.documents.test)
+        labels = read_arrays(outcome.folder.test_labels)
+        client_masks = {name: labels["client"] == index for index, name in enumerate(clients)}
+        metrics |= {
+            "perplexity": likelihood.perplexity(),
+            "clients": {
+                client: {"perplexity": likelihood.perplexity(documents)}
+                for client, documents in client_masks.items()
+                if likelihood.num_tokens[documents].sum()
+            },
+            "accuracy": _accuracy(student, trainer, labels),
+        }
     true_topics = load_true_topics(outcome.folder, trainer.predictions.vocabulary.words)
     if true_topics is not None:
         metrics["true_topics"] = evaluate_recovery(softmax(student.topics), true_topics)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import random
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from flwr.app import RecordDict
 
@@ -20,12 +22,14 @@ from fedkd.protocol.job import Job
 from fedkd.protocol.messages import (
     ARRAYS,
     METADATA,
+    ROUND,
     parse_description,
     read_refusal,
     request_content,
 )
 from fedkd.protocol.release import fingerprint
 from fedkd.requests import REQUESTS
+from fedkd.subclass.query import encode_membership
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import DP_SGD, GAUSSIAN, deploy_reviews, reviews, write_csv
 from tests.errors import raises
@@ -33,6 +37,8 @@ from tests.errors import raises
 MEMBER, OUTSIDER = reviews(40, "a")[0], reviews(1, "outsider")[0]
 PUBLIC = reviews(99, "public")
 FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
+SECURE = {"privacy": {"secure_aggregation": True}, "aggregation": {"prior_correction": "none"}}
+ROUNDS = {"data": {"source": "public.csv"}, "rounds": {"count": 3}}
 
 
 def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:
@@ -107,11 +113,32 @@ def test_fault_injection_is_refused_by_server_and_client(tmp_path):
         approve(client, forge(submit(tmp_path / "d"), faults={"rate": 0.5}))
 
 
-def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
-    """Send generated requests; return all that the server sees, except for DP-protected values.
+def neighbors(tmp_path: Path, policy: str, names: str = "a") -> list[Path]:
+    clients = [deploy_reviews(tmp_path / root, policy, names) for root in "xy"]
+    # The extra record is public, and is the only one of its class.
+    common = reviews(80, "a")[1::2]
+    write_csv(clients[0] / "private.csv", common)
+    write_csv(clients[1] / "private.csv", [*common, MEMBER])
+    write_csv(tmp_path / "x/server/public.csv", [MEMBER, *PUBLIC])
+    return clients
+
+
+def observe(reply: RecordDict, seen: list[bytes]) -> list[Any]:
+    """Return all that the server sees in a reply, except for DP-protected values.
 
     Those are replaced by the index of their first occurrence, which keeps equality observable.
     """
+    observed = [reply.pop("receipt", {}).get("number")]
+    for name, array in reply.pop(ARRAYS, {}).items():
+        assert name in ("probs", "bias", "masked") and float(reply[METADATA]["epsilon_spent"]) > 0
+        seen.append(array.data)
+        # Two noisy bias vectors can be clipped to the same corner by chance.
+        observed.append((name, array.shape, name != "bias" and seen.index(array.data)))
+    return [*observed, encode_content(reply)]
+
+
+def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
+    """Observe the replies to generated requests."""
     rng, seen = random.Random(seed), []
     observed: list[Any] = [receive_job(client, job.to_bytes()) for job in jobs]
     types = sorted({name for spec in REQUESTS.values() for name in spec.message_types})
@@ -122,13 +149,7 @@ def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
         public_id = rng.choice([fingerprint(job.public[0].transfer)] * 7 + ["wrong"])
         fields = {"start": start, "stop": stop, "transfer_id": public_id}
         reply = ask(client, job.runs[0], message_type, request_id=f"r{rng.randrange(3)}", **fields)
-        observed.append(reply.pop("receipt", {}).get("number"))
-        for name, array in reply.pop(ARRAYS, {}).items():
-            assert name in ("probs", "bias") and float(reply[METADATA]["epsilon_spent"]) > 0
-            seen.append(array.data)
-            # Two noisy bias vectors can be clipped to the same corner by chance.
-            observed.append((name, array.shape, name == "probs" and seen.index(array.data)))
-        observed.append(encode_content(reply))
+        observed += observe(reply, seen)
     assert len(seen) > len(set(seen)) > 1, "the requests must cover new and replayed releases"
     return observed
 
@@ -145,14 +166,7 @@ def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
 def test_neighboring_datasets_give_the_same_transcript_apart_from_dp_outputs(
     tmp_path, seed, policy
 ):
-    clients = [
-        deploy_reviews(tmp_path / name, f"{policy}approval.automatic = true") for name in "xy"
-    ]
-    # The extra record is public, and is the only one of its class.
-    common = reviews(80, "a")[1::2]
-    write_csv(clients[0] / "private.csv", common)
-    write_csv(clients[1] / "private.csv", [*common, MEMBER])
-    write_csv(tmp_path / "x/server/public.csv", [MEMBER, *PUBLIC])
+    clients = neighbors(tmp_path, f"{policy}approval.automatic = true")
     changes = (
         ["student.epochs=1"],
         ["method=[{name='knot', weights='bias'}]", "release.num_bias_inputs=50"],
@@ -162,6 +176,58 @@ def test_neighboring_datasets_give_the_same_transcript_apart_from_dp_outputs(
     )
     jobs = [submit(tmp_path / "x", *overrides) for overrides in changes]
     assert transcript(clients[0], jobs, seed) == transcript(clients[1], jobs, seed)
+
+
+def rounds_transcript(client: Path, job: Job) -> list[Any]:
+    """Observe co-distillation on a poisoned consensus, with a repeated round and a replay."""
+    approve(client, job)
+    run, seen = job.runs[0], []
+    fields = {"transfer_id": fingerprint(job.public[0].transfer), "first": 0, "last": 100}
+    fields["probs"] = encode_membership(np.tile([0, 1], (100, 1)))
+    observed = observe(ask(client, run, "train.teacher"), seen)
+    for index in (0, 1, 2, 1):
+        for message_type in ("train.codistill", "query.predict", "evaluate.teacher"):
+            observed += observe(ask(client, run, message_type, **fields, **{ROUND: index}), seen)
+    assert [seen.index(data) for data in seen] == [0, 1, 2, 1]
+    return observed
+
+
+def secure_transcript(client: Path, job: Job) -> list[Any]:
+    """Observe a complete secure sum. Of the random keys and shares, only sizes are compared."""
+    public_id, names = fingerprint(job.public[0].transfer), json.dumps(job.clients)
+    observed, seen = [], []
+
+    def step(name: str, kind: str, **fields: Any) -> RecordDict:
+        fields["session"] = f"transfer-{public_id[:12]}"
+        reply = ask(client.with_name(name), job.runs[0], f"query.secagg_{kind}", **fields)
+        assert not read_refusal(reply)
+        return reply
+
+    for name in job.clients:
+        approve(client.with_name(name), job)
+    keys = {name: parse_description(step(name, "keys")) for name in job.clients}
+    shares = {name: parse_description(step(name, "shares", keys=json.dumps(keys))) for name in keys}
+    fields = {"participants": names, "weights": "size", "total_samples": 150, "prior_strength": 0}
+    for start in (0, 50, 0):
+        reply = step("a", "masked", transfer_id=public_id, start=start, stop=start + 50, **fields)
+        observed += observe(reply, seen)
+    sealed = json.dumps({name: json.loads(shares[name]["sealed"])["a"] for name in "bc"})
+    revealed = parse_description(step("a", "unmask", alive=names, sealed=sealed))
+    texts = keys["a"] | shares["a"] | revealed | {"signature": ""}
+    assert [seen.index(data) for data in seen] == [0, 1, 0]
+    return [*observed, {key: len(text) for key, text in texts.items()}]
+
+
+@pytest.mark.parametrize("policy", [FIXED_NOISE, GAUSSIAN], ids=["dp-sgd", "gaussian"])
+@pytest.mark.parametrize(
+    ("tables", "record"), [(ROUNDS, rounds_transcript), (SECURE, secure_transcript)]
+)
+def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_sums(
+    tmp_path, policy, tables, record
+):
+    first, second = neighbors(tmp_path, f"{policy}allow_codistillation = true", "abc")
+    job = forge(submit(tmp_path / "x"), **tables)
+    assert record(first, job) == record(second, job)
 
 
 def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, monkeypatch):

@@ -186,3 +186,15 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
     assert notice_counts(notes, "short_documents") == [1]
     texts = ["cafes zeppelin", "zeppelin loud", "loud"]
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == texts
+
+
+def test_topic_job_needs_no_test_set(topic_deployment: Path) -> None:
+    assert not submit(topic_deployment, "data.test_size=0").public[0].test
+    job = submit(
+        topic_deployment, "data.labeled=false", "data.transfer.max_samples=90", "rounds.count=2"
+    )
+    assert (len(job.public[0].transfer), job.public[0].test) == (90, ())
+    run = run_job(topic_deployment, job)
+    for student in read_json(run.result)["methods"].values():
+        assert np.isfinite(student["npmi"]) and "perplexity" not in student
+    assert write_topic_report(run.root.parent).is_file()

@@ -17,7 +17,7 @@ from fedkd.deploy.approval.data_version import current_version, load_settings
 from fedkd.deploy.approval.plan import JobPlan, parse_job
 from fedkd.deploy.approval.review import describe_changes, describe_plan
 from fedkd.deploy.settings import STATE_DIR, read_client_settings
-from fedkd.errors import DeployError, FedkdError, Notice, PolicyError, closest
+from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.models import is_pretrained
 from fedkd.privacy import budget
 from fedkd.privacy.description import describe_guarantee
@@ -51,7 +51,7 @@ def receive_job(folder: Path, data: bytes) -> bool:
         load_settings(folder)  # Imports the plugins that the policy may name.
         if is_open and read_client_policy(folder).approval.automatic:
             approve_job(folder, job.id, automatic=True)
-    except FedkdError as error:
+    except Exception as error:  # A crafted job must not stop the node.
         logger.warning("Job %s is not approved: %r", job.id, error)
     return is_approved(folder / STATE_DIR, job.id)
 
@@ -72,8 +72,9 @@ def review_job(folder: Path, job_id: str) -> list[str]:
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
         return [*lines, *describe_plan(JobPlan(folder, job))]
-    except FedkdError as error:
-        return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=error.key)]
+    except Exception as error:  # A crafted job must not hide the others.
+        key = getattr(error, "key", None)
+        return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
 
 
 def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[str]:
@@ -88,7 +89,8 @@ def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[s
         if automatic:
             _check_routine(plan)
         plan.write()
-        _log_decision(folder, job_id, approved=True, by="policy" if automatic else "operator")
+        by = "policy" if automatic else "operator"
+        _log_decision(folder, job_id, approved=True, by=by, models=plan.models)
         runs = {*approved_runs(state, plan.policy_text), *(f"{job_id}/{s}" for s in job.public)}
         write_agreement(state, plan.policy_text, sorted(runs))
     return [] if automatic else list(describe_plan(plan))
@@ -148,16 +150,14 @@ def start_new_budget(folder: Path, reason: str) -> str:
 
 def _check_routine(plan: JobPlan) -> None:
     """Raise :class:`PolicyError` for a job whose risk only the operator can judge."""
-    config, topics = plan.seeds[0].config, plan.scenario.topics
-    for model in (
-        config.student and config.student.settings.get("name"),
-        topics and topics.encoder,
-    ):
-        if model and (plan.folder / Path(str(model)).expanduser()).exists():
-            message = "The job loads the local model $value, which needs explicit approval."
-            raise PolicyError(message, value=model, code="local_model")
+    # Never look at the disk: approval would reveal which files exist, and names contain hashes.
+    log = read_jsonl(plan.state / DECISIONS_FILE)
+    latest = {entry["job"]: entry.get("models", ()) for entry in log}
+    for model in set(plan.models).difference(*latest.values()):
+        message = "The job loads the model $value, which needs explicit approval once."
+        raise PolicyError(message, value=model, code="new_model")
     sums = {path.parent.name for path in plan.state.glob("*/secure")} - {plan.job.id}
-    if config.secure_aggregation and sums:
+    if plan.seeds[0].config.secure_aggregation and sums:
         message = "Secure sums can be subtracted, so a second one needs explicit approval."
         raise PolicyError(message, code="repeated_sum")
 
@@ -185,7 +185,6 @@ def _decisions(folder: Path) -> dict[str, bool]:
     return {entry["job"]: entry["approved"] for entry in log if entry["job"] in received}
 
 
-def _log_decision(folder: Path, job_id: str, *, approved: bool, by: str) -> None:
+def _log_decision(folder: Path, job_id: str, **decision: object) -> None:
     time = datetime.now(UTC).isoformat(timespec="seconds")
-    entry = {"time": time, "job": job_id, "approved": approved, "by": by}
-    append_jsonl(folder / STATE_DIR / DECISIONS_FILE, entry)
+    append_jsonl(folder / STATE_DIR / DECISIONS_FILE, {"time": time, "job": job_id, **decision})

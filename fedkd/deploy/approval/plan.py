@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from contextlib import chdir
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -109,6 +110,15 @@ class JobPlan:
             num_classes=len(self.seeds[0].config.class_names),
         )
 
+    @property
+    def models(self) -> list[str]:
+        """Hub IDs and paths of the models that the job makes this client load."""
+        student, topics = self.seeds[0].config.student, self.scenario.topics
+        if topics:
+            return [] if re.fullmatch(r"lsa:\d+", topics.encoder) else [topics.encoder]
+        name = student and self.policy.allow_student_evaluation and student.settings.get("name")
+        return [str(name)] if name else []
+
     def write(self) -> None:
         """Validate the teacher and write each seed's directory. Hold the client's lock."""
         for seed in self.seeds:
@@ -147,6 +157,9 @@ class JobPlan:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
             key, hint = "topics.vocabulary.min_client_df", "See [approval] in policy.toml."
             raise PolicyError(message, key=key, value=words.min_client_df, hint=hint)
+        if words and words.epsilon and words.delta > self.policy.delta:  # Noise lifts rare words.
+            message = f"$key is $value, but the client's policy allows {self.policy.delta:g}."
+            raise PolicyError(message, key="topics.vocabulary.delta", value=words.delta)
 
     def _read_data(self, setup: ClientSetup) -> None:
         data, size = self.settings.data, self.settings.data.num_samples
@@ -223,14 +236,22 @@ class JobPlan:
 
 def parse_job(job: Job, folder: Path) -> Scenario:
     """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
-    scenario = parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
+    # Validate before resolving paths, so that the outcome cannot depend on which files exist.
+    scenario = parse_scenario(deepcopy(job.scenario), "job")
     check_deployable(scenario, job.clients)
     formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
-    if set(job.public) != set(scenario.seeds) or len(formats) > 1:
-        raise DeployError("The job's public data does not match its seeds.", code="malformed_job")
+    relabeled = {client for table in scenario.labels.override for client in table.clients}
+    forged = any(set(public.label_sets) != relabeled for public in job.public.values())
+    if (
+        set(job.public) != set(scenario.seeds)
+        or len(formats) > 1
+        or forged
+        or scenario.run.input_dir
+    ):
+        raise DeployError("The job's data does not match its settings.", code="malformed_job")
     for public in job.public.values():
         check_transfer_size(len(public.transfer) - public.num_augmented)
-    return scenario
+    return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
 
 
 def _link_dataset(link: Path, dataset: TextDataset, store: Path) -> None:

@@ -18,11 +18,12 @@ from fedkd.requests import REQUESTS
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
     """List every reply that a job can obtain, its privacy cost and any warnings."""
-    policy, first = plan.policy, plan.seeds[0]
-    config, details = first.config, first.setup.describe_releases()
-    yield "The server can ask for:"
+    policy, config = plan.policy, plan.seeds[0].config
+    details = [seed.setup.describe_releases() for seed in plan.seeds]
+    yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
     for kind in policy.effective_requests:
-        if text := details.get(kind, REQUESTS[kind].reply_description or kind):
+        replies = (seed.get(kind, REQUESTS[kind].reply_description or kind) for seed in details)
+        for text in filter(None, dict.fromkeys(replies)):
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
     if config.instance_weights and policy.permits_instance_weights and plan.private:
         text = "  instance weights: each text's similarity to the private data; class frequencies"
@@ -37,6 +38,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         state = "allowed" if allowed else f"declined unless policy.toml sets {key} = true"
         feature = key.removeprefix("allow_").replace("_", " ")
         yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
+    yield from (f"This client loads the model {name}" for name in plan.models)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
     yield f"Privacy: {describe_guarantee(policy)}"
     yield f"  {describe_budget(plan.state, policy)}"

@@ -8,6 +8,7 @@ from pydantic import ValidationError
 
 from fedkd._utils.files import write_text
 from fedkd.errors import DataError
+from fedkd.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.scenario.base import BaseConfig
 from fedkd.scenario.topics import (
     TopicModelConfig,
@@ -16,7 +17,6 @@ from fedkd.scenario.topics import (
     VocabularyConfig,
 )
 
-TOPIC_CONFIG_FILE = "topics.json"
 ALLOWED_QUERIES_FILE = "allowed-queries.json"  # Queries that a deployed client accepts.
 
 

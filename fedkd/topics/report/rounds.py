@@ -30,7 +30,9 @@ def rounds_section(results: Sequence[SeedResult]) -> str:
         (str(number), *(f"{fmean(clients):g}", format_bytes(fmean(sizes))))
         for number, (clients, sizes) in enumerate((zip(*pairs, strict=True) for pairs in usage), 1)
     ]
-    plots = [_draw_history(results, "npmi", "NPMI"), _draw_history(results, "perplexity")]
+    plots = [_draw_history(results, "npmi", "NPMI")]
+    if any("perplexity" in metrics for metrics in results[0].methods.values()):
+        plots.append(_draw_history(results, "perplexity"))
     return render_template("sections/topic_rounds.html", courses=plots, rounds=rows)
 
 

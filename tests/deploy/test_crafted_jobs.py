@@ -1,0 +1,153 @@
+"""Jobs and requests that no honest server sends, aimed at the approval and its limits."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pytest
+
+from fedkd.deploy.approval.decisions import receive_job, review_job
+from fedkd.errors import DeployError, PolicyError, ReleaseError
+from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
+from fedkd.protocol.job import Job
+from fedkd.protocol.messages import ROUND, parse_description, read_refusal
+from fedkd.protocol.release import fingerprint
+from fedkd.subclass.query import encode_membership, query_name
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.test_side_channels import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer
+from tests.errors import assert_refused, codes, raises
+
+AUTOMATIC = "approval.automatic = true\n"
+UNIFORM = np.full((99, 2), 0.5, np.float16)
+
+
+def with_public(job: Job, **values: object) -> bytes:
+    forged = json.loads(job.to_bytes())
+    forged["public"]["0"] |= values
+    return json.dumps(forged).encode()
+
+
+@pytest.mark.parametrize("folder", ["", "state/data"])
+def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, folder):
+    """The copy of the private data is named after its hash, so this would confirm a guess."""
+    policy = f"{FIXED_NOISE}{AUTOMATIC}allow_student_evaluation = true"
+    client, job = deploy_reviews(tmp_path / "d", policy), submit(tmp_path / "d")
+    assert receive_job(client, job.to_bytes())
+    name = str(next(client.glob("state/data/*")).relative_to(client / folder))
+    students = ({"model": "encoder", "name": guess} for guess in (name, f"{name}x"))
+    jobs = [forge(job, student=student, run={"input_dir": folder}) for student in students]
+    assert [receive_job(client, job.to_bytes()) for job in jobs] == [False, False]
+
+
+def test_model_is_only_downloaded_after_the_operator_approved_it_once(tmp_path):
+    client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_student_evaluation = true")
+    student = {"model": "encoder", "name": "stranger/huge"}
+    first, second = (forge(submit(tmp_path / "d"), student=student) for _ in range(2))
+    assert not receive_job(client, first.to_bytes())
+    approve(client, first)
+    assert receive_job(client, second.to_bytes())
+
+
+def test_diverged_teacher_cannot_be_detected_without_paying_for_it(tmp_path):
+    client = deploy_reviews(tmp_path / "d", f"{FIXED_NOISE}allow_codistillation = true")
+    name, labels = query_name("embeddings", FULL_EMBEDDINGS, UNIFORM), encode_membership(UNIFORM)
+    configure(client, teacher={"model": "bow", "hidden_size": 8})
+    outcomes = []
+    for rate in (1, 1e18):
+        dp = f"privacy.mechanism={{name='dp-sgd', learning_rate={rate}, max_grad_norm={rate}}}"
+        run, public_id = offer(client, PUBLIC, dp, "method=[{name='fitnet'}]")
+        ask(client, run, "query.send_consensus", name=name, membership=labels)
+        query = {"kind": "embeddings", "name": name, "transfer_id": public_id}
+        query |= FULL_EMBEDDINGS.to_fields()
+        outcomes.append(read_refusal(ask(client, run, "query.follow_up", **query)))
+        assert not read_refusal(ask(client, run, "query.predict", transfer_id=public_id))
+        assert bool(read_refusal(ask(client, run, "query.follow_up", **query))) == (rate > 1)
+
+        approve(client, job := forge(submit(tmp_path / "d", dp), **ROUNDS))
+        ask(client, job.runs[0], "train.teacher")
+        fields = {ROUND: 1, "first": 0, "last": 99, "probs": labels, "transfer_id": public_id}
+        outcomes.append(read_refusal(ask(client, job.runs[0], "train.codistill", **fields)))
+    assert outcomes[:2] == outcomes[2:] and outcomes[1] is None, outcomes
+
+
+def test_job_cannot_silence_the_other_members_of_a_secure_sum(tmp_path):
+    """If b and c send known values, the sum reveals the predictions of a."""
+    client = deploy_reviews(tmp_path / "d", AUTOMATIC, "abc")
+    job = forge(submit(tmp_path / "d"), **SECURE)
+    mute = {"name": "gaussian", "clip_norm": 1e-9, "noise_scale": 1e-9}
+    privacy = {"secure_aggregation": True, "override": [{"clients": ["b", "c"], "mechanism": mute}]}
+    one_class = {name: {"classes": {"bad": 0, "good": 0}, "groups": [0, 0]} for name in "bc"}
+    assert not receive_job(client, with_public(job, label_sets=one_class))
+    with raises(DeployError, key="privacy.override"):
+        approve(client, forge(job, privacy=privacy))
+    assert receive_job(client, job.to_bytes())
+
+
+def test_peers_with_different_jobs_of_the_same_id_do_not_aggregate(tmp_path, monkeypatch):
+    """An ID is short enough for a birthday attack."""
+    client, keys = deploy_reviews(tmp_path / "d", "", "abc"), {}
+    jobs = [forge(submit(tmp_path / "d"), **SECURE) for _ in "abc"]
+    monkeypatch.setattr(Job, "id", "0" * 16)
+    run, session = jobs[0].runs[0], f"transfer-{'0' * 12}"
+    for name, job in zip("abc", jobs, strict=True):
+        approve(peer := client.with_name(name), job)
+        keys[name] = parse_description(ask(peer, run, "query.secagg_keys", session=session))
+    reply = ask(client, run, "query.secagg_shares", session=session, keys=json.dumps(keys))
+    assert_refused(reply, ReleaseError, key="keys")
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"ground_cost": [[0, 1]]},
+        {"ground_cost": [[0, 1], [1e300, 0]]},
+        {"class_names": list(map(str, range(10**5)))},
+        {"label_sets": {"a": {"classes": {"bad": 0}, "groups": [0] * 10**5}}},
+    ],
+    ids=["missing-cost", "overflowing-cost", "classes", "groups"],
+)
+def test_public_data_that_fails_on_one_class_or_fills_the_memory_is_malformed(tmp_path, values):
+    deploy_reviews(tmp_path / "d")
+    with raises(DeployError, code="malformed_job"):
+        Job.from_bytes(with_public(submit(tmp_path / "d"), **values))
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"release": {"num_bias_inputs": 10**10}},
+        ROUNDS | {"rounds": {"count": 10**12}},
+        {"run": {"input_dir": "~nobody-at-all"}},
+        {"teacher": {"override": [{"name": "x"}], "model": []}, "topics": [1]},
+        {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 1, "steps": 10**400}}},
+    ],
+)
+def test_absurd_settings_are_refused_without_breaking_the_review(tmp_path, tables):
+    client = deploy_reviews(tmp_path / "d", AUTOMATIC)
+    job = forge(submit(tmp_path / "d"), **tables)
+    assert not receive_job(client, job.to_bytes())
+    assert "refused" in codes(review_job(client, job.id))
+
+
+def test_review_shows_releases_that_only_a_later_seed_asks_for(tmp_path):
+    client = deploy_reviews(tmp_path / "d")
+    data = with_public(submit(tmp_path / "d", "seeds=[1, 0]"), test=["a suspect"])
+    lines = approve(client, Job.from_bytes(data))
+    assert "predict_test" in [getattr(line, "details", {}).get("kind") for line in lines]
+
+
+def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
+    client, job = topic_deployment / "clients/client-0", submit(topic_deployment)
+    approve(client, job)
+    public_id = fingerprint(job.public[0].transfer)
+    for message_type in ("query.predict", "train.teacher"):
+        reply = ask(client, job.runs[0], message_type, transfer_id=public_id)
+        assert_refused(reply, PolicyError, key="request")
+
+
+def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deployment):
+    job = submit(topic_deployment, "topics.vocabulary={epsilon=0.01, delta=0.001}")
+    with raises(PolicyError, key="topics.vocabulary.delta"):
+        approve(topic_deployment / "clients/client-0", job)
