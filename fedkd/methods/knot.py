@@ -229,7 +229,7 @@ class KNOT(Method):
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):
-            chunks = iter_chunks(predictions, self.weights)
+            chunks = self.iter_chunks(predictions)
             probs, count = chunked_barycenters(chunks, cost, epsilon)
         probs = probs.float()
         text = f"{count} of {predictions.num_samples} Wasserstein barycenters did not converge."
