@@ -15,6 +15,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
+from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
@@ -229,7 +230,7 @@ class KNOT(Method):
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):
-            chunks = self.iter_chunks(predictions)
+            chunks = iter_chunks(predictions, self.weights)
             probs, count = chunked_barycenters(chunks, cost, epsilon)
         probs = probs.float()
         text = f"{count} of {predictions.num_samples} Wasserstein barycenters did not converge."
