@@ -99,7 +99,7 @@ def test_knot_sum_and_mixture_losses_equal_the_linear_program(
 def test_knot_method_matches_knot_loss(objective, make_predictions: MakePredictions) -> None:
     predictions, space = make_predictions(teacher_probs(), SIZES), make_space("hybrid")
     logits, probs = student_logits()[:2], reference_probs(predictions).swapaxes(0, 1)[:2]
-    for solver in ("auto", "pot"):  # they share the barycenter cache directory
+    for solver in ("auto", "pot"):
         options = {"objective": objective, "solver": solver, "tolerance": 1e-4}
         expected = knot_loss(logits, probs, space.cost, weights=size_weights(), **options)
         value = loss_value(KNOT(**options), predictions, [0, 1], space=space)
