@@ -90,8 +90,8 @@ class AgreementScores:
 
     Attributes:
         agreement: The 2/3 quantile of a teacher's correlations with the others, shape
-            (num_teachers,). Predictions are centered per teacher, so label skew does not lower the
-            score, but constant, random or wrong predictions do.
+            (num_teachers,). Predictions are centered per teacher, so mild label skew does not lower
+            the score, but disjoint classes and constant, random or wrong predictions do.
         distance: Mean L1 distance (0 to 2) from the per-class median, shape (num_teachers,).
         null_std: Upper bound on the standard deviation of the correlation of independent teachers.
     """

@@ -131,11 +131,11 @@ def _check_domain(scenario: Scenario, texts: Sequence[str], test: Sequence[str])
     is_text = parse_model(scenario.student, "student").text_inputs
     auc = domain_auc(texts, test) if scenario.data.transfer.source and is_text else 0.5
     if auc > OFF_DOMAIN_AUC:
-        yield Notice(
+        advice = "Add in-domain or more varied texts to `data.transfer.source`"
+        if scenario.student.model == "bow":
+            advice += ", or use a pretrained student (`student.model = 'encoder'`)"
+        text = (
             f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
-            f"{auc:.2f}, so the student may trail the teacher ensemble. Use in-domain texts, a "
-            "pretrained student (`student.model = 'encoder'`), or a large, varied pool as "
-            "`data.transfer.source`.",
-            code="off_domain_transfer_set",
-            auc=auc,
+            f"{auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
         )
+        yield Notice(text, code="off_domain_transfer_set", auc=auc)

@@ -109,7 +109,8 @@ def load_corpus(
         parts.append(
             datasets if "test" in datasets else _train_test_split(datasets, data.test_size, seed)
         )
-    warnings += _check_test_labels(encoded, names)
+    if labels_config.keep is None:
+        _check_test_labels(encoded)
     splits = {
         split: concat_datasets(datasets[split] for datasets in parts if split in datasets)
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
@@ -258,38 +259,26 @@ def _train_test_split(
     }
 
 
-def _check_test_labels(sources: Sequence[EncodedSource], names: tuple[str, ...]) -> list[str]:
-    """Check for test labels that never occur in the training set.
-
-    This is a warning if the source declares the class, and otherwise an error (probably a typo).
-    """
+def _check_test_labels(sources: Sequence[EncodedSource]) -> None:
+    """Reject undeclared test labels that never occur in training, which are probably typos."""
     train_classes = {
         source.class_names[label]
         for source in sources
         for label in np.unique(source.labels["train"]).tolist()
     }
-    warnings: list[str] = []
     for source in sources:
-        if "test" not in source.labels:
+        if "test" not in source.labels or source.source.class_names is not None:
             continue
         table = source.source.tables["test"]
         label = [source.class_names[index] for index in source.labels["test"].tolist()]
-        unseen = [
-            row for row, name in enumerate(label) if name in names and name not in train_classes
-        ]
-        if unseen and source.source.class_names is None:
+        if unseen := [row for row, name in enumerate(label) if name not in train_classes]:
             raise DataError(
                 f"The label $value in row {table.row_numbers[unseen[0]]} of {table.origin} is "
                 f"not one of the training classes ({', '.join(sorted(train_classes))}).",
                 value=label[unseen[0]],
                 code="unseen_test_label",
-                hint="Use `labels.rename` or `labels.keep`, or list all classes in labels.json.",
+                hint="Fix it with `labels.rename`, or list the classes to use in `labels.keep`.",
             )
-        if unseen:
-            rows = format_truncated([table.row_numbers[row] for row in unseen])
-            message = f"{table.origin} has labels that never occur in training, in rows {rows}."
-            warnings.append(Notice(message, code="unseen_test_label", count=len(unseen)))
-    return warnings
 
 
 def _check_no_split_is_empty(

@@ -74,8 +74,7 @@ def find_rare_labels(sources: Sequence[EncodedSource], names: Sequence[str]) -> 
     counts = Counter(
         source.class_names[label] for source in sources for label in source.labels["train"].tolist()
     )
-    tested = {s.class_names[label] for s in sources for label in s.labels.get("test", ())}
-    absent = [name for name in names if not counts[name] and name not in tested]
+    absent = [name for name in names if not counts[name]]
     hint = "Use `labels.keep` to exclude classes."
     warnings: list[str] = [
         Notice(f"The class {name!r} has no training samples. {hint}", code="empty_class", name=name)

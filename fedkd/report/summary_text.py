@@ -50,7 +50,7 @@ def headline(summary: Summary) -> tuple[str, ...]:
         first = f"Of {len(ranked)} methods, {best.name} has the lowest {noun} {seeds}: {value}."
     else:
         first = f"{best.name} has a {noun} of {value} {seeds}."
-    gap = _gap_sentence(best)
+    gap = (*_averaging_sentence(summary, best), *_gap_sentence(best))
     if best.name == summary.baseline:
         verdict = Notice("No other method improves on it.", code="baseline_is_best")
         return (first, *([verdict] if len(ranked) > 1 else []), *gap)
@@ -101,7 +101,7 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
         names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
     text = (
         f"The predictions of {join_words(names)} disagree with those of the other clients. "
-        "Possible causes are poisoning, a faulty teacher or strongly non-IID data."
+        "This is expected if they have different classes. Otherwise, suspect poisoning or a fault."
     )
     return (Notice(text, code="outlier_clients", clients=list(flagged)),)
 
@@ -171,6 +171,12 @@ def _cells(row: SummaryRow, summary: Summary) -> list[Text]:
     values = [format_interval(row.metrics[m].interval) for m in _COLUMNS]
     cells = [row.name, *(text.replace(MINUS, "-") for text in values)]
     return [*(Text(cell, style) for cell in cells), Text(change.replace(MINUS, "-"), color)]
+
+
+def _averaging_sentence(summary: Summary, best: SummaryRow) -> tuple[str, ...]:
+    rows = [best, *filter(None, map(summary.row, ("fedavg", "fedprox")))]
+    parts = [f"{format_interval(row.metrics['accuracy'].interval)} for {row.name}" for row in rows]
+    return (f"Test accuracy is {join_words(parts)}.",) if len(rows) > 1 else ()
 
 
 def _gap_sentence(best: SummaryRow) -> tuple[str, ...]:

@@ -92,11 +92,17 @@ def method_ensembles(
 def warn_about_untaught_classes(
     predictions: TeacherPredictions, class_names: Sequence[str], folder: RunDirectory
 ) -> None:
-    """Warn about classes that no participating client has, if all sent their class frequencies."""
+    """Warn about classes that no trusted client labels, if all sent their class frequencies."""
     present = reported_priors(predictions) > 1e-9
-    names = [class_names[index] for index in np.flatnonzero(~present.any(axis=0)).tolist()]
-    if names and present.any(axis=1).all():
-        text = f"No participating client has samples of these classes: {format_truncated(names)}."
+    if not present.any(axis=1).all():
+        return
+    if predictions.groups is not None:  # A coarse label is no example of a class that it covers.
+        present &= np.array([(row[:, None] == row).sum(axis=1) == 1 for row in predictions.groups])
+    clients = "participating client"
+    if (trust := predictions.trust_weights) is not None and not trust.all():
+        present, clients = present[trust > 0], "client that `aggregation.robust` keeps"
+    if names := [class_names[index] for index in np.flatnonzero(~present.any(axis=0)).tolist()]:
+        text = f"No {clients} has samples with these labels: {format_truncated(names)}."
         folder.warn(Notice(text, code="untaught_classes", classes=names))
 
 

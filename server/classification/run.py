@@ -168,13 +168,14 @@ class ClassificationServer:
         store, _ = settings.stores(folder)
         predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
         predictions = replace(predictions, num_augmented=self.context.manifest.num_augmented)
-        warn_about_untaught_classes(predictions, settings.class_names, folder)
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
         all_teachers = teacher.add_predictions(predictions, "transfer") if teacher else predictions
         aggregation = self.context.scenario.aggregation
         views = method_views(
             predictions, all_teachers, methods, aggregation, agreement_scores=agreement
         )
+        for view in (predictions, *(v for v in views.values() if v.trust_weights is not None)):
+            warn_about_untaught_classes(view, settings.class_names, folder)
         if checkpoint is None or folder.origin.is_file():
             spaces = self.method_spaces
             queries = [

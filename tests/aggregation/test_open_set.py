@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -16,7 +17,9 @@ from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.privacy.policy import merge_policies
 from fedkd.protocol.encoding import encode
 from fedkd.protocol.release import Release, check_release
+from fedkd.run_directory import RunDirectory
 from fedkd.scenario.privacy import PrivacyPolicy
+from server.classification.round import warn_about_untaught_classes
 from tests.errors import raises
 from tests.system.small import run, small
 
@@ -119,3 +122,18 @@ def test_class_of_an_absent_client_is_reported(tmp_path):
     privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
     folder = run(small(tmp_path, clients=SHARDS | {"quorum": 2}, privacy=privacy))
     assert "untaught_classes" in {event.get("code") for event in folder.records("events")}
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, []),
+        ({"trust_weights": np.array([1.0, 0.0, 1.0])}, [["b"]]),
+        ({"groups": np.array([[0, 0, 2], [0, 1, 2], [0, 1, 2]])}, [["a"]]),
+    ],
+)
+def test_class_of_an_excluded_or_coarse_client_is_reported(tmp_path, fields, expected):
+    teachers = {"class_counts": np.eye(3), "groups": None, "trust_weights": None} | fields
+    folder = RunDirectory(tmp_path)
+    warn_about_untaught_classes(SimpleNamespace(**teachers), "abc", folder)
+    assert [event["classes"] for event in folder.records("events")] == expected

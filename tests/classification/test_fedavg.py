@@ -17,6 +17,7 @@ from fedkd.models import parse_model
 from fedkd.report.results import read_result
 from fedkd.report.sections.communication import communication_section
 from fedkd.report.summary import summarize
+from fedkd.report.summary_text import headline
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.task import get_task
@@ -108,6 +109,9 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     assert 0 < result.training_bytes[0] < sum(up for up, _ in result.traffic.values())
     _, rows = communication_section([result], summarize([result]))
     assert [row[:2] for row in (rows[0], rows[-1])] == [("local-only", "0"), ("fedavg", "8")]
+    assert any(
+        f"{fedavg['accuracy']:.3f}" in s and "fedavg" in s for s in headline(summarize([result]))
+    )
 
 
 @pytest.mark.parametrize(

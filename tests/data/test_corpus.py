@@ -68,7 +68,9 @@ def test_class_only_in_test_set_is_rejected_unless_declared(write) -> None:
     corpus = load(write_dataset(write, "b", train, test, '["neg", "pos", "pso"]'))
     assert len(corpus.splits["test"]) == 2
     (warning,) = corpus.warnings
-    assert (warning.code, warning.details["count"]) == ("unseen_test_label", 1)
+    assert (warning.code, warning.details["name"]) == ("empty_class", "pso")
+    kept = load(write_dataset(write, "c", train, test), {"keep": ["neg", "pos", "pso"]})
+    assert kept.warnings == (warning,)
 
 
 def test_rename_applies_before_keep_and_keep_sets_class_order(write) -> None:

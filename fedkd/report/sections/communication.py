@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import fmean
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -39,24 +38,24 @@ def communication_section(
         ax.tick_params(which="minor", labelbottom=False)
         ax.xaxis.set_major_formatter(lambda x, _: format_bytes(x))
         ax.axhline(accuracy["centralized"], color=TEXT_COLOR, lw=1, ls="--", label="centralized")
-        for name, marker in zip(students, "osD^", strict=False):
+        for name, marker in zip(students, "osD^vP*X" * len(students), strict=False):
             ax.plot(traffic.sum(), accuracy[name], marker, color=BLUE, zorder=3, label=name)
-        for (name, curve), style in zip(curves.items(), ("-", "-."), strict=False):
-            ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], f".{style}", color=ORANGE, label=name)
+        for (name, curve), style in zip(curves.items(), (".-", "x:"), strict=False):
+            ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=name)
         if local:
-            ax.axhline(fmean(local), color=GREY, ls=":", label="local-only (0 bytes)")
+            ax.axhline(float(np.mean(local)), color=GREY, ls=":", label="local-only (0 bytes)")
         low, high = np.log10(ax.get_xlim())
         ax.set_xlim(10 ** np.floor(low), 10 ** np.ceil(high))  # at least two labeled ticks
-        figure.legend(loc="outside lower center", ncols=2)
+        figure.legend(loc="outside lower center", ncols=3)
 
-    rows = [("local-only", 0, fmean(local), 0.0, 0.0)] if local else []
+    rows = [("local-only", 0, float(np.mean(local)), 0.0, 0.0)] if local else []
     rows += [(name, len(results[0].rounds) or 1, accuracy[name], *traffic) for name in students]
     for name, curve in curves.items():
         for index in np.flatnonzero(curve[:-1, 0] >= accuracy[students[0]])[:1]:
             rows.append((f"{name}, on reaching {students[0]}", index + 1, *curve[index]))
         rows.append((name, len(curve), *curve[-1]))
     title = "Test accuracy against communication"
-    return SvgFigure(f"{title}.", draw_svg("communication", title, (PANEL_SIZE, 3.8), draw)), [
+    return SvgFigure(f"{title}.", draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)), [
         (name, str(rounds), format_number(value), format_bytes(up), format_bytes(down))
         for name, rounds, value, up, down in rows
     ]
