@@ -133,7 +133,7 @@ def _check_domain(scenario: Scenario, texts: Sequence[str], test: Sequence[str])
     if auc > OFF_DOMAIN_AUC:
         advice = "Add in-domain or more varied texts to `data.transfer.source`"
         if scenario.student.model == "bow":
-            advice += ", or use a pretrained student (`student.model = 'encoder'`)"
+            advice += ", or set `student.model = 'encoder'` with a Hub model as `student.name`"
         text = (
             f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
             f"{auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
