@@ -34,9 +34,9 @@ _DIVERGED = 2.0  # the worst possible Brier score
 
 
 def tune_learning_rate(score: Callable[[float], float]) -> float:
-    """Minimize ``score`` on a grid around 0.1, extending each edge that beats its neighbor."""
+    """Minimize ``score`` from 0.01 to 0.3, extending each edge that beats its neighbor."""
     score, rates = cache(score), LEARNING_RATES
-    low, high = rates.index(0.03), rates.index(0.3)
+    low, high = rates.index(0.01), rates.index(0.3)
     while low > 0 and score(rates[low]) <= score(rates[low + 1]):  # equal if both diverged
         low -= 1
     while high < len(rates) - 1 and score(rates[high]) < score(rates[high - 1]):

@@ -38,7 +38,7 @@ def resolve_label_sets(
     labels: LabelsConfig, data: Federation | PublicSets | Manifest, clients: Sequence[str]
 ) -> dict[str, LabelSet]:
     """Return the label set of each client that has its own. Later tables win."""
-    resolved = {}
+    resolved: dict[str, LabelSet] = {}
     for number, table in enumerate(labels.override):
         space = build_label_spaces(labels, (), data)[labels.geometry]
         label_set = table.resolve(space, f"labels.override.{number}")
