@@ -132,8 +132,8 @@ def _check_domain(scenario: Scenario, texts: Sequence[str], test: Sequence[str])
     auc = domain_auc(texts, test) if scenario.data.transfer.source and is_text else 0.5
     if auc > OFF_DOMAIN_AUC:
         advice = "Add in-domain or more varied texts to `data.transfer.source`"
-        if scenario.student.model == "bow":
-            advice += ", or set `student.model = 'encoder'` with a Hub model as `student.name`"
+        if "bow" in {scenario.student.model, *_teacher_models(scenario)}:
+            advice += ", or give teachers and student `model = 'encoder'` with the same `name`"
         text = (
             f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
             f"{auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."

@@ -106,7 +106,7 @@ def check_against_local(metrics: Mapping[str, Mapping[str, Any]], key: str) -> I
         yield Notice(
             f"The {key} student (accuracy {student[0]:.3f}) is worse than the median local teacher "
             f"({local[0]:.3f}). Add in-domain transfer samples, raise "
-            "`data.transfer.num_augmented` or use a stronger student, such as 'encoder'.",
+            "`data.transfer.num_augmented` or use one 'encoder' for teachers and student.",
             code="worse_than_local",
         )
 
