@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import psutil
+import ray
 
 ROOT = Path(__file__).resolve().parents[2]
 HEAD, WORKER, RUN, SUBMIT = re.findall(r"```sh\n(.*)\n", (ROOT / "docs/cluster.md").read_text())
@@ -61,7 +62,10 @@ class Cluster:
         self._start([*self.command(HEAD), "--num-gpus=0", *ports])
 
     def add_worker(self) -> None:
+        """Start a node and wait for it, since simultaneous starts race for the same sockets."""
+        count = len(ray.nodes())
         self._start([*self.isolation, *self.command(WORKER), "--num-cpus=1", "--num-gpus=1"])
+        wait_until(lambda: len(ray.nodes()) > count)
 
     def _start(self, command: list[str]) -> None:
         command += [*SHARED_MACHINE.split(), f"--dashboard-agent-listen-port={free_port()}"]

@@ -88,7 +88,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def out(cluster) -> Path:
-    """Add workers without waiting for them, as an autoscaler would; return a driver directory."""
+    """Start both workers and return a directory that only the driver sees."""
     while len(cluster.nodes) < 3:
         cluster.add_worker()
     return Path(tempfile.mkdtemp(dir=cluster.driver_dir))
@@ -116,6 +116,15 @@ def test_task_that_no_node_fits_fails_after_the_timeout(cluster):
     config = ExecutionConfig(timeout=1, resources={"student": {"num_cpus": 2}})
     with ray_engine.open_ray(config), raises(EngineError, key="run.resources.student.num_cpus"):
         list(run_tasks([Task(os.getpid, ())]))
+
+
+def test_task_waits_for_the_autoscaler_to_add_a_node(cluster, monkeypatch):
+    assert len(cluster.nodes) == 1
+    monkeypatch.setattr(
+        ray_engine, "log_status", lambda *_: cluster.nodes[1:] or cluster.add_worker()
+    )
+    with ray_engine.open_ray(ExecutionConfig(device="cpu", resources={"num_gpus": 1})):
+        assert list(run_tasks([Task(abs, (-1,))])) == [1]
 
 
 def test_workers_get_a_gpu_and_exchange_files_with_the_driver(cluster, out):
